@@ -3,7 +3,7 @@
 use super::{Binder, Collected, Output};
 use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, too_complex, unsupported};
-use crate::sql::expr::{Expr, Op};
+use crate::sql::expr::{Column, Expr, Op};
 use crate::sql::functions::{AggregateKind, Body, DEPEND_ON_LETTERS, Overload, is_known, resolve};
 use crate::sql::plan::{Aggregate, SetCall, SortKey, Window};
 use crate::sql::syntax::{self, Call, Frame, Order, Term};
@@ -47,13 +47,18 @@ pub fn sort_key(expr: Expr, order: &Order) -> Result<SortKey> {
 }
 
 pub fn group_key(expr: Expr) -> Result<Expr> {
-    order::check_equality(expr.ty).map(|()| expr.key())
+    order::check_equality(expr.ty)?;
+    Ok(expr.key())
 }
 
 impl Binder<'_> {
+    /// Chooses a function's overload, and converts the arguments to its parameter types.
     fn resolve_call(&mut self, name: &str, args: Vec<Expr>) -> Result<ResolvedCall> {
+        // `count` only tests for NULL, so a collation cannot affect it.
         if name != "count" {
-            args.iter().try_for_each(|arg| order::check_deterministic(arg.ty))?;
+            for arg in &args {
+                order::check_deterministic(arg.ty)?;
+            }
         }
         let resolved = resolve(name, &args.iter().map(|arg| arg.ty).collect::<Vec<_>>())?;
         let args = args.into_iter().zip(resolved.parameters).map(|(arg, ty)| self.convert(arg, ty));
@@ -65,7 +70,9 @@ impl Binder<'_> {
     }
 
     fn scalar(&mut self, resolved: ResolvedCall) -> Expr {
-        self.volatile_calls += usize::from(resolved.overload.is_volatile());
+        if resolved.overload.is_volatile() {
+            self.volatile_calls += 1;
+        }
         Expr::new(Op::Call(resolved.overload), resolved.result_type(), resolved.args)
     }
 
@@ -91,7 +98,9 @@ impl Binder<'_> {
         &mut self,
         ResolvedCall { overload, args, results }: ResolvedCall,
     ) -> (SetCall, Vec<Output>) {
-        self.volatile_calls += usize::from(overload.is_volatile());
+        if overload.is_volatile() {
+            self.volatile_calls += 1;
+        }
         let columns: Vec<_> = results.iter().map(|(_, ty)| self.new_column(*ty, -1)).collect();
         let outputs = results
             .iter()
@@ -106,19 +115,18 @@ impl Binder<'_> {
         CallCounts { aggregates: aggregates.len(), windows: windows.len(), sets: sets.len() }
     }
 
+    /// Binds a call that is written in the statement, whichever kind of function it names.
     pub(super) fn explicit_call(&mut self, call: &Call) -> Result<Expr> {
         let before = self.call_counts();
         let is_star = call.name == "count"
             && matches!(&call.arguments[..], [Term::Star(name)] if name.parts.is_empty());
         let mut args = if is_star { Vec::new() } else { self.terms(&call.arguments)? };
         if call.is_within_group {
-            args.extend(
-                call.order
-                    .iter()
-                    .map(|order| self.term(&order.term))
-                    .collect::<Result<Vec<_>>>()?,
-            );
+            for order in &call.order {
+                args.push(self.term(&order.term)?);
+            }
         }
+
         let is_plain = !call.is_distinct
             && call.order.is_empty()
             && call.filter.is_none()
@@ -126,6 +134,7 @@ impl Binder<'_> {
         if is_plain && !is_known(&call.name) {
             return self.special_form(&call.name, args);
         }
+
         let resolved = self.resolve_call(&call.name, args)?;
         // Binding the arguments has collected any such calls that they contain.
         let after = self.call_counts();
@@ -157,6 +166,8 @@ impl Binder<'_> {
         }
     }
 
+    /// Binds what looks like a call but is not in the function tables: `COALESCE`, `GREATEST`,
+    /// `LEAST`, `NULLIF`, or a cast such as `int4(x)`.
     fn special_form(&mut self, name: &str, mut args: Vec<Expr>) -> Result<Expr> {
         match (name, args.len(), Type::named(name)) {
             ("coalesce", 1.., _) => self.unified("COALESCE", Op::Coalesce, args),
@@ -164,33 +175,44 @@ impl Binder<'_> {
                 let ordering = if name == "least" { Ordering::Less } else { Ordering::Greater };
                 let expr = self.unified(&name.to_uppercase(), Op::Extreme(ordering), args)?;
                 self.note_ordering(&expr.args);
-                order::check_ordering(expr.ty).map(|()| expr)
+                order::check_ordering(expr.ty)?;
+                Ok(expr)
             }
-            ("nullif", 2, _) => self.let_value(args.remove(0), |binder, value| {
-                let is_equal = binder.binary("=", value.clone(), args.remove(0))?;
-                // PostgreSQL has cross-type operators for these pairs, so the first argument keeps
-                // its type.
-                let keeps_type = (value.ty.is_integer() && is_equal.args[0].ty.is_integer())
-                    || matches!(value.ty, FLOAT4 | NAME | DATE | TIMESTAMP);
-                let value = if keeps_type { value } else { is_equal.args[0].clone() };
-                let ty = value.ty;
-                let modifier = value.modifier;
-                Ok(Expr {
-                    modifier,
-                    ..Expr::new(Op::Case, ty, [is_equal, Expr::constant(ty, Value::Null), value])
-                })
-            }),
+            ("nullif", 2, _) => {
+                let value = args.remove(0);
+                let other = args.remove(0);
+                self.let_value(value, |binder, value| binder.null_if(value, other))
+            }
             (_, 1, Some(ty)) => self.cast(args.remove(0), (ty, -1)),
             _ => self.call(name, args),
         }
     }
 
-    fn check_allowed(&self, code: SqlState, what: &str) -> Result {
-        self.collected
-            .forbidden_in
-            .map_or(Ok(()), |clause| fail(code, format!("{what} are not allowed in {clause}")))
+    /// Binds `NULLIF` as `CASE WHEN value = other THEN NULL ELSE value END`.
+    fn null_if(&mut self, value: Expr, other: Expr) -> Result<Expr> {
+        let is_equal = self.binary("=", value.clone(), other)?;
+        let converted = &is_equal.args[0];
+
+        // PostgreSQL has cross-type operators for these pairs, so the value keeps its type.
+        let keeps_type = (value.ty.is_integer() && converted.ty.is_integer())
+            || matches!(value.ty, FLOAT4 | NAME | DATE | TIMESTAMP);
+        let value = if keeps_type { value } else { converted.clone() };
+
+        let ty = value.ty;
+        let modifier = value.modifier;
+        let null = Expr::constant(ty, Value::Null);
+        Ok(Expr { modifier, ..Expr::new(Op::Case, ty, [is_equal, null, value]) })
     }
 
+    /// Fails if the current clause allows only scalar functions.
+    fn check_allowed(&self, code: SqlState, what: &str) -> Result {
+        match self.collected.forbidden_in {
+            Some(clause) => fail(code, format!("{what} are not allowed in {clause}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Binds a call of a set-returning function in the select list.
     fn set_in_list(&mut self, resolved: ResolvedCall) -> Result<Expr> {
         self.check_allowed(SqlState::FEATURE_NOT_SUPPORTED, "set-returning functions")?;
         let (call, outputs) = self.row_source(resolved);
@@ -210,9 +232,10 @@ impl Binder<'_> {
     /// Binds a field of a record. Only [`EXPAND_ARRAY`] produces records.
     pub(super) fn field(&mut self, record: &Term, field: &str) -> Result<Expr> {
         let record = self.term(record)?;
-        let (RECORD, "x" | "n") = (record.ty, field) else {
+        if record.ty != RECORD || !matches!(field, "x" | "n") {
             return unsupported("fields of records");
-        };
+        }
+        // The record is the text `(x,n)`, which `set_in_list` has built.
         let inner = self.call("btrim", vec![Expr { ty: TEXT, ..record }, text("()")])?;
         let index = Expr::constant(INT4, if field == "x" { 1 } else { 2 });
         let part = self.call("split_part", vec![inner, text(","), index])?;
@@ -220,16 +243,17 @@ impl Binder<'_> {
     }
 
     fn sort_keys(&mut self, orders: &[Order]) -> Result<Vec<SortKey>> {
-        orders
-            .iter()
-            .map(|order| {
-                let key = self.term(&order.term).and_then(|it| self.resolve_unknown(it, TEXT))?;
-                self.note_ordering(std::slice::from_ref(&key));
-                sort_key(key, order)
-            })
-            .collect()
+        let mut keys = Vec::new();
+        for order in orders {
+            let key = self.term(&order.term)?;
+            let key = self.resolve_unknown(key, TEXT)?;
+            self.note_ordering(std::slice::from_ref(&key));
+            keys.push(sort_key(key, order)?);
+        }
+        Ok(keys)
     }
 
+    /// Binds an aggregate's `DISTINCT`, `ORDER BY` and `FILTER` clauses.
     fn aggregate(
         &mut self,
         call: &Call,
@@ -246,25 +270,30 @@ impl Binder<'_> {
                 ),
             );
         }
+
         let mut order = self.scalar_only("an aggregate", |binder| binder.sort_keys(&call.order))?;
-        let filter = call
-            .filter
-            .as_ref()
-            .map(|it| self.scalar_only("FILTER", |binder| binder.argument_of("FILTER", it, BOOL)));
+        let filter = call.filter.as_ref().map(|term| {
+            self.scalar_only("FILTER", |binder| binder.argument_of("FILTER", term, BOOL))
+        });
+
         // PostgreSQL finds the distinct values by sorting them, and that order is visible in the
         // result.
         let is_sorted = call.is_distinct
             && order.is_empty()
             && matches!(kind, AggregateKind::Strings | AggregateKind::Array | AggregateKind::Json);
         if call.is_distinct || matches!(kind, AggregateKind::Extreme(_)) {
-            args.iter().try_for_each(|arg| order::check(arg.ty, is_sorted || !call.is_distinct))?;
+            for arg in &args {
+                order::check(arg.ty, is_sorted || !call.is_distinct)?;
+            }
         }
+
         if is_sorted || matches!(kind, AggregateKind::Extreme(_)) {
             self.note_ordering(&args);
         }
         if is_sorted {
             order = args.iter().map(|arg| SortKey::ascending(arg.clone().key())).collect();
         }
+
         Ok(Aggregate {
             kind,
             args,
@@ -274,6 +303,7 @@ impl Binder<'_> {
         })
     }
 
+    /// Collects an aggregate, and returns the column of its result. Equal calls share a column.
     fn aggregate_call(
         &mut self,
         call: &Call,
@@ -283,24 +313,31 @@ impl Binder<'_> {
         self.check_allowed(SqlState::GROUPING_ERROR, "aggregate functions")?;
         let ty = resolved.result_type();
         let aggregate = self.aggregate(call, kind, resolved.args)?;
-        let local = self.scopes.iter().rev().take(1).flat_map(|scope| {
-            scope.relations.iter().flat_map(|relation| &relation.columns).chain(&scope.columns)
-        });
-        let local: Vec<_> = local.filter_map(|output| output.expr.column()).collect();
-        if aggregate.exprs().any(|it| !it.reads().is_empty())
-            && !aggregate.exprs().any(|it| it.reads_any(&local))
-        {
+
+        // In PostgreSQL, an aggregate that reads only outer columns belongs to the outer query.
+        let local = self.local_columns();
+        let reads_columns = aggregate.exprs().any(|expr| !expr.reads().is_empty());
+        if reads_columns && !aggregate.exprs().any(|expr| expr.reads_any(&local)) {
             return unsupported("an aggregate of an outer query's columns in a subquery");
         }
+
         self.spend(local.len() / 16 + self.collected.aggregates.len() / 16)?;
         if let Some((column, _)) =
             self.collected.aggregates.iter().find(|(_, existing)| *existing == aggregate)
         {
             return Ok((*column).into());
         }
+
         let column = self.new_column(ty, -1);
         self.collected.aggregates.push((column, aggregate));
         Ok(column.into())
+    }
+
+    /// Returns the columns of the innermost scope.
+    fn local_columns(&self) -> Vec<Column> {
+        let Some(scope) = self.scopes.last() else { return Vec::new() };
+        let qualified = scope.relations.iter().flat_map(|relation| &relation.columns);
+        qualified.chain(&scope.columns).filter_map(|output| output.expr.column()).collect()
     }
 
     fn window_call(
@@ -313,10 +350,12 @@ impl Binder<'_> {
         if call.is_distinct || !call.order.is_empty() {
             return unsupported("DISTINCT or ORDER BY in a window function's arguments");
         }
+
         // Each window call adds an operator on top of the others, which deepens the plan.
         if self.collected.windows.len() > self.depth_left / 8 {
             return too_complex();
         }
+
         let (kind, function) = match resolved.overload.body {
             Body::Aggregate(kind) => (kind, None),
             Body::Window(function) => (AggregateKind::Count, Some(function)),
@@ -325,6 +364,8 @@ impl Binder<'_> {
         let ty = resolved.result_type();
         let call = self.aggregate(call, kind, resolved.args)?;
         let column = self.new_column(ty, -1);
+
+        // The default frame is `RANGE BETWEEN UNBOUNDED PRECEDING AND CURRENT ROW`.
         let frame = Frame { with_peers: true, start: None, end: Some(0) };
         let mut bound =
             Window { column, function, call, partition: Vec::new(), order: Vec::new(), frame };
@@ -352,11 +393,13 @@ impl Binder<'_> {
             let base = self.collected.named_windows[index].1.clone();
             self.nested(|binder| binder.add_window(bound, &base, index))?;
         }
+
         for term in &window.partition {
-            bound.partition.push(group_key(
-                self.term(term).and_then(|expr| self.resolve_unknown(expr, TEXT))?,
-            )?);
+            let key = self.term(term)?;
+            let key = self.resolve_unknown(key, TEXT)?;
+            bound.partition.push(group_key(key)?);
         }
+
         bound.order.extend(self.sort_keys(&window.order)?);
         bound.frame = window.frame.unwrap_or(bound.frame);
         Ok(())

@@ -10,6 +10,7 @@ use crate::sql::syntax::Term;
 use crate::sql::types::cast::{Coercion, cast, coercion, common, is_binary_coercible};
 use crate::sql::types::{BOOL, TEXT, Type, UNKNOWN, Value, order};
 
+/// Returns the type to which all these types convert. `construct` is named in the error.
 pub fn common_type(construct: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
     common(types).or_else(|[first, second]| {
         fail(
@@ -58,6 +59,7 @@ impl Binder<'_> {
         if expr.ty == ty {
             return Ok(expr);
         }
+
         order::check_deterministic(expr.ty)?;
         Ok(match &expr.op {
             _ if is_binary_coercible(expr.ty, ty) && expr.is_plain() => {
@@ -86,18 +88,21 @@ impl Binder<'_> {
                 Err(mismatch(expr.ty))
             };
         }
+
         let expr = self.convert(expr, ty)?;
         let is_explicit = level == Coercion::Explicit;
-        Ok(match modifier == expr.modifier || (modifier < 0 && !is_explicit) {
-            true => expr,
-            false => Expr { modifier, ..Expr::new(Op::Cast { is_explicit }, ty, [expr]) },
-        })
+        let keeps_modifier = modifier == expr.modifier || (modifier < 0 && !is_explicit);
+        if keeps_modifier {
+            return Ok(expr);
+        }
+        Ok(Expr { modifier, ..Expr::new(Op::Cast { is_explicit }, ty, [expr]) })
     }
 
     pub(super) fn cast(&mut self, expr: Expr, (ty, modifier): (Type, i32)) -> Result<Expr> {
         self.coerce(expr, (ty, modifier), Coercion::Explicit, &|from| no_cast(from, ty))
     }
 
+    /// Binds a term that `construct`, such as `WHERE` or `LIMIT`, requires to have this type.
     pub(super) fn argument_of(&mut self, construct: &str, term: &Term, ty: Type) -> Result<Expr> {
         let mismatch = |from| {
             SqlError::new(
@@ -109,6 +114,8 @@ impl Binder<'_> {
         self.coerce(expr, (ty, -1), Coercion::Assignment, &mismatch)
     }
 
+    /// Binds an optional condition, and splits it into parts that the optimizer can move
+    /// separately.
     pub(super) fn conditions(
         &mut self,
         clause: &'static str,
@@ -120,8 +127,12 @@ impl Binder<'_> {
         // Join ordering tries each condition on each pair of sources.
         let sources = self.scopes.last().map_or(0, |scope| scope.relations.len());
         self.spend(condition.size() * sources * sources / 1_024)?;
-        let conditions = condition.conjuncts().into_iter();
-        Ok(conditions.flat_map(|it| it.common_conjuncts().into_iter().chain([it])).collect())
+        let mut conditions = Vec::new();
+        for conjunct in condition.conjuncts() {
+            conditions.extend(conjunct.common_conjuncts());
+            conditions.push(conjunct);
+        }
+        Ok(conditions)
     }
 
     pub(super) fn convert_all(&mut self, exprs: Vec<Expr>, ty: Type) -> Result<Vec<Expr>> {

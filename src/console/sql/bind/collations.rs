@@ -16,8 +16,11 @@ use untorn_core::record::TableId;
 pub struct Collations {
     /// The collations of tables' columns, by ID. Empty for the default one.
     of_columns: FxHashMap<u32, Vec<Collation>>,
+    /// Those of all columns and `COLLATE` clauses so far.
     met: BTreeSet<Collation>,
+    /// Those by which the statement would order text.
     ordering: BTreeSet<Collation>,
+    /// Those by which the statement would classify letters or convert their case.
     converting: BTreeSet<Collation>,
     /// Whether a default collation or a type was looked up at the sources.
     pub has_asked_sources: bool,
@@ -57,10 +60,12 @@ impl Binder<'_> {
     /// one has a `COLLATE` clause, which takes precedence.
     fn find_collations(&self, exprs: &[Expr], found: &mut BTreeSet<Collation>) -> bool {
         let known = &self.collations;
-        exprs.iter().filter(|expr| is_collatable(expr.ty)).any(|expr| {
+        for expr in exprs.iter().filter(|expr| is_collatable(expr.ty)) {
             match &expr.op {
                 Op::Collate => return true,
-                _ if expr.ty == NAME => _ = found.insert(Collation::C),
+                _ if expr.ty == NAME => {
+                    found.insert(Collation::C);
+                }
                 Op::Column(id) if known.of_columns.contains_key(id) => {
                     found.extend(&known.of_columns[id])
                 }
@@ -69,8 +74,11 @@ impl Binder<'_> {
                 }
                 _ => {}
             }
-            self.find_collations(&expr.args, found)
-        })
+            if self.find_collations(&expr.args, found) {
+                return true;
+            }
+        }
+        false
     }
 
     fn collations_of(&mut self, exprs: &[Expr]) -> BTreeSet<Collation> {
@@ -118,30 +126,35 @@ impl Binder<'_> {
             || self.used.iter().any(|(_, origin)| matches!(origin, Origin::System(_)))
     }
 
+    /// Returns the rules by which the statement's functions may have to convert case.
     pub fn letters(&self) -> Vec<Letters> {
-        let all = self.collations.converting.iter().map(|collation| collation.letters);
-        all.filter(|_| self.follows_sources() || self.used.is_empty()).collect()
+        if !self.follows_sources() && !self.used.is_empty() {
+            return Vec::new();
+        }
+        self.collations.converting.iter().map(|collation| collation.letters).collect()
     }
 
+    /// Returns a warning for each reason why the result may differ from the source's.
     pub fn warnings(&self) -> Vec<SqlError> {
-        let warning =
-            |message: String, hint| SqlError::new(SqlState::WARNING, message).with_hint(hint);
-        let unread = self.sources.unread().map(|server| {
-            warning(
-                format!(
-                    "could not read the catalog of {server}, so collations and \
-                     inheritance are ignored"
-                ),
-                "See the daemon's log.",
-            )
-        });
-        let misordered = self.collations.ordering.iter().any(|it| !it.sorts_by_bytes).then(|| {
-            warning(
-                "text is ordered by bytes, not by the source's collation, so the result may differ"
-                    .into(),
-                "Add COLLATE \"C\" to get the same result from both.",
-            )
-        });
-        unread.into_iter().chain(misordered).filter(|_| self.follows_sources()).collect()
+        if !self.follows_sources() {
+            return Vec::new();
+        }
+
+        let mut warnings = Vec::new();
+        if let Some(server) = self.sources.unread() {
+            let message = format!(
+                "could not read the catalog of {server}, so collations and inheritance are ignored"
+            );
+            warnings
+                .push(SqlError::new(SqlState::WARNING, message).with_hint("See the daemon's log."));
+        }
+
+        if self.collations.ordering.iter().any(|collation| !collation.sorts_by_bytes) {
+            let message =
+                "text is ordered by bytes, not by the source's collation, so the result may differ";
+            let hint = "Add COLLATE \"C\" to get the same result from both.";
+            warnings.push(SqlError::new(SqlState::WARNING, message).with_hint(hint));
+        }
+        warnings
     }
 }

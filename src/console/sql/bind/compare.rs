@@ -45,8 +45,12 @@ impl Binder<'_> {
         let Some(comparison) = Comparison::named(operator) else {
             return self.call(operator, vec![left, right]);
         };
-        let mut user_defined = [left.ty, right.ty].into_iter().filter(|ty| ty.is_user_defined());
-        user_defined.try_for_each(order::check_equality)?;
+        for ty in [left.ty, right.ty] {
+            if ty.is_user_defined() {
+                order::check_equality(ty)?;
+            }
+        }
+
         let Some(ty) = comparison_type(left.ty, right.ty) else {
             return fail(
                 SqlState::UNDEFINED_FUNCTION,
@@ -79,6 +83,7 @@ impl Binder<'_> {
         if left.len() != right.len() {
             return fail(SqlState::SYNTAX_ERROR, "unequal number of entries in row expressions");
         }
+
         let Some(comparison) = Comparison::named(operator) else {
             return unsupported(format_args!("{operator} for rows"));
         };
@@ -86,11 +91,15 @@ impl Binder<'_> {
         if comparison.needs_order() {
             return self.ordered_rows(operator, &pairs);
         }
-        let tests = pairs.into_iter().map(|(left, right)| self.binary(operator, left, right));
-        Ok(Expr::predicate(
-            if comparison == Comparison::Equal { Op::And } else { Op::Or },
-            tests.collect::<Result<Vec<_>>>()?,
-        ))
+
+        let mut tests = Vec::new();
+        for (left, right) in pairs {
+            tests.push(self.binary(operator, left, right)?);
+        }
+
+        // Rows are equal if all pairs are, and differ if any pair does.
+        let op = if comparison == Comparison::Equal { Op::And } else { Op::Or };
+        Ok(Expr::predicate(op, tests))
     }
 
     /// Compares two rows by order: the first unequal pair decides, or else the last pair.
@@ -123,6 +132,8 @@ impl Binder<'_> {
         })
     }
 
+    /// Binds `IN (…)`: as a lookup in a set if all items are constants, and otherwise as one
+    /// comparison for each item.
     pub(super) fn in_list(&mut self, value: &Term, items: &[Term]) -> Result<Expr> {
         if let Term::Row(left) = value {
             let tests = items.iter().map(|item| match item {
@@ -131,12 +142,12 @@ impl Binder<'_> {
             });
             return Ok(Expr::predicate(Op::Or, tests.collect::<Result<Vec<_>>>()?));
         }
+
         let value = self.term(value)?;
         let mut items = self.terms(items)?;
         let is_list = items.len() > 1 && items.iter().all(|item| item.reads().is_empty());
-        if let (true, Ok(ty)) =
-            (is_list, common([&value].into_iter().chain(&items).map(|expr| expr.ty)))
-        {
+        let types = std::iter::once(&value).chain(&items).map(|expr| expr.ty);
+        if is_list && let Ok(ty) = common(types) {
             order::check_equality(ty)?;
             items = self.convert_all(items, ty)?;
             let key = |item: &Expr| {
@@ -149,6 +160,7 @@ impl Binder<'_> {
                 ));
             }
         }
+
         self.let_value(value, |binder, value| {
             let tests = items.into_iter().map(|item| binder.binary("=", value.clone(), item));
             let tests = tests.collect::<Result<Vec<_>>>()?;
@@ -156,6 +168,7 @@ impl Binder<'_> {
         })
     }
 
+    /// Binds `value operator ANY (candidates)`, or `ALL`, over an array or a subquery.
     pub(super) fn any(
         &mut self,
         operator: &str,
@@ -178,14 +191,16 @@ impl Binder<'_> {
                 None,
             );
         }
+
         let array = self.term(candidates)?;
         let array = match array.ty {
-            UNKNOWN => self.resolve_unknown(
-                array,
-                array_of(comparison_type(value.ty, UNKNOWN).unwrap_or(TEXT))?,
-            )?,
+            UNKNOWN => {
+                let element = comparison_type(value.ty, UNKNOWN).unwrap_or(TEXT);
+                self.resolve_unknown(array, array_of(element)?)?
+            }
             _ => array,
         };
+
         let Some(element) = array.ty.element() else {
             return fail(SqlState::WRONG_OBJECT_TYPE, "ANY and ALL require an array or a subquery");
         };
@@ -195,6 +210,7 @@ impl Binder<'_> {
         self.each_item(operator, value, element, Op::Any { all }, Some(array))
     }
 
+    /// Builds `op`, which compares `value` with each item of an array or a subquery.
     fn each_item(
         &mut self,
         operator: &str,
@@ -204,38 +220,37 @@ impl Binder<'_> {
         array: Option<Expr>,
     ) -> Result<Expr> {
         self.let_value(value, |binder, value| {
-            match binder.binary(operator, value, Expr::new(Op::Item, item, []))? {
-                test if test.ty == BOOL => {
-                    Ok(Expr::predicate(op, [test].into_iter().chain(array).collect::<Vec<_>>()))
-                }
-                _ => fail(
+            let test = binder.binary(operator, value, Expr::new(Op::Item, item, []))?;
+            if test.ty != BOOL {
+                return fail(
                     SqlState::WRONG_OBJECT_TYPE,
                     "ANY and ALL require an operator that yields a boolean",
-                ),
+                );
             }
+            let mut args = vec![test];
+            args.extend(array);
+            Ok(Expr::predicate(op, args))
         })
     }
 
+    /// Binds `value IN (subquery)` as a lookup in the set of the subquery's rows.
     fn in_rows(&mut self, value: Expr, plan: Plan, output: Expr) -> Result<Expr> {
+        // Binding an equality converts both sides to the type in which they are compared.
         let sides = self.binary("=", value, output)?.args;
-        Ok(Expr::predicate(
-            subquery(SubqueryKind::In, plan, sides[1].clone().key()),
-            [sides[0].clone().key()],
-        ))
+        let value_key = sides[0].clone().key();
+        let row_key = sides[1].clone().key();
+        Ok(Expr::predicate(subquery(SubqueryKind::In, plan, row_key), [value_key]))
     }
 
     /// Binds `= ANY` of a constant or parameter as a subquery, so that the array is unnested once
     /// instead of for each row.
     fn in_fixed_array(&mut self, value: Expr, array: Expr) -> Result<Expr> {
         let (call, columns) = self.set_call("unnest", vec![array.clone()])?;
-        let test = self.in_rows(
-            value,
-            Plan::one_row().then(Node::Expand(vec![call], None)),
-            columns[0].expr.clone(),
-        )?;
-        Ok(Expr::predicate(
-            Op::Case,
-            [Expr::predicate(Op::Is(None), [array]), Expr::constant(BOOL, Value::Null), test],
-        ))
+        let elements = Plan::one_row().then(Node::Expand(vec![call], None));
+        let test = self.in_rows(value, elements, columns[0].expr.clone())?;
+
+        // A NULL array has no rows, but makes the result NULL instead of false.
+        let is_null = Expr::predicate(Op::Is(None), [array]);
+        Ok(Expr::predicate(Op::Case, [is_null, Expr::constant(BOOL, Value::Null), test]))
     }
 }

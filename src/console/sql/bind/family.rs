@@ -11,20 +11,25 @@ use crate::sql::sources::Family;
 use crate::sql::syntax::Name;
 
 impl Binder<'_> {
-    /// Returns `None` unless the name refers to such a table.
+    /// Binds a table together with its children. Returns `None` if the name refers to no such
+    /// table.
     pub(super) fn parent(&mut self, name: &Name) -> Result<Option<(Plan, Relation)>> {
-        let (true, Ok(database)) = (self.sources.has_parents(), self.context.database()) else {
+        if !self.sources.has_parents() {
             return Ok(None);
-        };
+        }
+
+        let Ok(database) = self.context.database() else { return Ok(None) };
         let (schemas, own) = match catalog::find(self.context, name) {
             Ok(Origin::Table(table)) if !table.is_local => {
                 (vec![table.schema.clone()], Some(table))
             }
+            // A partitioned table is not on the replica if only its partitions are replicated.
             Err(error) if error.code == SqlState::UNDEFINED_TABLE => {
                 (catalog::schemas_for(self.context, name.qualifier()), None)
             }
             _ => return Ok(None),
         };
+
         for schema in schemas {
             let Some(mut family) = self.sources.family(&*database, &schema, name.last())? else {
                 continue;
@@ -33,16 +38,14 @@ impl Binder<'_> {
                 family.columns = own.columns.iter().map(|column| column.name.clone()).collect();
             }
             let (plan, outputs) = self.union_of(name, family)?;
-            return Ok(Some((
-                plan,
-                Relation { schema: Some(schema), ..Relation::new(name.last(), outputs) },
-            )));
+            let relation = Relation { schema: Some(schema), ..Relation::new(name.last(), outputs) };
+            return Ok(Some((plan, relation)));
         }
         Ok(None)
     }
 
-    /// All scans produce the parent's columns under the same IDs, so that a condition on the parent
-    /// can become a key lookup in each.
+    /// Plans the union of a family's tables. All scans produce the parent's columns under the same
+    /// IDs, so that a condition on the parent can become a key lookup in each.
     fn union_of(&mut self, name: &Name, family: Family) -> Result<(Plan, Vec<Output>)> {
         self.reads_children = true;
         let mut shared: Vec<Option<Column>> = vec![None; family.columns.len()];
@@ -53,9 +56,12 @@ impl Binder<'_> {
             let mut matched = 0;
             for attribute in origin.attributes(self.sources) {
                 let mut column = self.new_column(attribute.ty, attribute.modifier);
-                if let Some(index) = family.columns.iter().position(|it| *it == attribute.name) {
+                if let Some(index) = family.columns.iter().position(|name| *name == attribute.name)
+                {
                     column = *shared[index].get_or_insert(column);
-                    matched += usize::from(column.ty == attribute.ty);
+                    if column.ty == attribute.ty {
+                        matched += 1;
+                    }
                 }
                 self.collations.add_column(column, &attribute.collations);
                 columns.push(column);
@@ -67,15 +73,12 @@ impl Binder<'_> {
             }
             self.spend(columns.len())?;
             self.used.push((name.clone(), origin.clone()));
-            scans.push(Plan::new(
-                Node::Scan(Scan { origin, columns, row_key: None, key: None }),
-                Vec::new(),
-            ));
+            let scan = Scan { origin, columns, row_key: None, key: None };
+            scans.push(Plan::new(Node::Scan(scan), Vec::new()));
         }
+
         let columns = family.columns.into_iter().zip(shared.into_iter().flatten());
-        Ok((
-            Plan::new(Node::Union, scans),
-            columns.map(|(name, column)| Output::new(name, column)).collect(),
-        ))
+        let outputs = columns.map(|(name, column)| Output::new(name, column)).collect();
+        Ok((Plan::new(Node::Union, scans), outputs))
     }
 }

@@ -26,14 +26,16 @@ impl Binder<'_> {
                 return self.nested(|binder| binder.join(*kind, sides, on, before));
             }
             Source::Table { name, alias, is_only } => {
-                let (plan, relation) =
-                    self.cte_named(name)?.map_or_else(|| self.table(name, *is_only), Ok)?;
+                let (plan, relation) = match self.cte_named(name)? {
+                    Some(cte) => cte,
+                    None => self.table(name, *is_only)?,
+                };
                 (plan, relation, alias)
             }
             Source::Query { query, alias, is_lateral } => {
                 let visible = if *is_lateral { before.clone() } else { Scope::default() };
                 let (bound, _) = self.within(visible, |binder| {
-                    binder.query(query).and_then(|it| binder.finalize(it))
+                    binder.query(query).and_then(|bound| binder.finalize(bound))
                 })?;
                 (bound.plan, Relation::new("", bound.outputs), alias)
             }
@@ -56,6 +58,7 @@ impl Binder<'_> {
         Ok((Plan::new(Node::Scan(scan), Vec::new()), relation))
     }
 
+    /// Resolves a relation's name, and gives each of its columns a new ID.
     pub(super) fn scan(&mut self, name: &Name) -> Result<(Scan, Relation)> {
         let origin = catalog::find(self.context, name)
             .map_err(|error| self.with_position(error, name.offset))?;
@@ -67,7 +70,9 @@ impl Binder<'_> {
         for attribute in origin.attributes(self.sources) {
             let column = self.new_column(attribute.ty, attribute.modifier);
             self.collations.add_column(column, &attribute.collations);
-            relation.key.extend(attribute.is_key.then_some(column.id));
+            if attribute.is_key {
+                relation.key.push(column.id);
+            }
             relation.columns.push(Output::new(attribute.name, column));
             columns.push(column);
         }
@@ -88,8 +93,12 @@ impl Binder<'_> {
         } else {
             vec![args]
         };
-        let name =
-            alias.filter(|_| argument_lists.len() == 1).map_or(&call.name, |alias| &alias.name);
+
+        // An unnamed result column is named after the alias, or else after the function.
+        let name = match alias {
+            Some(alias) if argument_lists.len() == 1 => &alias.name,
+            _ => &call.name,
+        };
         let mut calls = Vec::new();
         let mut outputs = Vec::new();
         for args in argument_lists {
@@ -97,16 +106,19 @@ impl Binder<'_> {
             calls.push(call);
             outputs.extend(columns);
         }
-        outputs
-            .iter_mut()
-            .filter(|output| output.name.is_empty())
-            .for_each(|output| output.name.clone_from(name));
-        let ordinality = with_ordinality.then(|| self.new_column(INT8, -1));
-        outputs.extend(ordinality.map(|column| Output::new("ordinality", column)));
-        Ok((
-            Plan::one_row().then(Node::Expand(calls, ordinality)),
-            Relation::new(&call.name, outputs),
-        ))
+
+        for output in outputs.iter_mut().filter(|output| output.name.is_empty()) {
+            output.name.clone_from(name);
+        }
+
+        let mut ordinality = None;
+        if with_ordinality {
+            let column = self.new_column(INT8, -1);
+            outputs.push(Output::new("ordinality", column));
+            ordinality = Some(column);
+        }
+        let plan = Plan::one_row().then(Node::Expand(calls, ordinality));
+        Ok((plan, Relation::new(&call.name, outputs)))
     }
 
     fn join(
@@ -128,21 +140,15 @@ impl Binder<'_> {
                 "a LATERAL reference requires an INNER or LEFT join",
             );
         }
-        let shared = match on {
-            JoinOn::Using(names) => names.clone(),
-            JoinOn::Natural => {
-                let names = left_scope.columns.iter().map(|column| column.name.clone());
-                names
-                    .filter(|name| right_scope.columns.iter().any(|column| column.name == *name))
-                    .collect()
-            }
-            JoinOn::Nothing | JoinOn::Condition(_) => Vec::new(),
-        };
+
+        let shared = shared_names(on, &left_scope, &right_scope);
         let mut merged = Merged::default();
         for name in &shared {
             let sides = [take_column(&mut left_scope, name)?, take_column(&mut right_scope, name)?];
             self.merge(kind, name, sides, &mut merged)?;
         }
+
+        // `SELECT *` lists the merged columns first.
         let scope = Scope { relations: Vec::new(), columns: merged.outputs }
             .concat(left_scope)?
             .concat(right_scope)?;
@@ -157,6 +163,7 @@ impl Binder<'_> {
         Ok((plan.map(merged.computed), scope))
     }
 
+    /// Adds the condition for one `USING` column, and the column that replaces both of its sides.
     fn merge(
         &mut self,
         kind: JoinKind,
@@ -166,20 +173,19 @@ impl Binder<'_> {
     ) -> Result {
         let either = self.unified("JOIN/USING", Op::Coalesce, vec![left.clone(), right.clone()])?;
         merged.conditions.push(self.binary("=", left, right)?);
+        // The value comes from the side that the join never fills with NULLs.
         let expr = match kind {
             JoinKind::Full => either,
-            _ => either.args[usize::from(kind == JoinKind::Right)].clone(),
+            JoinKind::Right => either.args[1].clone(),
+            JoinKind::Inner | JoinKind::Left => either.args[0].clone(),
         };
-        let column = expr.column().unwrap_or_else(|| {
-            let column = self.new_column(expr.ty, expr.modifier);
-            merged.computed.push((column, expr));
-            column
-        });
+        let column = self.column_for(expr, &mut merged.computed);
         merged.outputs.push(Output::new(name, column));
         Ok(())
     }
 }
 
+/// Removes a `USING` column from the names that need no qualifier, and returns it.
 fn take_column(scope: &mut Scope, name: &str) -> Result<Expr> {
     let missing = || {
         SqlError::new(
@@ -190,4 +196,16 @@ fn take_column(scope: &mut Scope, name: &str) -> Result<Expr> {
     let expr = named(&scope.columns, name)?.ok_or_else(missing)?.expr.clone();
     scope.columns.retain(|column| column.name != name);
     Ok(expr)
+}
+
+/// Returns the names of the columns that `USING` or `NATURAL` joins on.
+fn shared_names(on: &JoinOn, left: &Scope, right: &Scope) -> Vec<String> {
+    match on {
+        JoinOn::Using(names) => names.clone(),
+        JoinOn::Natural => {
+            let names = left.columns.iter().map(|column| column.name.clone());
+            names.filter(|name| right.columns.iter().any(|column| column.name == *name)).collect()
+        }
+        JoinOn::Nothing | JoinOn::Condition(_) => Vec::new(),
+    }
 }

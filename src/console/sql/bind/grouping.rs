@@ -8,6 +8,7 @@ use crate::sql::errors::fail;
 use crate::sql::expr::{Column, ColumnIds, Expr};
 use crate::sql::plan::{Node, Plan};
 
+/// What the expressions above a `GROUP BY` may read.
 pub struct Grouping {
     /// The group keys that are not plain columns.
     computed: Vec<(Column, Expr)>,
@@ -17,35 +18,30 @@ pub struct Grouping {
 }
 
 impl Binder<'_> {
+    /// Groups a plan by these keys, and computes the aggregates that have been collected.
     pub(super) fn group(&mut self, input: Plan, keys: Vec<Expr>) -> Result<(Plan, Grouping)> {
         let scope = self.scopes.last().cloned().unwrap_or_default();
         let mut ungrouped: ColumnIds = input.columns.iter().map(|column| column.id).collect();
         let mut computed = Vec::new();
         let mut group_keys = Vec::new();
         for key in keys {
-            let column = key.column().unwrap_or_else(|| {
-                let column = self.new_column(key.ty, key.modifier);
-                computed.push((column, key));
-                column
-            });
+            let column = self.column_for(key, &mut computed);
             ungrouped.remove(&column.id);
             group_keys.push(group_key(column.into())?);
         }
+
         // A primary key determines all other columns of its row.
         for relation in scope.relations.iter().filter(|relation| !relation.key.is_empty()) {
             if relation.key.iter().all(|id| !ungrouped.contains(id)) {
-                relation
-                    .columns
-                    .iter()
-                    .filter_map(|it| it.expr.column())
-                    .for_each(|it| _ = ungrouped.remove(&it.id));
+                for column in relation.columns.iter().filter_map(|output| output.expr.column()) {
+                    ungrouped.remove(&column.id);
+                }
             }
         }
+
         let aggregates = std::mem::take(&mut self.collected.aggregates);
-        Ok((
-            input.map(computed.clone()).then(Node::Group(group_keys, aggregates)),
-            Grouping { computed, ungrouped, scope },
-        ))
+        let plan = input.map(computed.clone()).then(Node::Group(group_keys, aggregates));
+        Ok((plan, Grouping { computed, ungrouped, scope }))
     }
 }
 
@@ -64,6 +60,7 @@ impl Grouping {
         }
     }
 
+    /// Replaces each subexpression that is a computed group key with that key's column.
     fn with_keys(&self, expr: &Expr) -> Expr {
         match self.computed.iter().find(|(_, key)| key == expr) {
             Some((column, _)) => (*column).into(),

@@ -11,6 +11,7 @@ mod query;
 mod scope;
 mod select;
 mod terms;
+mod with;
 mod write;
 
 use super::account;
@@ -38,6 +39,7 @@ pub struct Output {
     pub expr: Expr,
 }
 
+/// A bound query: its plan, and the columns of its result.
 pub struct Bound {
     pub plan: Plan,
     pub outputs: Vec<Output>,
@@ -54,6 +56,7 @@ struct Collected {
     named_windows: Vec<(String, Arc<syntax::Window>)>,
 }
 
+/// The state of binding one statement.
 pub struct Binder<'a> {
     text: &'a str,
     context: &'a dyn Context,
@@ -69,7 +72,7 @@ pub struct Binder<'a> {
     pub budget: Option<Budget>,
     /// The enclosing scopes, outermost first.
     scopes: Vec<Scope>,
-    ctes: Vec<query::Cte>,
+    ctes: Vec<with::Cte>,
     collected: Collected,
     volatile_calls: usize,
     next_id: u32,
@@ -114,21 +117,35 @@ impl<'a> Binder<'a> {
         Column { id: self.new_id(), ty, modifier }
     }
 
+    /// Returns the column that an expression is, or else a new one, which it adds to `computed`.
+    fn column_for(&mut self, expr: Expr, computed: &mut Vec<(Column, Expr)>) -> Column {
+        if let Some(column) = expr.column() {
+            return column;
+        }
+        let column = self.new_column(expr.ty, expr.modifier);
+        computed.push((column, expr));
+        column
+    }
+
     /// Charges nodes to the statement's budget. `WITH` can make a plan far larger and deeper than
     /// the statement's text.
     fn spend(&mut self, nodes: usize) -> Result {
-        self.nodes_left.checked_sub(nodes).map_or_else(too_complex, |remaining| {
-            self.nodes_left = remaining;
-            self.budget.as_mut().map_or(Ok(()), |budget| budget.add(nodes * SQL_NODE_BYTES))
-        })
+        let Some(remaining) = self.nodes_left.checked_sub(nodes) else { return too_complex() };
+        self.nodes_left = remaining;
+        if let Some(budget) = &mut self.budget {
+            budget.add(nodes * SQL_NODE_BYTES)?;
+        }
+        Ok(())
     }
 
     /// Creates a constant. A large one is charged as many nodes.
     fn constant(&mut self, ty: Type, value: Value) -> Result<Expr> {
         account::work(value.bytes())?;
-        self.spend(value.bytes() / 64).map(|()| Expr::constant(ty, value))
+        self.spend(value.bytes() / 64)?;
+        Ok(Expr::constant(ty, value))
     }
 
+    /// Runs `bind` one level deeper. The limit on depth protects the thread's stack.
     fn nested<T>(&mut self, bind: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         self.spend(1)?;
         let Some(remaining) = self.depth_left.checked_sub(1) else { return too_complex() };
@@ -138,6 +155,7 @@ impl<'a> Binder<'a> {
         bound
     }
 
+    /// Runs `bind` with `scope` as the innermost scope, and hands the scope back.
     fn within<T>(
         &mut self,
         scope: Scope,
@@ -160,6 +178,7 @@ impl<'a> Binder<'a> {
         bound
     }
 
+    /// Points an error at a byte offset. The protocol counts characters, starting at 1.
     fn with_position(&self, error: SqlError, offset: usize) -> SqlError {
         SqlError {
             position: self.text.get(..offset).map(|before| before.chars().count() + 1),

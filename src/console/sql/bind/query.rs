@@ -1,4 +1,4 @@
-//! Binds complete queries: `WITH`, `VALUES`, set operations and limits.
+//! Binds complete queries: `VALUES`, set operations and limits.
 
 use super::calls::{group_key, sort_key};
 use super::coerce::{common_modifier, common_type};
@@ -6,58 +6,29 @@ use super::scope::Relation;
 use super::{Binder, Bound, Output};
 use crate::error::{Result, SqlState};
 use crate::limits::SQL_COLUMNS_MAX;
-use crate::sql::errors::{fail, unsupported};
+use crate::sql::errors::fail;
 use crate::sql::expr::{Column, Expr, Op};
 use crate::sql::functions::AggregateKind;
 use crate::sql::plan::{Aggregate, Node, Plan};
-use crate::sql::syntax::{self, Body, Name, Order, Query, SetOperation, Term};
+use crate::sql::syntax::{Body, Order, Query, SetOperation, Term};
 use crate::sql::types::{BOOL, INT8, TEXT, Value};
-use std::sync::Arc;
-
-/// A common table expression from a `WITH` clause. It is planned again at each reference.
-#[derive(Clone)]
-pub struct Cte {
-    definition: Arc<syntax::Cte>,
-    /// The number of scopes that are visible to it.
-    scopes: usize,
-    /// The index of the first query of its `WITH` clause.
-    first: usize,
-    is_used: bool,
-    /// Whether it is visible only because of `RECURSIVE`, to itself or to an earlier query.
-    is_ahead: bool,
-    /// While its recursive term is being bound: the ID and columns of the work table.
-    work: Option<(u32, Vec<Output>)>,
-}
 
 /// The two sides of a set operation, after conversion to the same columns.
-struct Aligned {
-    plans: [Plan; 2],
-    columns: Vec<Column>,
-    outputs: Vec<Output>,
+pub(super) struct Aligned {
+    pub plans: [Plan; 2],
+    pub columns: Vec<Column>,
+    pub outputs: Vec<Output>,
 }
 
-fn keys_of(outputs: &[Output]) -> Result<Vec<Expr>> {
+pub(super) fn keys_of(outputs: &[Output]) -> Result<Vec<Expr>> {
     outputs.iter().map(|output| group_key(output.expr.clone())).collect()
 }
 
 impl Binder<'_> {
+    /// Binds a query with all its clauses.
     pub fn query(&mut self, query: &Query) -> Result<Bound> {
         self.with(&query.with, |binder| {
-            let mut bound = match &query.body {
-                Body::Select(select) => binder.select(select, &query.order)?,
-                Body::Values(rows) => {
-                    binder.values(rows).and_then(|it| binder.ordered(it, &query.order))?
-                }
-                Body::Nested(inner) => {
-                    binder.query(inner).and_then(|it| binder.ordered(it, &query.order))?
-                }
-                Body::Set { operation, all, sides } => {
-                    let sides = [binder.query(&sides[0])?, binder.query(&sides[1])?];
-                    binder
-                        .combine(*operation, *all, sides)
-                        .and_then(|it| binder.ordered(it, &query.order))?
-                }
-            };
+            let mut bound = binder.ordered_body(query)?;
             if query.limit.is_some() || query.offset.is_some() {
                 let bounds = [
                     binder.limit_term("LIMIT", query.limit.as_ref())?,
@@ -70,10 +41,26 @@ impl Binder<'_> {
         })
     }
 
+    /// Binds a query's body and its `ORDER BY`.
+    fn ordered_body(&mut self, query: &Query) -> Result<Bound> {
+        let bound = match &query.body {
+            // A `SELECT` sorts itself, because it can be ordered by columns that it omits.
+            Body::Select(select) => return self.select(select, &query.order),
+            Body::Values(rows) => self.values(rows)?,
+            Body::Nested(inner) => self.query(inner)?,
+            Body::Set { operation, all, sides } => {
+                let left = self.query(&sides[0])?;
+                let right = self.query(&sides[1])?;
+                self.combine(*operation, *all, [left, right])?
+            }
+        };
+        self.ordered(bound, &query.order)
+    }
+
+    /// Binds `LIMIT` or `OFFSET`. An omitted clause is the same as NULL.
     fn limit_term(&mut self, clause: &'static str, term: Option<&Term>) -> Result<Expr> {
-        term.map_or(Ok(Expr::constant(INT8, Value::Null)), |it| {
-            self.scalar_only(clause, |binder| binder.argument_of(clause, it, INT8))
-        })
+        let Some(term) = term else { return Ok(Expr::constant(INT8, Value::Null)) };
+        self.scalar_only(clause, |binder| binder.argument_of(clause, term, INT8))
     }
 
     /// Gives every output a type (text if unknown), and makes it a column of the plan.
@@ -95,21 +82,24 @@ impl Binder<'_> {
         if order.is_empty() {
             return Ok(bound);
         }
+
         let Bound { plan, mut outputs } = self.finalize(bound)?;
         let (keys, _) = self.within(Relation::new("", outputs.clone()).into(), |binder| {
-            let key = |it: &Order| {
-                let key = binder
-                    .scalar_only("ORDER BY", |inner| inner.order_term(&it.term, &mut outputs))?;
+            let mut keys = Vec::new();
+            for item in order {
+                let key = binder.scalar_only("ORDER BY", |binder| {
+                    binder.order_term(&item.term, &mut outputs)
+                })?;
                 binder.note_ordering(std::slice::from_ref(&key));
-                sort_key(key, it)
-            };
-            order.iter().map(key).collect()
+                keys.push(sort_key(key, item)?);
+            }
+            Ok(keys)
         })?;
         Ok(Bound { plan: plan.sort(keys), outputs })
     }
 
     fn values(&mut self, rows: &[Vec<Term>]) -> Result<Bound> {
-        let rows: Vec<_> = self.scalar_only("VALUES", |binder| {
+        let rows: Vec<Vec<Expr>> = self.scalar_only("VALUES", |binder| {
             rows.iter().map(|row| binder.terms(row)).collect::<Result<_>>()
         })?;
         let width = rows.first().map_or(0, Vec::len);
@@ -122,15 +112,15 @@ impl Binder<'_> {
                 ),
             );
         }
-        let column = |index| {
-            self.common_column(
-                "VALUES",
-                &rows.iter().map(|row: &Vec<Expr>| &row[index]).collect::<Vec<_>>(),
-            )
-        };
-        let columns = (0..width).map(column).collect::<Result<Vec<_>>>()?;
+
+        let mut columns = Vec::new();
+        for index in 0..width {
+            let exprs: Vec<&Expr> = rows.iter().map(|row| &row[index]).collect();
+            columns.push(self.common_column("VALUES", &exprs)?);
+        }
+
         let convert = |row: Vec<Expr>| {
-            row.into_iter().zip(&columns).map(|(it, to)| self.convert(it, to.ty)).collect()
+            row.into_iter().zip(&columns).map(|(expr, to)| self.convert(expr, to.ty)).collect()
         };
         let rows = rows.into_iter().map(convert).collect::<Result<_>>()?;
         let outputs = (1..)
@@ -146,7 +136,7 @@ impl Binder<'_> {
     }
 
     /// Converts the results of two queries to the same columns.
-    fn align(&mut self, sides: [Bound; 2]) -> Result<Aligned> {
+    pub(super) fn align(&mut self, sides: [Bound; 2]) -> Result<Aligned> {
         let [left, right] = sides;
         if left.outputs.len() != right.outputs.len() {
             return fail(
@@ -154,25 +144,32 @@ impl Binder<'_> {
                 "each query of a UNION, INTERSECT or EXCEPT must have the same number of columns",
             );
         }
-        let mut maps = [Vec::new(), Vec::new()];
+
+        let mut left_values = Vec::new();
+        let mut right_values = Vec::new();
         let mut columns = Vec::new();
         let mut outputs = Vec::new();
         for (first, second) in left.outputs.into_iter().zip(right.outputs) {
             let column = self.common_column("UNION", &[&first.expr, &second.expr])?;
-            maps[0].push((column, self.convert(first.expr, column.ty)?));
-            maps[1].push((column, self.convert(second.expr, column.ty)?));
+            left_values.push((column, self.convert(first.expr, column.ty)?));
+            right_values.push((column, self.convert(second.expr, column.ty)?));
             columns.push(column);
             outputs.push(Output::new(first.name, column));
         }
-        let [first, second] = maps;
-        Ok(Aligned { plans: [left.plan.map(first), right.plan.map(second)], columns, outputs })
+        let plans = [left.plan.map(left_values), right.plan.map(right_values)];
+        Ok(Aligned { plans, columns, outputs })
     }
 
-    fn combine(&mut self, operation: SetOperation, all: bool, sides: [Bound; 2]) -> Result<Bound> {
+    pub(super) fn combine(
+        &mut self,
+        operation: SetOperation,
+        all: bool,
+        sides: [Bound; 2],
+    ) -> Result<Bound> {
         let Aligned { plans, outputs, .. } = self.align(sides)?;
-        let plan = match (operation, all) {
-            (SetOperation::Union, true) => Plan::new(Node::Union, plans.into()),
-            (SetOperation::Union, false) => Plan::new(Node::Union, plans.into())
+        let plan = match operation {
+            SetOperation::Union if all => Plan::new(Node::Union, plans.into()),
+            SetOperation::Union => Plan::new(Node::Union, plans.into())
                 .then(Node::Group(keys_of(&outputs)?, Vec::new())),
             _ => self.intersect_or_except(operation, all, plans, keys_of(&outputs)?)?,
         };
@@ -188,152 +185,36 @@ impl Binder<'_> {
         keys: Vec<Expr>,
     ) -> Result<Plan> {
         let is_left = self.new_column(BOOL, -1);
-        let marked = [(left, true), (right, false)]
-            .map(|(plan, flag)| plan.map(vec![(is_left, Expr::constant(BOOL, flag))]));
-        let counts = [true, false].map(|flag| {
-            let filter = Some(Expr::predicate(Op::Is(Some(flag)), [is_left.into()]));
-            (
-                self.new_column(INT8, -1),
-                Aggregate { filter, ..Aggregate::new(AggregateKind::Count, Vec::new()) },
-            )
-        });
+        let left = left.map(vec![(is_left, Expr::constant(BOOL, true))]);
+        let right = right.map(vec![(is_left, Expr::constant(BOOL, false))]);
+
+        let count_where_left_is = |truth| Aggregate {
+            filter: Some(Expr::predicate(Op::Is(Some(truth)), [is_left.into()])),
+            ..Aggregate::new(AggregateKind::Count, Vec::new())
+        };
+        let left_count = self.new_column(INT8, -1);
+        let right_count = self.new_column(INT8, -1);
+        let counts = vec![
+            (left_count, count_where_left_is(true)),
+            (right_count, count_where_left_is(false)),
+        ];
+
+        let counted = Plan::new(Node::Union, vec![left, right]).then(Node::Group(keys, counts));
+
+        // `EXCEPT` returns a row `left - right` times, and `INTERSECT` `least(left, right)` times.
+        // Without `ALL`, the left side counts each row at most once.
         let one = Expr::constant(INT8, 1);
         let least = Op::Extreme(std::cmp::Ordering::Less);
-        let [mut left, right] = counts.each_ref().map(|(column, _)| Expr::from(*column));
+        let mut left_count = Expr::from(left_count);
         if !all {
-            left = Expr::new(least.clone(), INT8, [left, one.clone()]);
+            left_count = Expr::new(least.clone(), INT8, [left_count, one.clone()]);
         }
+
         let times = match operation {
-            SetOperation::Except => self.call("-", vec![left, right])?,
-            _ => Expr::new(least, INT8, [left, right]),
+            SetOperation::Except => self.call("-", vec![left_count, right_count.into()])?,
+            _ => Expr::new(least, INT8, [left_count, right_count.into()]),
         };
         let (repeat, _) = self.set_call("generate_series", vec![one, times])?;
-        Ok(Plan::new(Node::Union, marked.into())
-            .then(Node::Group(keys, counts.into()))
-            .then(Node::Expand(vec![repeat], None)))
-    }
-
-    pub(super) fn with<T>(
-        &mut self,
-        with: &[Arc<syntax::Cte>],
-        bind: impl FnOnce(&mut Self) -> Result<T>,
-    ) -> Result<T> {
-        let mut names = std::collections::HashSet::new();
-        if let Some(duplicate) = with.iter().find(|cte| !names.insert(&cte.alias.name)) {
-            return fail(
-                SqlState::DUPLICATE_ALIAS,
-                format!("WITH query name \"{}\" specified more than once", duplicate.alias.name),
-            );
-        }
-        let outer_ctes = self.ctes.len();
-        let scopes = self.scopes.len();
-        self.ctes.extend(with.iter().map(|it| Cte {
-            definition: it.clone(),
-            scopes,
-            first: outer_ctes,
-            is_used: false,
-            is_ahead: false,
-            work: None,
-        }));
-        let bound = self.nested(bind)?;
-        self.ctes.truncate(outer_ctes);
-        Ok(bound)
-    }
-
-    pub(super) fn cte_named(&mut self, name: &Name) -> Result<Option<(Plan, Relation)>> {
-        let has_name =
-            |cte: &Cte| name.parts.len() == 1 && cte.definition.alias.name == name.last();
-        self.spend(self.ctes.len() / 16)?;
-        let Some(index) = self.ctes.iter().rposition(has_name) else { return Ok(None) };
-        let cte = self.ctes[index].clone();
-        self.ctes[index].is_used = true;
-        let bound = match &cte.work {
-            Some((work, outputs)) => self.work_table(*work, outputs),
-            None if cte.is_ahead => {
-                return unsupported(
-                    "a reference to a later WITH query, or recursion other than after UNION",
-                );
-            }
-            None => self.expand(index, &cte)?,
-        };
-        Ok(Some((
-            bound.plan,
-            Relation::new("", bound.outputs).renamed(Some(&cte.definition.alias))?,
-        )))
-    }
-
-    fn work_table(&mut self, work: u32, outputs: &[Output]) -> Bound {
-        let columns: Vec<_> =
-            outputs.iter().map(|it| self.new_column(it.expr.ty, it.expr.modifier)).collect();
-        let outputs = outputs
-            .iter()
-            .zip(&columns)
-            .map(|(output, column)| Output::new(&output.name, *column))
-            .collect();
-        Bound { plan: Plan::new(Node::WorkTable(work, columns), Vec::new()), outputs }
-    }
-
-    /// Plans a CTE, with only the names that were visible where it was defined.
-    fn expand(&mut self, index: usize, cte: &Cte) -> Result<Bound> {
-        let hidden_scopes = self.scopes.split_off(cte.scopes);
-        let hidden_ctes = self.ctes.split_off(index);
-        let ahead =
-            hidden_ctes.iter().filter(|it| it.first == cte.first && it.definition.is_recursive);
-        self.ctes.extend(ahead.map(|it| Cte { is_ahead: true, work: None, ..it.clone() }));
-        self.spend(self.ctes.len() / 16)?;
-        let may_repeat = hidden_scopes.iter().any(|scope| !scope.relations.is_empty())
-            || hidden_ctes.iter().any(|it| it.work.is_some());
-        let volatile_calls = self.volatile_calls;
-        let bound = match self.recursive(cte)? {
-            Some(bound) => bound,
-            None => self.query(&cte.definition.query).and_then(|bound| self.finalize(bound))?,
-        };
-        self.scopes.extend(hidden_scopes);
-        self.ctes.truncate(index);
-        self.ctes.extend(hidden_ctes);
-        if self.volatile_calls == volatile_calls || !(cte.is_used || may_repeat) {
-            return Ok(bound);
-        }
-        if cte.is_used || !bound.plan.outer_refs().is_empty() {
-            return unsupported(
-                "multiple references to a WITH query that calls a volatile function",
-            );
-        }
-        Ok(Bound { plan: bound.plan.then(Node::Index(Vec::new())), ..bound })
-    }
-
-    fn recursive(&mut self, cte: &Cte) -> Result<Option<Bound>> {
-        let query = &cte.definition.query;
-        let Body::Set { operation: SetOperation::Union, all, sides } = &query.body else {
-            return Ok(None);
-        };
-        if !cte.definition.is_recursive || !query.is_bare() {
-            return Ok(None);
-        }
-        let work = self.new_id();
-        let seed = self.query(&sides[0]).and_then(|bound| self.finalize(bound))?;
-        self.ctes.push(Cte {
-            work: Some((work, seed.outputs.clone())),
-            is_used: false,
-            ..cte.clone()
-        });
-        let step = self.query(&sides[1])?;
-        if !self.ctes.pop().is_some_and(|inner| inner.is_used) {
-            return self.combine(SetOperation::Union, *all, [seed, step]).map(Some);
-        }
-        let types: Vec<_> = seed.outputs.iter().map(|output| output.expr.ty).collect();
-        let Aligned { plans, columns, outputs } = self.align([seed, step])?;
-        if !columns.iter().map(|column| column.ty).eq(types) {
-            return fail(
-                SqlState::DATATYPE_MISMATCH,
-                "the columns of a recursive query must have the types of its non-recursive term; \
-                 cast them in that term",
-            );
-        }
-        let keys = if *all { None } else { Some(keys_of(&outputs)?) };
-        Ok(Some(Bound {
-            plan: Plan::new(Node::Recursive { work, columns, keys }, plans.into()),
-            outputs,
-        }))
+        Ok(counted.then(Node::Expand(vec![repeat], None)))
     }
 }

@@ -1,11 +1,12 @@
 //! Scopes: the names that are visible to an expression.
 
 use super::{Binder, Output};
-use crate::error::{Result, SqlError, SqlState};
+use crate::error::{Result, SqlState};
 use crate::sql::errors::{fail, unsupported};
 use crate::sql::expr::{Column, Expr};
 use crate::sql::syntax::{Alias, Name};
 
+/// A table, subquery or function in `FROM`, under the name by which expressions refer to it.
 #[derive(Clone)]
 pub struct Relation {
     pub name: String,
@@ -16,6 +17,7 @@ pub struct Relation {
     pub key: Vec<u32>,
 }
 
+/// The names that one `FROM` clause makes visible.
 #[derive(Clone, Default)]
 pub struct Scope {
     pub relations: Vec<Relation>,
@@ -42,10 +44,9 @@ impl Relation {
                 format!("table \"{}\" has fewer columns than its alias specifies", alias.name),
             );
         }
-        self.columns
-            .iter_mut()
-            .zip(&alias.columns)
-            .for_each(|(column, name)| column.name.clone_from(name));
+        for (column, name) in self.columns.iter_mut().zip(&alias.columns) {
+            column.name.clone_from(name);
+        }
         Ok(Self { name: alias.name.clone(), schema: None, ..self })
     }
 
@@ -64,6 +65,8 @@ impl From<Relation> for Scope {
 }
 
 impl Scope {
+    /// Appends another scope. Two relations may share a name only if they are tables of different
+    /// schemas.
     pub fn concat(mut self, other: Self) -> Result<Self> {
         for new in &other.relations {
             let is_other_schema = |old: &Relation| {
@@ -78,6 +81,7 @@ impl Scope {
                 );
             }
         }
+
         self.relations.extend(other.relations);
         self.columns.extend(other.columns);
         Ok(self)
@@ -85,15 +89,14 @@ impl Scope {
 
     /// Returns a column's qualified name, for error messages.
     pub fn describe(&self, id: u32) -> String {
-        let all = self
-            .relations
-            .iter()
-            .flat_map(|table| table.columns.iter().map(move |column| (table, column)));
-        let mut named =
-            all.filter(|(_, column)| column.expr.column().is_some_and(|column| column.id == id));
-        named
-            .next()
-            .map_or("?".to_owned(), |(table, column)| format!("{}.{}", table.name, column.name))
+        for relation in &self.relations {
+            for output in &relation.columns {
+                if output.expr.column().is_some_and(|column| column.id == id) {
+                    return format!("{}.{}", relation.name, output.name);
+                }
+            }
+        }
+        "?".to_owned()
     }
 }
 
@@ -134,12 +137,7 @@ impl Binder<'_> {
     fn find_column(&self, name: &Name) -> Result<Expr> {
         let qualifiers = &name.parts[..name.parts.len() - 1];
         let found = match qualifiers {
-            [] => self
-                .scopes
-                .iter()
-                .rev()
-                .find_map(|it| named(&it.columns, name.last()).transpose())
-                .transpose()?,
+            [] => self.find_unqualified(name.last())?,
             _ => named(&self.relation(qualifiers)?.columns, name.last())?,
         };
         match found {
@@ -152,18 +150,27 @@ impl Binder<'_> {
         }
     }
 
+    /// Finds a column in the innermost scope that has one of this name.
+    fn find_unqualified(&self, name: &str) -> Result<Option<&Output>> {
+        for scope in self.scopes.iter().rev() {
+            if let Some(column) = named(&scope.columns, name)? {
+                return Ok(Some(column));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the columns that `*` or `table.*` stands for.
     pub(super) fn star(&self, name: &Name) -> Result<Vec<Output>> {
         if !name.parts.is_empty() {
-            return Ok(self
+            let relation = self
                 .relation(&name.parts)
-                .map_err(|error| self.with_position(error, name.offset))?
-                .columns
-                .clone());
+                .map_err(|error| self.with_position(error, name.offset))?;
+            return Ok(relation.columns.clone());
         }
-        let scope = self.scopes.last().filter(|scope| !scope.relations.is_empty());
-        let columns = scope.map(|scope| scope.columns.clone());
-        columns.ok_or_else(|| {
-            SqlError::new(SqlState::SYNTAX_ERROR, "SELECT * with no tables specified is not valid")
-        })
+        match self.scopes.last() {
+            Some(scope) if !scope.relations.is_empty() => Ok(scope.columns.clone()),
+            _ => fail(SqlState::SYNTAX_ERROR, "SELECT * with no tables specified is not valid"),
+        }
     }
 }

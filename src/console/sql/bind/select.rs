@@ -19,34 +19,42 @@ struct Lists {
     having: Vec<Expr>,
 }
 
-/// Returns the name that PostgreSQL gives an output column, and whether a cast keeps that name.
-fn name_of(term: &Term) -> Option<(&str, bool)> {
+/// Returns the name that PostgreSQL gives an output column.
+fn output_name(target: &Target) -> &str {
+    target
+        .alias
+        .as_deref()
+        .or_else(|| own_name(&target.term))
+        .or_else(|| fallback_name(&target.term))
+        .unwrap_or("?column?")
+}
+
+/// Returns the name that a term keeps even inside a cast or the `ELSE` of a `CASE`.
+fn own_name(term: &Term) -> Option<&str> {
     match term {
-        Term::Column(name) => Some((name.last(), true)),
-        Term::Field(_, name) => Some((name, true)),
-        Term::Call(call) => Some((&call.name, true)),
-        Term::Exists(_) => Some(("exists", true)),
-        Term::Array(_) | Term::ArrayOf(_) => Some(("array", true)),
-        Term::Element(sides) => name_of(&sides[0]),
+        Term::Column(name) => Some(name.last()),
+        Term::Field(_, name) => Some(name),
+        Term::Call(call) => Some(&call.name),
+        Term::Exists(_) => Some("exists"),
+        Term::Array(_) | Term::ArrayOf(_) => Some("array"),
+        Term::Element(sides) => own_name(&sides[0]),
         Term::Subquery(query) => match &query.body {
-            Body::Select(select) => {
-                let Target { term, alias } = select.targets.first()?;
-                Some((
-                    alias.as_deref().or(name_of(term).map(|(name, _)| name)).unwrap_or("?column?"),
-                    true,
-                ))
-            }
+            Body::Select(select) => select.targets.first().map(output_name),
             _ => None,
         },
-        Term::Collate(term, _) => name_of(term),
-        Term::Cast(term, to) => {
-            name_of(term).filter(|(_, is_kept)| *is_kept).or(Some((&to.name, false)))
-        }
-        Term::Case { otherwise, .. } => otherwise
-            .as_deref()
-            .and_then(name_of)
-            .filter(|(_, is_kept)| *is_kept)
-            .or(Some(("case", false))),
+        Term::Collate(term, _) | Term::Cast(term, _) => own_name(term),
+        Term::Case { otherwise, .. } => otherwise.as_deref().and_then(own_name),
+        _ => None,
+    }
+}
+
+/// Names a term that has no name of its own after its outermost cast or `CASE`.
+fn fallback_name(term: &Term) -> Option<&str> {
+    match term {
+        Term::Element(sides) => fallback_name(&sides[0]),
+        Term::Collate(term, _) => fallback_name(term),
+        Term::Cast(_, to) => Some(&to.name),
+        Term::Case { .. } => Some("case"),
         _ => None,
     }
 }
@@ -71,49 +79,30 @@ impl Binder<'_> {
         Ok(bound)
     }
 
+    /// Adds the clauses after `FROM` to its plan, in the order in which SQL evaluates them.
     fn select_from(&mut self, plan: Plan, select: &Select, order: &[Order]) -> Result<Bound> {
         let mut plan = plan.filter(self.conditions("WHERE", select.filter.as_ref())?);
         let mut lists = self.lists(select, order)?;
-        let keys = select
-            .group
-            .iter()
-            .map(|term| self.group_term(term, &mut lists.outputs))
-            .collect::<Result<Vec<_>>>()?;
-        if !(keys.is_empty() && self.collected.aggregates.is_empty() && select.having.is_none()) {
-            let (grouped, grouping) = self.group(plan, keys)?;
-            let Collected { windows, sets, .. } = &mut self.collected;
-            let window_exprs = windows.iter_mut().flat_map(|it| {
-                let keys = it.order.iter_mut().map(|order| &mut order.key);
-                it.call
-                    .args
-                    .iter_mut()
-                    .chain(&mut it.call.filter)
-                    .chain(&mut it.partition)
-                    .chain(keys)
-            });
-            let set_exprs = sets.iter_mut().flat_map(|call| &mut call.args);
-            let listed = lists
-                .outputs
-                .iter_mut()
-                .map(|it| &mut it.expr)
-                .chain(&mut lists.order)
-                .chain(&mut lists.distinct);
-            listed
-                .chain(&mut lists.having)
-                .chain(window_exprs)
-                .chain(set_exprs)
-                .try_for_each(|expr| grouping.rewrite(expr))?;
-            plan = grouped.filter(std::mem::take(&mut lists.having));
+        let mut keys = Vec::new();
+        for term in &select.group {
+            keys.push(self.group_term(term, &mut lists.outputs)?);
+        }
+
+        let is_grouped =
+            !keys.is_empty() || !self.collected.aggregates.is_empty() || select.having.is_some();
+        if is_grouped {
+            plan = self.add_grouping(plan, keys, &mut lists)?;
         }
         if select.distinct.as_ref().is_some_and(|on| !on.is_empty())
             && !self.collected.sets.is_empty()
         {
             return unsupported("DISTINCT ON with set-returning functions");
         }
+
         plan = self.add_windows(plan);
         let sets = std::mem::take(&mut self.collected.sets);
         if !sets.is_empty() {
-            let columns: Vec<_> = sets.iter().flat_map(|it| it.columns.clone()).collect();
+            let columns: Vec<_> = sets.iter().flat_map(|call| call.columns.clone()).collect();
             if select.distinct.is_none() && !lists.order.iter().any(|key| key.reads_any(&columns)) {
                 plan = self.sort_before_sets(plan, &mut lists, order)?;
             }
@@ -122,12 +111,39 @@ impl Binder<'_> {
         self.finish(plan, lists, order, select.distinct.as_deref())
     }
 
+    /// Adds `GROUP BY` and `HAVING`, and makes all later expressions read groups instead of rows.
+    fn add_grouping(&mut self, plan: Plan, keys: Vec<Expr>, lists: &mut Lists) -> Result<Plan> {
+        let (grouped, grouping) = self.group(plan, keys)?;
+
+        let mut exprs: Vec<_> = lists.outputs.iter_mut().map(|output| &mut output.expr).collect();
+        exprs.extend(&mut lists.order);
+        exprs.extend(&mut lists.distinct);
+        exprs.extend(&mut lists.having);
+        for window in &mut self.collected.windows {
+            exprs.extend(&mut window.call.args);
+            exprs.extend(&mut window.call.filter);
+            exprs.extend(&mut window.partition);
+            exprs.extend(window.order.iter_mut().map(|order| &mut order.key));
+        }
+
+        for call in &mut self.collected.sets {
+            exprs.extend(&mut call.args);
+        }
+
+        for expr in exprs {
+            grouping.rewrite(expr)?;
+        }
+        Ok(grouped.filter(std::mem::take(&mut lists.having)))
+    }
+
     fn lists(&mut self, select: &Select, order: &[Order]) -> Result<Lists> {
         if select.group.len().max(order.len()).max(select.distinct.as_ref().map_or(0, Vec::len))
             > SQL_COLUMNS_MAX
         {
             return too_many_columns();
         }
+
+        // `HAVING` is bound first, so that any calls collected so far must be its own.
         let having = select
             .having
             .iter()
@@ -139,12 +155,16 @@ impl Binder<'_> {
                 "window functions and set-returning functions are not allowed in HAVING",
             );
         }
+
         let mut outputs = self.targets(&select.targets)?;
         let order = order
             .iter()
-            .map(|it| self.order_term(&it.term, &mut outputs))
+            .map(|item| self.order_term(&item.term, &mut outputs))
             .collect::<Result<Vec<_>>>()?;
-        order.chunks(1).for_each(|key| self.note_ordering(key));
+        for key in &order {
+            self.note_ordering(std::slice::from_ref(key));
+        }
+
         let distinct =
             select.distinct.iter().flatten().map(|term| self.order_term(term, &mut outputs));
         Ok(Lists { distinct: distinct.collect::<Result<_>>()?, outputs, order, having })
@@ -152,17 +172,15 @@ impl Binder<'_> {
 
     pub(super) fn targets(&mut self, targets: &[Target]) -> Result<Vec<Output>> {
         let mut outputs = Vec::new();
-        for Target { term, alias } in targets {
+        for target in targets {
+            let Target { term, alias } = target;
             match term {
                 Term::Star(name) => outputs.extend(self.star(name)?),
                 Term::Subquery(query) if alias.is_none() => {
                     outputs.push(self.query_as_value(query, SubqueryKind::Scalar)?)
                 }
                 _ => {
-                    let name = alias
-                        .as_deref()
-                        .or(name_of(term).map(|(name, _)| name))
-                        .unwrap_or("?column?");
+                    let name = output_name(target);
                     outputs.push(Output { name: name.to_owned(), expr: self.term(term)? });
                 }
             }
@@ -198,6 +216,7 @@ impl Binder<'_> {
             }
             _ => None,
         };
+
         let Some(index) = index else {
             return self.term(term).and_then(|expr| self.resolve_unknown(expr, TEXT));
         };
@@ -210,20 +229,22 @@ impl Binder<'_> {
     /// the same name.
     fn group_term(&mut self, term: &Term, outputs: &mut [Output]) -> Result<Expr> {
         let is_input = |name: &str| {
-            self.scopes.last().is_some_and(|it| it.columns.iter().any(|it| it.name == name))
+            self.scopes
+                .last()
+                .is_some_and(|scope| scope.columns.iter().any(|column| column.name == name))
         };
         let outputs = if matches!(term, Term::Column(name) if is_input(name.last())) {
             &mut []
         } else {
             outputs
         };
+
         let key = self.scalar_only("GROUP BY", |binder| binder.order_term(term, outputs))?;
         let Collected { aggregates, windows, sets, .. } = &self.collected;
-        let later =
-            aggregates.iter().map(|(column, _)| *column).chain(windows.iter().map(|it| it.column));
-        if key.reads_any(
-            &later.chain(sets.iter().flat_map(|it| it.columns.clone())).collect::<Vec<_>>(),
-        ) {
+        let mut computed_later: Vec<_> = aggregates.iter().map(|(column, _)| *column).collect();
+        computed_later.extend(windows.iter().map(|window| window.column));
+        computed_later.extend(sets.iter().flat_map(|call| &call.columns));
+        if key.reads_any(&computed_later) {
             return fail(
                 SqlState::GROUPING_ERROR,
                 "aggregate, window and set-returning functions are not allowed in GROUP BY",
@@ -258,7 +279,7 @@ impl Binder<'_> {
         let mut keys = originals.clone();
         let plan = self.compute(plan, keys.iter_mut());
         for output in &mut lists.outputs {
-            if let Some(index) = originals.iter().position(|it| *it == output.expr) {
+            if let Some(index) = originals.iter().position(|original| *original == output.expr) {
                 output.expr = keys[index].clone();
             }
         }
@@ -274,15 +295,19 @@ impl Binder<'_> {
         exprs: impl Iterator<Item = &'e mut Expr>,
     ) -> Plan {
         let mut computed: Vec<(Column, Expr)> = Vec::new();
-        for expr in exprs
-            .filter(|expr| expr.ty != UNKNOWN && !expr.column().is_some_and(|it| plan.has(it.id)))
-        {
+        for expr in exprs {
+            let is_available = expr.column().is_some_and(|column| plan.has(column.id));
+            // An untyped constant gets its type later, from a `UNION` or an `INSERT`.
+            if expr.ty == UNKNOWN || is_available {
+                continue;
+            }
             let column = self.new_column(expr.ty, expr.modifier);
             computed.push((column, std::mem::replace(expr, column.into())));
         }
         plan.map(computed)
     }
 
+    /// Computes the outputs, and adds `DISTINCT` and `ORDER BY`.
     fn finish(
         &mut self,
         plan: Plan,
@@ -292,11 +317,12 @@ impl Binder<'_> {
     ) -> Result<Bound> {
         let is_plain_distinct = distinct.is_some_and(<[_]>::is_empty);
         if is_plain_distinct {
-            lists.outputs.iter_mut().try_for_each(|it| {
-                self.resolve_unknown(it.expr.clone(), TEXT).map(|expr| it.expr = expr)
-            })?;
+            for output in &mut lists.outputs {
+                output.expr = self.resolve_unknown(output.expr.clone(), TEXT)?;
+            }
             lists.distinct = lists.outputs.iter().map(|output| output.expr.clone()).collect();
         }
+
         let leading = if is_plain_distinct { lists.order.len() } else { lists.distinct.len() };
         if !lists.order.iter().take(leading).all(|key| lists.distinct.contains(key)) {
             return fail(
@@ -304,6 +330,7 @@ impl Binder<'_> {
                 "SELECT DISTINCT expressions must match initial ORDER BY expressions",
             );
         }
+
         let originals: Vec<_> = lists.outputs.iter().map(|output| output.expr.clone()).collect();
         let mut plan = self.compute(plan, lists.outputs.iter_mut().map(|output| &mut output.expr));
         // Reuse output expressions instead of computing them again: `random()` would give a
@@ -311,9 +338,10 @@ impl Binder<'_> {
         let reused = |key: Expr| {
             originals
                 .iter()
-                .position(|it| *it == key)
+                .position(|original| *original == key)
                 .map_or(key, |index| lists.outputs[index].expr.clone())
         };
+
         let sort =
             lists.order.into_iter().zip(order).map(|(key, order)| sort_key(reused(key), order));
         let sort = sort.collect::<Result<_>>()?;
@@ -321,9 +349,11 @@ impl Binder<'_> {
             lists.distinct.into_iter().map(reused).map(group_key).collect::<Result<_>>()?,
             Vec::new(),
         );
+
         plan = match distinct {
             None => plan.sort(sort),
             Some([]) => plan.then(group).sort(sort),
+            // `DISTINCT ON` keeps the first row of each group, so the sort comes first.
             Some(_) => plan.sort(sort).then(group),
         };
         Ok(Bound { plan, outputs: lists.outputs })

@@ -13,6 +13,7 @@ use crate::sql::types::user::UserKind;
 use crate::sql::types::{BOOL, INT4, INT8, NUMERIC, TEXT, Type, UNKNOWN, Value, modifier};
 use std::sync::Arc;
 
+/// Optimizes a subquery's plan, and returns the operation that runs it.
 pub fn subquery(kind: SubqueryKind, plan: Plan, output: Expr) -> Op {
     let plan = optimize(plan, output.reads());
     Op::Subquery(kind, Arc::new(Subquery { outer_refs: plan.outer_refs(), plan, output }))
@@ -22,11 +23,13 @@ pub fn array_of(element: Type) -> Result<Type> {
     element.array().map_or_else(|| unsupported(format_args!("arrays of {element}")), Ok)
 }
 
+/// Parses a numeric constant as the first of `int4`, `int8` and `numeric` that can hold it.
 fn number(digits: &str) -> Result<(Type, Value)> {
-    Ok(match digits.parse::<i64>() {
-        Ok(number) => (if i32::try_from(number).is_ok() { INT4 } else { INT8 }, number.into()),
-        Err(_) => (NUMERIC, Numeric::parse(digits)?.into()),
-    })
+    match digits.parse::<i64>() {
+        Ok(number) if i32::try_from(number).is_ok() => Ok((INT4, number.into())),
+        Ok(number) => Ok((INT8, number.into())),
+        Err(_) => Ok((NUMERIC, Numeric::parse(digits)?.into())),
+    }
 }
 
 impl Binder<'_> {
@@ -73,7 +76,7 @@ impl Binder<'_> {
             Term::Array(elements) => self.array(elements),
             Term::Element(sides) => self.element(sides),
             Term::Field(record, field) => self.field(record, field),
-            Term::Collate(term, name) => self.term(term).and_then(|it| self.collate(it, name)),
+            Term::Collate(term, name) => self.term(term).and_then(|expr| self.collate(expr, name)),
             Term::Row(_) | Term::Star(_) => unsupported("whole-row values"),
             Term::Default => fail(SqlState::SYNTAX_ERROR, "DEFAULT is not allowed in this context"),
         }
@@ -81,7 +84,7 @@ impl Binder<'_> {
 
     fn null_test(&mut self, term: &Term) -> Result<Expr> {
         let expr = self.term(term)?;
-        if expr.ty.definition().is_some_and(|it| it.kind == UserKind::Composite) {
+        if expr.ty.definition().is_some_and(|definition| definition.kind == UserKind::Composite) {
             return unsupported(
                 "NULL tests of composite values, which test each field; cast to text",
             );
@@ -131,6 +134,7 @@ impl Binder<'_> {
         otherwise: Option<&Term>,
     ) -> Result<Expr> {
         let mut conditions = Vec::new();
+        // PostgreSQL considers the `ELSE` result first when it chooses the common type.
         let mut results = vec![self.term(otherwise.unwrap_or(&Term::Null))?];
         for [condition, result] in branches {
             conditions.push(match &operand {
@@ -141,21 +145,27 @@ impl Binder<'_> {
             });
             results.push(self.term(result)?);
         }
+
         let case = self.unified("CASE", Op::Case, results)?;
-        let pairs = conditions
-            .into_iter()
-            .zip(&case.args[1..])
-            .flat_map(|(when, then)| [when, then.clone()]);
-        Ok(Expr { args: pairs.chain([case.args[0].clone()]).collect(), ..case })
+        let mut args = Vec::new();
+        for (condition, result) in conditions.into_iter().zip(&case.args[1..]) {
+            args.push(condition);
+            args.push(result.clone());
+        }
+
+        let otherwise = case.args[0].clone();
+        args.push(otherwise);
+        Ok(Expr { args: args.into(), ..case })
     }
 
     fn explicit_cast(&mut self, term: &Term, type_name: &TypeName) -> Result<Expr> {
         let (ty, modifier) = self.type_named(type_name)?;
         let expr = match (term, ty.element()) {
+            // The elements of `ARRAY[…]::type[]` are cast one by one, and need no common type.
             (Term::Array(elements), Some(element)) => {
                 let elements = elements
                     .iter()
-                    .map(|it| self.term(it).and_then(|expr| self.cast(expr, (element, -1))));
+                    .map(|term| self.term(term).and_then(|expr| self.cast(expr, (element, -1))));
                 Expr::new(Op::Array, ty, elements.collect::<Result<Vec<_>>>()?)
             }
             _ => self.term(term)?,
@@ -183,12 +193,12 @@ impl Binder<'_> {
     }
 
     fn exists(&mut self, query: &Query) -> Result<Expr> {
-        Ok(Expr::predicate(
-            subquery(SubqueryKind::Exists, self.query(query)?.plan, Expr::constant(BOOL, true)),
-            [],
-        ))
+        let plan = self.query(query)?.plan;
+        let op = subquery(SubqueryKind::Exists, plan, Expr::constant(BOOL, true));
+        Ok(Expr::predicate(op, []))
     }
 
+    /// Binds a subquery that must return exactly one column.
     pub(super) fn one_column(&mut self, query: &Query) -> Result<(Plan, Output)> {
         let Bound { plan, outputs } = self.query(query)?;
         let Ok([output]) = <[_; 1]>::try_from(outputs) else {
@@ -197,6 +207,7 @@ impl Binder<'_> {
         Ok((plan, Output { expr: self.resolve_unknown(output.expr, TEXT)?, ..output }))
     }
 
+    /// Binds a scalar subquery or `ARRAY(subquery)`.
     pub(super) fn query_as_value(&mut self, query: &Query, kind: SubqueryKind) -> Result<Output> {
         let (plan, Output { name, expr }) = self.one_column(query)?;
         let ty = if kind == SubqueryKind::Array { array_of(expr.ty)? } else { expr.ty };

@@ -48,9 +48,11 @@ pub struct OnConflict {
 
 impl Change {
     pub fn exprs(&self) -> impl Iterator<Item = &Expr> {
-        self.values
+        let on_conflict = self
+            .conflict
             .iter()
-            .chain(self.conflict.iter().flat_map(|it| it.values.iter().chain(&it.conditions)))
+            .flat_map(|conflict| conflict.values.iter().chain(&conflict.conditions));
+        self.values.iter().chain(on_conflict)
     }
 
     fn check_accepts_value(&self, index: usize) -> Result {
@@ -75,6 +77,7 @@ impl Change {
         })
     }
 
+    /// Returns the indexes of the named columns. `code` is the error for a repeated name.
     fn indexes_of<'a>(
         &self,
         names: impl Iterator<Item = &'a String>,
@@ -125,6 +128,7 @@ impl Binder<'_> {
         })
     }
 
+    /// Fills in `change`. Returns the plan of the affected rows, and the scope for `RETURNING`.
     fn action(
         &mut self,
         action: &Action,
@@ -137,8 +141,10 @@ impl Binder<'_> {
                 change.is_overriding = *is_overriding;
                 let plan = self.bind_insert(change, columns, rows.as_deref())?;
                 change.is_overriding = false;
-                change.conflict =
-                    conflict.as_ref().map(|it| self.conflict(change, it, &relation)).transpose()?;
+                change.conflict = conflict
+                    .as_ref()
+                    .map(|clause| self.conflict(change, clause, &relation))
+                    .transpose()?;
                 Ok((plan, relation.into()))
             }
             Action::Change { assignments, from, filter } => {
@@ -156,6 +162,7 @@ impl Binder<'_> {
         }
     }
 
+    /// Scans the table to change with its row keys, joined with the `FROM` or `USING` clause.
     fn scan_target(
         &mut self,
         change: &mut Change,
@@ -185,6 +192,7 @@ impl Binder<'_> {
         })
     }
 
+    /// Parses and binds the text of a column's default. Without a default, the value is NULL.
     pub fn default_of(
         &mut self,
         name: &str,
@@ -205,6 +213,7 @@ impl Binder<'_> {
         }
     }
 
+    /// Binds the value, or `DEFAULT`, that is assigned to the column at `index`.
     fn value_for(&mut self, change: &Change, index: usize, term: &Term) -> Result<Expr> {
         let defined = &change.table.columns[index];
         let column = change.columns[index];
@@ -218,6 +227,7 @@ impl Binder<'_> {
                 ),
             };
         }
+
         change.check_accepts_value(index)?;
         let expr = self.scalar_only("column values", |binder| binder.term(term))?;
         self.coerce_to_column(&defined.name, (column.ty, column.modifier), expr)
@@ -229,12 +239,10 @@ impl Binder<'_> {
         change: &Change,
         assignments: &[(String, Term)],
     ) -> Result<Vec<Expr>> {
-        let mut row: Vec<Expr> = change
-            .columns
-            .iter()
-            .filter(|_| !assignments.is_empty())
-            .map(|it| (*it).into())
-            .collect();
+        if assignments.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut row: Vec<_> = change.columns.iter().copied().map(Expr::from).collect();
         let indexes =
             change.indexes_of(assignments.iter().map(|(name, _)| name), SqlState::SYNTAX_ERROR)?;
         for (index, (_, term)) in indexes.into_iter().zip(assignments) {
@@ -253,15 +261,17 @@ impl Binder<'_> {
             [] => (0..change.columns.len()).collect(),
             _ => change.indexes_of(names.iter(), SqlState::DUPLICATE_COLUMN)?,
         };
-        let check_width = |width: usize| match width == indexes.len()
-            || (width < indexes.len() && names.is_empty())
-        {
-            true => Ok(()),
-            false => fail(
+        let check_width = |width: usize| {
+            // Without a column list, the last columns may be left to their defaults.
+            if width == indexes.len() || (width < indexes.len() && names.is_empty()) {
+                return Ok(());
+            }
+            fail(
                 SqlState::SYNTAX_ERROR,
                 format!("INSERT has {width} expressions for {} target columns", indexes.len()),
-            ),
+            )
         };
+
         let Bound { plan, outputs } = match query.map(|query| (query, &query.body)) {
             None => Bound { plan: Plan::one_row(), outputs: Vec::new() },
             Some((query, Body::Values(rows))) if query.is_bare() => {
@@ -271,16 +281,17 @@ impl Binder<'_> {
             Some((query, _)) => {
                 let bound = self.query(query)?;
                 check_width(bound.outputs.len())?;
-                indexes[..bound.outputs.len()]
-                    .iter()
-                    .try_for_each(|index| change.check_accepts_value(*index))?;
+                for index in &indexes[..bound.outputs.len()] {
+                    change.check_accepts_value(*index)?;
+                }
                 bound
             }
         };
+
         for (index, column) in change.columns.clone().into_iter().enumerate() {
             let given = indexes
                 .iter()
-                .position(|it| *it == index)
+                .position(|target| *target == index)
                 .and_then(|position| outputs.get(position));
             let name = &change.table.columns[index].name;
             let to = (column.ty, column.modifier);
@@ -314,6 +325,8 @@ impl Binder<'_> {
         Ok(Bound { plan: Plan::new(Node::Values(columns, rows), Vec::new()), outputs })
     }
 
+    /// Binds `ON CONFLICT`. Its target must be the primary key, which is a table's only unique
+    /// constraint.
     fn conflict(
         &mut self,
         change: &Change,
@@ -331,16 +344,16 @@ impl Binder<'_> {
                 "there is no unique or exclusion constraint matching the ON CONFLICT specification",
             );
         }
-        if let Some(name) = conflict
-            .constraint
-            .as_ref()
-            .filter(|it| key.is_empty() || **it != format!("{}_pkey", table.name))
+
+        if let Some(name) = &conflict.constraint
+            && (key.is_empty() || *name != format!("{}_pkey", table.name))
         {
             return fail(
                 SqlState::UNDEFINED_OBJECT,
                 format!("constraint \"{name}\" for table \"{}\" does not exist", table.name),
             );
         }
+
         let excluded: Vec<_> =
             change.columns.iter().map(|column| Column { id: self.new_id(), ..*column }).collect();
         let outputs = target
@@ -351,12 +364,11 @@ impl Binder<'_> {
             .collect();
         let scope =
             Scope::from(target.clone()).concat(Relation::new("excluded", outputs).into())?;
-        let ((values, conditions), _) = self.within(scope, |binder| {
-            Ok((
-                binder.assigned_row(change, &conflict.assignments)?,
-                binder.conditions("WHERE", conflict.filter.as_ref())?,
-            ))
+        let (on_conflict, _) = self.within(scope, |binder| {
+            let values = binder.assigned_row(change, &conflict.assignments)?;
+            let conditions = binder.conditions("WHERE", conflict.filter.as_ref())?;
+            Ok(OnConflict { excluded, values, conditions })
         })?;
-        Ok(OnConflict { excluded, values, conditions })
+        Ok(on_conflict)
     }
 }

@@ -39,12 +39,14 @@ impl Parser<'_> {
         self.term_above(Level::Lowest)
     }
 
+    /// Parses an expression up to the first operator that binds no tighter than `floor`.
     pub fn term_above(&mut self, floor: Level) -> Result<Term> {
         self.nested(|parser| {
             let mut left = parser.prefixed()?;
             while let Some(level) = parser.level().filter(|level| *level > floor) {
                 left = parser.infix(left, level)?;
                 parser.grow()?;
+                // Comparisons do not associate: `a < b < c` is a syntax error.
                 if level == Level::Comparison && parser.level() == Some(level) {
                     return Err(parser.unexpected());
                 }
@@ -53,6 +55,7 @@ impl Parser<'_> {
         })
     }
 
+    /// Returns the precedence of the infix or postfix operator that comes next, if any.
     fn level(&self) -> Option<Level> {
         let is_pattern = |word| matches!(word, "between" | "in" | "like" | "ilike" | "similar");
         Some(match self.peek(0) {
@@ -74,6 +77,7 @@ impl Parser<'_> {
         })
     }
 
+    /// Parses a prefix operator with its operand, or else a primary expression.
     fn prefixed(&mut self) -> Result<Term> {
         let level = match self.peek(0) {
             "not" => Level::Not,
@@ -93,6 +97,7 @@ impl Parser<'_> {
         })
     }
 
+    /// Parses an operator, which may be written as `OPERATOR(pg_catalog.+)`.
     fn operator(&mut self) -> Result<String> {
         if !self.eat("operator") {
             return Ok(self.advance());
@@ -151,6 +156,7 @@ impl Parser<'_> {
         Ok(Term::Operator(operator, vec![left, right]))
     }
 
+    /// Parses `IS [NOT] …`, `ISNULL` or `NOTNULL`.
     fn test(&mut self, left: Term) -> Result<Term> {
         let word = self.advance();
         let is_negated = word == "notnull" || (word == "is" && self.eat("not"));
@@ -165,6 +171,7 @@ impl Parser<'_> {
         Ok(negated_if(is_negated, test))
     }
 
+    /// Parses `[NOT] BETWEEN`, `IN`, `LIKE` or `ILIKE`.
     fn pattern(&mut self, left: Term) -> Result<Term> {
         let is_negated = self.eat("not");
         self.reject_clauses(&["similar to", "between symmetric"])?;
@@ -177,6 +184,7 @@ impl Parser<'_> {
                 query @ Term::Subquery(_) => {
                     Term::Any { operator: "=".into(), sides: Box::new([left, query]), all: false }
                 }
+                // The list looks like a row. In `(a, b) IN ((1, 2))`, it is a single item.
                 Term::Row(items)
                     if !matches!(left, Term::Row(_))
                         || matches!(items.first(), Some(Term::Row(_))) =>
@@ -186,14 +194,19 @@ impl Parser<'_> {
                 item => Term::In(Box::new(left), vec![item]),
             }
         } else {
-            let operator =
-                if self.eat("ilike") { "~~*" } else { self.expect("like").map(|()| "~~")? };
+            let operator = if self.eat("ilike") {
+                "~~*"
+            } else {
+                self.expect("like")?;
+                "~~"
+            };
             let operator = if is_negated { format!("!{operator}") } else { operator.to_owned() };
             return self.right_side(operator, left, Level::Pattern);
         };
         Ok(negated_if(is_negated, test))
     }
 
+    /// Parses a cast with `::`, a field or a subscript.
     fn suffix(&mut self, left: Term) -> Result<Term> {
         if self.eat("::") {
             return Ok(Term::Cast(Box::new(left), self.type_name()?));
@@ -202,6 +215,7 @@ impl Parser<'_> {
             self.reject_clauses(&["*"])?;
             return Ok(Term::Field(Box::new(left), self.label()?));
         }
+
         self.expect("[")?;
         let index = if self.is_at(":") { Term::Null } else { self.term()? };
         if self.is_at(":") || self.is_at("] [") {

@@ -48,6 +48,7 @@ pub struct TypeName {
     pub is_array: bool,
 }
 
+/// An expression as it was written, before its names and types are resolved.
 #[derive(Debug)]
 pub enum Term {
     Null,
@@ -172,6 +173,7 @@ pub struct Select {
     pub windows: Vec<(String, Arc<Window>)>,
 }
 
+/// An item of a select list or of `RETURNING`.
 #[derive(Debug)]
 pub struct Target {
     pub term: Term,
@@ -184,6 +186,7 @@ pub struct Alias {
     pub columns: Vec<String>,
 }
 
+/// An item of a `FROM` clause. A comma is an inner join without a condition.
 #[derive(Debug)]
 pub enum Source {
     Table { name: Name, alias: Option<Alias>, is_only: bool },

@@ -21,8 +21,9 @@ pub fn parse_expression(text: &str, depth_max: usize) -> Result<Term> {
 }
 
 pub fn parse_name(text: &str) -> Result<Name> {
-    let parts =
-        account::scoped(|| Parser::parse_all(text, 1, |it| it.separated(".", Parser::label)))?;
+    let parts = account::scoped(|| {
+        Parser::parse_all(text, 1, |parser| parser.separated(".", Parser::label))
+    })?;
     Ok(Name { parts, offset: 0 })
 }
 
@@ -88,8 +89,10 @@ impl<'a> Parser<'a> {
         let mut parser = Self::from_tokens(text, tokens(text)?, 0, nesting);
         let parsed = read(&mut parser).and_then(|parsed| {
             while parser.eat(";") {}
-            parser.end().map(|()| parsed)
+            parser.end()?;
+            Ok(parsed)
         });
+
         if parsed.as_ref().is_err_and(|error| error.code == SqlState::SYNTAX_ERROR) {
             parser.reject_clauses(&OTHER_SYNTAX)?;
             // The first word may have been taken for a name.
@@ -128,10 +131,37 @@ impl<'a> Parser<'a> {
 
     /// Fails with an error that names the clause if one of these unsupported clauses comes next.
     pub fn reject_clauses(&self, clauses: &[&str]) -> Result {
-        clauses
-            .iter()
-            .find(|clause| self.is_at(clause))
-            .map_or(Ok(()), |clause| unsupported(clause.to_uppercase()))
+        match clauses.iter().find(|clause| self.is_at(clause)) {
+            Some(clause) => unsupported(clause.to_uppercase()),
+            None => Ok(()),
+        }
+    }
+
+    /// Consumes the first of these phrases that comes next, and returns what it stands for.
+    pub fn eat_choice<T: Copy>(&mut self, choices: &[(&str, T)]) -> Option<T> {
+        for (words, meaning) in choices {
+            if self.eat(words) {
+                return Some(*meaning);
+            }
+        }
+        None
+    }
+
+    /// Consumes at most one of these phrases, which have no effect in the console.
+    pub fn skip_one_of(&mut self, phrases: &[&str]) {
+        for words in phrases {
+            if self.eat(words) {
+                return;
+            }
+        }
+    }
+
+    /// Consumes `words` or their opposite, which is the default. Returns whether it was `words`.
+    pub fn eat_or_default(&mut self, words: &str, default: &str) -> bool {
+        if self.eat(default) {
+            return false;
+        }
+        self.eat(words)
     }
 
     /// Parses an optional clause that begins with these words.
@@ -171,8 +201,11 @@ impl<'a> Parser<'a> {
 
     pub fn integer(&mut self) -> Result<i32> {
         let sign = if self.eat("-") { -1 } else { 1 };
-        let number = self.peek_value().filter(|_| self.class(0) == Some(Class::Number));
-        let number = number
+        if self.class(0) != Some(Class::Number) {
+            return Err(self.unexpected());
+        }
+        let number = self
+            .peek_value()
             .and_then(|digits| digits.parse::<i32>().ok())
             .ok_or_else(|| self.unexpected())?;
         self.next += 1;
@@ -184,7 +217,7 @@ impl<'a> Parser<'a> {
     }
 
     pub fn type_name(&mut self) -> Result<TypeName> {
-        let spelled = SPELLINGS.iter().find(|(words, _)| self.eat(words)).map(|(_, name)| *name);
+        let spelled = self.eat_choice(&SPELLINGS);
         let (schema, mut name) = match spelled {
             Some(name) => (None, name.to_owned()),
             None => {
@@ -193,25 +226,36 @@ impl<'a> Parser<'a> {
                 (schema.map(str::to_owned), name.last().to_owned())
             }
         };
+
         if name == "interval" && self.is_at_interval_field() {
             return unsupported("interval field qualifiers in a type name");
         }
+
         let mut modifiers = self.optional_list(Self::integer)?;
         match spelled {
             Some("bpchar") if modifiers.is_empty() => modifiers.push(1),
-            Some("float8") if modifiers.pop().is_some_and(|bits| bits <= 24) => {
-                name = "float4".into()
+            Some("float8") => {
+                // The precision of `float(p)` selects the type, and is not a modifier.
+                let precision = modifiers.pop();
+                if precision.is_some_and(|bits| bits <= 24) {
+                    name = "float4".into();
+                }
             }
-            Some("time" | "timestamp")
-                if !self.eat("without time zone") && self.eat("with time zone") =>
-            {
-                name += "tz"
+            Some("time" | "timestamp") => {
+                let has_zone = self.eat_or_default("with time zone", "without time zone");
+                if has_zone {
+                    name += "tz";
+                }
             }
             _ => {}
         }
+
+        // As in PostgreSQL, the declared sizes and dimensions of an array are ignored.
         let mut is_array = self.eat("array");
         while self.eat("[") {
-            self.next += usize::from(self.class(0) == Some(Class::Number));
+            if self.class(0) == Some(Class::Number) {
+                self.next += 1;
+            }
             self.expect("]")?;
             is_array = true;
         }

@@ -30,12 +30,14 @@ impl Parser<'_> {
         }
     }
 
+    /// Parses a subquery, a row, or a single expression in parentheses.
     pub fn in_parentheses(&mut self) -> Result<Term> {
         self.enclosed(|parser| {
             if parser.is_at_query() {
                 return Ok(Term::Subquery(Box::new(parser.query()?)));
             }
             match <[Term; 1]>::try_from(parser.separated(",", Self::term)?) {
+                // The query may continue, as in `((SELECT 1) UNION SELECT 2)`.
                 Ok([Term::Subquery(first)]) => {
                     Ok(Term::Subquery(Box::new(parser.query_from(*first)?)))
                 }
@@ -45,6 +47,8 @@ impl Parser<'_> {
         })
     }
 
+    /// Parses an expression that starts with a keyword. For any other word, consumes nothing and
+    /// returns `None`.
     fn keyword(&mut self) -> Result<Option<Term>> {
         let word = self.advance();
         let is_called = self.is_at("(");
@@ -87,6 +91,7 @@ impl Parser<'_> {
         }))
     }
 
+    /// Parses what starts with a name: a typed constant, a call, a column or `table.*`.
     fn named(&mut self) -> Result<Term> {
         if let Some(constant) = self.typed_constant()? {
             return Ok(constant);
@@ -101,13 +106,16 @@ impl Parser<'_> {
     /// Parses a constant such as `date '2026-01-01'`.
     fn typed_constant(&mut self) -> Result<Option<Term>> {
         let start = self.next;
-        let Some(mut type_name) =
-            self.type_name().ok().filter(|_| self.class(0) == Some(Class::Text))
-        else {
-            self.next = start;
-            return Ok(None);
+        let mut type_name = match self.type_name() {
+            Ok(name) if self.class(0) == Some(Class::Text) => name,
+            _ => {
+                self.next = start;
+                return Ok(None);
+            }
         };
+
         let mut text = self.advance();
+        // In `char 'abc'`, unlike elsewhere, `char` does not mean `char(1)`.
         if type_name.name == "bpchar" && self.next == start + 2 {
             type_name.modifiers.clear();
         }
@@ -131,16 +139,18 @@ impl Parser<'_> {
     fn call(&mut self, name: String) -> Result<Call> {
         self.expect("(")?;
         let mut call =
-            Call { name, is_distinct: !self.eat("all") && self.eat("distinct"), ..Call::default() };
+            Call { name, is_distinct: self.eat_or_default("distinct", "all"), ..Call::default() };
         if !self.is_at(")") {
             call.arguments = self.separated(",", |parser| {
                 if matches!(parser.peek(1), "=>" | ":" | ":=") {
                     return unsupported("named arguments");
                 }
-                parser.reject_clauses(&["variadic"]).and_then(|()| parser.term())
+                parser.reject_clauses(&["variadic"])?;
+                parser.term()
             })?;
             call.order = self.list_after("order by", Self::order)?;
         }
+
         self.expect(")")?;
         if call.order.is_empty() && self.eat("within group") {
             call.order = self.enclosed(|parser| parser.list_after("order by", Self::order))?;
@@ -158,10 +168,11 @@ impl Parser<'_> {
         if !self.is_at("(") {
             return Ok(Window { base: Some(self.identifier()?), ..Window::default() });
         }
+
         self.enclosed(|parser| {
             let has_base = parser.is_at_identifier()
                 && !matches!(parser.peek(0), "partition" | "rows" | "range" | "groups");
-            let base = has_base.then(|| parser.advance());
+            let base = if has_base { Some(parser.advance()) } else { None };
             let partition = parser.list_after("partition by", Self::term)?;
             let order = parser.list_after("order by", Self::order)?;
             let frame = if matches!(parser.peek(0), "rows" | "range") {
@@ -178,13 +189,13 @@ impl Parser<'_> {
         let with_peers = self.advance() == "range";
         let is_between = self.eat("between");
         let (start, start_side) = self.frame_bound("unbounded preceding", with_peers)?;
-        let (end, end_side) = match is_between {
-            true => self
-                .expect("and")
-                .and_then(|()| self.frame_bound("unbounded following", with_peers))?,
-            false => (Some(0), Ordering::Equal),
+        let (end, end_side) = if is_between {
+            self.expect("and")?;
+            self.frame_bound("unbounded following", with_peers)?
+        } else {
+            (Some(0), Ordering::Equal)
         };
-        if start.and(end).is_some() && start_side > end_side {
+        if start.is_some() && end.is_some() && start_side > end_side {
             return fail(SqlState::WINDOWING_ERROR, "frame cannot end before it starts");
         }
         Ok(Frame { with_peers, start, end })
@@ -202,14 +213,17 @@ impl Parser<'_> {
         if self.eat("current row") {
             return Ok((Some(0), Ordering::Equal));
         }
+
         if with_peers || self.class(0) != Some(Class::Number) {
             return unsupported("window frame offsets, except for integer constants with ROWS");
         }
+
         let rows = i64::from(self.integer()?);
         if self.eat("preceding") {
             Ok((Some(-rows), Ordering::Less))
         } else {
-            self.expect("following").map(|()| (Some(rows), Ordering::Greater))
+            self.expect("following")?;
+            Ok((Some(rows), Ordering::Greater))
         }
     }
 
@@ -234,7 +248,8 @@ impl Parser<'_> {
             return unsupported("multidimensional arrays");
         }
         let elements = self.list_after("[", Self::term)?;
-        self.expect("]").map(|()| Term::Array(elements))
+        self.expect("]")?;
+        Ok(Term::Array(elements))
     }
 
     fn cast(&mut self) -> Result<Term> {
@@ -259,14 +274,19 @@ impl Parser<'_> {
         let mut arguments = self.separated(",", Self::term)?;
         let from = self.after("from", Self::term)?;
         let length = self.after("for", Self::term)?;
-        arguments.extend(from.or_else(|| length.is_some().then(|| Term::Number("1".into()))));
+        if let Some(from) = from {
+            arguments.push(from);
+        } else if length.is_some() {
+            arguments.push(Term::Number("1".into()));
+        }
         arguments.extend(length);
         Ok(call("substring", arguments))
     }
 
     fn trim(&mut self) -> Result<Term> {
         let sides = [("leading", "ltrim"), ("trailing", "rtrim"), ("both", "btrim")];
-        let name = sides.iter().find(|(side, _)| self.eat(side)).map_or("btrim", |(_, name)| name);
+        let name = self.eat_choice(&sides).unwrap_or("btrim");
+        // `trim(characters FROM text)` is `btrim(text, characters)`.
         let first = if self.is_at("from") { Vec::new() } else { self.separated(",", Self::term)? };
         let mut arguments = self.list_after("from", Self::term)?;
         arguments.extend(first);

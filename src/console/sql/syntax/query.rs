@@ -44,11 +44,12 @@ impl Parser<'_> {
         self.nested(|parser| {
             let first = parser.operand()?;
             let query = parser.query_from(first)?;
-            Ok(match (with.is_empty(), query.with.is_empty()) {
-                (true, _) => query,
-                (false, true) => Query { with, ..query },
-                (false, false) => Query { with, ..query.into_bare() },
-            })
+            if with.is_empty() {
+                return Ok(query);
+            }
+            // A query in parentheses may have a `WITH` clause of its own.
+            let query = if query.with.is_empty() { query } else { query.into_bare() };
+            Ok(Query { with, ..query })
         })
     }
 
@@ -58,7 +59,7 @@ impl Parser<'_> {
             self.list_after(if is_recursive { "with recursive" } else { "with" }, |parser| {
                 let alias = Alias { name: parser.identifier()?, columns: parser.column_names()? };
                 parser.expect("as")?;
-                let _hint = parser.eat("materialized") || parser.eat("not materialized");
+                parser.skip_one_of(&["materialized", "not materialized"]);
                 if matches!(parser.peek(1), "insert" | "update" | "delete") {
                     return unsupported("writes in WITH");
                 }
@@ -76,12 +77,13 @@ impl Parser<'_> {
         while matches!(self.peek(0), "union" | "except") {
             let operation =
                 if self.advance() == "union" { SetOperation::Union } else { SetOperation::Except };
-            let all = !self.eat("distinct") && self.eat("all");
+            let all = self.eat_or_default("all", "distinct");
             let right = self
                 .nested(|parser| parser.operand().and_then(|first| parser.intersections(first)))?;
             query = Query::new(Body::Set { operation, all, sides: Box::new([query, right]) });
             self.grow()?;
         }
+
         if matches!(self.peek(0), "order" | "limit" | "offset" | "fetch") {
             query = query.into_bare();
             query.order = self.list_after("order by", Self::order)?;
@@ -91,9 +93,10 @@ impl Parser<'_> {
         Ok(query)
     }
 
+    /// Parses any `INTERSECT`s after an operand. They bind tighter than `UNION` and `EXCEPT`.
     fn intersections(&mut self, mut query: Query) -> Result<Query> {
         while self.eat("intersect") {
-            let all = !self.eat("distinct") && self.eat("all");
+            let all = self.eat_or_default("all", "distinct");
             let sides = Box::new([query, self.nested(Self::operand)?]);
             query = Query::new(Body::Set { operation: SetOperation::Intersect, all, sides });
             self.grow()?;
@@ -101,6 +104,7 @@ impl Parser<'_> {
         Ok(query)
     }
 
+    /// Parses `LIMIT` or `FETCH`, and `OFFSET`, in either order.
     fn limits(&mut self, query: &mut Query) -> Result {
         loop {
             if query.limit.is_none() && self.eat("limit") {
@@ -108,12 +112,12 @@ impl Parser<'_> {
             } else if query.limit.is_none() && (self.eat("fetch first") || self.eat("fetch next")) {
                 let is_one = matches!(self.peek(0), "row" | "rows");
                 query.limit = Some(if is_one { Term::Number("1".into()) } else { self.term()? });
-                let _noise = self.eat("row") || self.eat("rows");
+                self.skip_one_of(&["row", "rows"]);
                 self.reject_clauses(&["with ties"])?;
                 self.expect("only")?;
             } else if query.offset.is_none() && self.eat("offset") {
                 query.offset = Some(self.term()?);
-                let _noise = self.eat("row") || self.eat("rows");
+                self.skip_one_of(&["row", "rows"]);
             } else {
                 return Ok(());
             }
@@ -123,11 +127,13 @@ impl Parser<'_> {
     pub fn order(&mut self) -> Result<Order> {
         let term = self.term()?;
         self.reject_clauses(&["using"])?;
-        let descending = !self.eat("asc") && self.eat("desc");
-        let nulls_first = self.eat("nulls first") || (!self.eat("nulls last") && descending);
+        let descending = self.eat_or_default("desc", "asc");
+        let nulls_first =
+            self.eat_choice(&[("nulls first", true), ("nulls last", false)]).unwrap_or(descending);
         Ok(Order { term, descending, nulls_first })
     }
 
+    /// Parses `SELECT`, `TABLE`, `VALUES` or a query in parentheses.
     fn operand(&mut self) -> Result<Query> {
         let select = if self.eat("select") {
             self.select()?
@@ -155,13 +161,14 @@ impl Parser<'_> {
 
     fn select(&mut self) -> Result<Select> {
         let mut select = Select::default();
-        if !self.eat("all") && self.eat("distinct") {
+        if self.eat_or_default("distinct", "all") {
             select.distinct =
                 Some(if self.eat("on") { self.enclosed_list(Self::term)? } else { Vec::new() });
         }
         if self.class(0).is_some() && !matches!(self.peek(0), "from" | "where" | ")" | ";") {
             select.targets = self.separated(",", Self::target)?;
         }
+
         self.reject_clauses(&["into"])?;
         select.from = self.after("from", Self::sources)?;
         select.filter = self.after("where", Self::term)?;
@@ -169,6 +176,7 @@ impl Parser<'_> {
             parser.reject_clauses(&["rollup (", "cube (", "grouping sets", "( )"])?;
             parser.term()
         })?;
+
         select.having = self.after("having", Self::term)?;
         select.windows = self.list_after("window", |parser| {
             let name = parser.identifier()?;
@@ -215,19 +223,20 @@ impl Parser<'_> {
             let is_natural = self.eat("natural");
             let kinds =
                 [("left", JoinKind::Left), ("right", JoinKind::Right), ("full", JoinKind::Full)];
-            let kind = kinds
-                .iter()
-                .find(|(word, _)| self.eat(word))
-                .map_or(JoinKind::Inner, |(_, kind)| *kind);
+            let kind = self.eat_choice(&kinds).unwrap_or(JoinKind::Inner);
             self.eat(if kind == JoinKind::Inner { "inner" } else { "outer" });
             self.expect("join")?;
             let right =
                 self.nested(if is_cross || is_natural { Self::source } else { Self::joined })?;
-            let on = match (is_cross, is_natural) {
-                (true, _) => JoinOn::Nothing,
-                (_, true) => JoinOn::Natural,
-                _ if self.eat("using") => JoinOn::Using(self.enclosed_list(Self::identifier)?),
-                _ => JoinOn::Condition(self.expect("on").and_then(|()| self.term())?),
+            let on = if is_cross {
+                JoinOn::Nothing
+            } else if is_natural {
+                JoinOn::Natural
+            } else if self.eat("using") {
+                JoinOn::Using(self.enclosed_list(Self::identifier)?)
+            } else {
+                self.expect("on")?;
+                JoinOn::Condition(self.term()?)
             };
             left = Source::Join { kind, sides: Box::new([left, right]), on };
             self.grow()?;
@@ -238,25 +247,33 @@ impl Parser<'_> {
     fn source(&mut self) -> Result<Source> {
         let is_lateral = self.eat("lateral");
         if self.eat("(") {
-            let query = match self.is_at_query() {
-                true => self.query()?,
-                false => match self.nested(Self::joined)? {
+            let query = if self.is_at_query() {
+                self.query()?
+            } else {
+                match self.nested(Self::joined)? {
+                    // The query may continue, as in `((SELECT 1) UNION SELECT 2)`.
                     Source::Query { query, alias: None, .. } => self.query_from(*query)?,
                     join => {
                         self.expect(")")?;
-                        return self
-                            .alias()?
-                            .map_or(Ok(join), |_| unsupported("an alias for a join"));
+                        if self.alias()?.is_some() {
+                            return unsupported("an alias for a join");
+                        }
+                        return Ok(join);
                     }
-                },
+                }
             };
             self.expect(")")?;
             return Ok(Source::Query { query: Box::new(query), alias: self.alias()?, is_lateral });
         }
+
         let is_only = self.eat("only");
         let name =
             if is_only && self.is_at("(") { self.enclosed(Self::name)? } else { self.name()? };
-        let _with_children = !is_only && self.eat("*");
+        if !is_only {
+            // A star asks for the table's children, which is the default.
+            self.eat("*");
+        }
+
         if self.is_at("(") {
             let call = Box::new(self.call_of(&name)?);
             return Ok(Source::Function {
@@ -265,6 +282,7 @@ impl Parser<'_> {
                 alias: self.alias()?,
             });
         }
+
         let alias = self.alias()?;
         self.reject_clauses(&["tablesample"])?;
         Ok(Source::Table { name, alias, is_only })

@@ -26,6 +26,7 @@ const SERIALS: [([&str; 2], &str); 3] = [
 ];
 
 impl Parser<'_> {
+    /// Consumes `EXPLAIN`, and returns whether it was there.
     pub fn explain(&mut self) -> Result<bool> {
         if !self.eat("explain") {
             return Ok(false);
@@ -47,14 +48,16 @@ impl Parser<'_> {
         if self.eat("drop table") {
             let if_exists = self.eat("if exists");
             let tables = self.separated(",", Self::name)?;
-            let _nothing_depends = self.eat("cascade") || self.eat("restrict");
+            self.skip_one_of(&["cascade", "restrict"]);
             return Ok(Parsed::Definition(Definition::Drop { tables, if_exists }));
         }
+
         if COMMANDS.contains(&self.peek(0)) {
             let object =
                 if matches!(self.peek(0), "create" | "drop" | "alter") { self.peek(1) } else { "" };
             return unsupported(format!("{} {object}", self.peek(0)).trim_end().to_uppercase());
         }
+
         let with = self.with()?;
         if matches!(self.peek(0), "insert" | "update" | "delete" | "truncate") {
             return Ok(Parsed::Write(Box::new(self.write(with)?)));
@@ -68,8 +71,11 @@ impl Parser<'_> {
         match verb.as_str() {
             "insert" => self.expect("into")?,
             "delete" => self.expect("from")?,
-            _ => _ = self.eat("table"),
+            _ => {
+                self.eat("table");
+            }
         }
+
         self.eat("only");
         let table = self.name()?;
         let may_omit_as = matches!(verb.as_str(), "update" | "delete") && !self.is_at("set");
@@ -82,12 +88,18 @@ impl Parser<'_> {
                 return unsupported("RESTART IDENTITY; use setval instead");
             }
             "truncate" => Action::Truncate,
+            "update" => Action::Change {
+                assignments: self.assignments()?,
+                from: self.after("from", Self::sources)?,
+                filter: self.after("where", Self::term)?,
+            },
             _ => Action::Change {
-                assignments: if verb == "update" { self.assignments()? } else { Vec::new() },
-                from: self.after(if verb == "update" { "from" } else { "using" }, Self::sources)?,
+                assignments: Vec::new(),
+                from: self.after("using", Self::sources)?,
                 filter: self.after("where", Self::term)?,
             },
         };
+
         Ok(Write {
             with,
             table,
@@ -98,6 +110,7 @@ impl Parser<'_> {
     }
 
     fn insert(&mut self) -> Result<Action> {
+        // A parenthesis may start either the column list or the query.
         let is_query =
             matches!(self.peek(1), "select" | "with" | "table" | "(") || self.is_at("( values (");
         let columns = if is_query { Vec::new() } else { self.column_names()? };
@@ -123,6 +136,7 @@ impl Parser<'_> {
                 "ON CONFLICT DO UPDATE requires inference specification or constraint name",
             ));
         }
+
         self.expect("do update")?;
         Ok(Conflict {
             columns,
@@ -137,12 +151,14 @@ impl Parser<'_> {
         Ok(self.separated(",", Self::assignment)?.into_iter().flatten().collect())
     }
 
+    /// Parses `a = x` or `(a, b) = (x, y)`.
     fn assignment(&mut self) -> Result<Vec<(String, Term)>> {
         let is_row = self.is_at("(");
         let columns = if is_row { self.column_names()? } else { vec![self.identifier()?] };
         if self.is_at("[") {
             return unsupported("assignments to an element of an array");
         }
+
         self.expect("=")?;
         match self.term()? {
             term if !is_row => Ok(columns.into_iter().zip([term]).collect()),
@@ -160,6 +176,7 @@ impl Parser<'_> {
         if self.is_at("as") {
             return unsupported("CREATE TABLE AS; create the table, then INSERT … SELECT");
         }
+
         let mut columns = Vec::new();
         let mut keys = Vec::new();
         self.expect("(")?;
@@ -176,6 +193,7 @@ impl Parser<'_> {
                 break;
             }
         }
+
         self.expect(")")?;
         self.reject_clauses(&[
             "inherits",
@@ -185,6 +203,7 @@ impl Parser<'_> {
             "on commit",
             "tablespace",
         ])?;
+
         if keys.len() > 1 {
             return fail(
                 SqlState::INVALID_TABLE_DEFINITION,
@@ -194,11 +213,15 @@ impl Parser<'_> {
         Ok(Definition::Create { table, columns, key: keys.concat(), if_not_exists })
     }
 
+    /// Parses a column's definition. If it declares a primary key, adds that to `keys`.
     fn column(&mut self, keys: &mut Vec<Vec<String>>) -> Result<ColumnDefinition> {
         let name = self.identifier()?;
         let mut type_name = self.type_name()?;
         let serial = SERIALS.iter().find(|(names, _)| names.contains(&type_name.name.as_str()));
-        serial.iter().for_each(|(_, integer)| type_name.name = (*integer).to_owned());
+        if let Some((_, integer)) = serial {
+            type_name.name = (*integer).to_owned();
+        }
+
         let numbering = serial.map(|_| Numbering::Serial);
         let mut column =
             ColumnDefinition { name, type_name, not_null: false, default: None, numbering };
@@ -234,11 +257,13 @@ impl Parser<'_> {
         let numbering = if self.eat("always") {
             Numbering::Always
         } else {
-            self.expect("by default").map(|()| Numbering::ByDefault)?
+            self.expect("by default")?;
+            Numbering::ByDefault
         };
         if self.is_at("as (") || self.is_at("as identity (") {
             return unsupported("generated columns and identity column options");
         }
-        self.expect("as identity").map(|()| numbering)
+        self.expect("as identity")?;
+        Ok(numbering)
     }
 }
