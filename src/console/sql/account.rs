@@ -16,8 +16,10 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 thread_local! {
-    static HELD: Cell<usize> = const { Cell::new(0) };
-    static WORK: Cell<usize> = const { Cell::new(0) };
+    /// The bytes that the open scopes have charged.
+            static HELD: Cell<usize> = const { Cell::new(0) };
+    /// The work since the last check for cancellation.
+            static WORK: Cell<usize> = const { Cell::new(0) };
     /// `None` on a session's thread, which runs only small statements.
     static OWNER: RefCell<Option<(Arc<Worker>, Budget)>> = const { RefCell::new(None) };
 }
@@ -32,6 +34,7 @@ pub fn budget() -> Option<Budget> {
     OWNER.with_borrow(|owner| owner.as_ref().map(|(_, budget)| budget.sibling()))
 }
 
+/// Returns the bytes that are currently charged.
 pub fn held() -> usize {
     HELD.get()
 }
@@ -50,13 +53,15 @@ pub fn scoped<T>(step: impl FnOnce() -> Result<T>) -> Result<T> {
 
 /// Charges memory until the enclosing scope ends.
 pub fn hold(bytes: usize) -> Result {
-    set_held(HELD.get().saturating_add(bytes)).and_then(|()| work(bytes))
+    set_held(HELD.get().saturating_add(bytes))?;
+    work(bytes)
 }
 
 /// Charges a string that is about to be built, and its copy as a value. Call this if it may be much
 /// longer than the arguments.
 pub fn reserve(bytes: usize) -> Result {
-    check_size(bytes).and_then(|()| hold(2 * bytes))
+    check_size(bytes)?;
+    hold(2 * bytes)
 }
 
 /// Charges a value, and the copy of it that most functions make.
@@ -68,9 +73,12 @@ pub fn hold_value(value: &Value) -> Result {
 
 /// Charges the parsed form of an array or a document, whose parts are divided by `separator`.
 pub fn hold_parsed(text: &str, separator: u8) -> Result {
-    hold(text.len() + 64 * memchr::memchr_iter(separator, text.as_bytes()).count())
+    const BYTES_PER_PART: usize = 64;
+    let parts = memchr::memchr_iter(separator, text.as_bytes()).count();
+    hold(text.len() + BYTES_PER_PART * parts)
 }
 
+/// Sets the total charge. Small totals do not touch the shared pool.
 fn set_held(bytes: usize) -> Result {
     if HELD.get().max(bytes) >= SQL_UNCOUNTED_BYTES {
         OWNER.with_borrow_mut(|owner| match owner {

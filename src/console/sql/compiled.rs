@@ -16,15 +16,18 @@ use crate::database::Table;
 use crate::engine::{Access, Context, Description, Field};
 use crate::error::{Result, SqlError, SqlState};
 use crate::limits::SQL_DEPTH_MAX;
+use std::collections::HashSet;
 use std::sync::Arc;
 use untorn_core::record::TableId;
 
+/// The result of compiling a statement.
 pub enum Outcome {
     Planned(Arc<Compiled>),
     Explained(Explanation),
     Definition(Definition),
 }
 
+/// A planned query or write, with what is needed to tell whether the plan is still valid.
 pub struct Compiled {
     pub description: Description,
     pub plan: Arc<Plan>,
@@ -57,6 +60,8 @@ pub struct PointLookup {
 }
 
 impl SqlEngine {
+    /// Compiles a statement with the sources' last known catalogs. Only the result shows
+    /// whether the statement depends on them; if so, and they have changed, it compiles again.
     pub(super) async fn compile(
         &self,
         text: &str,
@@ -67,16 +72,10 @@ impl SqlEngine {
         let outcome = self.compile_with(text, parameters, context, known.clone()).await;
         let need = match &outcome {
             Ok(Outcome::Planned(compiled)) => compiled.need(),
-            // Classes 53 and 54 are exceeded limits.
-            Err(error)
-                if error.code == SqlState::SYNTAX_ERROR
-                    || matches!(&error.code.code()[..2], "53" | "54") =>
-            {
-                None
-            }
-            Err(_) => Some(Need::Latest),
+            Err(error) if may_depend_on_sources(error) => Some(Need::Latest),
             _ => None,
         };
+
         let Some(need) = need else { return outcome };
         let current = self.sources.current(context, need).await?;
         if Arc::ptr_eq(&known, &current) {
@@ -86,6 +85,7 @@ impl SqlEngine {
         self.compile_with(text, parameters, context, current).await
     }
 
+    /// Compiles a small statement on the session's thread, and any other on a worker.
     async fn compile_with(
         &self,
         text: &str,
@@ -100,6 +100,7 @@ impl SqlEngine {
         {
             return outcome;
         }
+
         let text = text.to_owned();
         let context = context.clone();
         self.workers
@@ -124,42 +125,38 @@ fn compile(
         Parsed::Definition(definition) => return Ok(Outcome::Definition(definition)),
         Parsed::Query { query, as_of } => (binder.query(&query)?, None, as_of),
         Parsed::Write(write) => {
-            binder.write(&write).map(|(bound, change)| (bound, Some(change), None))?
+            let (bound, change) = binder.write(&write)?;
+            (bound, Some(change), None)
         }
     };
-    let fields = bound
-        .outputs
-        .iter_mut()
-        .map(|output| describe(&mut binder, output))
-        .collect::<Result<Vec<_>>>()?;
+
+    let mut fields = Vec::new();
+    for output in &mut bound.outputs {
+        fields.push(describe(&mut binder, output)?);
+    }
+
     let as_of = as_of.map(|term| as_text(&mut binder, &term)).transpose()?;
     let Bound { plan, outputs } =
         if change.is_some() { bound } else { binder.compute_outputs(bound) };
     let outputs: Vec<_> = outputs.into_iter().map(|output| output.expr).collect();
-    let mut needed: ColumnIds =
-        change.iter().filter_map(|change| change.row_key).map(|column| column.id).collect();
-    outputs
-        .iter()
-        .chain(change.iter().flat_map(Change::exprs))
-        .for_each(|expr| expr.add_reads(&mut needed));
-    let plan = optimize(plan, needed);
-    let access = match (&change, &as_of) {
-        (Some(_), _) => Access::Write,
-        // `AS OF` reads in a separate transaction, so like a constant it does not affect the
-        // session's.
-        (None, None)
-            if binder.used.iter().any(|(_, origin)| matches!(origin, Origin::Table(_))) =>
-        {
-            Access::Read
-        }
-        _ => Access::Constant,
+    let plan = optimize(plan, needed_columns(&outputs, change.as_ref()));
+
+    // `AS OF` reads in a separate transaction, so like a constant it does not affect the
+    // session's.
+    let access = if change.is_some() {
+        Access::Write
+    } else if as_of.is_none() && has_table(&binder.used) {
+        Access::Read
+    } else {
+        Access::Constant
     };
+
     let description = Description {
         access,
         parameters: binder.parameters.iter().map(|ty| ty.client_oid()).collect(),
         fields: (change.is_none() || !fields.is_empty()).then_some(fields),
     };
-    let point_lookup = as_point_lookup(&plan, &outputs).filter(|_| access == Access::Read);
+    let point_lookup = if access == Access::Read { as_point_lookup(&plan, &outputs) } else { None };
     let letters = binder.letters();
     let warnings = binder.warnings();
     let replicated = binder.depends_on_sources().then(|| binder.replicated().collect());
@@ -180,6 +177,7 @@ fn compile(
         used,
         _budget,
     };
+
     Ok(if is_explained {
         Outcome::Explained(Explanation::new(&compiled))
     } else {
@@ -188,7 +186,31 @@ fn compile(
 }
 
 fn as_text(binder: &mut Binder<'_>, term: &Term) -> Result<Expr> {
-    binder.term(term).and_then(|expr| binder.convert(expr, TEXT))
+    let expr = binder.term(term)?;
+    binder.convert(expr, TEXT)
+}
+
+/// Returns whether a statement that failed might compile with newer catalogs of the sources.
+fn may_depend_on_sources(error: &SqlError) -> bool {
+    let exceeds_limit = matches!(&error.code.code()[..2], "53" | "54");
+    error.code != SqlState::SYNTAX_ERROR && !exceeds_limit
+}
+
+/// Returns the columns of a plan that the statement's outputs and its write read.
+fn needed_columns(outputs: &[Expr], change: Option<&Change>) -> ColumnIds {
+    let mut needed = ColumnIds::new();
+    for output in outputs {
+        output.add_reads(&mut needed);
+    }
+    if let Some(change) = change {
+        if let Some(row_key) = change.row_key {
+            needed.insert(row_key.id);
+        }
+        for expr in change.exprs() {
+            expr.add_reads(&mut needed);
+        }
+    }
+    needed
 }
 
 /// Describes an output column, and converts it to what the client receives: `regclass` and similar
@@ -204,7 +226,9 @@ fn describe(binder: &mut Binder<'_>, output: &mut Output) -> Result<Field> {
     Ok(field)
 }
 
+/// Recognizes a plan that only reads stored columns of one row, found by its key.
 fn as_point_lookup(plan: &Plan, outputs: &[Expr]) -> Option<PointLookup> {
+    // A positive limit has no effect on a single row.
     let plan = match &plan.node {
         Node::Limit([limit, offset])
             if is_constant(limit, |rows| rows > 0) && is_constant(offset, |rows| rows == 0) =>
@@ -213,19 +237,27 @@ fn as_point_lookup(plan: &Plan, outputs: &[Expr]) -> Option<PointLookup> {
         }
         _ => plan,
     };
+
     let Node::Scan(Scan { origin: Origin::Table(table), columns, key: Some(key), .. }) = &plan.node
     else {
         return None;
     };
-    let projection = outputs
-        .iter()
-        .map(|output| columns.iter().position(|column| output.column() == Some(*column)));
-    let projection: Vec<_> =
-        projection.collect::<Option<_>>().filter(|_| key.iter().all(Expr::is_plain))?;
-    // A lookup's result is not counted, so it must not be larger than the stored row.
-    if projection.iter().collect::<std::collections::HashSet<_>>().len() < projection.len() {
+    if !key.iter().all(Expr::is_plain) {
         return None;
     }
+
+    let mut projection = Vec::new();
+    for output in outputs {
+        let wanted = output.column()?;
+        projection.push(columns.iter().position(|column| *column == wanted)?);
+    }
+
+    // A lookup's result is not counted, so it must not be larger than the stored row.
+    let distinct_columns: HashSet<_> = projection.iter().collect();
+    if distinct_columns.len() < projection.len() {
+        return None;
+    }
+
     Some(PointLookup {
         table: table.clone(),
         columns: columns.clone(),
@@ -238,7 +270,12 @@ fn is_constant(expr: &Expr, predicate: fn(i64) -> bool) -> bool {
     matches!(&expr.op, Op::Constant(value) if predicate(value.int()))
 }
 
+fn has_table(relations: &[(Name, Origin)]) -> bool {
+    relations.iter().any(|(_, origin)| matches!(origin, Origin::Table(_)))
+}
+
 impl Compiled {
+    /// Returns how current the sources' catalogs must be, or `None` if the plan does not use them.
     pub fn need(&self) -> Option<Need<'_>> {
         if self.reads_children {
             Some(Need::AllTables)
@@ -248,7 +285,7 @@ impl Compiled {
     }
 
     pub fn reads_tables(&self) -> bool {
-        self.used.iter().any(|(_, origin)| matches!(origin, Origin::Table(_)))
+        has_table(&self.used)
     }
 
     /// Returns whether the plan is still valid: its names and constants still have the same

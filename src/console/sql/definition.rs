@@ -63,6 +63,7 @@ impl Prepared for PreparedDefinition {
                 drop_all(&**context, &self.engine.sequences, &tables, if_exists).await?
             }
         };
+
         Ok(QueryResult {
             notices,
             ..QueryResult::from_rows(Vec::new(), Some(tag(&self.definition)))
@@ -70,6 +71,7 @@ impl Prepared for PreparedDefinition {
     }
 }
 
+/// Checks the columns and the primary key of a new table, and returns their stored form.
 fn table_columns(
     context: &dyn Context,
     table: &str,
@@ -82,47 +84,61 @@ fn table_columns(
             format!("tables can have at most {SQL_COLUMNS_MAX} columns"),
         );
     }
+
     if let Some(name) = key.iter().find(|name| columns.iter().all(|column| column.name != **name)) {
         return fail(
             SqlState::UNDEFINED_COLUMN,
             format!("column \"{name}\" named in key does not exist"),
         );
     }
-    let define =
-        |(index, ColumnDefinition { name, type_name, not_null, default, numbering }): (
-            usize,
-            &ColumnDefinition,
-        )| {
-            if columns[..index].iter().any(|other| other.name == *name) {
-                return fail(
-                    SqlState::DUPLICATE_COLUMN,
-                    format!("column \"{name}\" specified more than once"),
-                );
-            }
-            let (ty, modifier) = modifier::resolve(type_name)?;
-            if numbering.is_some() && !matches!(ty, INT2 | INT4 | INT8) {
-                return fail(
-                    SqlState::INVALID_PARAMETER_VALUE,
-                    "identity column type must be smallint, integer, or bigint",
-                );
-            }
-            Binder::new("", context, &SourceCatalog::default(), Vec::new(), SQL_DEPTH_MAX)
-                .default_of(name, (ty, modifier), default.as_deref())?;
-            let type_name = format!("{}{}", ty.name(), modifier::printed(ty, modifier));
-            let key = key.contains(name);
-            let default =
-                default.clone().or(numbering.map(|numbering| numbering.default_text(table, name)));
-            Ok(TableColumn {
-                name: name.clone(),
-                type_name,
-                key,
-                not_null: *not_null || key || numbering.is_some(),
-                default,
-            })
-        };
-    columns.iter().enumerate().map(define).collect()
+
+    let mut defined: Vec<TableColumn> = Vec::new();
+    for column in columns {
+        let name = &column.name;
+        if defined.iter().any(|earlier| earlier.name == *name) {
+            return fail(
+                SqlState::DUPLICATE_COLUMN,
+                format!("column \"{name}\" specified more than once"),
+            );
+        }
+        defined.push(table_column(context, table, column, key)?);
+    }
+    Ok(defined)
 }
 
+fn table_column(
+    context: &dyn Context,
+    table: &str,
+    column: &ColumnDefinition,
+    key: &[String],
+) -> Result<TableColumn> {
+    let ColumnDefinition { name, type_name, not_null, default, numbering } = column;
+    let (ty, modifier) = modifier::resolve(type_name)?;
+    if numbering.is_some() && !matches!(ty, INT2 | INT4 | INT8) {
+        return fail(
+            SqlState::INVALID_PARAMETER_VALUE,
+            "identity column type must be smallint, integer, or bigint",
+        );
+    }
+
+    // The default is stored as text. It is bound here only to reject an invalid one.
+    Binder::new("", context, &SourceCatalog::default(), Vec::new(), SQL_DEPTH_MAX).default_of(
+        name,
+        (ty, modifier),
+        default.as_deref(),
+    )?;
+    let is_key = key.contains(name);
+    let sequence_default = numbering.map(|numbering| numbering.default_text(table, name));
+    Ok(TableColumn {
+        name: name.clone(),
+        type_name: format!("{}{}", ty.name(), modifier::printed(ty, modifier)),
+        key: is_key,
+        not_null: *not_null || is_key || numbering.is_some(),
+        default: default.clone().or(sequence_default),
+    })
+}
+
+/// Creates a local table, and returns the notices for the client.
 async fn create(
     context: &dyn Context,
     name: &Name,
@@ -138,9 +154,11 @@ async fn create(
         )
         .with_hint("Omit the schema name."));
     }
+
     if name.last() == SEQUENCES {
         return fail(SqlState::RESERVED_NAME, format!("the name \"{SEQUENCES}\" is reserved"));
     }
+
     match database.create_table(name.last(), columns).await {
         Err(error) if error.code == SqlState::DUPLICATE_TABLE && if_not_exists => {
             return Ok(vec![SqlError::new(
@@ -150,14 +168,18 @@ async fn create(
         }
         outcome => outcome?,
     }
-    let shadowing = catalog::find(context, name).ok().filter(|found| found.schema() != schema);
-    let notice = |found: Origin| {
-        format!(
-            "\"{name}\" refers to the table in schema {}; use {schema}.{name} for the new table",
-            found.schema()
-        )
-    };
-    Ok(shadowing.map(|found| SqlError::notice(notice(found))).into_iter().collect())
+
+    // A table of the same name that is earlier in the search path hides the new one.
+    match catalog::find(context, name) {
+        Ok(found) if found.schema() != schema => {
+            let other = found.schema();
+            Ok(vec![SqlError::notice(format!(
+                "\"{name}\" refers to the table in schema {other}; \
+                 use {schema}.{name} for the new table"
+            ))])
+        }
+        _ => Ok(Vec::new()),
+    }
 }
 
 /// Drops the tables. All names are resolved before the first table is dropped.
@@ -188,6 +210,7 @@ async fn drop_all(
             }
         }
     }
+
     // Replicated tables go first, so that the database rejects them before anything is dropped.
     tables.sort_by_key(|table| table.is_local);
     for table in tables {

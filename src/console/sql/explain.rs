@@ -13,6 +13,7 @@ use bytes::Bytes;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+/// A prepared `EXPLAIN` statement, whose output is already complete.
 pub struct Explanation {
     description: Description,
     lines: Vec<String>,
@@ -35,20 +36,29 @@ impl Explanation {
         explanation
     }
 
+    /// Adds an indented line. An ellipsis stands for all lines beyond the limit.
     fn add_line(&mut self, depth: usize, text: &str) {
         let text = match self.lines.len().cmp(&SQL_EXPLAINED_LINES) {
             Ordering::Less => text,
             Ordering::Equal => "…",
             Ordering::Greater => return,
         };
-        let arrow = depth.checked_sub(1).map(|above| format!("{}  ->  ", "      ".repeat(above)));
-        self.lines.push(arrow.unwrap_or_default() + text);
+        if depth == 0 {
+            self.lines.push(text.to_owned());
+        } else {
+            let indent = "      ".repeat(depth - 1);
+            self.lines.push(format!("{indent}  ->  {text}"));
+        }
     }
 
     fn add_plan(&mut self, depth: usize, plan: &Plan) {
         self.add_line(depth, &operator(&plan.node));
-        plan.inputs.iter().for_each(|input| self.add_plan(depth + 1, input));
-        plan.node.exprs().into_iter().for_each(|expr| self.add_subqueries(depth + 1, expr));
+        for input in &plan.inputs {
+            self.add_plan(depth + 1, input);
+        }
+        for expr in plan.node.exprs() {
+            self.add_subqueries(depth + 1, expr);
+        }
     }
 
     fn add_subqueries(&mut self, depth: usize, expr: &Expr) {
@@ -63,7 +73,10 @@ impl Explanation {
             );
             self.add_plan(depth + 1, &subquery.plan);
         }
-        expr.args.iter().for_each(|arg| self.add_subqueries(depth, arg));
+
+        for arg in expr.args.iter() {
+            self.add_subqueries(depth, arg);
+        }
     }
 }
 

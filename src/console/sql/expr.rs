@@ -12,6 +12,7 @@ use std::sync::Arc;
 /// A set of column IDs.
 pub type ColumnIds = BTreeSet<u32>;
 
+/// A column that an operator of a plan produces.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Column {
     /// Unique within the statement, so it can also identify a column of an outer query.
@@ -20,6 +21,7 @@ pub struct Column {
     pub modifier: i32,
 }
 
+/// An operation with its arguments, and the type and type modifier of its result.
 #[derive(Clone, PartialEq)]
 pub struct Expr {
     pub op: Op,
@@ -177,13 +179,19 @@ impl Expr {
         }
     }
 
+    /// Adds the columns that this expression reads, including those that its subqueries read from
+    /// outside.
     pub fn add_reads(&self, ids: &mut ColumnIds) {
         match &self.op {
-            Op::Column(id) => _ = ids.insert(*id),
+            Op::Column(id) => {
+                ids.insert(*id);
+            }
             Op::Subquery(_, subquery) => ids.extend(&subquery.outer_refs),
             _ => {}
         }
-        self.args.iter().for_each(|arg| arg.add_reads(ids));
+        for arg in self.args.iter() {
+            arg.add_reads(ids);
+        }
     }
 
     pub fn reads(&self) -> ColumnIds {
@@ -197,6 +205,7 @@ impl Expr {
         columns.iter().any(|column| ids.contains(&column.id))
     }
 
+    /// Returns the number of nodes, without those inside subqueries.
     pub fn size(&self) -> usize {
         1 + self.args.iter().map(Self::size).sum::<usize>()
     }
@@ -205,6 +214,7 @@ impl Expr {
         matches!(self.op, Op::Subquery(..)) || self.args.iter().any(Self::has_subquery)
     }
 
+    /// Returns whether two evaluations for the same row may differ. Subqueries are not inspected.
     pub fn is_volatile(&self) -> bool {
         matches!(self.op, Op::Call(overload) if overload.is_volatile())
             || matches!(self.op, Op::NextVal(_))
@@ -213,21 +223,32 @@ impl Expr {
 
     /// For an `OR`, returns the conditions that all its branches have. They may be join keys.
     pub fn common_conjuncts(&self) -> Vec<Self> {
-        let (Op::Or, [first, rest @ ..]) = (&self.op, &*self.args) else { return Vec::new() };
+        if self.op != Op::Or {
+            return Vec::new();
+        }
+
+        let [first, rest @ ..] = &*self.args else { return Vec::new() };
+
         let mut common = first.clone().conjuncts();
-        common.retain(|it| !it.is_volatile());
+        // The caller evaluates these conditions in addition to the `OR`.
+        common.retain(|condition| !condition.is_volatile());
         common.truncate(SQL_COPIED_CONDITIONS_MAX);
         for branch in rest {
             let conjuncts = branch.clone().conjuncts();
-            let is_mirrored = |one: &Self, other: &Self| {
-                [one, other].iter().all(|it| it.op == Op::Compare(Comparison::Equal))
-                    && one.args.iter().eq(other.args.iter().rev())
-            };
-            common.retain(|it| conjuncts.iter().any(|other| it == other || is_mirrored(it, other)));
+            common.retain(|condition| {
+                conjuncts.iter().any(|other| condition == other || condition.mirrors(other))
+            });
         }
         common
     }
 
+    /// Returns whether this is `a = b` and `other` is `b = a`.
+    fn mirrors(&self, other: &Self) -> bool {
+        let equality = Op::Compare(Comparison::Equal);
+        self.op == equality && other.op == equality && self.args.iter().eq(other.args.iter().rev())
+    }
+
+    /// Splits nested `AND`s into their operands.
     pub fn conjuncts(self) -> Vec<Self> {
         if self.op == Op::And {
             self.args.iter().cloned().flat_map(Self::conjuncts).collect()

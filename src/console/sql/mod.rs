@@ -35,6 +35,7 @@ use untorn_daemon::config::PostgresTabletConfig;
 
 use std::sync::Arc;
 
+/// Prepares and runs SQL statements. Its clones share one memory pool and one limit on threads.
 #[derive(Clone)]
 pub struct SqlEngine {
     memory: Arc<run::Memory>,
@@ -46,11 +47,14 @@ pub struct SqlEngine {
 /// Runs `work` on the caller's thread if the statement is short and shallow, which avoids a worker
 /// thread; otherwise returns `None`. `work` receives the maximum nesting depth.
 fn try_inline<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Option<Result<T>> {
-    let outcome =
-        (statement.len() <= SQL_SMALL_BYTES).then(|| account::scoped(|| work(SQL_SMALL_DEPTH)));
-    outcome.filter(|outcome| {
-        !outcome.as_ref().is_err_and(|error| error.code == SqlState::STATEMENT_TOO_COMPLEX)
-    })
+    if statement.len() > SQL_SMALL_BYTES {
+        return None;
+    }
+    match account::scoped(|| work(SQL_SMALL_DEPTH)) {
+        // A worker has higher limits, so the statement may still succeed there.
+        Err(error) if error.code == SqlState::STATEMENT_TOO_COMPLEX => None,
+        outcome => Some(outcome),
+    }
 }
 
 impl SqlEngine {
@@ -67,9 +71,11 @@ impl SqlEngine {
 impl Engine for SqlEngine {
     fn check_syntax(&self, statement: &str) -> Result {
         let parse = |depth| syntax::parse_statement(statement, depth).map(drop);
-        match try_inline(statement, parse)
-            .unwrap_or_else(|| self.workers.on_large_stack(|| parse(SQL_DEPTH_MAX)))
-        {
+        let outcome = match try_inline(statement, parse) {
+            Some(outcome) => outcome,
+            None => self.workers.on_large_stack(|| parse(SQL_DEPTH_MAX)),
+        };
+        match outcome {
             // Errors other than syntax errors are reported when the statement's turn comes.
             Err(error) if error.code != SqlState::SYNTAX_ERROR => Ok(()),
             outcome => outcome,
@@ -78,7 +84,8 @@ impl Engine for SqlEngine {
 
     fn reserve(&self, bytes: usize) -> Result<Box<dyn Send + Sync>> {
         let mut budget = run::Budget::new(self.memory.clone());
-        budget.add(bytes).map(|()| Box::new(budget) as _)
+        budget.add(bytes)?;
+        Ok(Box::new(budget))
     }
 
     async fn prepare(

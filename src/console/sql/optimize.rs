@@ -15,6 +15,7 @@ use std::sync::Arc;
 const LOOKUP_TYPES: [Type; 12] =
     [INT2, INT4, INT8, TEXT, VARCHAR, UUID, BOOL, BYTEA, DATE, TIME, TIMESTAMP, TIMESTAMPTZ];
 
+/// Optimizes a plan whose caller reads only the `needed` columns.
 pub fn optimize(plan: Plan, mut needed: ColumnIds) -> Arc<Plan> {
     let mut plan = push_down(plan, Vec::new());
     prune(&mut plan, &mut needed);
@@ -33,22 +34,36 @@ fn take_without(conditions: &mut Vec<Expr>, columns: &[Column]) -> Vec<Expr> {
 
 /// If the condition is an equality, returns its two sides in the order that satisfies `predicate`.
 fn equality_sides(condition: &Expr, predicate: impl Fn(&Expr, &Expr) -> bool) -> Option<[Expr; 2]> {
-    let (Op::Compare(Comparison::Equal), [left, right]) = (&condition.op, &*condition.args) else {
+    if condition.op != Op::Compare(Comparison::Equal) {
         return None;
-    };
-    let sides =
-        [[left, right], [right, left]].into_iter().find(|[first, second]| predicate(first, second));
-    sides.filter(|_| !condition.is_volatile()).map(|sides| sides.map(Expr::clone))
+    }
+
+    let [left, right] = &*condition.args else { return None };
+    // A key is not evaluated for each pair of rows, which a volatile function would notice.
+    if condition.is_volatile() {
+        return None;
+    }
+    if predicate(left, right) {
+        Some([left.clone(), right.clone()])
+    } else if predicate(right, left) {
+        Some([right.clone(), left.clone()])
+    } else {
+        None
+    }
 }
 
+/// Removes the equalities whose sides satisfy `predicate`, and returns the sides' comparison keys.
 fn take_keys(
     conditions: &mut Vec<Expr>,
     predicate: impl Fn(&Expr, &Expr) -> bool,
 ) -> Vec<[Expr; 2]> {
     let mut keys = Vec::new();
-    conditions.retain(|condition| {
-        equality_sides(condition, &predicate).map(|sides| keys.push(sides.map(Expr::key))).is_none()
-    });
+    for condition in std::mem::take(conditions) {
+        match equality_sides(&condition, &predicate) {
+            Some([first, second]) => keys.push([first.key(), second.key()]),
+            None => conditions.push(condition),
+        }
+    }
     keys
 }
 
@@ -59,6 +74,7 @@ fn push_down(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
         flatten(plan, &mut members, &mut conditions);
         return join_all(members, conditions);
     }
+
     let mut inputs: Vec<_> = plan.inputs.into_iter().map(Arc::unwrap_or_clone).collect();
     match plan.node {
         Node::Filter(filters) => push_down(inputs.remove(0), [filters, conditions].concat()),
@@ -78,10 +94,11 @@ fn push_down(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
             let key = take_full_key(&scan, &mut conditions);
             filtered(Plan::new(Node::Scan(Scan { key, ..scan }), Vec::new()), conditions)
         }
-        node => filtered(
-            Plan::new(node, inputs.into_iter().map(|input| push_down(input, Vec::new())).collect()),
-            conditions,
-        ),
+        // No condition passes any other operator, but its inputs may have their own.
+        node => {
+            let inputs = inputs.into_iter().map(|input| push_down(input, Vec::new()));
+            filtered(Plan::new(node, inputs.collect()), conditions)
+        }
     }
 }
 
@@ -100,8 +117,11 @@ fn filtered(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
     plan.filter(local).then(Node::Index(keys)).filter(conditions)
 }
 
+/// If the conditions fix every column of a table's key, removes those conditions and returns the
+/// key's values.
 fn take_full_key(scan: &Scan, conditions: &mut Vec<Expr>) -> Option<Vec<Expr>> {
     let Origin::Table(table) = &scan.origin else { return None };
+    // The conditions must stay unchanged if they fix only a part of the key.
     let mut rest = conditions.clone();
     let mut key = Vec::new();
     for (column, _) in scan.columns.iter().zip(&table.columns).filter(|(_, defined)| defined.key) {
@@ -113,7 +133,7 @@ fn take_full_key(scan: &Scan, conditions: &mut Vec<Expr>) -> Option<Vec<Expr>> {
         let (index, [_, value]) = rest
             .iter()
             .enumerate()
-            .find_map(|(index, it)| Some((index, equality_sides(it, predicate)?)))?;
+            .find_map(|(index, condition)| Some((index, equality_sides(condition, predicate)?)))?;
         rest.remove(index);
         key.push(value);
     }
@@ -121,10 +141,12 @@ fn take_full_key(scan: &Scan, conditions: &mut Vec<Expr>) -> Option<Vec<Expr>> {
     (!key.is_empty()).then_some(key)
 }
 
+/// Returns whether the plan is a join whose sides can be reordered.
 fn is_plain_join(plan: &Plan) -> bool {
     matches!(plan.node, Node::Join(Join { kind: JoinKind::Inner, is_lateral: false, .. }))
 }
 
+/// Collects the inputs and the conditions of a tree of plain joins.
 fn flatten(plan: Plan, members: &mut Vec<Plan>, conditions: &mut Vec<Expr>) {
     match &plan.node {
         Node::Join(join) if is_plain_join(&plan) => {
@@ -132,9 +154,9 @@ fn flatten(plan: Plan, members: &mut Vec<Plan>, conditions: &mut Vec<Expr>) {
         }
         _ => return members.push(plan),
     }
-    plan.inputs
-        .into_iter()
-        .for_each(|input| flatten(Arc::unwrap_or_clone(input), members, conditions));
+    for input in plan.inputs {
+        flatten(Arc::unwrap_or_clone(input), members, conditions);
+    }
 }
 
 /// Joins the members in the order in which they were written, but prefers a member that has a join
@@ -142,19 +164,23 @@ fn flatten(plan: Plan, members: &mut Vec<Plan>, conditions: &mut Vec<Expr>) {
 fn join_all(members: Vec<Plan>, mut conditions: Vec<Expr>) -> Plan {
     let mut unjoined: Vec<Column> =
         members.iter().flat_map(|member| &member.columns).copied().collect();
-    let narrow = |member: Plan| {
+    // Each member first gets the conditions that need no other member.
+    let mut waiting = Vec::new();
+    for member in members {
         let others: Vec<_> =
             unjoined.iter().filter(|column| !member.has(column.id)).copied().collect();
         let pushed = take_without(&mut conditions, &others);
-        push_down(member, pushed)
-    };
-    let mut members: Vec<_> = members.into_iter().map(narrow).collect();
-    let mut joined = members.remove(0);
-    while !members.is_empty() {
+        waiting.push(push_down(member, pushed));
+    }
+
+    let mut joined = waiting.remove(0);
+    while !waiting.is_empty() {
         let is_linked = |member: &Plan| {
-            conditions.iter().any(|it| equality_sides(it, is_join_key(&joined, member)).is_some())
+            conditions
+                .iter()
+                .any(|condition| equality_sides(condition, is_join_key(&joined, member)).is_some())
         };
-        let next = members.remove(members.iter().position(is_linked).unwrap_or(0));
+        let next = waiting.remove(waiting.iter().position(is_linked).unwrap_or(0));
         unjoined.retain(|column| !joined.has(column.id) && !next.has(column.id));
         let ready = take_without(&mut conditions, &unjoined);
         joined = hash_join(JoinKind::Inner, joined, next, ready);
@@ -162,6 +188,7 @@ fn join_all(members: Vec<Plan>, mut conditions: Vec<Expr>) -> Plan {
     joined.filter(conditions)
 }
 
+/// Returns a test of whether one expression reads only the left side, and the other only the right.
 fn is_join_key(left: &Plan, right: &Plan) -> impl Fn(&Expr, &Expr) -> bool {
     let reads_only = |expr: &Expr, this: &Plan, other: &Plan| {
         expr.reads_any(&this.columns) && !expr.reads_any(&other.columns)
@@ -171,16 +198,23 @@ fn is_join_key(left: &Plan, right: &Plan) -> impl Fn(&Expr, &Expr) -> bool {
 
 fn hash_join(kind: JoinKind, left: Plan, right: Plan, mut conditions: Vec<Expr>) -> Plan {
     let keys = take_keys(&mut conditions, is_join_key(&left, &right));
-    let sides = [left, right].map(|side| (side.outer_refs().is_empty(), side));
-    let is_repeated = sides.iter().any(|(is_constant, _)| !is_constant);
-    let sides = sides.map(|(is_constant, side)| {
-        if is_constant && is_repeated { side.then(Node::Index(Vec::new())) } else { side }
-    });
-    Plan::new(Node::Join(Join { kind, keys, conditions, is_lateral: false }), sides.into())
+    // If one side reads an outer row, the join runs repeatedly. The other side is then
+    // materialized, so that it runs only once.
+    let left_varies = !left.outer_refs().is_empty();
+    let right_varies = !right.outer_refs().is_empty();
+    let sides = if left_varies == right_varies {
+        vec![left, right]
+    } else if left_varies {
+        vec![left, right.then(Node::Index(Vec::new()))]
+    } else {
+        vec![left.then(Node::Index(Vec::new())), right]
+    };
+    Plan::new(Node::Join(Join { kind, keys, conditions, is_lateral: false }), sides)
 }
 
 /// Pushes conditions into an outer or lateral join.
 fn push_into_join(mut join: Join, left: Plan, right: Plan, mut conditions: Vec<Expr>) -> Plan {
+    // A filter above the join cannot move into a side that the join may fill with NULLs.
     let to_left = if join.kind == JoinKind::Full {
         Vec::new()
     } else {
@@ -189,6 +223,8 @@ fn push_into_join(mut join: Join, left: Plan, right: Plan, mut conditions: Vec<E
     if join.kind == JoinKind::Inner {
         join.conditions.append(&mut conditions);
     }
+
+    // A join condition cannot move into a side whose unmatched rows the join keeps.
     let to_right = match join.kind {
         _ if join.is_lateral => std::mem::take(&mut join.conditions),
         JoinKind::Full => Vec::new(),
@@ -196,9 +232,10 @@ fn push_into_join(mut join: Join, left: Plan, right: Plan, mut conditions: Vec<E
     };
     let left = push_down(left, to_left);
     let right = push_down(right, to_right);
-    let joined = match join.is_lateral {
-        true => Plan::new(Node::Join(join), vec![left, right]),
-        false => hash_join(join.kind, left, right, join.conditions),
+    let joined = if join.is_lateral {
+        Plan::new(Node::Join(join), vec![left, right])
+    } else {
+        hash_join(join.kind, left, right, join.conditions)
     };
     filtered(joined, conditions)
 }
@@ -213,6 +250,10 @@ fn prune(plan: &mut Plan, needed: &mut ColumnIds) {
         _ => {}
     }
     plan.columns.retain(|column| needed.contains(&column.id));
-    plan.node.exprs().into_iter().for_each(|expr| expr.add_reads(needed));
-    plan.inputs.iter_mut().rev().for_each(|input| prune(Arc::make_mut(input), needed));
+    for expr in plan.node.exprs() {
+        expr.add_reads(needed);
+    }
+    for input in plan.inputs.iter_mut().rev() {
+        prune(Arc::make_mut(input), needed);
+    }
 }

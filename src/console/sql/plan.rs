@@ -7,6 +7,7 @@ use super::functions::{AggregateKind, Overload, WindowFunction};
 use super::syntax::{Frame, JoinKind};
 use std::sync::Arc;
 
+/// An operator with its inputs.
 #[derive(Clone)]
 pub struct Plan {
     pub node: Node,
@@ -70,6 +71,7 @@ pub struct Join {
     pub is_lateral: bool,
 }
 
+/// A call of a set-returning function, and the columns of its rows.
 #[derive(Clone)]
 pub struct SetCall {
     pub overload: &'static Overload,
@@ -135,11 +137,11 @@ impl Node {
                 .iter()
                 .chain(aggregates.iter().flat_map(|(_, aggregate)| aggregate.exprs()))
                 .collect(),
-            Self::Window(it) => it
+            Self::Window(window) => window
                 .call
                 .exprs()
-                .chain(&it.partition)
-                .chain(it.order.iter().map(|it| &it.key))
+                .chain(&window.partition)
+                .chain(window.order.iter().map(|order| &order.key))
                 .collect(),
             Self::Sort(keys) => keys.iter().map(|order| &order.key).collect(),
             Self::Limit(bounds) => bounds.iter().collect(),
@@ -167,7 +169,10 @@ impl Node {
 impl Plan {
     pub fn new(node: Node, inputs: Vec<Self>) -> Self {
         let mut columns: Vec<_> = inputs.iter().flat_map(|input| &input.columns).copied().collect();
-        if let (Node::Union | Node::Recursive { .. }, [first, rest @ ..]) = (&node, &inputs[..]) {
+        // These operators append their inputs, so they have only the columns that all share.
+        if matches!(node, Node::Union | Node::Recursive { .. })
+            && let [first, rest @ ..] = &inputs[..]
+        {
             columns = first.columns.clone();
             columns.retain(|column| rest.iter().all(|input| input.has(column.id)));
         }
@@ -175,10 +180,12 @@ impl Plan {
         Self { node, inputs: inputs.into_iter().map(Arc::new).collect(), columns }
     }
 
+    /// Returns a plan of one row without columns, which is the input of a `SELECT` without `FROM`.
     pub fn one_row() -> Self {
         Self::new(Node::Values(Vec::new(), Arc::new([Vec::new()])), Vec::new())
     }
 
+    /// Puts an operator on top of this plan.
     pub fn then(self, node: Node) -> Self {
         Self::new(node, vec![self])
     }
@@ -203,12 +210,14 @@ impl Plan {
         )
     }
 
+    /// Returns whether the plan only computes values from constants and parameters.
     pub fn has_only_constants(&self) -> bool {
         matches!(self.node, Node::Values(..) | Node::Map(_) | Node::Filter(_))
             && !self.node.exprs().into_iter().any(|expr| expr.has_subquery() || expr.is_volatile())
             && self.inputs.iter().all(|input| input.has_only_constants())
     }
 
+    /// Returns whether the plan outputs the column with this ID.
     pub fn has(&self, id: u32) -> bool {
         self.columns.iter().any(|column| column.id == id)
     }
@@ -223,13 +232,23 @@ impl Plan {
     }
 
     fn collect_columns(&self, read: &mut ColumnIds, defined: &mut ColumnIds) {
-        self.node.exprs().into_iter().for_each(|expr| expr.add_reads(read));
+        for expr in self.node.exprs() {
+            expr.add_reads(read);
+        }
+
         defined.extend(self.node.defined().iter().map(|column| column.id));
         match self.node {
-            Node::WorkTable(work, _) => _ = read.insert(work),
-            Node::Recursive { work, .. } => _ = defined.insert(work),
+            Node::WorkTable(work, _) => {
+                read.insert(work);
+            }
+            Node::Recursive { work, .. } => {
+                defined.insert(work);
+            }
             _ => {}
         }
-        self.inputs.iter().for_each(|input| input.collect_columns(read, defined));
+
+        for input in &self.inputs {
+            input.collect_columns(read, defined);
+        }
     }
 }

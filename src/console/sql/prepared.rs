@@ -5,7 +5,7 @@ use super::compiled::{Compiled, Outcome, PointLookup};
 use super::errors::{fail, internal};
 use super::expr::{Expr, Op};
 use super::functions::Caller;
-use super::run::{self, Budget, Env};
+use super::run::{self, Budget, Env, Written};
 use super::types::text_form::utf8;
 use super::types::{Type, Value};
 use super::worker::{Worker, ended_early};
@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
+/// A prepared query or write. It keeps its text, so that a stale plan can be compiled again.
 pub struct PreparedQuery {
     engine: SqlEngine,
     text: String,
@@ -40,7 +41,10 @@ struct Invocation {
 }
 
 /// Rows for the client, with the budget that counts them.
-type Batch = (Vec<Values>, Budget);
+struct Batch {
+    rows: Vec<Values>,
+    budget: Budget,
+}
 
 /// Keeps each batch counted until the session asks for the next.
 fn result_from_batches(
@@ -51,11 +55,12 @@ fn result_from_batches(
         futures::stream::try_unfold((batches.boxed(), None), |(mut batches, sent)| async move {
             drop::<Option<Budget>>(sent);
             let batch = batches.next().await.transpose()?;
-            Ok(batch.map(|(rows, budget)| (rows, (batches, Some(budget)))))
+            Ok(batch.map(|Batch { rows, budget }| (rows, (batches, Some(budget)))))
         });
     QueryResult { rows: rows.boxed(), tag, notices: Vec::new() }
 }
 
+/// Truncates an error's message, which may quote a large value.
 fn shortened(error: SqlError) -> SqlError {
     let end = error.message.floor_char_boundary(SQL_MESSAGE_BYTES_MAX);
     SqlError { message: error.message[..end].to_owned(), ..error }
@@ -69,18 +74,24 @@ fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<
             format!("there is no parameter ${}", types.len()),
         );
     }
-    let value = |(ty, text): (&u32, &Option<Bytes>)| match text {
-        Some(text) if text.contains(&0) => fail(
-            SqlState::CHARACTER_NOT_IN_REPERTOIRE,
-            "invalid byte sequence for encoding \"UTF8\": 0x00",
-        ),
-        Some(text) => {
-            let value = account::scoped(|| compiled.zone.parse(Type(*ty), utf8(text)?))?;
-            account::hold(value.bytes()).map(|()| value)
+
+    let mut values = Vec::with_capacity(types.len());
+    for (ty, text) in types.iter().zip(texts) {
+        let Some(text) = text else {
+            values.push(Value::Null);
+            continue;
+        };
+        if text.contains(&0) {
+            return fail(
+                SqlState::CHARACTER_NOT_IN_REPERTOIRE,
+                "invalid byte sequence for encoding \"UTF8\": 0x00",
+            );
         }
-        None => Ok(Value::Null),
-    };
-    types.iter().zip(texts).map(value).collect()
+        let value = account::scoped(|| compiled.zone.parse(Type(*ty), utf8(text)?))?;
+        account::hold(value.bytes())?;
+        values.push(value);
+    }
+    Ok(values)
 }
 
 impl PreparedQuery {
@@ -102,6 +113,7 @@ impl PreparedQuery {
             // The snapshot must not contain a child that is newer than the plan.
             context.transaction()?;
         }
+
         let has_current_sources = match compiled.need() {
             Some(need) => {
                 Arc::ptr_eq(&compiled.sources, &self.engine.sources.current(context, need).await?)
@@ -111,11 +123,13 @@ impl PreparedQuery {
         if has_current_sources && compiled.is_current(&**context) {
             return Ok(compiled);
         }
+
         match self.engine.compile(&self.text, &self.declared, context).await? {
             Outcome::Planned(compiled) if compiled.description == self.description => {
                 *self.compiled.lock() = compiled.clone();
                 Ok(compiled)
             }
+            // The client relies on the description that it received when it prepared.
             _ => Err(SqlError::stale()),
         }
     }
@@ -148,14 +162,20 @@ impl PreparedQuery {
         if compiled.reads_tables() {
             context.check_read_privilege()?;
         }
-        let transaction = (self.description.access != Access::Constant)
-            .then(|| context.transaction())
-            .transpose()?;
-        if let (Some(point), Some(transaction)) = (&compiled.point_lookup, &transaction)
+
+        let transaction = match self.description.access {
+            Access::Constant => None,
+            _ => Some(context.transaction()?),
+        };
+
+        // A lookup needs no worker, unless its parameters are too large to parse here.
+        if let Some(point) = &compiled.point_lookup
+            && let Some(transaction) = &transaction
             && let Some(parameters) = try_inline("", |_| parse_parameters(parameters, &compiled))
         {
             return look_up(point, &parameters?, &**transaction).await;
         }
+
         let invocation = Invocation {
             engine: self.engine.clone(),
             compiled,
@@ -163,13 +183,15 @@ impl PreparedQuery {
             context: context.clone(),
             transaction,
         };
+
         if invocation.compiled.change.is_none() {
             return invocation.query().await;
         }
+
         let written = self.engine.workers.run(|worker| invocation.write(worker)).await;
-        let (tag, rows, budget) = written.map_err(shortened)?;
-        let batches = futures::stream::iter((!rows.is_empty()).then_some(Ok((rows, budget))));
-        Ok(result_from_batches(batches, Some(tag)))
+        let Written { tag, rows, budget } = written.map_err(shortened)?;
+        let batch = if rows.is_empty() { None } else { Some(Ok(Batch { rows, budget })) };
+        Ok(result_from_batches(futures::stream::iter(batch), Some(tag)))
     }
 }
 
@@ -183,14 +205,12 @@ async fn look_up(
         Op::Constant(value) => value.clone(),
         _ => Value::Null,
     };
-    let row = match run::key_of(
-        &point.table,
-        &point.columns,
-        &point.key.iter().map(value).collect::<Vec<_>>(),
-    ) {
+    let key_values: Vec<_> = point.key.iter().map(value).collect();
+    let row = match run::key_of(&point.table, &point.columns, &key_values) {
         Some(key) => transaction.get(&point.table, &key).await?,
         None => None,
     };
+
     let projected = row.iter().map(|(_, row)| {
         point.projection.iter().map(|column| row.get(*column).cloned().flatten()).collect()
     });
@@ -198,18 +218,17 @@ async fn look_up(
 }
 
 impl Invocation {
+    /// Parses the parameters, and chooses the transaction: the session's, or a new one for `AS OF`.
     fn begin(self, worker: Arc<Worker>) -> Result<(Env, Arc<Compiled>)> {
         let parameters = parse_parameters(&self.parameters, &self.compiled)?;
-        let env = Env::new(
-            Caller::new(
-                self.context.clone(),
-                worker.clone(),
-                self.engine.sequences,
-                &self.compiled,
-            ),
-            parameters,
-            self.engine.memory,
+        let caller = Caller::new(
+            self.context.clone(),
+            worker.clone(),
+            self.engine.sequences,
+            &self.compiled,
         );
+
+        let env = Env::new(caller, parameters, self.engine.memory);
         let transaction = match &self.compiled.as_of {
             Some(time) if self.compiled.reads_tables() => {
                 let at = env.value(time)?.text().parse().map_err(|hint| {
@@ -220,13 +239,14 @@ impl Invocation {
             }
             _ => self.transaction,
         };
+
         if let Some(transaction) = transaction {
             env.execution.transaction.get_or_init(|| transaction);
         }
         Ok((env, self.compiled))
     }
 
-    fn write(self, worker: Arc<Worker>) -> Result<(String, Vec<Values>, Budget)> {
+    fn write(self, worker: Arc<Worker>) -> Result<Written> {
         let (env, compiled) = self.begin(worker)?;
         let change = compiled
             .change
@@ -247,17 +267,23 @@ impl Invocation {
             let end = account::scoped(|| self.send_rows(worker, &send));
             _ = sender.blocking_send(end.map(|()| None).map_err(shortened));
         })?;
+
         let first = match batches.recv().await.ok_or_else(ended_early)?.transpose() {
             None => return Ok(QueryResult::from_rows(Vec::new(), None)),
             Some(Err(error)) if is_folded => return Err(error),
             Some(first) => first,
         };
+
+        // The stream owns the guard, so dropping the stream cancels the statement.
         let rest = futures::stream::try_unfold((batches, guard), async |(mut batches, guard)| {
-            Ok(batches.recv().await.ok_or_else(ended_early)??.map(|rows| (rows, (batches, guard))))
+            let message = batches.recv().await.ok_or_else(ended_early)?;
+            Ok(message?.map(|rows| (rows, (batches, guard))))
         });
         Ok(result_from_batches(futures::stream::iter([first]).chain(rest), None))
     }
 
+    /// Runs the query until its rows end, or `send` returns false because the session has stopped
+    /// reading.
     fn send_rows(self, worker: Arc<Worker>, send: &dyn Fn(Batch) -> bool) -> Result {
         let (env, compiled) = self.begin(worker)?;
         let columns: Vec<_> = compiled.outputs.iter().filter_map(Expr::column).collect();
@@ -266,7 +292,8 @@ impl Invocation {
             for slice in chunk?.slices(SQL_CHUNK_ROWS) {
                 let mut budget = env.budget();
                 budget.add(slice.project(&columns)?.bytes())?;
-                if !send((slice.print(&columns)?, budget)) {
+                let rows = slice.print(&columns)?;
+                if !send(Batch { rows, budget }) {
                     return Ok(());
                 }
             }

@@ -17,6 +17,7 @@ use untorn_applier::ScanAt;
 use untorn_core::record::TableId;
 use untorn_pg_client::literal;
 
+/// How a column was declared to get its values from a sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Numbering {
     Serial,
@@ -40,7 +41,7 @@ impl Numbering {
         let default = column.default.as_ref()?;
         [Self::Serial, Self::ByDefault, Self::Always]
             .into_iter()
-            .find(|it| it.default_text(&table.name, &column.name) == *default)
+            .find(|numbering| numbering.default_text(&table.name, &column.name) == *default)
     }
 }
 
@@ -82,26 +83,28 @@ impl Sequence {
     }
 
     /// Updates the highest reserved value with `change` (`None` deletes the row), and returns the
-    /// old and new values.
+    /// range between the old and the new value.
     async fn reserve(
         &self,
         database: &dyn Database,
         change: impl Fn(i64) -> Option<i64>,
-    ) -> Result<[i64; 2]> {
+    ) -> Result<Reserved> {
         let table = reservations(database).await?;
         loop {
             let transaction = database.begin(ScanAt::Safe)?;
             let (row_key, row) = transaction.get(&table, &self.key()).await?.unzip();
-            let before = row.map_or(Some(0), |row| {
-                std::str::from_utf8(row.get(2)?.as_ref()?).ok()?.parse().ok()
-            });
-            let before = before
-                .ok_or_else(|| internal(format_args!("{SEQUENCES} contains an invalid row")))?;
+            let before = match row {
+                Some(row) => reserved_value(&row)
+                    .ok_or_else(|| internal(format_args!("{SEQUENCES} contains an invalid row")))?,
+                None => 0,
+            };
             let after = change(before);
             let change = match after {
-                Some(after) => Some(Change::Put(
-                    self.key().into_iter().chain([after.to_string().into()]).map(Some).collect(),
-                )),
+                Some(after) => {
+                    let mut row = self.key();
+                    row.push(after.to_string().into());
+                    Some(Change::Put(row.into_iter().map(Some).collect()))
+                }
                 None => row_key.map(Change::Delete),
             };
             match transaction.write(&table, change.into_iter().collect()).await {
@@ -111,13 +114,15 @@ impl Sequence {
                 }
                 result => {
                     result?;
-                    return transaction.commit().await.map(|()| [before, after.unwrap_or(0)]);
+                    transaction.commit().await?;
+                    return Ok(Reserved { issued: before, last: after.unwrap_or(0) });
                 }
             }
         }
     }
 }
 
+/// Returns the table of reserved values, and creates it on first use.
 async fn reservations(database: &dyn Database) -> Result<Arc<Table>> {
     let find = || database.table(&database.local_schema(), SEQUENCES);
     if find().is_none() {
@@ -128,15 +133,21 @@ async fn reservations(database: &dyn Database) -> Result<Arc<Table>> {
             not_null: true,
             default: None,
         };
-        match database
-            .create_table(SEQUENCES, ["table_id", "column_index", "reserved"].map(column).into())
-            .await
+        let columns = vec![column("table_id"), column("column_index"), column("reserved")];
+        // Another session may create the table at the same time.
+        if let Err(error) = database.create_table(SEQUENCES, columns).await
+            && error.code != SqlState::DUPLICATE_TABLE
         {
-            Err(error) if error.code != SqlState::DUPLICATE_TABLE => return Err(error),
-            _ => {}
+            return Err(error);
         }
     }
     find().ok_or_else(|| internal(format_args!("{SEQUENCES} was dropped concurrently")))
+}
+
+/// Parses the highest reserved value from a row of [`SEQUENCES`].
+fn reserved_value(row: &[Option<Bytes>]) -> Option<i64> {
+    let [_table_id, _column_index, Some(reserved), ..] = row else { return None };
+    std::str::from_utf8(reserved).ok()?.parse().ok()
 }
 
 /// The range that is reserved for this process: the values greater than `issued`, up to `last`.
@@ -148,12 +159,15 @@ struct Reserved {
 
 type SharedReserved = Arc<tokio::sync::Mutex<Reserved>>;
 
+/// The reserved range of each sequence, by its table and the index of its column.
 #[derive(Default)]
-pub struct Sequences(Mutex<HashMap<(TableId, usize), SharedReserved>>);
+pub struct Sequences {
+    ranges: Mutex<HashMap<(TableId, usize), SharedReserved>>,
+}
 
 impl Sequences {
     fn reserved(&self, sequence: &Sequence) -> SharedReserved {
-        self.0.lock().entry((sequence.table.id, sequence.column)).or_default().clone()
+        self.ranges.lock().entry((sequence.table.id, sequence.column)).or_default().clone()
     }
 
     /// Returns a sequence's next value. A statement that has already `taken` many values reserves
@@ -170,8 +184,9 @@ impl Sequences {
             let more = |before: i64| {
                 Some(before.saturating_add(taken.max(SQL_SEQUENCE_RESERVED)).min(max_value))
             };
-            [reserved.issued, reserved.last] = sequence.reserve(database, more).await?;
+            *reserved = sequence.reserve(database, more).await?;
         }
+
         if reserved.issued >= reserved.last {
             return fail(
                 SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
@@ -185,6 +200,7 @@ impl Sequences {
         Ok(reserved.issued)
     }
 
+    /// Implements `setval`. The next value is `value` itself, or the one after it if `is_called`.
     pub async fn set(
         &self,
         database: &dyn Database,
@@ -203,16 +219,19 @@ impl Sequences {
                 ),
             );
         }
+
         let mut reserved = self.reserved(sequence).lock_owned().await;
         *reserved = Reserved::default();
-        sequence.reserve(database, |_| Some(value - i64::from(!is_called))).await.map(drop)
+        let last_issued = if is_called { value } else { value - 1 };
+        sequence.reserve(database, |_| Some(last_issued)).await?;
+        Ok(())
     }
 
     /// Removes the sequences of a dropped table. Errors are ignored, because a leftover row is
     /// harmless.
     pub async fn remove_table(&self, database: &dyn Database, table: &Arc<Table>) {
         for sequence in Sequence::all_of(table) {
-            self.0.lock().remove(&(table.id, sequence.column));
+            self.ranges.lock().remove(&(table.id, sequence.column));
             _ = sequence.reserve(database, |_| None).await;
         }
     }

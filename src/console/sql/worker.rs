@@ -86,6 +86,7 @@ impl Workers {
         })
     }
 
+    /// Starts `work` on a new thread. Fails instead of waiting if too many statements are running.
     pub fn start(&self, work: impl FnOnce(Arc<Worker>) + Send + 'static) -> Result<CancelGuard> {
         let permit = self.threads.clone().try_acquire_owned();
         let permit = permit.map_err(|_| {
@@ -102,6 +103,7 @@ impl Workers {
         Ok(CancelGuard { worker, thread: thread.map_err(no_thread)?.thread().clone() })
     }
 
+    /// Runs `work` on a new thread, and waits for its result. Dropping the future cancels the work.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(Arc<Worker>) -> Result<T> + Send + 'static,
@@ -124,6 +126,13 @@ fn cpu_times() -> Option<CpuTimes> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     let mut numbers = text.split(' ').map_while(|number| number.parse().ok());
     Some(CpuTimes { running: numbers.next()?, waiting: numbers.next()? })
+}
+
+/// Returns whether a thread has waited for a CPU for more than a tenth of the time that it ran.
+fn was_contended(before: CpuTimes, now: CpuTimes) -> bool {
+    let waiting = now.waiting.saturating_sub(before.waiting);
+    let running = now.running.saturating_sub(before.running);
+    waiting * 10 > running
 }
 
 struct Unparker {
@@ -168,9 +177,9 @@ impl Worker {
         let mut throttle = self.throttle.lock();
         if Instant::now() >= throttle.next_check {
             let before = std::mem::replace(&mut throttle.times, cpu_times());
-            if let (Some(before), Some(now)) = (before, throttle.times)
-                && now.waiting.saturating_sub(before.waiting) * 10
-                    > now.running.saturating_sub(before.running)
+            if let Some(before) = before
+                && let Some(now) = throttle.times
+                && was_contended(before, now)
             {
                 self.pause();
             }
@@ -181,8 +190,9 @@ impl Worker {
 
     fn pause(&self) {
         let end = Instant::now() + Duration::from_millis(SQL_REST_MS);
-        while let (Some(remaining), Ok(())) =
-            (end.checked_duration_since(Instant::now()), self.check())
+        // Cancellation unparks the thread, and so ends the pause early.
+        while let Some(remaining) = end.checked_duration_since(Instant::now())
+            && self.check().is_ok()
         {
             thread::park_timeout(remaining);
         }

@@ -1,17 +1,15 @@
 //! Name resolution for relations, and an emulation of PostgreSQL 15's `pg_catalog` and
 //! `information_schema`.
 
+mod references;
 mod rows;
 mod standard;
 mod system;
 
-use super::errors::fail;
 use super::sequence::Numbering;
 use super::sources::{Collation, SourceCatalog};
-use super::syntax::{Name, parse_name, parse_type};
-use super::types::{
-    OID, REGCLASS, REGNAMESPACE, REGPROC, REGROLE, REGTYPE, Type, modifier, text_form,
-};
+use super::syntax::{Name, parse_name};
+use super::types::{Type, modifier};
 use crate::database::{Table, TableColumn};
 use crate::engine::{Context, View};
 use crate::error::{Result, SqlError, SqlState};
@@ -32,23 +30,6 @@ const ARRAY_FUNCTIONS: [i64; 2] = [750, 2_400];
 /// Added to a type's OID, this gives the OID of its receive function.
 const RECEIVE_OID: i64 = 1 << 19;
 
-/// Returns the functions that `regproc` columns refer to. ADBC recognizes all types by the names of
-/// their receive functions.
-fn procedures() -> impl Iterator<Item = (i64, String)> {
-    const JOINED: &str = "bool bytea char name int2 int4 int8 int2vector oidvector oid text xid \
-        cid tid float4 float8 bpchar varchar unknown";
-    let receive = |ty: Type| {
-        let is_joined =
-            JOINED.split(' ').any(|name| name == ty.name()) || ty.name().starts_with("reg");
-        (
-            RECEIVE_OID + i64::from(ty.0),
-            format!("{}{}recv", ty.name(), if is_joined { "" } else { "_" }),
-        )
-    };
-    let arrays = ARRAY_FUNCTIONS.into_iter().zip(["array_in", "array_recv"].map(String::from));
-    arrays.chain(Type::all().map(receive))
-}
-
 /// Where the rows of a relation come from.
 #[derive(Clone)]
 pub enum Origin {
@@ -57,6 +38,7 @@ pub enum Origin {
     System(&'static System),
 }
 
+/// A column of a relation.
 pub struct Attribute {
     pub name: String,
     pub ty: Type,
@@ -86,6 +68,27 @@ impl Attribute {
             foreign: None,
         }
     }
+
+    fn of_table(table: &Table, column: &TableColumn, sources: &SourceCatalog) -> Self {
+        // An identity is stored as a default, but PostgreSQL does not show it as one.
+        let identity =
+            Numbering::of(table, column).filter(|numbering| *numbering != Numbering::Serial);
+        let default = if identity.is_some() { None } else { column.default.clone() };
+
+        let (ty, modifier) = modifier::parse_column_type(&column.type_name);
+        let (user_type, collations) = sources.describe(table, column);
+        let ty = user_type.unwrap_or(ty);
+        let is_foreign = ty.is_user_defined() && ty.collated().is_none();
+        Self {
+            collations,
+            is_key: column.key,
+            not_null: column.not_null || column.key,
+            default,
+            identity,
+            foreign: is_foreign.then(|| column.type_name.clone()),
+            ..Self::plain(&column.name, ty, modifier)
+        }
+    }
 }
 
 impl Origin {
@@ -106,31 +109,18 @@ impl Origin {
     }
 
     pub fn attributes(&self, sources: &SourceCatalog) -> Vec<Attribute> {
-        let table_attribute = |table: &Table, column: &TableColumn| {
-            let identity =
-                Numbering::of(table, column).filter(|numbering| *numbering != Numbering::Serial);
-            let (ty, modifier) = modifier::parse_column_type(&column.type_name);
-            let (user_type, collations) = sources.describe(table, column);
-            let ty = user_type.unwrap_or(ty);
-            Attribute {
-                collations,
-                is_key: column.key,
-                not_null: column.not_null || column.key,
-                default: column.default.clone().filter(|_| identity.is_none()),
-                identity,
-                foreign: (ty.is_user_defined() && ty.collated().is_none())
-                    .then(|| column.type_name.clone()),
-                ..Attribute::plain(&column.name, ty, modifier)
-            }
-        };
         match self {
-            Self::Table(table) => {
-                table.columns.iter().map(|column| table_attribute(table, column)).collect()
-            }
+            Self::Table(table) => table
+                .columns
+                .iter()
+                .map(|column| Attribute::of_table(table, column, sources))
+                .collect(),
             Self::View(view) => view
                 .fields()
                 .iter()
-                .map(|it| Attribute::plain(&it.name, Type(it.type_oid), it.type_modifier))
+                .map(|field| {
+                    Attribute::plain(&field.name, Type(field.type_oid), field.type_modifier)
+                })
                 .collect(),
             Self::System(system) => system
                 .columns()
@@ -170,28 +160,32 @@ pub fn missing_relation(name: &Name) -> SqlError {
 /// Resolves a relation name. The database is consulted only if necessary, because on a standby that
 /// fails with an error that explains why.
 pub fn find(context: &dyn Context, name: &Name) -> Result<Origin> {
+    let relation = name.last();
     let mut database = None;
     for schema in &schemas_for(context, name.qualifier()) {
-        let found = match schema.as_str() {
-            PG_CATALOG | INFORMATION_SCHEMA => System::all()
-                .find(|it| it.name == name.last() && it.schema() == schema)
-                .map(Origin::System),
-            _ => {
-                let views = if schema == VIEWS { context.views() } else { Vec::new() };
-                views.into_iter().find(|view| view.name() == name.last()).map(Origin::View).or_else(
-                    || {
-                        let database =
-                            database.get_or_insert_with(|| context.database()).as_ref().ok()?;
-                        database.table(schema, name.last()).map(Origin::Table)
-                    },
-                )
+        if schema == PG_CATALOG || schema == INFORMATION_SCHEMA {
+            match System::all().find(|system| system.name == relation && system.schema() == schema)
+            {
+                Some(system) => return Ok(Origin::System(system)),
+                None => continue,
             }
-        };
-        if let Some(origin) = found {
-            return Ok(origin);
+        }
+        if schema == VIEWS
+            && let Some(view) = context.views().into_iter().find(|view| view.name() == relation)
+        {
+            return Ok(Origin::View(view));
+        }
+        if let Ok(database) = database.get_or_insert_with(|| context.database())
+            && let Some(table) = database.table(schema, relation)
+        {
+            return Ok(Origin::Table(table));
         }
     }
-    Err(database.and_then(Result::err).unwrap_or_else(|| missing_relation(name)))
+
+    match database {
+        Some(Err(error)) => Err(error),
+        _ => Err(missing_relation(name)),
+    }
 }
 
 pub struct Relation {
@@ -259,41 +253,69 @@ fn oid_for(name: &str, is_taken: impl Fn(i64) -> bool) -> i64 {
     (first..).step_by(4).find(|oid| !is_taken(*oid)).unwrap_or(first)
 }
 
+/// Gives each relation an OID. System tables have the same ones as in PostgreSQL.
+fn number_relations(
+    origins: impl Iterator<Item = Origin>,
+    sources: &SourceCatalog,
+) -> BTreeMap<i64, Relation> {
+    let mut relations = BTreeMap::new();
+    for origin in origins {
+        let oid = match origin {
+            Origin::System(system) if system.oid != 0 => system.oid,
+            _ => {
+                let name = format!("{}.{}", origin.schema(), origin.name());
+                oid_for(&name, |oid| relations.contains_key(&oid))
+            }
+        };
+        let mut attributes = origin.attributes(sources);
+        for attribute in &mut attributes {
+            attribute.ty = attribute.ty.collated().unwrap_or(attribute.ty);
+        }
+        relations.insert(oid, Relation { oid, attributes, origin });
+    }
+    relations
+}
+
+/// Gives each schema an OID. `pg_catalog` and `public` have the same ones as in PostgreSQL.
+fn number_schemas(names: impl Iterator<Item = String>) -> BTreeMap<String, i64> {
+    let mut schemas = BTreeMap::from([(PG_CATALOG.to_owned(), 11), ("public".to_owned(), 2_200)]);
+    for name in names {
+        if !schemas.contains_key(&name) {
+            let oid = oid_for(&name, |candidate| schemas.values().any(|taken| *taken == candidate));
+            schemas.insert(name, oid);
+        }
+    }
+    schemas
+}
+
 impl Catalog {
     pub fn new(context: Arc<dyn Context>, sources: &SourceCatalog) -> Self {
         let database = context.database().ok();
-        let parents = database.iter().flat_map(|it| sources.partitioned(&**it)).map(Arc::new);
-        let tables = database.iter().flat_map(|it| it.tables()).chain(parents).map(Origin::Table);
+        let parents =
+            database.iter().flat_map(|database| sources.partitioned(&**database)).map(Arc::new);
+        let tables = database
+            .iter()
+            .flat_map(|database| database.tables())
+            .chain(parents)
+            .map(Origin::Table);
         let origins =
             System::all().map(Origin::System).chain(context.views().into_iter().map(Origin::View));
-        let mut relations = BTreeMap::new();
-        for origin in origins.chain(tables) {
-            let oid = match origin {
-                Origin::System(system) if system.oid != 0 => system.oid,
-                _ => oid_for(&format!("{}.{}", origin.schema(), origin.name()), |it| {
-                    relations.contains_key(&it)
-                }),
-            };
-            let mut attributes = origin.attributes(sources);
-            attributes.iter_mut().for_each(|it| it.ty = it.ty.collated().unwrap_or(it.ty));
-            relations.insert(oid, Relation { oid, attributes, origin });
-        }
-        let mut schemas =
-            BTreeMap::from([(PG_CATALOG.to_owned(), 11), ("public".to_owned(), 2_200)]);
-        let used = relations.values().map(|relation| relation.origin.schema().to_owned());
-        let foreign = relations.values().flat_map(|it| &it.attributes);
-        let foreign: BTreeSet<_> =
-            foreign.filter_map(|it| Some((it.foreign.clone()?, it.ty))).collect();
-        let foreign_types: Vec<_> = foreign.into_iter().collect();
-        let of_types =
-            foreign_types.iter().filter_map(|(_, ty)| Some(ty.definition()?.schema.clone()));
-        for schema in used.chain(of_types).chain(database.map(|database| database.local_schema())) {
-            if !schemas.contains_key(&schema) {
-                let oid =
-                    oid_for(&schema, |candidate| schemas.values().any(|taken| *taken == candidate));
-                schemas.insert(schema, oid);
+        let relations = number_relations(origins.chain(tables), sources);
+
+        let mut foreign_types = BTreeSet::new();
+        for attribute in relations.values().flat_map(|relation| &relation.attributes) {
+            if let Some(name) = &attribute.foreign {
+                foreign_types.insert((name.clone(), attribute.ty));
             }
         }
+
+        let foreign_types = Vec::from_iter(foreign_types);
+
+        let of_relations = relations.values().map(|relation| relation.origin.schema().to_owned());
+        let of_types =
+            foreign_types.iter().filter_map(|(_, ty)| Some(ty.definition()?.schema.clone()));
+        let local = database.map(|database| database.local_schema());
+        let schemas = number_schemas(of_relations.chain(of_types).chain(local));
         Self { context, relations, schemas, foreign_types }
     }
 
@@ -339,6 +361,7 @@ impl Catalog {
             .or_else(|| self.relation(oid - 1).filter(|table| table.key().next().is_some()))
     }
 
+    /// Returns whether a relation's unqualified name refers to it, or `None` if it does not exist.
     pub fn is_visible(&self, oid: i64) -> Option<bool> {
         let relation = self.owner(oid)?;
         Some(
@@ -354,80 +377,6 @@ impl Catalog {
             }
             Err(_) if oid == 0 => "-".to_owned(),
             Err(_) => modifier::format_type(Type(oid as u32), modifier),
-        }
-    }
-
-    /// Formats a value of `regclass` or a similar type.
-    pub fn format_reference(&self, ty: Type, oid: i64) -> String {
-        let name = match ty {
-            _ if oid == 0 => Some("-".to_owned()),
-            REGTYPE => Some(self.type_name(oid, -1)),
-            REGCLASS => self.owner(oid).map(|relation| {
-                let name = if relation.oid == oid {
-                    quoted(relation.origin.name())
-                } else {
-                    quoted(&relation.key_name())
-                };
-                let schema = (self.is_visible(oid) != Some(true))
-                    .then(|| quoted(relation.origin.schema()) + ".");
-                schema.unwrap_or_default() + &name
-            }),
-            REGNAMESPACE => self
-                .schemas
-                .iter()
-                .find(|(_, number)| **number == oid)
-                .map(|(name, _)| quoted(name)),
-            REGROLE => Some(quoted(&self.context.user())),
-            _ => procedures().find(|(number, _)| *number == oid).map(|(_, name)| name),
-        };
-        name.unwrap_or_else(|| oid.to_string())
-    }
-
-    /// Parses a value of `regclass` or a similar type, and returns its OID.
-    pub fn parse_reference(&self, ty: Type, text: &str) -> Result<i64> {
-        if let Ok(number) = text_form::parse(OID, text) {
-            return Ok(number.int());
-        }
-        if ty == REGTYPE {
-            let name = parse_type(text)?;
-            let is_named = |(known, ty): &(String, Type)| {
-                let schema = ty.definition().map_or("public".into(), |it| it.schema.clone());
-                *known == name.name
-                    && !name.is_array
-                    && name
-                        .schema
-                        .as_ref()
-                        .map_or_else(|| self.path().contains(&schema), |it| *it == schema)
-            };
-            return modifier::resolve(&name).map(|(ty, _)| ty.0.into()).or_else(|error| {
-                Ok(FOREIGN_OID + self.foreign_types.iter().position(is_named).ok_or(error)? as i64)
-            });
-        }
-        let name =
-            parse_name(text).or_else(|_| fail(SqlState::INVALID_NAME, "invalid name syntax"))?;
-        let missing = |code, what| SqlError::missing(code, what, &name);
-        match ty {
-            REGCLASS => {
-                let schemas =
-                    name.qualifier().map_or_else(|| self.path(), |schema| vec![schema.to_owned()]);
-                self.lookup(&schemas, name.last())
-                    .map(|relation| relation.oid)
-                    .ok_or_else(|| missing_relation(&name))
-            }
-            REGNAMESPACE => self
-                .schemas
-                .get(name.last())
-                .copied()
-                .ok_or_else(|| missing(SqlState::UNDEFINED_SCHEMA, "schema")),
-            REGPROC => {
-                let found = procedures().find(|(_, known)| known == name.last());
-                found
-                    .map(|(number, _)| number)
-                    .ok_or_else(|| missing(SqlState::UNDEFINED_FUNCTION, "function"))
-            }
-            _ => (name.last() == self.context.user())
-                .then_some(USER_OID)
-                .ok_or_else(|| missing(SqlState::UNDEFINED_OBJECT, "role")),
         }
     }
 }

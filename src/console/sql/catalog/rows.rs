@@ -36,16 +36,24 @@ pub(super) fn classes(catalog: &Catalog) -> Vec<Row> {
         let (kind, method, identity) =
             if relation.is_view() { ("v", 0, "n") } else { ("r", HEAP, "d") };
         row![
-            oid: relation.oid, relname: relation.origin.name(),
-            relnamespace: catalog.schema_oid(relation), relkind: kind, relam: method,
-            relreplident: identity, relnatts: relation.attributes.len(),
+            oid: relation.oid,
+            relname: relation.origin.name(),
+            relnamespace: catalog.schema_oid(relation),
+            relkind: kind,
+            relam: method,
+            relreplident: identity,
+            relnatts: relation.attributes.len(),
             relhasindex: relation.key().next().is_some(),
         ]
     });
+
     let indexes = catalog.relations_with_key().map(|table| {
         row![
-            oid: table.index_oid(), relname: table.key_name(),
-            relnamespace: catalog.schema_oid(table), relkind: "i", relam: BTREE,
+            oid: table.index_oid(),
+            relname: table.key_name(),
+            relnamespace: catalog.schema_oid(table),
+            relkind: "i",
+            relam: BTREE,
             relnatts: table.key().count(),
         ]
     });
@@ -69,50 +77,63 @@ fn storage(ty: Type) -> &'static str {
 }
 
 pub(super) fn attributes(catalog: &Catalog) -> Vec<Row> {
-    let describe = |oid: i64, number: usize, it: &Attribute, is_index: bool| {
-        let identity = match it.identity.filter(|_| !is_index) {
-            None => "",
-            Some(Numbering::Always) => "a",
-            Some(_) => "d",
-        };
-        row![
-            attrelid: oid, attnum: number, attname: it.name, atttypid: catalog.type_oid(it),
-            atttypmod: it.modifier, attlen: it.ty.bytes(),
-            attbyval: (1..=8).contains(&it.ty.bytes()), attstorage: storage(it.ty),
-            attndims: u8::from(it.ty.element().is_some()), attcollation: collation(it.ty),
-            attnotnull: it.not_null && !is_index, atthasdef: it.default.is_some() && !is_index,
-            attidentity: identity,
-        ]
-    };
     let mut rows = Vec::new();
     for relation in catalog.relations.values() {
-        rows.extend(
-            relation.numbered().map(|(number, it)| describe(relation.oid, number, it, false)),
-        );
-        rows.extend(
-            (1..)
-                .zip(relation.key())
-                .map(|(number, (_, it))| describe(relation.index_oid(), number, it, true)),
-        );
+        for (number, column) in relation.numbered() {
+            let identity = match column.identity {
+                None => "",
+                Some(Numbering::Always) => "a",
+                Some(_) => "d",
+            };
+            let mut row = attribute(catalog, relation.oid, number, column);
+            row.extend(row![
+                attnotnull: column.not_null,
+                atthasdef: column.default.is_some(),
+                attidentity: identity,
+            ]);
+            rows.push(row);
+        }
+        for (number, (_, column)) in (1..).zip(relation.key()) {
+            let mut row = attribute(catalog, relation.index_oid(), number, column);
+            row.extend(row![attnotnull: false, atthasdef: false, attidentity: ""]);
+            rows.push(row);
+        }
     }
     rows
 }
 
+/// Returns the part of a `pg_attribute` row that is built alike for a table and for its index.
+fn attribute(catalog: &Catalog, relation_oid: i64, number: usize, column: &Attribute) -> Row {
+    row![
+        attrelid: relation_oid,
+        attnum: number,
+        attname: column.name,
+        atttypid: catalog.type_oid(column),
+        atttypmod: column.modifier,
+        attlen: column.ty.bytes(),
+        attbyval: (1..=8).contains(&column.ty.bytes()),
+        attstorage: storage(column.ty),
+        attndims: u8::from(column.ty.element().is_some()),
+        attcollation: collation(column.ty),
+    ]
+}
+
 pub(super) fn defaults(catalog: &Catalog) -> Vec<Row> {
-    let columns = catalog
-        .relations
-        .values()
-        .flat_map(|table| table.numbered().map(move |column| (table, column)));
-    let defaults = columns.filter_map(|(table, (number, column))| {
-        Some(row![adrelid: table.oid, adnum: number, adbin: column.default.as_ref()?])
-    });
-    (FOREIGN_OID * 2..).zip(defaults).map(|(oid, row)| [row![oid: oid], row].concat()).collect()
+    let mut rows = Vec::new();
+    for table in catalog.relations.values() {
+        for (number, column) in table.numbered() {
+            let Some(default) = &column.default else { continue };
+            let oid = FOREIGN_OID * 2 + rows.len() as i64;
+            rows.push(row![oid: oid, adrelid: table.oid, adnum: number, adbin: default]);
+        }
+    }
+    rows
 }
 
 pub(super) fn types(catalog: &Catalog) -> Vec<Row> {
     let builtin = Type::all().map(|ty| {
         let [input, receive] = match ty.category() {
-            _ if ty.name().starts_with('_') => ARRAY_FUNCTIONS,
+            _ if ty.is_true_array() => ARRAY_FUNCTIONS,
             'P' | 'R' => [0, 0],
             _ => [0, RECEIVE_OID + i64::from(ty.0)],
         };
@@ -123,18 +144,31 @@ pub(super) fn types(catalog: &Catalog) -> Vec<Row> {
             _ => "b",
         };
         row![
-            oid: ty.0, typname: ty.name(), typlen: ty.bytes(),
-            typbyval: (1..=8).contains(&ty.bytes()), typtype: kind, typcategory: ty.category(),
-            typispreferred: ty.is_preferred(), typelem: ty.element().map_or(0, |it| it.0),
-            typarray: ty.array().map_or(0, |it| it.0), typinput: input, typreceive: receive,
-            typstorage: storage(ty), typcollation: collation(ty),
+            oid: ty.0,
+            typname: ty.name(),
+            typlen: ty.bytes(),
+            typbyval: (1..=8).contains(&ty.bytes()),
+            typtype: kind,
+            typcategory: ty.category(),
+            typispreferred: ty.is_preferred(),
+            typelem: ty.element().map_or(0, |element| element.0),
+            typarray: ty.array().map_or(0, |array| array.0),
+            typinput: input,
+            typreceive: receive,
+            typstorage: storage(ty),
+            typcollation: collation(ty),
         ]
     });
+
     let foreign = (FOREIGN_OID..).zip(&catalog.foreign_types).map(|(oid, (name, ty))| {
-        let schema = ty.definition().map_or("public".into(), |it| it.schema.clone());
+        let schema =
+            ty.definition().map_or("public".into(), |definition| definition.schema.clone());
         let (kind, category) = if ty.is_enum() { ("e", "E") } else { ("b", "U") };
         row![
-            oid: oid, typname: name, typtype: kind, typcategory: category,
+            oid: oid,
+            typname: name,
+            typtype: kind,
+            typcategory: category,
             typnamespace: catalog.schemas.get(&schema).copied().unwrap_or_default(),
         ]
     });
@@ -180,7 +214,9 @@ fn join_key_columns(
 pub(super) fn indexes(catalog: &Catalog) -> Vec<Row> {
     let index = |table: &Relation| {
         row![
-            indexrelid: table.index_oid(), indrelid: table.oid, indnatts: table.key().count(),
+            indexrelid: table.index_oid(),
+            indrelid: table.oid,
+            indnatts: table.key().count(),
             indnkeyatts: table.key().count(),
             indkey: join_key_columns(table, " ", |number, _| number as i64),
             indcollation: join_key_columns(table, " ", |_, column| collation(column.ty)),
@@ -194,9 +230,14 @@ pub(super) fn indexes(catalog: &Catalog) -> Vec<Row> {
 pub(super) fn constraints(catalog: &Catalog) -> Vec<Row> {
     let constraint = |table: &Relation| {
         row![
-            oid: table.constraint_oid(), conname: table.key_name(),
-            connamespace: catalog.schema_oid(table), conrelid: table.oid,
-            conindid: table.index_oid(), confupdtype: " ", confdeltype: " ", confmatchtype: " ",
+            oid: table.constraint_oid(),
+            conname: table.key_name(),
+            connamespace: catalog.schema_oid(table),
+            conrelid: table.oid,
+            conindid: table.index_oid(),
+            confupdtype: " ",
+            confdeltype: " ",
+            confmatchtype: " ",
             conkey: format!("{{{}}}", join_key_columns(table, ",", |number, _| number as i64)),
         ]
     };
@@ -234,10 +275,12 @@ pub(super) fn settings(catalog: &Catalog) -> Vec<Row> {
 }
 
 pub(super) fn tables(catalog: &Catalog) -> Vec<Row> {
-    let table = |it: &Relation| {
+    let table = |table: &Relation| {
         row![
-            schemaname: it.origin.schema(), tablename: it.origin.name(),
-            tableowner: catalog.context.user(), hasindexes: it.key().next().is_some(),
+            schemaname: table.origin.schema(),
+            tablename: table.origin.name(),
+            tableowner: catalog.context.user(),
+            hasindexes: table.key().next().is_some(),
         ]
     };
     catalog.relations.values().filter(|relation| !relation.is_view()).map(table).collect()
@@ -253,10 +296,12 @@ pub(super) fn views(catalog: &Catalog) -> Vec<Row> {
 }
 
 pub(super) fn index_definitions(catalog: &Catalog) -> Vec<Row> {
-    let index = |it: &Relation| {
+    let index = |table: &Relation| {
         row![
-            schemaname: it.origin.schema(), tablename: it.origin.name(), indexname: it.key_name(),
-            indexdef: it.index_definition(&it.full_name()),
+            schemaname: table.origin.schema(),
+            tablename: table.origin.name(),
+            indexname: table.key_name(),
+            indexdef: table.index_definition(&table.full_name()),
         ]
     };
     catalog.relations_with_key().map(index).collect()
@@ -267,6 +312,12 @@ pub(super) fn statistics(catalog: &Catalog) -> Vec<Row> {
     let tables =
         catalog.relations.values().filter(|relation| matches!(relation.origin, Origin::Table(_)));
     tables
-        .map(|it| row![relid: it.oid, schemaname: it.origin.schema(), relname: it.origin.name()])
+        .map(|table| {
+            row![
+                relid: table.oid,
+                schemaname: table.origin.schema(),
+                relname: table.origin.name(),
+            ]
+        })
         .collect()
 }

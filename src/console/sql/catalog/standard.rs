@@ -22,8 +22,11 @@ fn relation_row(catalog: &Catalog, relation: &Relation, rest: Row) -> Row {
     let database = catalog.context.database_name();
     let schema = relation.origin.schema();
     let mut row = row![
-        table_catalog: database, table_schema: schema, table_name: relation.origin.name(),
-        constraint_catalog: database, constraint_schema: schema,
+        table_catalog: database,
+        table_schema: schema,
+        table_name: relation.origin.name(),
+        constraint_catalog: database,
+        constraint_schema: schema,
         constraint_name: relation.key_name(),
     ];
     row.extend(rest);
@@ -42,8 +45,9 @@ pub(super) fn schemata(catalog: &Catalog) -> Vec<Row> {
 
 pub(super) fn tables(catalog: &Catalog) -> Vec<Row> {
     let kind = |relation: &Relation| if relation.is_view() { "VIEW" } else { "BASE TABLE" };
-    let table = |it| {
-        relation_row(catalog, it, row![table_type: kind(it), is_insertable_into: is_writable(it)])
+    let table = |relation| {
+        let row = row![table_type: kind(relation), is_insertable_into: is_writable(relation)];
+        relation_row(catalog, relation, row)
     };
     catalog.relations.values().map(table).collect()
 }
@@ -52,50 +56,57 @@ pub(super) fn views(catalog: &Catalog) -> Vec<Row> {
     catalog
         .relations
         .values()
-        .filter(|it| it.is_view())
+        .filter(|relation| relation.is_view())
         .map(|view| relation_row(catalog, view, Row::new()))
         .collect()
 }
 
 pub(super) fn columns(catalog: &Catalog) -> Vec<Row> {
-    let columns =
-        catalog.relations.values().flat_map(|it| it.numbered().map(move |column| (it, column)));
-    let describe = |(relation, (number, column)): (&Relation, (usize, &Attribute))| {
-        let definition = column.ty.definition();
-        let (data_type, schema, name) = match &column.foreign {
-            Some(name) => (
-                "USER-DEFINED".to_owned(),
-                definition.as_ref().map_or("public", |it| &it.schema),
-                name.as_str(),
-            ),
-            None if column.ty.element().is_some() => {
-                ("ARRAY".to_owned(), PG_CATALOG, column.ty.name())
-            }
-            None => (column.ty.to_string(), PG_CATALOG, column.ty.name()),
-        };
-        let mut row = row![
-            column_name: column.name, ordinal_position: number,
-            is_nullable: yes_or_no(!column.not_null), data_type: data_type,
-            udt_catalog: catalog.context.database_name(), udt_schema: schema, udt_name: name,
-            is_updatable: is_writable(relation),
-        ];
-        row.extend(
-            column
-                .default
-                .iter()
-                .flat_map(|default| row![column_default: default])
-                .chain(sizes(column)),
-        );
-        let generation =
-            column.identity.map(|it| if it == Numbering::Always { "ALWAYS" } else { "BY DEFAULT" });
-        row.extend(
-            generation.into_iter().flat_map(|it| row![is_identity: "YES", identity_generation: it]),
-        );
-        relation_row(catalog, relation, row)
-    };
-    columns.map(describe).collect()
+    let mut rows = Vec::new();
+    for relation in catalog.relations.values() {
+        for (number, column) in relation.numbered() {
+            rows.push(column_row(catalog, relation, number, column));
+        }
+    }
+    rows
 }
 
+fn column_row(catalog: &Catalog, relation: &Relation, number: usize, column: &Attribute) -> Row {
+    let definition = column.ty.definition();
+    let (data_type, schema, name) = match &column.foreign {
+        Some(name) => (
+            "USER-DEFINED".to_owned(),
+            definition.as_ref().map_or("public", |definition| &definition.schema),
+            name.as_str(),
+        ),
+        None if column.ty.element().is_some() => ("ARRAY".to_owned(), PG_CATALOG, column.ty.name()),
+        None => (column.ty.to_string(), PG_CATALOG, column.ty.name()),
+    };
+
+    let mut row = row![
+        column_name: column.name,
+        ordinal_position: number,
+        is_nullable: yes_or_no(!column.not_null),
+        data_type: data_type,
+        udt_catalog: catalog.context.database_name(),
+        udt_schema: schema,
+        udt_name: name,
+        is_updatable: is_writable(relation),
+    ];
+
+    if let Some(default) = &column.default {
+        row.extend(row![column_default: default]);
+    }
+
+    row.extend(sizes(column));
+    if let Some(identity) = column.identity {
+        let generation = if identity == Numbering::Always { "ALWAYS" } else { "BY DEFAULT" };
+        row.extend(row![is_identity: "YES", identity_generation: generation]);
+    }
+    relation_row(catalog, relation, row)
+}
+
+/// Returns the length, precision and scale of a column, as far as its type has them.
 fn sizes(column: &Attribute) -> Row {
     match (column.ty, column.modifier) {
         (INT2 | INT4 | INT8, _) => {
@@ -129,12 +140,12 @@ pub(super) fn constraints(catalog: &Catalog) -> Vec<Row> {
 }
 
 pub(super) fn key_columns(catalog: &Catalog) -> Vec<Row> {
-    let columns = catalog
-        .relations_with_key()
-        .flat_map(|table| (1..).zip(table.key()).map(move |column| (table, column)));
-    columns
-        .map(|(table, (position, (_, it)))| {
-            relation_row(catalog, table, row![column_name: it.name, ordinal_position: position])
-        })
-        .collect()
+    let mut rows = Vec::new();
+    for table in catalog.relations_with_key() {
+        for (position, (_, column)) in (1..).zip(table.key()) {
+            let row = row![column_name: column.name, ordinal_position: position];
+            rows.push(relation_row(catalog, table, row));
+        }
+    }
+    rows
 }

@@ -4,6 +4,7 @@ use super::rows::Row;
 use super::{Catalog, INFORMATION_SCHEMA, PG_CATALOG, rows, standard};
 use crate::sql::types::{CHAR, Storage, TEXT, Type};
 
+/// A table or view of `pg_catalog` or `information_schema`.
 pub struct System {
     pub name: &'static str,
     /// The relation's OID, or 0 for a view.
@@ -37,7 +38,11 @@ impl System {
             let ty = Type::named(ty).unwrap_or(TEXT);
             let is_zero =
                 ty.storage() == Storage::Bool || (self.oid != 0 && ty.storage() != Storage::Text);
-            let default = default.or(is_zero.then_some("0")).or((ty == CHAR).then_some(""));
+            let default = match default {
+                None if is_zero => Some("0"),
+                None if ty == CHAR => Some(""),
+                declared => declared,
+            };
             SystemColumn { name, ty, default }
         })
     }

@@ -99,6 +99,7 @@ pub(super) const ENTRIES: &[Entry] = &[
     ),
 ];
 
+/// Checks that a result fits the call's type. `None` means that it has already overflowed.
 fn integer(call: &Call<'_>, result: Option<i64>) -> Result<Value> {
     ok(checked_integer(call.ty, result)?)
 }
@@ -113,6 +114,8 @@ fn shift(call: &Call<'_>, narrow: fn(i32, u32) -> i32, wide: fn(i64, u32) -> i64
     ok(if call.ty == INT4 { narrow(number as i32, bits).into() } else { wide(number, bits) })
 }
 
+/// Checks a result for overflow. With `may_underflow`, zero is an error too, unless the first
+/// argument is zero.
 fn float(call: &Call<'_>, result: f64, may_underflow: bool) -> Result<Value> {
     let is_finite = call.values.iter().all(|value| value.float().is_finite());
     checked_float(call.ty, result, is_finite, may_underflow && call[0].float() != 0.0)
@@ -155,13 +158,14 @@ fn rounded(call: &Call<'_>, rounding: Rounding) -> Result<Value> {
 }
 
 fn square_root(call: &Call<'_>) -> Result<Value> {
-    match call[0].float() {
-        number if number < 0.0 => fail(
+    let number = call[0].float();
+    if number < 0.0 {
+        return fail(
             SqlState::INVALID_ARGUMENT_FOR_POWER_FUNCTION,
             "cannot take square root of a negative number",
-        ),
-        number => ok(number.sqrt()),
+        );
     }
+    ok(number.sqrt())
 }
 
 fn power(call: &Call<'_>) -> Result<Value> {
@@ -176,18 +180,22 @@ fn power(call: &Call<'_>) -> Result<Value> {
     float(call, base.powf(exponent), base.is_finite() && exponent.is_finite())
 }
 
+/// Returns the argument of a logarithm, which must be positive.
 fn positive(call: &Call<'_>) -> Result<f64> {
-    match call[0].float() {
-        number if number <= 0.0 => fail(
+    let number = call[0].float();
+    if number <= 0.0 {
+        return fail(
             SqlState::INVALID_ARGUMENT_FOR_LOG,
             "cannot take logarithm of zero or a negative number",
-        ),
-        number => Ok(number),
+        );
     }
+    Ok(number)
 }
 
+/// Maps random bits to a number that is at least 0 and less than 1.
 fn fraction(bits: u128) -> f64 {
-    (bits >> 75) as f64 / (1_u64 << 53) as f64
+    let mantissa = bits >> (u128::BITS - f64::MANTISSA_DIGITS);
+    mantissa as f64 / (1_u64 << f64::MANTISSA_DIGITS) as f64
 }
 
 pub(super) fn zero_step<T>() -> Result<T> {
@@ -202,7 +210,8 @@ fn series(call: &Call<'_>) -> Result<Rows> {
     }
     let numbers =
         std::iter::successors(Some(call[0].int()), move |number| number.checked_add(step));
-    let numbers = numbers.take_while(move |number| number.cmp(&end) != step.cmp(&0));
+    let numbers =
+        numbers.take_while(move |number| if step > 0 { *number <= end } else { *number >= end });
     Ok(Box::new(numbers.map(|number| Ok(vec![number.into()]))))
 }
 
@@ -213,15 +222,20 @@ fn numeric_series(call: &Call<'_>) -> Result<Rows> {
             "a series cannot have NaN or infinity as a bound or step",
         );
     }
+
     let step = if call[2].is_null() { Numeric::integer(1) } else { call[2].numeric().clone() };
     let end = call[1].numeric().clone();
     let sign = step.sign();
     if sign == 0 {
         return zero_step();
     }
+
     let numbers = std::iter::successors(Some(call[0].numeric().clone()), move |number| {
         number.plus(&step).ok()
     });
-    let numbers = numbers.take_while(move |number| number.compare(&end) as i64 != sign);
+    let numbers = numbers.take_while(move |number| {
+        let ordering = number.compare(&end);
+        if sign > 0 { ordering.is_le() } else { ordering.is_ge() }
+    });
     Ok(Box::new(numbers.map(|number| Ok(vec![number.into()]))))
 }

@@ -25,10 +25,10 @@ pub(super) const ENTRIES: &[Entry] = &[
     ),
     ("cardinality", "anyarray>int4", Strict(|call| ok(array(call, 0)?.values.len() as i64))),
     ("|| array_cat", "anyarray,anyarray>anyarray", NonStrict(concatenate)),
-    ("|| array_append", "anyarray,anyelement>anyarray", NonStrict(|call| insert(call, 0))),
-    ("|| array_prepend", "anyelement,anyarray>anyarray", NonStrict(|call| insert(call, 1))),
-    ("@>", PAIR, Strict(|call| ok(containment(call, 1, 0)?.iter().all(|it| *it)))),
-    ("<@", PAIR, Strict(|call| ok(containment(call, 0, 1)?.iter().all(|it| *it)))),
+    ("|| array_append", "anyarray,anyelement>anyarray", NonStrict(append)),
+    ("|| array_prepend", "anyelement,anyarray>anyarray", NonStrict(prepend)),
+    ("@>", PAIR, Strict(|call| ok(!containment(call, 1, 0)?.contains(&false)))),
+    ("<@", PAIR, Strict(|call| ok(!containment(call, 0, 1)?.contains(&false)))),
     ("&&", PAIR, Strict(|call| ok(containment(call, 0, 1)?.contains(&true)))),
     ("array_position", "anyarray,anyelement>int4", NonStrict(position)),
     ("array_to_string", "anyarray,text>text anyarray,text,text>text", NonStrict(to_string)),
@@ -43,16 +43,19 @@ fn array(call: &Call<'_>, index: usize) -> Result<Array> {
     Array::read(call.type_of(index), if call[index].is_null() { "{}" } else { call[index].text() })
 }
 
+/// Returns the array if it has the dimension that the second argument names. An empty array has no
+/// dimensions.
 fn dimension(call: &Call<'_>) -> Result<Option<Array>> {
-    Ok(Some(array(call, 0)?).filter(|array| call[1].int() == 1 && !array.values.is_empty()))
+    let array = array(call, 0)?;
+    let has_dimension = call[1].int() == 1 && !array.values.is_empty();
+    Ok(has_dimension.then_some(array))
 }
 
+/// Implements `array[index]`, which is NULL outside the bounds.
 fn element(call: &Call<'_>) -> Result<Value> {
     let array = array(call, 0)?;
-    ok(usize::try_from(call[1].int() - array.lower)
-        .ok()
-        .and_then(|index| array.values.get(index))
-        .cloned())
+    let Ok(index) = usize::try_from(call[1].int() - array.lower) else { return Ok(Value::Null) };
+    ok(array.values.get(index).cloned())
 }
 
 fn concatenate(call: &Call<'_>) -> Result<Value> {
@@ -65,9 +68,15 @@ fn concatenate(call: &Call<'_>) -> Result<Value> {
     if call[0].is_null() { Ok(Value::Null) } else { first.print() }
 }
 
-fn insert(call: &Call<'_>, index: usize) -> Result<Value> {
-    let mut array = array(call, index)?;
-    array.values.insert(if index == 0 { array.values.len() } else { 0 }, call[1 - index].clone());
+fn append(call: &Call<'_>) -> Result<Value> {
+    let mut array = array(call, 0)?;
+    array.values.push(call[1].clone());
+    array.print()
+}
+
+fn prepend(call: &Call<'_>) -> Result<Value> {
+    let mut array = array(call, 1)?;
+    array.values.insert(0, call[0].clone());
     array.print()
 }
 
@@ -97,14 +106,13 @@ fn to_string(call: &Call<'_>) -> Result<Value> {
         return Ok(Value::Null);
     }
     let array = array(call, 0)?;
-    joined(
-        call,
-        array
-            .values
-            .iter()
-            .map(|it| if it.is_null() { (TEXT, &call[2]) } else { (array.element, it) }),
-        call[1].text(),
-    )
+    let separator = call[1].text();
+    let null_text = &call[2];
+    let parts = array
+        .values
+        .iter()
+        .map(|value| if value.is_null() { (TEXT, null_text) } else { (array.element, value) });
+    joined(call, parts, separator)
 }
 
 fn from_string(call: &Call<'_>) -> Result<Value> {
@@ -112,6 +120,7 @@ fn from_string(call: &Call<'_>) -> Result<Value> {
     let mut parts: Box<dyn Iterator<Item = &str>> = match &call[1] {
         _ if call[0].is_null() => return Ok(Value::Null),
         _ if text.is_empty() => Box::new(std::iter::empty()),
+        // A NULL separator splits the text into its characters.
         Value::Null => Box::new(text.split_inclusive(|_| true)),
         separator if separator.text().is_empty() => Box::new(std::iter::once(text)),
         separator => Box::new(text.split(separator.text())),
@@ -121,21 +130,14 @@ fn from_string(call: &Call<'_>) -> Result<Value> {
 }
 
 fn subscripts(call: &Call<'_>) -> Result<Rows> {
-    Ok(rows_of(
-        dimension(call)?
-            .iter()
-            .flat_map(|array| array.lower..=array.upper())
-            .map(Value::Int)
-            .collect(),
-    ))
+    let subscripts = match dimension(call)? {
+        Some(array) => (array.lower..=array.upper()).map(Value::Int).collect(),
+        None => Vec::new(),
+    };
+    Ok(rows_of(subscripts))
 }
 
 fn expand_array(call: &Call<'_>) -> Result<Rows> {
-    Ok(Box::new(
-        array(call, 0)?
-            .values
-            .into_iter()
-            .zip(1..)
-            .map(|(value, number)| Ok(vec![value, Value::Int(number)])),
-    ))
+    let numbered = array(call, 0)?.values.into_iter().zip(1..);
+    Ok(Box::new(numbered.map(|(value, number)| Ok(vec![value, Value::Int(number)]))))
 }

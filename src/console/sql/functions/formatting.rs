@@ -39,6 +39,7 @@ enum Field {
     Text(String),
 }
 
+/// Returns a pattern's value for a local time, or `None` if that is not supported.
 fn field(pattern: &str, local: i64, utc_offset: i64) -> Option<Field> {
     let date = |unit| date_field(unit, local.div_euclid(DAY));
     let clock = local.rem_euclid(DAY);
@@ -91,48 +92,64 @@ fn to_char(call: &Call<'_>) -> Result<Value> {
     if is_infinite(timestamp) || rest.is_empty() {
         return Ok(Value::Null);
     }
+
     let utc_offset = call.zone_of(0).utc_offset(timestamp);
     let mut out = String::new();
     let mut is_quoted = false;
     while !rest.is_empty() {
         account::work(PATTERNS.len())?;
-        let after_fm = ["FM", "fm"]
-            .into_iter()
-            .find_map(|prefix| rest.strip_prefix(prefix))
-            .filter(|_| !is_quoted);
-        rest = after_fm.unwrap_or(rest);
-        let Some((pattern, spelling)) = pattern(rest).filter(|_| !is_quoted) else {
-            let mut chars = rest.chars();
-            match chars.next() {
-                Some('"') => is_quoted = !is_quoted,
-                Some('\\') if is_quoted || rest.starts_with("\\\"") => {
-                    out.extend(chars.next().or(Some('\\')))
-                }
-                c => out.extend(c),
-            }
-            rest = chars.as_str();
+        if is_quoted {
+            rest = copy_literal(rest, &mut is_quoted, &mut out);
+            continue;
+        }
+
+        // The prefix `FM`, for fill mode, turns off the padding of one pattern.
+        let is_fill_mode = rest.starts_with("FM") || rest.starts_with("fm");
+        if is_fill_mode {
+            rest = &rest["FM".len()..];
+        }
+        let Some((pattern, spelling)) = pattern(rest) else {
+            rest = copy_literal(rest, &mut is_quoted, &mut out);
             continue;
         };
         rest = &rest[spelling.len()..];
-        let width = |width| if after_fm.is_some() { 0 } else { width };
-        match field(pattern, timestamp + utc_offset, utc_offset).filter(|_| {
-            !rest.starts_with("TH") && !rest.starts_with("th") && !rest.starts_with("SP")
-        }) {
+
+        let reject = || unsupported(format_args!("this use of the to_char pattern {spelling}"));
+        let has_suffix = ["TH", "th", "SP"].iter().any(|suffix| rest.starts_with(suffix));
+        if has_suffix {
+            return reject();
+        }
+        let width = |width| if is_fill_mode { 0 } else { width };
+        out += &match field(pattern, timestamp + utc_offset, utc_offset) {
             Some(Field::Number(number, digits)) => {
-                out += &format!("{number:0width$}", width = width(digits))
+                format!("{number:0width$}", width = width(digits))
             }
             Some(Field::Name(name, length)) => {
-                out += &format!("{:width$}", in_case(name, spelling), width = width(length))
+                format!("{:width$}", in_case(name, spelling), width = width(length))
             }
-            Some(Field::Text(text)) if after_fm.is_none() => out += &text,
-            _ => {
-                return unsupported(format_args!("this use of the to_char pattern {spelling}"));
-            }
-        }
+            Some(Field::Text(text)) if !is_fill_mode => text,
+            _ => return reject(),
+        };
     }
     ok(out)
 }
 
+/// Consumes one character of a template that is not part of a pattern, and returns the rest.
+fn copy_literal<'a>(template: &'a str, is_quoted: &mut bool, out: &mut String) -> &'a str {
+    let mut chars = template.chars();
+    match chars.next() {
+        Some('"') => *is_quoted = !*is_quoted,
+        // Outside of quotes, a backslash escapes only a quote.
+        Some('\\') if *is_quoted || template.starts_with("\\\"") => {
+            out.push(chars.next().unwrap_or('\\'))
+        }
+        Some(c) => out.push(c),
+        None => {}
+    }
+    chars.as_str()
+}
+
+/// Writes a name in the case in which its pattern was spelled.
 fn in_case(name: &str, spelling: &str) -> String {
     match spelling.bytes().filter(u8::is_ascii_uppercase).count() {
         0 => name.to_ascii_lowercase(),

@@ -59,8 +59,10 @@ fn call(random: &mut SmallRng, overload: &Overload, depth: usize) -> String {
 }
 
 fn term(random: &mut SmallRng, ty: Type, depth: usize) -> String {
-    let is_scalar = |it: &Overload| matches!(it.body, Body::Strict(_) | Body::NonStrict(_));
-    let fitting = resolve::all().filter(|it| is_scalar(it) && concrete(it.results[0].1) == ty);
+    let is_scalar =
+        |overload: &Overload| matches!(overload.body, Body::Strict(_) | Body::NonStrict(_));
+    let fitting = resolve::all()
+        .filter(|overload| is_scalar(overload) && concrete(overload.results[0].1) == ty);
     let text = match fitting.collect::<Vec<_>>().choose(random) {
         Some(overload) if depth > 0 && random.random_bool(0.6) => call(random, overload, depth - 1),
         _ => {
@@ -112,7 +114,9 @@ async fn nested_calls_of_every_function_stay_within_the_memory_limit() {
             }
             Err(error) => {
                 assert_ne!(error.code, SqlState::INTERNAL_ERROR, "{list}: {error}");
-                refused += usize::from(error.code == SqlState::OUT_OF_MEMORY);
+                if error.code == SqlState::OUT_OF_MEMORY {
+                    refused += 1;
+                }
             }
         }
         // Less than one value of the maximum size and its copy, which would fit in no account.
@@ -126,6 +130,7 @@ async fn damaged_statements_are_answered_or_rejected() {
     fn split(text: &str) -> Vec<&str> {
         text.split_inclusive([' ', '(', ')', ',']).collect()
     }
+
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/it/console_sql");
     let statements = ["queries", "values", "writes", "refused"]
         .map(|name| std::fs::read_to_string(format!("{directory}/{name}.sql")).unwrap())

@@ -35,13 +35,20 @@ pub(super) const ENTRIES: &[Entry] = &[
 
 /// Converts a part of a document to the call's result type.
 fn result(call: &Call<'_>, part: Option<&str>) -> Result<Value> {
-    match part.filter(|_| call.ty == TEXT).map(json::open).transpose()? {
-        Some(Json::String(text)) => ok(text),
-        Some(Json::Plain("null")) => Ok(Value::Null),
+    let Some(part) = part else { return Ok(Value::Null) };
+    if call.ty != TEXT {
+        return ok(part);
+    }
+    // As text, a string loses its quotes, and JSON's null becomes SQL's.
+    match json::open(part)? {
+        Json::String(text) => ok(text),
+        Json::Plain("null") => Ok(Value::Null),
         _ => ok(part),
     }
 }
 
+/// Returns an object's member by `name`, or an array's element by `index`. A negative index counts
+/// from the end.
 fn child<'a>(document: &'a str, name: Option<&str>, index: Option<i64>) -> Result<Option<&'a str>> {
     let raw = match (json::open(document)?, name, index) {
         (Json::Object(members), Some(name), _) => members.get(name).copied(),
@@ -55,6 +62,7 @@ fn child<'a>(document: &'a str, name: Option<&str>, index: Option<i64>) -> Resul
     Ok(raw.map(|raw| raw.get()))
 }
 
+/// Implements `->` and `->>`.
 fn step(call: &Call<'_>) -> Result<Value> {
     let document = call[0].text();
     match &call[1] {
@@ -69,16 +77,21 @@ fn step(call: &Call<'_>) -> Result<Value> {
     }
 }
 
+/// Implements `#>` and `#>>`.
 fn path(call: &Call<'_>) -> Result<Value> {
     let mut part = Some(call[0].text().trim_ascii());
     for name in Array::read(call.type_of(1), call[1].text())?.values {
-        let Some(document) = part.filter(|_| !name.is_null()) else { return Ok(Value::Null) };
+        if name.is_null() {
+            return Ok(Value::Null);
+        }
+        let Some(document) = part else { return Ok(Value::Null) };
         let index = name.text().parse::<i32>().ok().map(i64::from);
         part = account::scoped(|| child(document, Some(name.text()), index))?;
     }
     result(call, part)
 }
 
+/// Implements `?`: whether a string is a key or an element at the top level.
 fn has(call: &Call<'_>) -> Result<Value> {
     ok(match json::open(call[0].text())? {
         Json::Object(members) => members.contains_key(call[1].text()),
@@ -96,29 +109,44 @@ fn containment(whole: &Value, part: &Value) -> Result<Value> {
     let part = json::canonical(part.text(), true)?;
     // Only at the top level does an array contain a scalar that is one of its elements.
     let is_element = whole.starts_with('[') && !part.starts_with(['[', '{']);
-    ok(contains(&whole, &if is_element { format!("[{part}]") } else { part })?)
+    let part = if is_element { format!("[{part}]") } else { part };
+    ok(contains(&whole, &part)?)
 }
 
-/// Both documents are canonical, so equal scalars have the same text.
+/// Returns whether `whole` contains `part`. Both must be canonical, so that equal scalars have the
+/// same text.
 fn contains(whole: &str, part: &str) -> Result<bool> {
-    let first_that_is = |decisive: bool, tests: &mut dyn Iterator<Item = Result<bool>>| {
-        Iterator::find(&mut &mut *tests, |test| *test != Ok(!decisive)).unwrap_or(Ok(!decisive))
-    };
     account::scoped(|| match (json::open(whole)?, json::open(part)?) {
-        (Json::Object(whole), Json::Object(part)) => first_that_is(
-            false,
-            &mut part.iter().map(|(name, part)| {
-                whole.get(name).map_or(Ok(false), |it| contains(it.get(), part.get()))
-            }),
-        ),
-        (Json::Array(whole), Json::Array(part)) => first_that_is(
-            false,
-            &mut part.iter().map(|part| {
-                first_that_is(true, &mut whole.iter().map(|it| contains(it.get(), part.get())))
-            }),
-        ),
+        (Json::Object(members), Json::Object(wanted_members)) => {
+            for (name, wanted) in &wanted_members {
+                let Some(member) = members.get(name) else { return Ok(false) };
+                if !contains(member.get(), wanted.get())? {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        }
+        (Json::Array(elements), Json::Array(wanted_elements)) => {
+            // Neither the order of the elements nor their repetition matters.
+            for wanted in &wanted_elements {
+                let candidates = elements.iter().map(|element| element.get());
+                if !any_contains(candidates, wanted.get())? {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        }
         _ => Ok(whole == part),
     })
+}
+
+fn any_contains<'a>(documents: impl Iterator<Item = &'a str>, part: &str) -> Result<bool> {
+    for document in documents {
+        if contains(document, part)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn kind(call: &Call<'_>) -> Result<Value> {
@@ -139,12 +167,13 @@ fn elements<'a>(call: &'a Call<'_>) -> Result<Vec<&'a str>> {
     }
 }
 
+/// Returns a row for each element of an array.
 fn each(call: &Call<'_>) -> Result<Rows> {
-    elements(call)?
-        .into_iter()
-        .map(|element| account::scoped(|| result(call, Some(element))))
-        .collect::<Result<_>>()
-        .map(rows_of)
+    let mut values = Vec::new();
+    for element in elements(call)? {
+        values.push(account::scoped(|| result(call, Some(element)))?);
+    }
+    Ok(rows_of(values))
 }
 
 fn convert(call: &Call<'_>) -> Result<Value> {
@@ -155,11 +184,14 @@ fn object(call: &Call<'_>) -> Result<Value> {
     let mut arguments = call.typed_values();
     let mut members = Vec::new();
     while let Some((name_type, name)) = arguments.next() {
-        let Some((ty, value)) = arguments.next().filter(|_| !name.is_null()) else {
-            return fail(
-                SqlState::INVALID_PARAMETER_VALUE,
-                "arguments must be key-value pairs, and keys must not be NULL",
-            );
+        let (ty, value) = match arguments.next() {
+            Some(argument) if !name.is_null() => argument,
+            _ => {
+                return fail(
+                    SqlState::INVALID_PARAMETER_VALUE,
+                    "arguments must be key-value pairs, and keys must not be NULL",
+                );
+            }
         };
         if matches!(name_type, JSON | JSONB) || name_type.element().is_some() {
             return fail(SqlState::INVALID_PARAMETER_VALUE, "keys must not be arrays or JSON");

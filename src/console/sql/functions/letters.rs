@@ -10,6 +10,7 @@ use crate::sql::sources::Letters;
 use regex::Regex;
 use std::sync::LazyLock;
 
+/// The functions and operators whose result can depend on a collation's rules for letters.
 pub const DEPEND_ON_LETTERS: [&str; 10] =
     ["lower", "upper", "~~*", "!~~*", "~", "!~", "~*", "!~*", "substring", "regexp_replace"];
 
@@ -20,14 +21,17 @@ fn depends_on_collation<T>(what: &str) -> Result<T> {
     .with_hint("Use one collation per statement, or list the characters in brackets."))
 }
 
+/// Converts text by the rules of each of the statement's collations. Fails if the results differ.
 fn convert(call: &Call<'_>, text: &str, by: fn(Letters, &str) -> String) -> Result<String> {
     let letters = &call.caller.letters;
+    // Turkish has its own rules even for the ASCII letters `i` and `I`.
     if letters.contains(&Letters::Tailored) && (!text.is_ascii() || text.contains(['i', 'I'])) {
         return depends_on_collation("case conversion");
     }
     if text.is_ascii() {
         return Ok(by(Letters::Ascii, text));
     }
+
     let mut results = letters.iter().map(|letters| by(*letters, text));
     let first = results.next().unwrap_or_else(|| by(Letters::Simple, text));
     if results.all(|other| other == first) {
@@ -46,8 +50,10 @@ pub(super) fn lower(call: &Call<'_>, index: usize) -> Result<String> {
 }
 
 pub(super) fn upper(call: &Call<'_>) -> Result<String> {
+    /// Converts a letter, unless its upper case is several letters.
     fn single(c: char) -> char {
-        Some(c.to_uppercase()).filter(|it| it.len() == 1).and_then(|mut it| it.next()).unwrap_or(c)
+        let mut upper = c.to_uppercase();
+        if upper.len() == 1 { upper.next().unwrap_or(c) } else { c }
     }
     convert(call, call[0].text(), |letters, text| match letters {
         Letters::Ascii => text.to_ascii_uppercase(),
@@ -62,6 +68,7 @@ pub(super) fn check_search(call: &Call<'_>, ignores_case: bool) -> Result {
     /// Marks, digits and spaces beyond ASCII, on which the locale libraries disagree.
     static DISPUTED: LazyLock<Option<Regex>> =
         LazyLock::new(|| Regex::new(r"[\w\s\d--[\p{L}\p{ASCII}]]").ok());
+
     /// Letters that Unicode folds together with letters other than their upper and lower case.
     const FOLDED: [char; 7] = ['ſ', 'ς', 'ẞ', 'µ', '\u{2126}', '\u{212a}', '\u{212b}'];
     let text = call[0].text();
@@ -69,10 +76,10 @@ pub(super) fn check_search(call: &Call<'_>, ignores_case: bool) -> Result {
     let has = |letters| call.caller.letters.contains(&letters);
     let is_ascii = text.is_ascii();
     let has_classes =
-        || ["\\w", "\\W", "\\s", "\\S", "\\d", "\\D"].iter().any(|it| pattern.contains(it));
+        || ["\\w", "\\W", "\\s", "\\S", "\\d", "\\D"].iter().any(|class| pattern.contains(class));
     let is_class_disputed = !is_ascii
         && has_classes()
-        && (DISPUTED.as_ref().is_none_or(|it| it.is_match(text))
+        && (DISPUTED.as_ref().is_none_or(|disputed| disputed.is_match(text))
             || (has(Letters::Ascii) && (pattern.contains("\\w") || pattern.contains("\\W"))));
     let is_case_disputed = ignores_case
         && (has(Letters::Tailored)

@@ -29,11 +29,13 @@ fn table() -> String {
                 Body::Window(_) => "windows",
                 _ => category,
             };
-            let listed =
-                entry.split(' ').filter(|name| !UNLISTED.iter().any(|it| name.starts_with(it)));
+            let listed = entry
+                .split(' ')
+                .filter(|name| !UNLISTED.iter().any(|prefix| name.starts_with(prefix)));
             names.entry(category).or_default().extend(listed);
         }
     }
+
     let row = |(category, names): (&str, BTreeSet<&str>)| {
         let mut names = Vec::from_iter(names);
         names.sort_by_key(|name| name.contains(char::is_alphabetic));

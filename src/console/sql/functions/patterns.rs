@@ -67,8 +67,10 @@ fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
             if retry_text.next().is_none() {
                 break;
             }
-            (text, pattern) = (retry_text.clone(), retry_pattern.clone());
+            text = retry_text.clone();
+            pattern = retry_pattern.clone();
         }
+        // Backtracking can take quadratic time, so it must be possible to cancel it.
         if step % 0x10000 == 0 {
             call.caller.worker.tick()?;
         }
@@ -81,12 +83,17 @@ fn with_escape(call: &Call<'_>) -> Result<Value> {
     let mut out = String::new();
     let mut chars = call[0].text().chars();
     let mut escapes = call[1].text().chars();
-    let (escape, None) = (escapes.next(), escapes.next()) else {
+    let escape = escapes.next();
+    if escapes.next().is_some() {
         return fail(SqlState::INVALID_ESCAPE_SEQUENCE, "invalid escape string");
-    };
+    }
+
     while let Some(c) = chars.next() {
         match c {
-            _ if Some(c) == escape => out.extend(['\\'].into_iter().chain(chars.next())),
+            _ if Some(c) == escape => {
+                out.push('\\');
+                out.extend(chars.next());
+            }
             '\\' => out.push_str("\\\\"),
             _ => out.push(c),
         }
@@ -106,10 +113,9 @@ fn with_extents(
     case: Case,
     search: fn(&Call<'_>, &mut Regex) -> Result<Value>,
 ) -> Result<Value> {
-    if ["|", "*?", "+?", "??", "}?", ")*", ")+", ")?", "){"]
-        .iter()
-        .any(|it| call[1].text().contains(it))
-    {
+    const AMBIGUOUS_SYNTAX: [&str; 9] = ["|", "*?", "+?", "??", "}?", ")*", ")+", ")?", "){"];
+    let pattern = call[1].text();
+    if AMBIGUOUS_SYNTAX.iter().any(|syntax| pattern.contains(syntax)) {
         return unsupported(
             "alternation, repeated groups and non-greedy quantifiers in substring and \
              regexp_replace",
@@ -118,9 +124,10 @@ fn with_extents(
     with_regex(call, case, |regex| search(call, regex))
 }
 
+/// Returns the text of the pattern's first group, or the whole match if it has no groups.
 fn substring(call: &Call<'_>, regex: &mut Regex) -> Result<Value> {
     let text = call[0].text();
-    let group = usize::from(regex.has_groups());
+    let group = if regex.has_groups() { 1 } else { 0 };
     ok(regex.find(text, 0)?.map(|groups| &text[groups.get(group)]))
 }
 
@@ -135,15 +142,18 @@ fn replace(call: &Call<'_>, regex: &mut Regex) -> Result<Value> {
              string",
         );
     }
+
     let mut out = String::new();
     let mut end = 0;
     let mut reserved = text.len();
     while let Some(groups) = regex.find(text, end)? {
-        out += &text[end..groups.get(0).start];
-        end = groups.get(0).end;
+        let matched = groups.whole_match();
+        out += &text[end..matched.start];
+        end = matched.end;
         account::work(call[2].text().len())?;
         let mut chars = call[2].text().chars().peekable();
         while let Some(c) = chars.next() {
+            // `\1` to `\9` stand for the groups, and `\&` for the whole match.
             match chars.next_if(|next| c == '\\' && matches!(next, '1'..='9' | '&' | '\\')) {
                 None | Some('\\') => out.push(c),
                 Some(name) => out += &text[groups.get(name.to_digit(10).unwrap_or(0) as usize)],

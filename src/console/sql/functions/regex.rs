@@ -47,11 +47,13 @@ pub(super) fn with_regex<T>(
     if cache.len() > SQL_PATTERNS_MAX {
         cache.clear();
     }
+
     let regex = match cache.entry((pattern.to_owned(), case)) {
         Entry::Occupied(cached) => cached.into_mut(),
         Entry::Vacant(new) => new.insert(compile(pattern, case)?),
     };
-    check_search(call, case == Case::Insensitive).and_then(|()| search(regex))
+    check_search(call, case == Case::Insensitive)?;
+    search(regex)
 }
 
 fn compile(pattern: &str, case: Case) -> Result<Regex> {
@@ -61,6 +63,8 @@ fn compile(pattern: &str, case: Case) -> Result<Regex> {
     account::hold(256 * pattern.len() + (8 << 10) * pattern.matches('\\').count())?;
     let syntax = syntax::Config::new().case_insensitive(case == Case::Insensitive);
     compiler.syntax(syntax.dot_matches_new_line(true));
+
+    // Memory is charged before compiling, so the limit starts small.
     for size in SIZES {
         account::hold(3 * size)?;
         match compiler.configure(Config::new().nfa_size_limit(Some(size))).build(&translated) {
@@ -77,6 +81,7 @@ fn translate(pattern: &str) -> Result<String> {
     if pattern.replace("(?:", "").contains("(?") || pattern.starts_with("***") {
         return unsupported("options and look-around in regular expressions");
     }
+
     let mut out = String::new();
     let mut chars = pattern.chars().peekable();
     let mut has_operand = false;
@@ -84,9 +89,10 @@ fn translate(pattern: &str) -> Result<String> {
     while let Some(c) = chars.next() {
         let is_bound = c == '{' && chars.peek().is_some_and(char::is_ascii_digit);
         if is_bound || matches!(c, '*' | '+' | '?') {
-            if !std::mem::take(&mut has_operand) {
+            if !has_operand {
                 return invalid("quantifier operand invalid");
             }
+            has_operand = false;
             out.push(c);
             if is_bound {
                 translate_bound(&mut chars, &mut out)?;
@@ -101,7 +107,9 @@ fn translate(pattern: &str) -> Result<String> {
             '{' => out.push_str("\\{"),
             '(' => {
                 let is_plain = chars.next_if_eq(&'?').and_then(|_| chars.next()).is_none();
-                captures += usize::from(is_plain);
+                if is_plain {
+                    captures += 1;
+                }
                 // Only nine groups can be referred to.
                 out.push_str(if is_plain && captures <= 9 { "(" } else { "(?:" });
             }
@@ -125,8 +133,10 @@ fn translate_bound(chars: &mut Peekable<Chars<'_>>, out: &mut String) -> Result 
     }
 }
 
+/// Translates the rest of a bracket expression.
 fn translate_class(chars: &mut Peekable<Chars<'_>>, out: &mut String) -> Result {
-    out.extend(['['].into_iter().chain(chars.next_if_eq(&'^')));
+    out.push('[');
+    out.extend(chars.next_if_eq(&'^'));
     let start = out.len();
     while let Some(c) = chars.next() {
         match c {
@@ -134,10 +144,12 @@ fn translate_class(chars: &mut Peekable<Chars<'_>>, out: &mut String) -> Result 
             '[' if matches!(chars.peek(), Some(':' | '.' | '=')) => {
                 return unsupported("named character classes in regular expressions");
             }
+            // A bracket at the very start is a member of the class.
             ']' if out.len() > start => {
                 out.push(c);
                 return Ok(());
             }
+            // The crates would read these as nested classes and set operations.
             '[' | ']' | '&' | '~' => out.extend(['\\', c]),
             '-' if out.ends_with('-') => {
                 return unsupported("consecutive hyphens in a character class");

@@ -23,6 +23,7 @@ static OVERLOADS: LazyLock<FxHashMap<&str, Vec<Overload>>> = LazyLock::new(|| {
     overloads
 });
 
+/// Parses a signature.
 fn overload(name: &'static str, signature: &'static str, body: Body) -> Overload {
     let ty = |name: &str| Type::named(name.trim_end_matches('.')).unwrap_or(FOREIGN);
     let (parameters, results) = signature.split_once('>').unwrap_or_default();
@@ -45,39 +46,58 @@ pub struct Resolved {
 }
 
 impl Overload {
+    /// Returns the type of a parameter. A variadic function repeats its last one.
     fn declared(&self, index: usize) -> Type {
         self.parameters.get(index).or(self.parameters.last()).copied().unwrap_or(ANY)
     }
 
+    /// Returns the concrete types of a call, if the overload accepts arguments of these types.
     fn try_match(&'static self, given: &[Type]) -> Option<Resolved> {
-        if given.len() != self.parameters.len()
-            && !(self.is_variadic && given.len() > self.parameters.len())
-        {
+        let is_variadic_call = self.is_variadic && given.len() > self.parameters.len();
+        if given.len() != self.parameters.len() && !is_variadic_call {
             return None;
         }
-        let pairs = || given.iter().enumerate().map(|(index, ty)| (*ty, self.declared(index)));
-        let elements = pairs().map(|pair| match pair {
-            (ty, ANYELEMENT) => Some(ty),
-            (ty, ANYENUM) => ty.is_enum().then_some(ty),
-            (ty, ANYARRAY) if ty != UNKNOWN => ty.element(),
-            _ => Some(UNKNOWN),
-        });
-        let element = common(elements.collect::<Option<Vec<_>>>()?).ok()?;
-        let concrete =
-            |declared| if declared == ANYARRAY { element.array() } else { Some(element) };
-        let parameters = pairs().map(|(ty, declared)| match declared {
-            ANY => Some(if ty == UNKNOWN { TEXT } else { ty }),
-            ANYNONARRAY => ty.element().is_none().then_some(TEXT),
-            ANYARRAY | ANYELEMENT | ANYENUM => concrete(declared),
-            _ => is_implicit(ty, declared).then_some(declared),
-        });
-        let results = self.results.iter().map(|(name, ty)| match *ty {
-            ANYARRAY | ANYELEMENT | ANYENUM => Some((*name, concrete(*ty)?)),
-            ty => Some((*name, ty)),
-        });
-        let parameters = parameters.collect::<Option<_>>()?;
-        let results = results.collect::<Option<_>>()?;
+
+        let element = self.element_type(given)?;
+
+        let mut parameters = Vec::new();
+        for (index, &ty) in given.iter().enumerate() {
+            parameters.push(match self.declared(index) {
+                ANY if ty == UNKNOWN => TEXT,
+                ANY => ty,
+                ANYNONARRAY if ty.element().is_some() => return None,
+                ANYNONARRAY => TEXT,
+                ANYARRAY => element.array()?,
+                ANYELEMENT | ANYENUM => element,
+                declared if is_implicit(ty, declared) => declared,
+                _ => return None,
+            });
+        }
+
+        let mut results = Vec::new();
+        for &(name, declared) in &self.results {
+            let ty = match declared {
+                ANYARRAY => element.array()?,
+                ANYELEMENT | ANYENUM => element,
+                _ => declared,
+            };
+            results.push((name, ty));
+        }
         Some(Resolved { overload: self, parameters, results })
+    }
+
+    /// Returns the type that `anyelement` stands for, if all polymorphic arguments agree on one.
+    fn element_type(&self, given: &[Type]) -> Option<Type> {
+        let mut elements = Vec::new();
+        for (index, &ty) in given.iter().enumerate() {
+            match self.declared(index) {
+                ANYENUM if !ty.is_enum() => return None,
+                ANYELEMENT | ANYENUM => elements.push(ty),
+                ANYARRAY if ty != UNKNOWN => elements.push(ty.element()?),
+                _ => {}
+            }
+        }
+        common(elements).ok()
     }
 }
 
@@ -96,43 +116,60 @@ fn keep_best(
     given: &[Type],
     predicate: &dyn Fn(usize, Type, Type) -> bool,
 ) {
-    let score = |it: &Resolved| {
+    let score = |candidate: &Resolved| {
         (0..given.len())
-            .filter(|index| predicate(*index, given[*index], it.overload.declared(*index)))
+            .filter(|index| predicate(*index, given[*index], candidate.overload.declared(*index)))
             .count()
     };
     let best = candidates.iter().map(score).max();
     candidates.retain(|candidate| Some(score(candidate)) == best);
 }
 
+/// Chooses the overload of a function or an operator for arguments of the `given` types.
 pub fn resolve(name: &str, given: &[Type]) -> Result<Resolved> {
     let is_operator = !name.contains(char::is_alphabetic);
-    let mut candidates: Vec<_> =
-        OVERLOADS.get(name).into_iter().flatten().filter_map(|it| it.try_match(given)).collect();
+    let mut candidates: Vec<_> = OVERLOADS
+        .get(name)
+        .into_iter()
+        .flatten()
+        .filter_map(|overload| overload.try_match(given))
+        .collect();
+
+    // An operator's untyped operand is first assumed to have the type of the other one.
     let known = given.iter().copied().find(|ty| *ty != UNKNOWN);
     let has_only_known_type =
-        |it: &Resolved| it.overload.parameters.iter().all(|ty| Some(*ty) == known);
+        |candidate: &Resolved| candidate.overload.parameters.iter().all(|ty| Some(*ty) == known);
     if is_operator && given.contains(&UNKNOWN) && candidates.iter().any(has_only_known_type) {
         candidates.retain(has_only_known_type);
     }
+
+    // Exact matches win, and after them conversions to a category's preferred type.
     keep_best(&mut candidates, given, &|_, ty, declared| ty == declared);
     keep_best(&mut candidates, given, &|_, ty, declared| {
         ty == declared || (declared.is_preferred() && declared.category() == ty.category())
     });
+
+    // An untyped argument is a string if possible. If all candidates agree on its category, it gets
+    // that category's preferred type.
     keep_best(&mut candidates, given, &|_, ty, declared| ty == UNKNOWN && declared.is_string());
     let category = |at| {
-        let mut all = candidates.iter().map(|it| it.overload.declared(at).category());
+        let mut all = candidates.iter().map(|candidate| candidate.overload.declared(at).category());
         all.next().filter(|first| all.all(|other| other == *first))
     };
+
     let categories: Vec<_> = (0..given.len()).map(category).collect();
-    keep_best(&mut candidates, given, &|at, ty, it| {
-        ty == UNKNOWN && it.is_preferred() && categories[at].is_some()
+    keep_best(&mut candidates, given, &|at, ty, declared| {
+        ty == UNKNOWN && declared.is_preferred() && categories[at].is_some()
     });
-    if let (Some(known), true) = (known, candidates.len() > 1) {
+
+    // As a last resort, untyped arguments are assumed to have the first known type.
+    if candidates.len() > 1
+        && let Some(known) = known
+    {
         let assumed: Vec<_> =
             given.iter().map(|ty| if *ty == UNKNOWN { known } else { *ty }).collect();
-        if candidates.iter().any(|it| it.overload.try_match(&assumed).is_some()) {
-            candidates.retain(|it| it.overload.try_match(&assumed).is_some());
+        if candidates.iter().any(|candidate| candidate.overload.try_match(&assumed).is_some()) {
+            candidates.retain(|candidate| candidate.overload.try_match(&assumed).is_some());
         }
     }
     unique_candidate(candidates, name, given, is_operator)
@@ -145,21 +182,23 @@ fn unique_candidate(
     is_operator: bool,
 ) -> Result<Resolved> {
     let types = || given.iter().map(Type::to_string).collect::<Vec<_>>();
-    let (code, problem) = match (candidates.pop(), candidates.is_empty()) {
-        (Some(Resolved { overload: Overload { body: Body::Unsupported, .. }, .. }), true) => {
+    let (code, problem) = match candidates.pop() {
+        Some(_) if !candidates.is_empty() => (SqlState::AMBIGUOUS_FUNCTION, "is not unique"),
+        Some(resolved) if matches!(resolved.overload.body, Body::Unsupported) => {
             return unsupported(format_args!("{name} for ({})", types().join(", ")));
         }
-        (Some(resolved), true) => return Ok(resolved),
-        (Some(_), false) => (SqlState::AMBIGUOUS_FUNCTION, "is not unique"),
-        (None, _) => (SqlState::UNDEFINED_FUNCTION, "does not exist"),
+        Some(resolved) => return Ok(resolved),
+        None => (SqlState::UNDEFINED_FUNCTION, "does not exist"),
     };
-    let message = match (is_operator, given) {
-        (true, [operand]) => format!("operator {problem}: {name} {operand}"),
-        (true, _) => format!("operator {problem}: {}", types().join(&format!(" {name} "))),
-        (false, _) => format!("function {name}({}) {problem}", types().join(", ")),
+
+    let message = match given {
+        [operand] if is_operator => format!("operator {problem}: {name} {operand}"),
+        _ if is_operator => format!("operator {problem}: {}", types().join(&format!(" {name} "))),
+        _ => format!("function {name}({}) {problem}", types().join(", ")),
     };
     Err(SqlError::new(code, message).with_hint(
-        "You might need to add explicit type casts. See docs/reference/sql.md for the supported functions.",
+        "You might need to add explicit type casts. \
+         See docs/reference/sql.md for the supported functions.",
     ))
 }
 

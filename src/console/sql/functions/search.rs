@@ -28,6 +28,10 @@ impl Groups {
     pub(super) fn get(&self, index: usize) -> Range<usize> {
         self.0[2 * index] as usize..self.0[2 * index + 1] as usize
     }
+
+    pub(super) fn whole_match(&self) -> Range<usize> {
+        self.get(0)
+    }
 }
 
 impl Regex {
@@ -36,7 +40,10 @@ impl Regex {
         let mut budget = account::budget();
         // `find` may have each state in two lists, which grow by doubling.
         let bytes = nfa.memory_usage() + SQL_PATTERN_CACHE_BYTES + 5 * size_of::<Groups>() * states;
-        budget.as_mut().map_or(Ok(()), |budget| budget.add(bytes))?;
+        if let Some(budget) = &mut budget {
+            budget.add(bytes)?;
+        }
+
         let config =
             DFA::config().cache_capacity(SQL_PATTERN_CACHE_BYTES).skip_cache_capacity_check(true);
         let dfa = DFA::builder().configure(config).build_from_nfa(nfa).map_err(internal)?;
@@ -74,25 +81,31 @@ impl Regex {
         let nfa = self.dfa.get_nfa();
         let text = text.as_bytes();
         let mut found = None;
+
         // The preferred path is the last of `paths`, and the first of `next`.
         let mut paths = vec![(nfa.start_unanchored(), Groups::default())];
         let mut next = Vec::new();
         for at in from..=text.len() {
             self.step += 1;
             while let Some((id, mut groups)) = paths.pop() {
-                if std::mem::replace(&mut self.reached[id.as_usize()], self.step) == self.step {
+                // A path that has already reached this state is preferred to this one.
+                if self.reached[id.as_usize()] == self.step {
                     continue;
                 }
+                self.reached[id.as_usize()] = self.step;
                 let to = move |id| (id, groups);
                 match nfa.state(id) {
                     State::ByteRange { trans } => {
-                        next.extend(trans.matches(text, at).then(|| to(trans.next)))
+                        if trans.matches(text, at) {
+                            next.push(to(trans.next));
+                        }
                     }
                     State::Sparse(ranges) => next.extend(ranges.matches(text, at).map(to)),
                     State::Dense(table) => next.extend(table.matches(text, at).map(to)),
                     State::Look { look, next } => {
-                        paths
-                            .extend(nfa.look_matcher().matches(*look, text, at).then(|| to(*next)));
+                        if nfa.look_matcher().matches(*look, text, at) {
+                            paths.push(to(*next));
+                        }
                     }
                     State::Union { alternates } => {
                         paths.extend(alternates.iter().rev().copied().map(to))
@@ -104,6 +117,7 @@ impl Regex {
                     }
                     State::Match { .. } => {
                         found = Some(groups);
+                        // Only the paths in `next` are preferred to this match.
                         paths.clear();
                     }
                     State::Fail => {}

@@ -2,7 +2,7 @@
 
 use super::Body::{Strict, Volatile};
 use super::{Call, Caller, Entry, ok};
-use crate::error::{Result, SqlError, SqlState};
+use crate::error::{Result, SqlState};
 use crate::sql::catalog::{self, Origin};
 use crate::sql::errors::fail;
 use crate::sql::sequence::Sequence;
@@ -35,6 +35,7 @@ fn named_sequence(call: &Call<'_>) -> Result<Sequence> {
             "cannot change a sequence in a read-only transaction",
         );
     }
+
     let name = parse_name(call[0].text())?;
     let mut tables = context.database()?.tables();
     tables.retain(|table| name.qualifier().is_none_or(|schema| schema == table.schema));
@@ -70,22 +71,19 @@ fn set(call: &Call<'_>) -> Result<Value> {
     Ok(call[1].clone())
 }
 
+/// Returns the qualified name of a column's sequence, or NULL if it has none.
 fn name_of(call: &Call<'_>) -> Result<Value> {
     let Origin::Table(table) = catalog::find(&*call.caller.context, &parse_name(call[0].text())?)?
     else {
         return Ok(Value::Null);
     };
-    let column =
-        table.columns.iter().position(|column| column.name == call[1].text()).ok_or_else(|| {
-            SqlError::new(
-                SqlState::UNDEFINED_COLUMN,
-                format!(
-                    "column \"{}\" of relation \"{}\" does not exist",
-                    call[1].text(),
-                    table.name
-                ),
-            )
-        })?;
-    ok(Sequence::of(&table, column)
-        .map(|sequence| format!("{}.{}", quoted(&table.schema), quoted(&sequence.name()))))
+    let name = call[1].text();
+    let Some(column) = table.columns.iter().position(|column| column.name == name) else {
+        return fail(
+            SqlState::UNDEFINED_COLUMN,
+            format!("column \"{name}\" of relation \"{}\" does not exist", table.name),
+        );
+    };
+    let Some(sequence) = Sequence::of(&table, column) else { return Ok(Value::Null) };
+    ok(format!("{}.{}", quoted(&table.schema), quoted(&sequence.name())))
 }

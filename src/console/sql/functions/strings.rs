@@ -35,25 +35,18 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("concat_ws", "text,any...>text", NonStrict(with_separator)),
     ("length char_length character_length", "text>int4", Strict(|call| ok(length(call[0].text())))),
     ("octet_length", "text>int4 bpchar>int4", Strict(|call| ok(call[0].text().len() as i64))),
+    // A `bytea` is kept as `\x` and two hexadecimal digits for each byte.
     ("length octet_length", "bytea>int4", Strict(|call| ok(call[0].text().len() as i64 / 2 - 1))),
     ("lower", "text>text", Strict(|call| ok(lower(call, 0)?))),
     ("upper", "text>text", Strict(|call| ok(upper(call)?))),
     ("substring substr", "text,int4>text text,int4,int4>text", Strict(substring)),
-    ("left", "text,int4>text", Strict(|call| ok(cut(call, call[1].int()).0))),
-    (
-        "right",
-        "text,int4>text",
-        Strict(|call| ok(if call[1].int() == 0 { "" } else { cut(call, -call[1].int()).1 })),
-    ),
+    ("left", "text,int4>text", Strict(left)),
+    ("right", "text,int4>text", Strict(right)),
     ("btrim", TRIMMED, Strict(|call| ok(call[0].text().trim_matches(trimmed(call))))),
     ("ltrim", TRIMMED, Strict(|call| ok(call[0].text().trim_start_matches(trimmed(call))))),
     ("rtrim", TRIMMED, Strict(|call| ok(call[0].text().trim_end_matches(trimmed(call))))),
-    ("lpad", PADDED, Strict(|call| padded(call).and_then(|(text, padding)| ok(padding + text)))),
-    (
-        "rpad",
-        PADDED,
-        Strict(|call| padded(call).and_then(|(text, padding)| ok(text.to_owned() + &padding))),
-    ),
+    ("lpad", PADDED, Strict(pad_left)),
+    ("rpad", PADDED, Strict(pad_right)),
     ("position strpos", "text,text>int4", Strict(position)),
     (
         "starts_with",
@@ -81,6 +74,7 @@ fn length(text: &str) -> i64 {
     text.chars().count() as i64
 }
 
+/// Prints the values that are not NULL, with a separator between them.
 pub(super) fn joined<'a>(
     call: &Call<'_>,
     values: impl Iterator<Item = (Type, &'a Value)>,
@@ -103,9 +97,10 @@ fn with_separator(call: &Call<'_>) -> Result<Value> {
 }
 
 fn split_after(text: &str, count: i64) -> (&str, &str) {
-    text.split_at(
-        text.char_indices().nth(count.max(0) as usize).map_or(text.len(), |(offset, _)| offset),
-    )
+    match text.char_indices().nth(count.max(0) as usize) {
+        Some((offset, _)) => text.split_at(offset),
+        None => (text, ""),
+    }
 }
 
 /// Splits the first argument after `count` characters. A negative count is taken from the end.
@@ -113,13 +108,33 @@ fn cut<'a>(call: &'a Call<'_>, count: i64) -> (&'a str, &'a str) {
     split_after(call[0].text(), if count < 0 { length(call[0].text()) + count } else { count })
 }
 
-fn substring(call: &Call<'_>) -> Result<Value> {
-    let start = call[1].int() - 1;
-    match call[2] {
-        Value::Int(..0) => fail(SqlState::SUBSTRING_ERROR, "negative substring length not allowed"),
-        Value::Int(count) => ok(split_after(split_after(call[0].text(), start + count).0, start).1),
-        _ => ok(split_after(call[0].text(), start).1),
+fn left(call: &Call<'_>) -> Result<Value> {
+    let (prefix, _) = cut(call, call[1].int());
+    ok(prefix)
+}
+
+fn right(call: &Call<'_>) -> Result<Value> {
+    let count = call[1].int();
+    if count == 0 {
+        return ok("");
     }
+    let (_, suffix) = cut(call, -count);
+    ok(suffix)
+}
+
+fn substring(call: &Call<'_>) -> Result<Value> {
+    let mut text = call[0].text();
+    let start = call[1].int() - 1;
+    if let Value::Int(count) = call[2] {
+        if count < 0 {
+            return fail(SqlState::SUBSTRING_ERROR, "negative substring length not allowed");
+        }
+        // The end is cut first, because positions before the text count toward the length.
+        let (prefix, _) = split_after(text, start + count);
+        text = prefix;
+    }
+    let (_, rest) = split_after(text, start);
+    ok(rest)
 }
 
 fn or_space(value: &Value) -> &str {
@@ -131,18 +146,34 @@ fn trimmed(call: &Call<'_>) -> impl Fn(char) -> bool {
     move |c| characters.contains(&c)
 }
 
+/// Returns the text, truncated to the requested length, and the padding that it still needs.
 fn padded<'a>(call: &'a Call<'_>) -> Result<(&'a str, String)> {
-    let text = split_after(call[0].text(), call[1].int()).0;
-    let missing = (call[1].int() - length(text)).max(0) as usize;
-    reserve(missing * or_space(&call[2]).chars().map(char::len_utf8).max().unwrap_or(0))?;
-    Ok((text, or_space(&call[2]).chars().cycle().take(missing).collect()))
+    let wanted_length = call[1].int();
+    let fill = or_space(&call[2]);
+    let (text, _) = split_after(call[0].text(), wanted_length);
+    let missing = (wanted_length - length(text)).max(0) as usize;
+
+    let widest_char = fill.chars().map(char::len_utf8).max().unwrap_or(0);
+    reserve(missing * widest_char)?;
+    Ok((text, fill.chars().cycle().take(missing).collect()))
+}
+
+fn pad_left(call: &Call<'_>) -> Result<Value> {
+    let (text, padding) = padded(call)?;
+    ok(padding + text)
+}
+
+fn pad_right(call: &Call<'_>) -> Result<Value> {
+    let (text, padding) = padded(call)?;
+    ok(text.to_owned() + &padding)
 }
 
 fn position(call: &Call<'_>) -> Result<Value> {
-    ok(call[0]
-        .text()
-        .find(call[1].text())
-        .map_or(0, |offset| length(&call[0].text()[..offset]) + 1))
+    let text = call[0].text();
+    match text.find(call[1].text()) {
+        Some(offset) => ok(length(&text[..offset]) + 1),
+        None => ok(0),
+    }
 }
 
 fn replace(call: &Call<'_>) -> Result<Value> {
@@ -157,7 +188,9 @@ fn replace(call: &Call<'_>) -> Result<Value> {
 }
 
 fn translate(call: &Call<'_>) -> Result<Value> {
-    let (mut new, mut map) = (call[2].text().chars(), std::collections::BTreeMap::new());
+    // A character without a counterpart maps to `None`, and is removed.
+    let mut map = std::collections::BTreeMap::new();
+    let mut new = call[2].text().chars();
     for old in call[1].text().chars() {
         map.entry(old).or_insert(new.next());
     }

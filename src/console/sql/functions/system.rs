@@ -40,6 +40,7 @@ pub(super) const ENTRIES: &[Entry] = &[
         ">name",
         Strict(|call| ok(call.caller.context.database_name())),
     ),
+    // The current schema is the first one after the implicit `pg_catalog`.
     ("current_schema", ">name", Strict(|call| ok(call.caller.catalog().path().get(1).cloned()))),
     ("current_schemas", "bool>_name", Strict(schemas)),
     ("pg_backend_pid", ">int4", Strict(|call| ok(i64::from(call.caller.context.backend_pid())))),
@@ -112,8 +113,11 @@ pub(super) fn random_bits() -> u128 {
 }
 
 fn random_uuid(_: &Call<'_>) -> Result<Value> {
-    // Version 4, variant 1.
-    ok(print_uuid((random_bits() & !(0xf << 76 | 3 << 62) | 4 << 76 | 2 << 62).to_be_bytes()))
+    const VERSION_AND_VARIANT_MASK: u128 = (0xf << 76) | (0b11 << 62);
+    const VERSION_4: u128 = 4 << 76;
+    const VARIANT_1: u128 = 0b10 << 62;
+    let uuid = (random_bits() & !VERSION_AND_VARIANT_MASK) | VERSION_4 | VARIANT_1;
+    ok(print_uuid(uuid.to_be_bytes()))
 }
 
 fn null(_: &Call<'_>) -> Result<Value> {
@@ -127,7 +131,9 @@ fn version(call: &Call<'_>) -> Result<Value> {
 }
 
 fn schemas(call: &Call<'_>) -> Result<Value> {
-    let path = call.caller.catalog().path().into_iter().skip(usize::from(!call[0].is_true()));
+    // The path starts with the implicit `pg_catalog`, which is listed only on request.
+    let skipped = if call[0].is_true() { 0 } else { 1 };
+    let path = call.caller.catalog().path().into_iter().skip(skipped);
     Array::new(NAME, path.map(Value::from).collect()).print()
 }
 
@@ -168,6 +174,7 @@ fn key_names(table: &Relation) -> Vec<String> {
     table.key().map(|(_, column)| quoted(&column.name)).collect()
 }
 
+/// Implements `pg_get_indexdef(index, column, pretty)`. Column 0 stands for the whole definition.
 fn index_definition(call: &Call<'_>) -> Result<Value> {
     let catalog = call.caller.catalog();
     let Some(table) = catalog.relations_with_key().find(|table| table.index_oid() == call[0].int())
@@ -193,6 +200,7 @@ fn constraint_definition(call: &Call<'_>) -> Result<Value> {
 }
 
 fn pretty_size(call: &Call<'_>) -> Result<Value> {
+    // Counting half units keeps one more bit, with which the result is rounded.
     let mut halves = i128::from(call[0].int()) * 2;
     for unit in ["bytes", "kB", "MB", "GB", "TB"] {
         if halves.abs() < 20 * 1_024 - 1 {
@@ -230,9 +238,10 @@ fn identifiers(call: &Call<'_>) -> Result<Value> {
         )
     };
     let parts = parse_name(call[0].text()).map_err(invalid)?.parts;
+
     // Unlike the parser, `parse_ident` neither truncates names nor skips comments.
     if parts.iter().any(|part| part.len() >= 60)
-        || ["/*", "--", ";"].iter().any(|it| call[0].text().contains(it))
+        || ["/*", "--", ";"].iter().any(|token| call[0].text().contains(token))
     {
         return unsupported("parse_ident for long names or comments");
     }
@@ -240,9 +249,8 @@ fn identifiers(call: &Call<'_>) -> Result<Value> {
 }
 
 fn keywords(_: &Call<'_>) -> Result<Rows> {
-    let words = RESERVED
-        .into_iter()
-        .map(|word| (word, "R"))
-        .chain(COLUMN_NAME_KEYWORDS.into_iter().map(|word| (word, "C")));
+    let reserved = RESERVED.into_iter().map(|word| (word, "R"));
+    let column_names = COLUMN_NAME_KEYWORDS.into_iter().map(|word| (word, "C"));
+    let words = reserved.chain(column_names);
     Ok(Box::new(words.map(|(word, category)| Ok(vec![word.into(), category.into()]))))
 }

@@ -57,12 +57,12 @@ pub(super) const ENTRIES: &[Entry] = &[
     (
         "*",
         "interval,float8>interval",
-        Strict(|call| ok(call[0].interval().scaled(|it| it * call[1].float())?)),
+        Strict(|call| ok(call[0].interval().scaled(|part| part * call[1].float())?)),
     ),
     (
         "*",
         "float8,interval>interval",
-        Strict(|call| ok(call[1].interval().scaled(|it| it * call[0].float())?)),
+        Strict(|call| ok(call[1].interval().scaled(|part| part * call[0].float())?)),
     ),
     ("/", "interval,float8>interval", Strict(divide)),
     ("now current_timestamp transaction_timestamp", ">timestamptz", Strict(|call| ok(now(call)))),
@@ -94,6 +94,7 @@ pub(super) const ENTRIES: &[Entry] = &[
     ("generate_series", SERIES, Set(series)),
 ];
 
+/// Converts microseconds since the Unix epoch to a timestamp.
 fn since_2000(micros: u64) -> i64 {
     micros as i64 + UNIX_EPOCH * DAY
 }
@@ -124,13 +125,15 @@ fn in_days(micros: i64) -> Result<Value> {
     ok(Interval::new(0, (micros / DAY).into(), (micros % DAY).into())?)
 }
 
+/// Adds an interval to the argument at `index`.
 fn add_interval(call: &Call<'_>, index: usize, interval: Interval) -> Result<Value> {
-    match call.type_of(index) {
-        TIME => ok((call[index].int() + interval.micros % DAY).rem_euclid(DAY)),
-        ty => ok(call
-            .zone_of(index)
-            .add_interval(cast(&call[index], ty, call.ty, Zone::default())?.int(), interval)?),
+    let ty = call.type_of(index);
+    if ty == TIME {
+        // A time of day wraps around at midnight.
+        return ok((call[index].int() + interval.micros % DAY).rem_euclid(DAY));
     }
+    let timestamp = cast(&call[index], ty, call.ty, Zone::default())?;
+    ok(call.zone_of(index).add_interval(timestamp.int(), interval)?)
 }
 
 fn divide(call: &Call<'_>) -> Result<Value> {
@@ -156,31 +159,26 @@ fn extract(call: &Call<'_>) -> Result<Value> {
     }
 }
 
+/// Implements `date_part` for a date. Unlike `extract`, it treats the date as a timestamp.
 fn date_part(call: &Call<'_>) -> Result<Value> {
-    cast(
-        &field(
-            &unit(call[0].text()),
-            TIMESTAMP,
-            &cast(&call[1], DATE, TIMESTAMP, Zone::default())?,
-        )?,
-        NUMERIC,
-        FLOAT8,
-        Zone::default(),
-    )
+    let timestamp = cast(&call[1], DATE, TIMESTAMP, Zone::default())?;
+    let number = field(&unit(call[0].text()), TIMESTAMP, &timestamp)?;
+    cast(&number, NUMERIC, FLOAT8, Zone::default())
 }
 
 fn field(unit: &str, ty: Type, value: &Value) -> Result<Value> {
     let time = value.int();
     if is_infinite(time) {
+        // An unknown unit is an error even for an infinite time.
         field(unit, ty, &Value::Int(0))?;
         let is_monotonic =
             matches!(unit, "epoch" | "year" | "isoyear" | "decade" | "century" | "millennium");
-        return ok(is_monotonic.then_some(if time > 0 {
-            Numeric::Infinity
-        } else {
-            Numeric::NegativeInfinity
-        }));
+        if !is_monotonic {
+            return Ok(Value::Null);
+        }
+        return ok(if time > 0 { Numeric::Infinity } else { Numeric::NegativeInfinity });
     }
+
     let number = match (value, ty, unit) {
         (Value::Interval(interval), _, _) => interval_field(unit, *interval),
         (_, DATE, "epoch") => Some(Numeric::integer((time - UNIX_EPOCH) * 86_400)),
@@ -213,6 +211,8 @@ pub(super) fn date_field(unit: &str, days: i64) -> Option<i64> {
     // A week belongs to the year of its Thursday.
     let thursday = days - calendar::weekday(days) + 3;
     let (iso_year, ..) = calendar::civil(thursday);
+
+    // There is no year 0: 1 BC comes directly before 1 AD.
     let without_zero = |number: i64| if number > 0 { number } else { number - 1 };
     Some(match unit {
         "day" => day,
@@ -251,6 +251,7 @@ fn truncate(call: &Call<'_>) -> Result<Value> {
     if is_infinite(time) {
         return ok(time);
     }
+
     let zone = if call[2].is_null() { call.zone_of(1) } else { Zone::named(call[2].text())? };
     let days = zone.check_history(time)?.to_local(time).div_euclid(DAY);
     let (year, month, _) = calendar::civil(days);
@@ -281,18 +282,21 @@ fn bin(call: &Call<'_>) -> Result<Value> {
     if is_infinite(time) {
         return ok(time);
     }
+
     if stride.months != 0 {
         return fail(
             SqlState::FEATURE_NOT_SUPPORTED,
             "timestamps cannot be binned into intervals containing months or years",
         );
     }
+
     if stride.length() <= 0 || is_infinite(origin) {
         return fail(
             SqlState::DATETIME_FIELD_OVERFLOW,
             "stride must be greater than zero, and origin must be finite",
         );
     }
+
     let start =
         i128::from(time) - (i128::from(time) - i128::from(origin)).rem_euclid(stride.length());
     ok(calendar::timestamp(0, start.try_into().map_err(|_| overflow("timestamp"))?)?)
@@ -313,11 +317,11 @@ fn from_epoch(call: &Call<'_>) -> Result<Value> {
     if micros.is_nan() {
         return fail(SqlState::DATETIME_FIELD_OVERFLOW, "timestamp cannot be NaN");
     }
-    ok(if call[0].float().is_infinite() {
-        micros as i64
-    } else {
-        calendar::timestamp(0, micros as i64)?
-    })
+    if call[0].float().is_infinite() {
+        // The cast saturates to the values that represent the infinities.
+        return ok(micros as i64);
+    }
+    ok(calendar::timestamp(0, micros as i64)?)
 }
 
 fn make_date(call: &Call<'_>) -> Result<Value> {
@@ -343,6 +347,7 @@ fn age(call: &Call<'_>) -> Result<Value> {
         months -= 1;
         days += calendar::days_in_month(early_year, early_month);
     }
+
     ok(Interval::new(
         (months * sign).into(),
         (days * sign).into(),
@@ -357,10 +362,15 @@ fn series(call: &Call<'_>) -> Result<Rows> {
     if step.length() == 0 {
         return super::arithmetic::zero_step();
     }
-    let times = std::iter::successors(Some(Ok(call[0].int())), move |it: &Result<i64>| {
-        it.as_ref().ok().map(|time| zone.add_interval(*time, step))
+
+    let times = std::iter::successors(Some(Ok(call[0].int())), move |previous: &Result<i64>| {
+        let time = previous.as_ref().ok()?;
+        Some(zone.add_interval(*time, step))
     });
-    let times = times
-        .take_while(move |it| !it.as_ref().is_ok_and(|it| it.cmp(&end) == step.length().cmp(&0)));
+    let times = times.take_while(move |time| match time {
+        Ok(time) if step.length() > 0 => *time <= end,
+        Ok(time) => *time >= end,
+        Err(_) => true,
+    });
     Ok(Box::new(times.map(|time| Ok(vec![time?.into()]))))
 }

@@ -34,31 +34,35 @@ pub struct State {
 /// State that only some aggregates need.
 #[derive(Default)]
 struct ExtraState {
+    /// The sum of squares, or of squared deviations for floats.
     squares: Value,
+    /// The elements of a string, an array or a JSON array so far.
     text: String,
+    /// The arguments that a `DISTINCT` aggregate has already counted.
     seen: HashSet<Arguments>,
     /// Sort keys and arguments, buffered until they can be sorted.
-    buffered: Vec<(Vec<Value>, Arguments)>,
+    buffered: Vec<BufferedRow>,
+}
+
+struct BufferedRow {
+    sort_keys: Vec<Value>,
+    arguments: Arguments,
 }
 
 fn compare_rows(order: &[SortKey], left: &[Value], right: &[Value]) -> Ordering {
-    let compare = |(order, (left, right)): (&SortKey, (&Value, &Value))| {
-        let is_reversed =
-            if left.is_null() || right.is_null() { order.nulls_first } else { order.descending };
-        if is_reversed {
-            order::compare_keys(right, left)
-        } else {
-            order::compare_keys(left, right)
+    for (key, (left, right)) in order.iter().zip(left.iter().zip(right)) {
+        // The place of NULLs is independent of the direction.
+        let has_null = left.is_null() || right.is_null();
+        let is_reversed = if has_null { key.nulls_first } else { key.descending };
+        let ordering = order::compare_keys(left, right);
+        if ordering.is_ne() {
+            return if is_reversed { ordering.reverse() } else { ordering };
         }
-    };
-    order
-        .iter()
-        .zip(left.iter().zip(right))
-        .map(compare)
-        .find(|it| it.is_ne())
-        .unwrap_or(Ordering::Equal)
+    }
+    Ordering::Equal
 }
 
+/// Adds a value to a sum, which is NULL before its first value.
 fn increase(sum: &mut Value, value: &Value, ty: Type) -> Result {
     match (&mut *sum, value) {
         (Value::Numeric(sum), Value::Numeric(number)) => sum.increase(number)?,
@@ -71,6 +75,12 @@ fn increase(sum: &mut Value, value: &Value, ty: Type) -> Result {
     Ok(())
 }
 
+/// Appends decimal zeros to a number. Returns `None` on overflow.
+#[inline]
+fn append_zeros(digits: i128, zeros: u32) -> Option<i128> {
+    if zeros == 0 { Some(digits) } else { digits.checked_mul(10_i128.checked_pow(zeros)?) }
+}
+
 impl State {
     fn extra(&mut self) -> &mut ExtraState {
         self.extra.get_or_insert_default()
@@ -79,14 +89,14 @@ impl State {
     /// Adds a number to a sum or a count. Returns false if the digits would overflow.
     #[inline]
     pub fn add_short(&mut self, digits: i64, scale: u32) -> bool {
-        let widened = |digits: i128, by: u32| {
-            if by == 0 { Some(digits) } else { digits.checked_mul(10_i128.checked_pow(by)?) }
-        };
-        let wider = self.scale.max(scale);
-        let sum =
-            widened(self.digits, wider - self.scale).zip(widened(digits.into(), wider - scale));
-        let Some(sum) = sum.and_then(|(sum, digits)| sum.checked_add(digits)) else { return false };
-        (self.digits, self.scale, self.count) = (sum, wider, self.count + 1);
+        let common_scale = self.scale.max(scale);
+        let Some(old) = append_zeros(self.digits, common_scale - self.scale) else { return false };
+        let Some(new) = append_zeros(digits.into(), common_scale - scale) else { return false };
+        let Some(sum) = old.checked_add(new) else { return false };
+
+        self.digits = sum;
+        self.scale = common_scale;
+        self.count += 1;
         true
     }
 
@@ -111,6 +121,7 @@ impl State {
         if !row.satisfies(aggregate.filter.as_slice())? {
             return Ok(());
         }
+
         let values = row.values(&aggregate.args)?;
         let had_extra = self.extra.is_some();
         if aggregate.is_distinct {
@@ -123,7 +134,8 @@ impl State {
             }
             budget.add(bytes)?;
         }
-        let bytes = if aggregate.order.is_empty() {
+
+        let mut bytes = if aggregate.order.is_empty() {
             self.step(aggregate, ty, &values, row.zone())?
         } else {
             let keys = aggregate
@@ -132,12 +144,14 @@ impl State {
                 .map(|order| row.value(&order.key))
                 .collect::<Result<Vec<_>>>()?;
             let bytes = key_bytes(&values) + keys.iter().map(Value::bytes).sum::<usize>();
-            self.extra().buffered.push((keys, values));
+            self.extra().buffered.push(BufferedRow { sort_keys: keys, arguments: values });
             bytes
         };
-        budget.add(
-            bytes + if had_extra || self.extra.is_none() { 0 } else { size_of::<ExtraState>() },
-        )
+
+        if !had_extra && self.extra.is_some() {
+            bytes += size_of::<ExtraState>();
+        }
+        budget.add(bytes)
     }
 
     /// Accumulates one row's arguments, and returns by how many bytes the state has grown.
@@ -148,6 +162,7 @@ impl State {
         values: &[Value],
         zone: Zone,
     ) -> Result<usize> {
+        // Only `count(*)` has no argument.
         let Some(value) = values.first() else {
             self.count += 1;
             return Ok(0);
@@ -156,6 +171,7 @@ impl State {
         {
             return Ok(0);
         }
+
         self.count += 1;
         let arg_type = aggregate.args[0].ty;
         let before = self.value.bytes();
@@ -177,10 +193,9 @@ impl State {
             (AggregateKind::Strings, _) => return self.append(values[1].text(), value.text()),
             (AggregateKind::Array, _) => return self.append(",", &print_element(arg_type, value)?),
             (AggregateKind::Json, _) => {
-                return self.append(
-                    if arg_type.element().is_some() { ", \n " } else { ", " },
-                    &json::from_value(arg_type, value, zone)?,
-                );
+                // PostgreSQL starts a new line before an element that is an array.
+                let separator = if arg_type.element().is_some() { ", \n " } else { ", " };
+                return self.append(separator, &json::from_value(arg_type, value, zone)?);
             }
         }
         Ok(self.value.bytes().saturating_sub(before))
@@ -191,7 +206,8 @@ impl State {
         let text = &mut self.extra().text;
         let before = text.capacity();
         text.extend([separator, part]);
-        check_size(text.len()).map(|()| text.capacity() - before)
+        check_size(text.len())?;
+        Ok(text.capacity() - before)
     }
 
     fn add_to_variance(&mut self, value: &Value, ty: Type) -> Result {
@@ -211,23 +227,28 @@ impl State {
         increase(&mut self.extra().squares, &square, ty)
     }
 
+    /// Accumulates any buffered rows in their order, and returns the result.
     pub fn finish(mut self, aggregate: &Aggregate, ty: Type, zone: Zone) -> Result<Value> {
-        let mut buffered = self
-            .extra
-            .as_mut()
-            .map(|extra| std::mem::take(&mut extra.buffered))
-            .unwrap_or_default();
-        buffered.sort_by(|(left, _), (right, _)| compare_rows(&aggregate.order, left, right));
+        let mut buffered = match &mut self.extra {
+            Some(extra) => std::mem::take(&mut extra.buffered),
+            None => Vec::new(),
+        };
+        buffered.sort_by(|left, right| {
+            compare_rows(&aggregate.order, &left.sort_keys, &right.sort_keys)
+        });
+
         if let AggregateKind::Percentile { is_continuous } = aggregate.kind {
-            buffered.retain(|(_, values)| !values.iter().any(Value::is_null));
+            buffered.retain(|row| !row.arguments.iter().any(Value::is_null));
             return percentile(&buffered, is_continuous);
         }
-        buffered.iter().try_for_each(|(_, values)| {
-            account::scoped(|| self.step(aggregate, ty, values, zone)).map(drop)
-        })?;
+
+        for row in &buffered {
+            account::scoped(|| self.step(aggregate, ty, &row.arguments, zone))?;
+        }
         self.current_value(aggregate.kind, ty)
     }
 
+    /// Returns the result for the rows so far. A window may add more rows afterwards.
     pub fn current_value(&self, kind: AggregateKind, ty: Type) -> Result<Value> {
         let text = self.extra.as_ref().map_or("", |extra| &extra.text);
         let sum = || match (&self.value, Numeric::scaled(self.digits, self.scale)) {
@@ -247,7 +268,8 @@ impl State {
             }
             (AggregateKind::Average, _) => sum()?.divided(&Numeric::integer(self.count))?.into(),
             (AggregateKind::Variance { is_sample, is_stddev }, _) => {
-                self.variance(self.count - i64::from(is_sample), is_stddev)?
+                let degrees = if is_sample { self.count - 1 } else { self.count };
+                self.variance(degrees, is_stddev)?
             }
             (AggregateKind::Strings, _) => text.into(),
             (AggregateKind::Array, _) => format!("{{{text}}}").into(),
@@ -256,6 +278,7 @@ impl State {
         })
     }
 
+    /// Returns the variance, or the standard deviation, for these degrees of freedom.
     fn variance(&self, degrees: i64, is_stddev: bool) -> Result<Value> {
         let squares = self.extra.as_ref().map_or(&Value::Null, |extra| &extra.squares);
         if degrees == 0 {
@@ -266,24 +289,31 @@ impl State {
                 if self.value.float().is_finite() { squares / degrees as f64 } else { f64::NAN };
             return Ok(if is_stddev { variance.sqrt() } else { variance }.into());
         }
+
         let count = Numeric::integer(self.count);
         let sum = self.value.numeric();
         let numerator = count.times(squares.numeric())?.plus(&sum.times(sum)?.negated())?;
-        if numerator.sign() == 0 || numerator.scale().is_none() {
-            return Ok(numerator.scale().map_or(Numeric::NaN, |_| Numeric::integer(0)).into());
+        let is_finite = numerator.scale().is_some();
+        if !is_finite {
+            return Ok(Numeric::NaN.into());
         }
+
+        if numerator.sign() == 0 {
+            return Ok(Numeric::integer(0).into());
+        }
+
         let variance = numerator.divided(&count.times(&Numeric::integer(degrees))?)?;
-        Ok(if is_stddev {
-            variance.square_root_to(variance.scale().unwrap_or(0))?
-        } else {
-            variance
+        if !is_stddev {
+            return Ok(variance.into());
         }
-        .into())
+        let scale = variance.scale().unwrap_or(0);
+        Ok(variance.square_root_to(scale)?.into())
     }
 }
 
-fn percentile(sorted: &[(Vec<Value>, Arguments)], is_continuous: bool) -> Result<Value> {
-    let Some(fraction) = sorted.first().map(|(_, values)| values[0].float()) else {
+/// Computes a percentile. Each row's arguments are the fraction and the value.
+fn percentile(sorted: &[BufferedRow], is_continuous: bool) -> Result<Value> {
+    let Some(fraction) = sorted.first().map(|row| row.arguments[0].float()) else {
         return Ok(Value::Null);
     };
     if !(0.0..=1.0).contains(&fraction) {
@@ -292,13 +322,12 @@ fn percentile(sorted: &[(Vec<Value>, Arguments)], is_continuous: bool) -> Result
             format!("percentile value {fraction} is not between 0 and 1"),
         );
     }
-    let at = |position: f64| {
-        let (_, arguments) = &sorted[position as usize];
-        &arguments[1]
-    };
+
+    let at = |position: f64| &sorted[position as usize].arguments[1];
     if !is_continuous {
         return Ok(at((fraction * sorted.len() as f64).ceil() - 1.0).clone());
     }
+
     let position = fraction * (sorted.len() - 1) as f64;
     let low = at(position.floor()).float();
     let high = at(position.ceil()).float();

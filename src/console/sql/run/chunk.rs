@@ -18,6 +18,7 @@ use arrow::datatypes::{DataType, Float64Type, Int64Type};
 use bytes::Bytes;
 use std::sync::Arc;
 
+/// A batch of rows. It has no columns if only the number of rows matters.
 #[derive(Clone, Default)]
 pub struct Chunk {
     pub rows: usize,
@@ -51,28 +52,28 @@ pub fn build(
     budget: &mut Budget,
     value: &mut dyn FnMut(usize) -> Result<Value>,
 ) -> Result<ArrayRef> {
-    let mut values = (0..rows)
+    let values = (0..rows)
         .map(|row| account::scoped(|| value(row)).map(|value| (!value.is_null()).then_some(value)));
     Ok(match ty.storage() {
         Storage::Bool => {
             let mut column = BooleanBuilder::with_capacity(rows);
-            values.try_for_each(|value| {
-                value.map(|value| column.append_option(value.map(|it| it.is_true())))
-            })?;
+            for value in values {
+                column.append_option(value?.as_ref().map(Value::is_true));
+            }
             Arc::new(column.finish())
         }
         Storage::Int => {
             let mut column = Int64Builder::with_capacity(rows);
-            values.try_for_each(|value| {
-                value.map(|value| column.append_option(value.map(|it| it.int())))
-            })?;
+            for value in values {
+                column.append_option(value?.as_ref().map(Value::int));
+            }
             Arc::new(column.finish())
         }
         Storage::Float => {
             let mut column = Float64Builder::with_capacity(rows);
-            values.try_for_each(|value| {
-                value.map(|value| column.append_option(value.map(|it| it.float())))
-            })?;
+            for value in values {
+                column.append_option(value?.as_ref().map(Value::float));
+            }
             Arc::new(column.finish())
         }
         Storage::Text => {
@@ -89,9 +90,15 @@ pub fn build(
     })
 }
 
+/// Estimates the memory of a column. For a slice, only its own rows count.
 pub fn array_bytes(array: &ArrayRef) -> usize {
-    let offsets = array.as_string_opt::<i64>().map_or(&[0][..], |texts| texts.value_offsets());
-    (offsets[offsets.len() - 1] - offsets[0]) as usize + array.len() * 8 + 256
+    const BYTES_PER_ROW: usize = 8;
+    const BYTES_PER_ARRAY: usize = 256;
+    let text_bytes = match array.as_string_opt::<i64>().map(|texts| texts.value_offsets()) {
+        Some([first, .., last]) => (last - first) as usize,
+        _ => 0,
+    };
+    text_bytes + array.len() * BYTES_PER_ROW + BYTES_PER_ARRAY
 }
 
 impl Chunk {
@@ -118,16 +125,16 @@ impl Chunk {
         Ok(self)
     }
 
+    /// Returns only these columns, without copying their values.
     pub fn project(&self, columns: &[Column]) -> Result<Self> {
-        Ok(Self {
-            rows: self.rows,
-            columns: columns
-                .iter()
-                .map(|it| self.require(it.id).cloned())
-                .collect::<Result<_>>()?,
-        })
+        let mut projected = Vec::with_capacity(columns.len());
+        for column in columns {
+            projected.push(self.require(column.id)?.clone());
+        }
+        Ok(Self { rows: self.rows, columns: projected })
     }
 
+    /// Copies the rows at these indexes, which may repeat.
     pub fn take(&self, rows: Vec<u32>) -> Result<Self> {
         let rows = UInt32Array::from(rows);
         let columns = self.columns.iter().map(|(column, array)| {
@@ -147,6 +154,7 @@ impl Chunk {
         }
     }
 
+    /// Splits the chunk into parts of at most `rows` rows, which share its memory.
     pub fn slices(self, rows: usize) -> impl Iterator<Item = Self> + Send {
         (0..self.rows)
             .step_by(rows)
@@ -155,16 +163,13 @@ impl Chunk {
 
     /// Concatenates chunks that have the same columns.
     pub fn concat(chunks: &[Self]) -> Result<Self> {
-        let columns = chunks.iter().take(1).flat_map(|first| first.columns.iter().enumerate()).map(
-            |(index, (column, _))| {
-                let arrays: Vec<_> = chunks.iter().map(|chunk| &*chunk.columns[index].1).collect();
-                Ok((*column, compute::concat(&arrays).map_err(internal)?))
-            },
-        );
-        Ok(Self {
-            rows: chunks.iter().map(|chunk| chunk.rows).sum(),
-            columns: columns.collect::<Result<_>>()?,
-        })
+        let Some(first) = chunks.first() else { return Ok(Self::default()) };
+        let mut columns = Vec::with_capacity(first.columns.len());
+        for (index, (column, _)) in first.columns.iter().enumerate() {
+            let arrays: Vec<_> = chunks.iter().map(|chunk| &*chunk.columns[index].1).collect();
+            columns.push((*column, compute::concat(&arrays).map_err(internal)?));
+        }
+        Ok(Self { rows: chunks.iter().map(|chunk| chunk.rows).sum(), columns })
     }
 
     fn offsets(&self) -> impl Iterator<Item = &[i64]> {
@@ -196,7 +201,7 @@ impl Chunk {
         let mut rows: Vec<_> =
             (0..self.rows).map(|_| Values::with_capacity(columns.len())).collect();
         for column in columns {
-            let array = &self.require(column.id)?.1;
+            let (_, array) = self.require(column.id)?;
             let texts = array.as_string_opt::<i64>().map(|texts| {
                 (texts.value_offsets(), Bytes::from_owner(SharedBuffer(texts.values().clone())))
             });
@@ -223,6 +228,7 @@ impl AsRef<[u8]> for SharedBuffer {
     }
 }
 
+/// Returns a value in text format, or `None` for NULL.
 pub fn printed(ty: Type, value: &Value) -> Option<Bytes> {
     (!value.is_null()).then(|| print(ty, value).into_owned().into())
 }

@@ -36,7 +36,9 @@ pub fn filter_rows(
     condition: &Expr,
     mut rows: Vec<u32>,
 ) -> Result<Vec<u32>> {
-    if let (Op::Compare(comparison), [left, right]) = (&condition.op, &condition.args[..])
+    // An integer column is compared with a fixed value without the evaluator.
+    if let Op::Compare(comparison) = &condition.op
+        && let [left, right] = &condition.args[..]
         && let Some(numbers) =
             column(chunk, left).and_then(|array| array.as_primitive_opt::<Int64Type>())
         && numbers.null_count() == 0
@@ -46,10 +48,12 @@ pub fn filter_rows(
         rows.retain(|row| comparison.is_satisfied_by(numbers.value(*row as usize).cmp(&bound)));
         return Ok(rows);
     }
+
     let mut passed = Vec::with_capacity(rows.len());
     for row in rows {
-        passed
-            .extend(Row::new(env, chunk, row as usize).value(condition)?.is_true().then_some(row));
+        if Row::new(env, chunk, row as usize).value(condition)?.is_true() {
+            passed.push(row);
+        }
     }
     Ok(passed)
 }
@@ -63,32 +67,49 @@ pub fn accumulate(
     state_of: impl Fn(usize) -> usize,
 ) -> Vec<usize> {
     let all = 0..chunk.rows;
-    let array = aggregate.args.first().map(|arg| column(chunk, arg));
     if aggregate.filter.is_some() || aggregate.is_distinct || !aggregate.order.is_empty() {
         return all.collect();
     }
-    let nulls = array.flatten().and_then(|array| array.nulls());
-    let rows = all.clone().filter(|row| nulls.is_none_or(|nulls| nulls.is_valid(*row)));
-    match (aggregate.kind, array) {
-        (AggregateKind::Count, None | Some(Some(_))) => {
-            rows.filter(|row| !states[state_of(*row)].add_short(0, 0)).collect()
-        }
-        (AggregateKind::Sum | AggregateKind::Average, Some(Some(array)))
-            if aggregate.args[0].ty.is_integer() =>
-        {
-            let numbers = array.as_primitive::<Int64Type>();
-            rows.filter(|row| !states[state_of(*row)].add_short(numbers.value(*row), 0)).collect()
-        }
-        (AggregateKind::Sum | AggregateKind::Average, Some(Some(array)))
-            if aggregate.args[0].ty == NUMERIC =>
-        {
-            let texts = array.as_string::<i64>();
-            let mut add = |row| {
-                Numeric::parse_short(texts.value(row))
-                    .map(|(digits, scale)| states[state_of(row)].add_short(digits, scale))
-            };
-            rows.filter(|row| add(*row) != Some(true)).collect()
-        }
-        _ => all.collect(),
+
+    let is_count = aggregate.kind == AggregateKind::Count;
+    let is_sum = matches!(aggregate.kind, AggregateKind::Sum | AggregateKind::Average);
+    let mut add = |row, digits, scale| states[state_of(row)].add_short(digits, scale);
+
+    let argument = match aggregate.args.first() {
+        Some(argument) => argument,
+        None if is_count => return try_add_each(all, |row| add(row, 0, 0)),
+        None => return all.collect(),
+    };
+    let Some(array) = column(chunk, argument) else { return all.collect() };
+    let nulls = array.nulls();
+    let not_null = all.clone().filter(|row| nulls.is_none_or(|nulls| nulls.is_valid(*row)));
+
+    if is_count {
+        try_add_each(not_null, |row| add(row, 0, 0))
+    } else if is_sum && argument.ty.is_integer() {
+        let numbers = array.as_primitive::<Int64Type>();
+        try_add_each(not_null, |row| add(row, numbers.value(row), 0))
+    } else if is_sum && argument.ty == NUMERIC {
+        let texts = array.as_string::<i64>();
+        try_add_each(not_null, |row| match Numeric::parse_short(texts.value(row)) {
+            Some((digits, scale)) => add(row, digits, scale),
+            None => false,
+        })
+    } else {
+        all.collect()
     }
+}
+
+/// Calls `add` for each row, and returns the rows that it could not add.
+fn try_add_each(
+    rows: impl Iterator<Item = usize>,
+    mut add: impl FnMut(usize) -> bool,
+) -> Vec<usize> {
+    let mut remaining = Vec::new();
+    for row in rows {
+        if !add(row) {
+            remaining.push(row);
+        }
+    }
+    remaining
 }

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 pub type Arguments = SmallVec<[Value; 3]>;
 
+/// One row of a chunk, with everything else that an expression can read.
 #[derive(Clone, Copy)]
 pub struct Row<'a> {
     env: &'a Env,
@@ -30,11 +31,19 @@ pub struct Row<'a> {
     item: &'a Value,
 }
 
+/// Evaluates `IN`. Without a match, a NULL on either side makes the result NULL, unless the set is
+/// empty.
 fn is_among(key: &Value, keys: &HashSet<Value>) -> Value {
-    match keys.contains(key) {
-        true if !key.is_null() => true.into(),
-        _ if keys.is_empty() || !(key.is_null() || keys.contains(&Value::Null)) => false.into(),
-        _ => Value::Null,
+    if keys.is_empty() {
+        Value::Bool(false)
+    } else if key.is_null() {
+        Value::Null
+    } else if keys.contains(key) {
+        Value::Bool(true)
+    } else if keys.contains(&Value::Null) {
+        Value::Null
+    } else {
+        Value::Bool(false)
     }
 }
 
@@ -76,14 +85,17 @@ impl<'a> Row<'a> {
 
     pub fn values(&self, exprs: &[Expr]) -> Result<Arguments> {
         let mut values = Arguments::new();
-        exprs.iter().try_for_each(|expr| self.value(expr).map(|value| values.push(value)))?;
+        for expr in exprs {
+            values.push(self.value(expr)?);
+        }
         Ok(values)
     }
 
     /// Evaluates an expression. Its value is charged until the caller's scope ends.
     pub fn value(&self, expr: &Expr) -> Result<Value> {
         let value = account::scoped(|| self.evaluate(expr))?;
-        account::hold_value(&value).map(|()| value)
+        account::hold_value(&value)?;
+        Ok(value)
     }
 
     fn evaluate(&self, expr: &Expr) -> Result<Value> {
@@ -107,15 +119,13 @@ impl<'a> Row<'a> {
             Op::And | Op::Or => {
                 and_or(expr.op == Op::Or, &mut args.iter().map(|arg| self.value(arg)))
             }
-            Op::Not => self
-                .value(&args[0])
-                .map(|value| (!value.is_null()).then(|| !value.is_true()).into()),
-            Op::Is(truth) => self.value(&args[0]).map(|value| (value == (*truth).into()).into()),
+            Op::Not => match self.value(&args[0])? {
+                Value::Null => Ok(Value::Null),
+                value => Ok(Value::Bool(!value.is_true())),
+            },
+            Op::Is(truth) => Ok(Value::Bool(self.value(&args[0])? == Value::from(*truth))),
             Op::Case => self.case(args),
-            Op::Coalesce => {
-                let mut values = args.iter().map(|arg| self.value(arg));
-                values.find(|value| !matches!(value, Ok(Value::Null))).unwrap_or(Ok(Value::Null))
-            }
+            Op::Coalesce => self.coalesce(args),
             Op::Extreme(ordering) => self.extreme(*ordering, expr),
             Op::Array => {
                 Array::new(expr.ty.element().unwrap_or(expr.ty), self.values(args)?.into_vec())
@@ -133,25 +143,31 @@ impl<'a> Row<'a> {
         }
     }
 
+    /// Looks for a column in the overrides, then in the chunk, and then in the outer queries' rows.
     fn column(&self, id: u32) -> Result<Option<Value>> {
         let find_in = |values: &[(u32, Value)]| {
-            values.iter().find(|(column_id, _)| *column_id == id).map(|(_, it)| it.clone())
+            let (_, value) = values.iter().find(|(column_id, _)| *column_id == id)?;
+            Some(value.clone())
         };
-        match (find_in(self.overrides), self.chunk.find(id)) {
-            (None, Some((column, array))) => {
-                value_at(column.ty, array.as_ref(), self.index).map(Some)
-            }
-            (overridden, _) => Ok(overridden.or_else(|| find_in(&self.env.outer))),
+        if let Some(value) = find_in(self.overrides) {
+            return Ok(Some(value));
+        }
+        match self.chunk.find(id) {
+            Some((column, array)) => value_at(column.ty, array.as_ref(), self.index).map(Some),
+            None => Ok(find_in(&self.env.outer)),
         }
     }
 
     /// Returns the environment for a plan that runs for this row. `outer_refs` may also contain the
     /// IDs of work tables, which are not columns.
     pub fn inner_env(&self, outer_refs: &ColumnIds) -> Result<Env> {
-        let values = outer_refs
-            .iter()
-            .filter_map(|id| self.column(*id).map(|value| Some((*id, value?))).transpose());
-        Ok(Env { outer: values.collect::<Result<_>>()?, ..self.env.clone() })
+        let mut outer = Vec::new();
+        for &id in outer_refs {
+            if let Some(value) = self.column(id)? {
+                outer.push((id, value));
+            }
+        }
+        Ok(Env { outer: outer.into(), ..self.env.clone() })
     }
 
     pub fn call(&self, overload: &Overload, args: &[Expr], ty: Type) -> Result<Value> {
@@ -163,7 +179,7 @@ impl<'a> Row<'a> {
                     run(&Call { values: &values, args, ty, caller: &self.env.execution.caller })?;
                 // A table's value may be larger than the limit, but must not grow.
                 if value.bytes() > SQL_VALUE_BYTES_MAX
-                    && values.iter().all(|it| it.bytes() < value.bytes())
+                    && values.iter().all(|argument| argument.bytes() < value.bytes())
                 {
                     check_size(value.text().len())?;
                 }
@@ -187,14 +203,16 @@ impl<'a> Row<'a> {
     }
 
     fn compare(&self, comparison: Comparison, left: &Expr, right: &Expr) -> Result<Value> {
-        Ok(match (self.value(left)?, self.value(right)?) {
-            (Value::Null, other) | (other, Value::Null) => {
-                (comparison == Comparison::Distinct).then(|| !other.is_null()).into()
-            }
-            (first, second) => {
-                comparison.is_satisfied_by(order::compare(left.ty, &first, &second)?).into()
-            }
-        })
+        let first = self.value(left)?;
+        let second = self.value(right)?;
+        if first.is_null() || second.is_null() {
+            return Ok(match comparison {
+                Comparison::Distinct => Value::Bool(first.is_null() != second.is_null()),
+                _ => Value::Null,
+            });
+        }
+        let ordering = order::compare(left.ty, &first, &second)?;
+        Ok(comparison.is_satisfied_by(ordering).into())
     }
 
     fn case(&self, args: &[Expr]) -> Result<Value> {
@@ -206,17 +224,28 @@ impl<'a> Row<'a> {
         self.value(&args[args.len() - 1])
     }
 
+    fn coalesce(&self, args: &[Expr]) -> Result<Value> {
+        for arg in args {
+            let value = self.value(arg)?;
+            if !value.is_null() {
+                return Ok(value);
+            }
+        }
+        Ok(Value::Null)
+    }
+
+    /// Evaluates `GREATEST` or `LEAST`, which ignore NULLs.
     fn extreme(&self, ordering: Ordering, expr: &Expr) -> Result<Value> {
-        self.values(&expr.args)?.into_iter().filter(|value| !value.is_null()).try_fold(
-            Value::Null,
-            |best, value| {
-                Ok(if best.is_null() || order::compare(expr.ty, &value, &best)? == ordering {
-                    value
-                } else {
-                    best
-                })
-            },
-        )
+        let mut best = Value::Null;
+        for value in self.values(&expr.args)? {
+            if value.is_null() {
+                continue;
+            }
+            if best.is_null() || order::compare(expr.ty, &value, &best)? == ordering {
+                best = value;
+            }
+        }
+        Ok(best)
     }
 
     fn any(&self, all: bool, test: &Expr, items: &[Value]) -> Result<Value> {
@@ -229,9 +258,11 @@ impl<'a> Row<'a> {
         subquery: &Arc<Subquery>,
         args: &[Expr],
     ) -> Result<Value> {
-        let result = match subquery.outer_refs.is_empty() {
-            true => self.env.run_subquery_cached(kind, subquery)?,
-            false => Arc::new(self.inner_env(&subquery.outer_refs)?.run_subquery(kind, subquery)?),
+        // A subquery that reads no outer column runs once for the whole statement.
+        let result = if subquery.outer_refs.is_empty() {
+            self.env.run_subquery_cached(kind, subquery)?
+        } else {
+            Arc::new(self.inner_env(&subquery.outer_refs)?.run_subquery(kind, subquery)?)
         };
         match kind {
             SubqueryKind::Scalar if result.values.len() > 1 => fail(
@@ -242,7 +273,8 @@ impl<'a> Row<'a> {
             SubqueryKind::Exists => Ok((!result.values.is_empty()).into()),
             SubqueryKind::Array => Array::new(subquery.output.ty, result.values.clone()).print(),
             SubqueryKind::Any { all } => {
-                self.env.tick().and_then(|()| self.any(all, &args[0], &result.values))
+                self.env.tick()?;
+                self.any(all, &args[0], &result.values)
             }
             SubqueryKind::In => Ok(is_among(&self.value(&args[0])?, &result.keys)),
         }

@@ -26,6 +26,7 @@ struct Expansion {
     ordinality: i64,
 }
 
+/// Repeats each input row once for every row that the calls return for it.
 pub fn expand(env: &Env, input: Chunks, calls: &[SetCall], ordinality: Option<Column>) -> Chunks {
     let mut expansion = Expansion {
         env: env.clone(),
@@ -46,6 +47,7 @@ pub fn expand(env: &Env, input: Chunks, calls: &[SetCall], ordinality: Option<Co
     Box::new(std::iter::from_fn(move || expansion.next().transpose()))
 }
 
+/// Starts a call for one row. A scalar function returns a single row.
 fn start(env: &Env, row: Row<'_>, call: &SetCall) -> Result<Rows> {
     let ty = call.columns[0].ty;
     let Body::Set(run) = call.overload.body else {
@@ -53,20 +55,23 @@ fn start(env: &Env, row: Row<'_>, call: &SetCall) -> Result<Rows> {
         account::hold_value(&value)?;
         return Ok(Box::new(std::iter::once(Ok(vec![value]))));
     };
-    match row.values(&call.args)? {
-        values if values.iter().any(Value::is_null) => Ok(Box::new(std::iter::empty())),
-        values => {
-            run(&Call { values: &values, args: &call.args, ty, caller: &env.execution.caller })
-        }
+    let values = row.values(&call.args)?;
+    if values.iter().any(Value::is_null) {
+        return Ok(Box::new(std::iter::empty()));
     }
+    run(&Call { values: &values, args: &call.args, ty, caller: &env.execution.caller })
 }
 
 impl Expansion {
     fn next(&mut self) -> Result<Option<Chunk>> {
         if self.running.is_empty() && self.next_row == self.chunk.rows {
             let Some(chunk) = self.input.next().transpose()? else { return Ok(None) };
-            (self.max_repeats, self.next_row, self.chunk) = (chunk.max_repeats(), 0, chunk);
+            self.max_repeats = chunk.max_repeats();
+            self.next_row = 0;
+            self.chunk = chunk;
         }
+
+        // For each output row, `sources` has its input row, and `values` its new columns.
         let mut sources = Vec::new();
         let mut values = Vec::new();
         let mut budget = self.env.budget();
@@ -76,24 +81,33 @@ impl Expansion {
                 budget.add(values[before..].iter().map(Value::bytes).sum())?;
                 sources.push(self.next_row as u32 - 1);
             } else if self.next_row < self.chunk.rows {
-                let row = Row::new(&self.env, &self.chunk, self.next_row);
-                let bytes = account::scoped(|| {
-                    let before = account::held();
-                    let calls = self.calls.iter().map(|call| start(&self.env, row, call));
-                    self.running = calls.collect::<Result<_>>()?;
-                    Ok(account::held() - before)
-                })?;
-                self.budget.resize(bytes)?;
-                (self.next_row, self.ordinality) = (self.next_row + 1, 0);
+                self.start_next_row()?;
             } else {
                 break;
             }
         }
+
         let width = values.len() / sources.len().max(1);
         let mut value = |_: &Chunk, column: usize, row: usize| {
             Ok(std::mem::take(&mut values[row * width + column]))
         };
         self.chunk.take(sources)?.with_columns(&self.columns, &mut budget, &mut value).map(Some)
+    }
+
+    /// Starts the calls for the next input row.
+    fn start_next_row(&mut self) -> Result {
+        let row = Row::new(&self.env, &self.chunk, self.next_row);
+        let bytes = account::scoped(|| {
+            let before = account::held();
+            let calls = self.calls.iter().map(|call| start(&self.env, row, call));
+            self.running = calls.collect::<Result<_>>()?;
+            Ok(account::held() - before)
+        })?;
+        // The calls outlive the scope, so what they have charged moves to the budget.
+        self.budget.resize(bytes)?;
+        self.next_row += 1;
+        self.ordinality = 0;
+        Ok(())
     }
 
     /// Appends the next row of each call (NULL for exhausted calls) and the ordinality. Returns
@@ -106,6 +120,7 @@ impl Expansion {
             has_row |= row.is_some();
             values.extend(row.unwrap_or_else(|| vec![Value::Null; call.columns.len()]));
         }
+
         self.ordinality += 1;
         values.push(self.ordinality.into());
         if !has_row {

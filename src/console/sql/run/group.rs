@@ -30,6 +30,7 @@ struct GroupIndexes {
     count: u32,
 }
 
+/// Consumes the input, and returns the first row of each group with the group's aggregates.
 pub fn group(
     env: &Env,
     input: Chunks,
@@ -48,6 +49,7 @@ pub fn group(
     } else {
         groups.read(input, keys, needed)?
     };
+
     let columns: Vec<_> = aggregates.iter().map(|(column, _)| *column).collect();
     let mut done = 0;
     let zone = env.execution.caller.zone;
@@ -57,13 +59,15 @@ pub fn group(
         done += chunk.rows;
         chunk.with_columns(&columns, &mut groups.env.budget(), &mut |_, index, row| {
             let (column, aggregate) = &groups.aggregates[index];
-            std::mem::take(&mut groups.states[(start + row) * columns.len() + index])
-                .finish(aggregate, column.ty, zone)
+            let group = start + row;
+            let state = std::mem::take(&mut groups.states[group * columns.len() + index]);
+            state.finish(aggregate, column.ty, zone)
         })
     })))
 }
 
 impl Groups {
+    /// Aggregates the whole input as one group, which exists even if there are no rows.
     fn read_as_one(&mut self, input: Chunks) -> Result<Chunks> {
         self.states.resize_with(self.aggregates.len(), State::default);
         for chunk in input {
@@ -79,7 +83,7 @@ impl Groups {
         let mut indexes = GroupIndexes { values, bytes: 0, by_id: Vec::new(), count: 0 };
         let carried: Vec<_> = needed
             .iter()
-            .filter(|it| self.aggregates.iter().all(|(column, _)| column != *it))
+            .filter(|wanted| self.aggregates.iter().all(|(column, _)| column != *wanted))
             .copied()
             .collect();
         let mut first_rows = ChunkBuffer::new(self.env.budget());
@@ -124,11 +128,13 @@ impl GroupIndexes {
         self.bytes = self.bytes.max(bytes);
         let mut new = Vec::new();
         for (row, id) in ids.iter_mut().enumerate() {
-            *id = *self.by_id[*id].get_or_insert_with(|| {
+            let index = *self.by_id[*id].get_or_insert(self.count);
+            let is_new_group = index == self.count;
+            if is_new_group {
                 new.push(row as u32);
                 self.count += 1;
-                self.count - 1
-            }) as usize;
+            }
+            *id = index as usize;
         }
         Ok(new)
     }

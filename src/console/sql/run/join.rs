@@ -28,7 +28,7 @@ fn find_smaller_side(env: &Env, sides: &mut [Chunks; 2]) -> Result<(usize, [Chun
     let mut read = [ChunkBuffer::new(env.budget()), ChunkBuffer::new(env.budget())];
     let mut bytes = [0, 0];
     loop {
-        let side = usize::from(bytes[1] <= bytes[0]);
+        let side = if bytes[0] < bytes[1] { 0 } else { 1 };
         let Some(chunk) = sides[side].next().transpose()? else { return Ok((side, read)) };
         bytes[side] += chunk.bytes() + chunk.rows;
         read[side].push(chunk)?;
@@ -42,58 +42,78 @@ pub fn hash_join(env: &Env, plan: &Plan, join: &Join) -> Result<Chunks> {
         .iter()
         .flat_map(|buffer| &buffer.chunks)
         .any(|chunk| chunk.max_repeats() < SQL_CHUNK_ROWS);
+
+    // DataFusion builds its hash table from the left input, so the smaller side goes first.
     read.rotate_left(small);
     sides.rotate_left(small);
     let [built, probed] = read;
     let [_, rest] = sides;
+
     // Rows that only now turn out to be wide may be repeated as often as a chunk has rows, so check
     // that this fits in memory.
-    let rest = env.map_chunks(rest, move |env, it| {
-        env.budget().add(if is_wide { 0 } else { it.width() * SQL_CHUNK_ROWS }).map(|()| it)
+    let rest = env.map_chunks(rest, move |env, chunk| {
+        if !is_wide {
+            env.budget().add(chunk.width() * SQL_CHUNK_ROWS)?;
+        }
+        Ok(chunk)
     });
+
     // Without join keys, all rows get the same constant key.
     let constant = [[Expr::constant(INT8, 0), Expr::constant(INT8, 0)]];
     let keys = if join.keys.is_empty() { &constant[..] } else { &join.keys };
-    let columns = [small, 1 - small].map(|side| &plan.inputs[side].columns[..]);
+    let large = 1 - small;
+    let built_columns = &plan.inputs[small].columns[..];
+    let probed_columns = &plan.inputs[large].columns[..];
     let keys_of = |side: usize| keys.iter().map(|pair| pair[side].clone()).collect();
+    let join_type = match join.kind {
+        JoinKind::Inner => JoinType::Inner,
+        JoinKind::Full => JoinType::Full,
+        _ if small == 0 => JoinType::Left,
+        // The sides of a left join have been swapped.
+        _ => JoinType::Right,
+    };
+
     let operator = HashJoinExec::try_new(
-        env.feed(built.drain(), keys_of(small), columns[0])?,
-        env.feed(Box::new(probed.drain().chain(rest)), keys_of(1 - small), columns[1])?,
+        env.feed(built.drain(), keys_of(small), built_columns)?,
+        env.feed(Box::new(probed.drain().chain(rest)), keys_of(large), probed_columns)?,
         (0..keys.len()).map(|index| (field(index), field(index))).collect(),
-        filter(env, &join.conditions, keys, columns),
-        &match (join.kind, small) {
-            (JoinKind::Inner, _) => JoinType::Inner,
-            (JoinKind::Full, _) => JoinType::Full,
-            (_, 0) => JoinType::Left,
-            _ => JoinType::Right,
-        },
+        filter(env, &join.conditions, keys, [built_columns, probed_columns]),
+        &join_type,
         None,
         PartitionMode::CollectLeft,
         NullEquality::NullEqualsNothing,
         false,
-    );
-    let starts = [keys.len(), 2 * keys.len() + columns[0].len()];
-    let outputs = starts
-        .into_iter()
-        .zip(columns)
-        .flat_map(|(start, columns)| (start..).zip(columns.iter().copied()));
-    let memory = &env.execution.memory;
-    env.drive(
-        &operator.map_err(internal)?,
-        if is_wide { &memory.task_by_row } else { &memory.task },
-        outputs.collect(),
     )
+    .map_err(internal)?;
+
+    // The output has the keys and columns of the built side, then those of the probed side.
+    let built_start = keys.len();
+    let probed_start = built_start + built_columns.len() + keys.len();
+    let mut outputs: Vec<_> = (built_start..).zip(built_columns.iter().copied()).collect();
+    outputs.extend((probed_start..).zip(probed_columns.iter().copied()));
+
+    let memory = &env.execution.memory;
+    let task = if is_wide { &memory.task_by_row } else { &memory.task };
+    env.drive(&operator, task, outputs)
 }
 
+/// Wraps the conditions that are not join keys, so that DataFusion calls the console's evaluator
+/// for them.
 fn filter(
     env: &Env,
     conditions: &[Expr],
     keys: &[[Expr; 2]],
     sides: [&[Column]; 2],
 ) -> Option<JoinFilter> {
+    if conditions.is_empty() {
+        return None;
+    }
+
     let mut reads = ColumnIds::new();
-    conditions.first()?;
-    conditions.iter().for_each(|condition| condition.add_reads(&mut reads));
+    for condition in conditions {
+        condition.add_reads(&mut reads);
+    }
+
     // A record batch needs at least one column, even if the conditions read none.
     let mut indexes = vec![ColumnIndex { index: 0, side: JoinSide::Left }];
     let mut columns = Vec::new();
@@ -105,6 +125,7 @@ fn filter(
             indexes.push(ColumnIndex { index, side });
         }
     }
+
     let schema =
         schema([keys[0][0].ty].into_iter().chain(columns.iter().map(|(_, column)| column.ty)));
     Some(JoinFilter::new(
@@ -189,13 +210,13 @@ pub fn lateral(env: &Env, plan: &Plan, kind: JoinKind) -> Result<Chunks> {
     let env = env.clone();
     let right = plan.inputs[1].clone();
     let outer_refs = right.outer_refs();
-    let rows = lefts
-        .flat_map(|chunk| or_error(chunk.map(|chunk| Box::new(chunk.slices(1).map(Ok)) as Chunks)));
+    let rows = split_chunks(lefts, 1);
     Ok(Box::new(rows.flat_map(move |left| {
         or_error(left.and_then(|left| join_row(&env, left, &right, &outer_refs, kind)))
     })))
 }
 
+/// Runs the right side of a lateral join for the single row in `left`.
 fn join_row(
     env: &Env,
     left: Chunk,
@@ -205,18 +226,26 @@ fn join_row(
 ) -> Result<Chunks> {
     let mut found = Row::new(env, &left, 0).inner_env(outer_refs)?.run(right)?.peekable();
     if kind == JoinKind::Left && found.peek().is_none() {
-        return Ok(Box::new(std::iter::once(left.with_columns(
-            &right.columns,
-            &mut env.budget(),
-            &mut |_, _, _| Ok(Value::Null),
-        ))));
+        let padded =
+            left.with_columns(&right.columns, &mut env.budget(), &mut |_, _, _| Ok(Value::Null));
+        return Ok(Box::new(std::iter::once(padded)));
     }
     let max_repeats = left.max_repeats();
-    let slices = found.flat_map(move |chunk| {
-        or_error(chunk.map(|it| Box::new(it.slices(max_repeats).map(Ok)) as Chunks))
-    });
-    Ok(env.map_chunks(Box::new(slices), move |_, mut chunk| {
+    Ok(env.map_chunks(split_chunks(found, max_repeats), move |_, mut chunk| {
         chunk.columns.extend(left.take(vec![0; chunk.rows])?.columns);
         Ok(chunk)
+    }))
+}
+
+/// Splits each chunk into parts of at most `rows` rows.
+fn split_chunks(
+    chunks: impl Iterator<Item = Result<Chunk>> + Send + 'static,
+    rows: usize,
+) -> Chunks {
+    Box::new(chunks.flat_map(move |chunk| -> Chunks {
+        match chunk {
+            Ok(chunk) => Box::new(chunk.slices(rows).map(Ok)),
+            Err(error) => Box::new(std::iter::once(Err(error))),
+        }
     }))
 }

@@ -77,6 +77,8 @@ impl Budget {
         self.add(bytes.saturating_sub(reserved))
     }
 
+    /// Charges more memory. Small amounts accumulate here before they are taken from the shared
+    /// pool.
     pub fn add(&mut self, bytes: usize) -> Result {
         self.uncounted = self.uncounted.saturating_add(bytes);
         if self.uncounted > self.memory.bytes {
@@ -94,9 +96,9 @@ impl Budget {
     }
 
     fn release(&mut self, bytes: usize) {
-        self.reservation
-            .iter()
-            .for_each(|reservation| reservation.shrink(bytes.min(reservation.size())));
+        if let Some(reservation) = &self.reservation {
+            reservation.shrink(bytes.min(reservation.size()));
+        }
     }
 }
 
@@ -105,8 +107,15 @@ impl Budget {
 /// longer counts it again.
 pub struct InFlight {
     /// Each column's operator and size, by its address.
-    columns: FxHashMap<usize, (Weak<dyn Array>, usize, usize)>,
+    columns: FxHashMap<usize, ColumnInFlight>,
     budget: Budget,
+}
+
+struct ColumnInFlight {
+    array: Weak<dyn Array>,
+    /// The address of the plan that returned the column first.
+    operator: usize,
+    bytes: usize,
 }
 
 impl InFlight {
@@ -120,12 +129,18 @@ impl InFlight {
         if chunk.is_none() && self.columns.is_empty() {
             return Ok(());
         }
-        self.columns.retain(|_, (array, owner, _)| *owner != operator && array.strong_count() > 0);
+
+        self.columns
+            .retain(|_, column| column.operator != operator && column.array.strong_count() > 0);
         for (_, array) in chunk.iter().flat_map(|chunk| &chunk.columns) {
             let entry = self.columns.entry(Arc::as_ptr(array).addr());
-            entry.or_insert_with(|| (Arc::downgrade(array), operator, array_bytes(array)));
+            entry.or_insert_with(|| ColumnInFlight {
+                array: Arc::downgrade(array),
+                operator,
+                bytes: array_bytes(array),
+            });
         }
-        self.budget.resize(self.columns.values().map(|(.., bytes)| bytes).sum())
+        self.budget.resize(self.columns.values().map(|column| column.bytes).sum())
     }
 }
 
@@ -141,14 +156,19 @@ impl ChunkBuffer {
     }
 
     pub fn push(&mut self, chunk: Chunk) -> Result {
-        self.budget.add(chunk.bytes()).map(|()| self.chunks.push(chunk))
+        self.budget.add(chunk.bytes())?;
+        self.chunks.push(chunk);
+        Ok(())
     }
 
     /// Collects an entire input into one chunk, and returns it with the budget that accounts for
     /// it.
-    pub fn collect(mut input: Chunks, budget: Budget) -> Result<(Chunk, Budget)> {
+    pub fn collect(input: Chunks, budget: Budget) -> Result<(Chunk, Budget)> {
         let mut buffer = Self::new(budget);
-        input.try_for_each(|chunk| buffer.push(chunk?))?;
+        for chunk in input {
+            buffer.push(chunk?)?;
+        }
+        // The rows exist twice while they are being concatenated.
         let bytes = buffer.chunks.iter().map(Chunk::bytes).sum();
         buffer.budget.add(bytes)?;
         let combined = Chunk::concat(&buffer.chunks)?;
@@ -156,8 +176,12 @@ impl ChunkBuffer {
         Ok((combined, buffer.budget))
     }
 
+    /// Returns the chunks, and releases the memory of each as it is handed out.
     pub fn drain(self) -> Chunks {
         let Self { chunks, mut budget } = self;
-        Box::new(chunks.into_iter().inspect(move |chunk| budget.release(chunk.bytes())).map(Ok))
+        Box::new(chunks.into_iter().map(move |chunk| {
+            budget.release(chunk.bytes());
+            Ok(chunk)
+        }))
     }
 }

@@ -31,7 +31,7 @@ use memory::{ChunkBuffer, InFlight};
 use parking_lot::Mutex;
 pub use scan::key_of;
 use std::sync::{Arc, OnceLock};
-pub use write::write;
+pub use write::{Written, write};
 
 pub type Chunks = Box<dyn Iterator<Item = Result<Chunk>> + Send>;
 
@@ -82,6 +82,7 @@ impl Env {
         Row::new(self, &Chunk::default(), 0).value(expr)
     }
 
+    /// Runs a plan. Its chunks are never empty, and have exactly the plan's columns.
     pub fn run(&self, plan: &Arc<Plan>) -> Result<Chunks> {
         self.run_limited(plan, None)
     }
@@ -98,7 +99,8 @@ impl Env {
                 env.tick()?;
                 if chunk.rows > 0 {
                     let chunk = chunk.project(&plan.columns)?;
-                    return env.set_in_flight(&plan, Some(&chunk)).map(|()| Some(chunk));
+                    env.set_in_flight(&plan, Some(&chunk))?;
+                    return Ok(Some(chunk));
                 }
             }
             Ok(None)
@@ -129,12 +131,8 @@ impl Env {
             Node::Limit(bounds) => self.limit(&plan.inputs[0], bounds)?,
             Node::Union => {
                 let env = self.clone();
-                Box::new(
-                    plan.inputs
-                        .clone()
-                        .into_iter()
-                        .flat_map(move |input| or_error(env.run(&input))),
-                )
+                let inputs = plan.inputs.clone();
+                Box::new(inputs.into_iter().flat_map(move |input| or_error(env.run(&input))))
             }
             Node::Recursive { work, columns, keys } => {
                 repeated::recursive(self, plan, *work, columns, keys.clone())?
@@ -150,7 +148,10 @@ impl Env {
         step: impl Fn(&Self, Chunk) -> Result<Chunk> + Send + 'static,
     ) -> Chunks {
         let env = self.clone();
-        Box::new(input.map(move |chunk| env.tick().and_then(|()| step(&env, chunk?))))
+        Box::new(input.map(move |chunk| {
+            env.tick()?;
+            step(&env, chunk?)
+        }))
     }
 
     fn values(&self, columns: Vec<Column>, rows: Arc<[Vec<Expr>]>) -> Chunks {
@@ -186,7 +187,8 @@ impl Env {
     fn limit(&self, input: &Arc<Plan>, [limit, offset]: &[Expr; 2]) -> Result<Chunks> {
         let count = |expr, code, clause| match self.value(expr)? {
             Value::Int(..0) => fail(code, format!("{clause} must not be negative")),
-            value => Ok((!value.is_null()).then(|| value.int() as usize)),
+            Value::Null => Ok(None),
+            value => Ok(Some(value.int() as usize)),
         };
         let mut remaining = count(limit, SqlState::INVALID_ROW_COUNT_IN_LIMIT_CLAUSE, "LIMIT")?
             .unwrap_or(usize::MAX);
@@ -196,13 +198,18 @@ impl Env {
         if remaining == 0 {
             return Ok(Box::new(std::iter::empty()));
         }
+
         let mut input = self.run_limited(input, remaining.checked_add(to_skip))?;
         Ok(Box::new(std::iter::from_fn(move || {
-            let chunk = if remaining == 0 { None } else { input.next() }?;
+            if remaining == 0 {
+                return None;
+            }
+            let chunk = input.next()?;
             Some(chunk.and_then(|chunk| {
                 let start = to_skip.min(chunk.rows);
                 let rows = remaining.min(chunk.rows - start);
-                (to_skip, remaining) = (to_skip - start, remaining - rows);
+                to_skip -= start;
+                remaining -= rows;
                 // A slice would keep the other rows in memory, uncounted.
                 if rows == chunk.rows {
                     Ok(chunk)
@@ -214,6 +221,7 @@ impl Env {
     }
 }
 
+/// Turns the failure to start an operator into the only item of its output.
 fn or_error(chunks: Result<Chunks>) -> Chunks {
     chunks.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
 }

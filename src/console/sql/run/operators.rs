@@ -34,6 +34,7 @@ pub fn field(index: usize) -> Arc<dyn PhysicalExpr> {
     Arc::new(expressions::Column::new(&index.to_string(), index))
 }
 
+/// Wraps an error so that it can pass through an operator of DataFusion.
 pub fn wrap_error(error: SqlError) -> DataFusionError {
     DataFusionError::External(Box::new(error))
 }
@@ -66,28 +67,30 @@ impl PartitionStream for Feed {
             arrays.extend(chunk.columns.into_iter().map(|(_, array)| array));
             RecordBatch::try_new(schema.clone(), arrays).map_err(internal)
         };
-        let batches = self
-            .chunks
-            .lock()
-            .take()
-            .into_iter()
-            .flatten()
-            .map(move |it| it.and_then(&batch).map_err(wrap_error));
+        let chunks = self.chunks.lock().take().into_iter().flatten();
+        let batches = chunks.map(move |chunk| chunk.and_then(&batch).map_err(wrap_error));
         Box::pin(RecordBatchStreamAdapter::new(self.schema.clone(), futures::stream::iter(batches)))
     }
 }
 
 impl Env {
+    /// Evaluates each expression for all rows of a chunk.
     pub(super) fn arrays(&self, chunk: &Chunk, exprs: &[Expr]) -> Result<Vec<ArrayRef>> {
         let mut budget = self.budget();
-        let array = |expr: &Expr| match expr.column().and_then(|column| chunk.find(column.id)) {
-            // DataFusion copies each key, even if they are all the same column.
-            Some((_, array)) => budget.add(array_bytes(array)).map(|()| array.clone()),
-            None => build(expr.ty, chunk.rows, &mut budget, &mut |row| {
-                Row::new(self, chunk, row).value(expr)
-            }),
-        };
-        exprs.iter().map(array).collect()
+        let mut arrays = Vec::with_capacity(exprs.len());
+        for expr in exprs {
+            if let Some(column) = expr.column()
+                && let Some((_, array)) = chunk.find(column.id)
+            {
+                // DataFusion copies each key, even if they are all the same column.
+                budget.add(array_bytes(array))?;
+                arrays.push(array.clone());
+            } else {
+                let mut value = |row| Row::new(self, chunk, row).value(expr);
+                arrays.push(build(expr.ty, chunk.rows, &mut budget, &mut value)?);
+            }
+        }
+        Ok(arrays)
     }
 
     pub(super) fn unwrap_error(&self, error: DataFusionError) -> SqlError {
@@ -100,6 +103,7 @@ impl Env {
         }
     }
 
+    /// Makes chunks the input of an operator, with the values of `keys` before their columns.
     pub(super) fn feed(
         &self,
         chunks: Chunks,
@@ -133,11 +137,11 @@ impl Env {
             operator.execute(0, task.clone()).map_err(|error| self.unwrap_error(error))?;
         Ok(Box::new(std::iter::from_fn(move || {
             let batch = env.execution.caller.worker.block_on(batches.next()).transpose()?;
-            Some(
-                batch
-                    .and_then(|batch| batch.map_err(|error| env.unwrap_error(error)))
-                    .map(|batch| chunk_of(&batch, &columns)),
-            )
+            Some(match batch {
+                Ok(Ok(batch)) => Ok(chunk_of(&batch, &columns)),
+                Ok(Err(error)) => Err(env.unwrap_error(error)),
+                Err(canceled) => Err(canceled),
+            })
         })))
     }
 }
@@ -152,6 +156,7 @@ pub fn chunk_of(batch: &RecordBatch, columns: &[(usize, Column)]) -> Chunk {
     }
 }
 
+/// Sorts a plan's rows. If `max_rows` is small, only that many are kept in memory.
 pub fn sort(
     env: &Env,
     input: &Arc<Plan>,
@@ -170,6 +175,7 @@ pub fn sort(
         keys.iter().map(|key| key.key.clone()).collect(),
         &input.columns,
     )?;
+
     let sort =
         SortExec::new(order, feed).with_fetch(max_rows.filter(|rows| *rows <= SQL_TOP_ROWS_MAX));
     env.drive(

@@ -51,10 +51,12 @@ fn get_or_build<T>(
 ) -> Result<Arc<T>> {
     let address = Arc::as_ptr(plan).addr();
     let cached = cache.lock().get(&address).cloned();
-    cached.map_or_else(
-        || build().map(Arc::new).inspect(|built| _ = cache.lock().insert(address, built.clone())),
-        Ok,
-    )
+    if let Some(cached) = cached {
+        return Ok(cached);
+    }
+    let built = Arc::new(build()?);
+    cache.lock().insert(address, built.clone());
+    Ok(built)
 }
 
 impl Env {
@@ -87,10 +89,13 @@ impl Env {
                     continue;
                 }
                 result.budget.add(bytes)?;
-                if matches!(
-                    (kind, result.values.len()),
-                    (SubqueryKind::Exists, 1) | (SubqueryKind::Scalar, 2)
-                ) {
+                let has_enough = match kind {
+                    SubqueryKind::Exists => true,
+                    // The caller reports a second row as an error.
+                    SubqueryKind::Scalar => result.values.len() == 2,
+                    _ => false,
+                };
+                if has_enough {
                     return Ok(result);
                 }
             }
@@ -104,6 +109,7 @@ impl Env {
         let keys: Vec<_> = keys.iter().map(|[inner, _]| inner.clone()).collect();
         for row in 0..index.rows.rows {
             let key = account::scoped(|| Row::new(self, &index.rows, row).values(&keys))?;
+            // NULL equals nothing, so no lookup may find such a row.
             if !key.iter().any(Value::is_null) {
                 let bytes = key_bytes(&key);
                 let rows = index.by_key.entry(key).or_default();
@@ -115,6 +121,7 @@ impl Env {
     }
 }
 
+/// Returns the materialized rows that match the outer row. The first call builds the index.
 pub fn look_up(env: &Env, plan: &Arc<Plan>, keys: &[[Expr; 2]]) -> Result<Chunks> {
     let index =
         get_or_build(&env.execution.cache.indexes, plan, &|| env.index(&plan.inputs[0], keys))?;
@@ -124,10 +131,12 @@ pub fn look_up(env: &Env, plan: &Arc<Plan>, keys: &[[Expr; 2]]) -> Result<Chunks
     let count = index.by_key.get(&key).map_or(0, Vec::len);
     Ok(Box::new((0..count).step_by(SQL_CHUNK_ROWS).map(move |start| {
         let _held_with_key = &budget;
-        index.rows.take(index.by_key[&key][start..count.min(start + SQL_CHUNK_ROWS)].to_vec())
+        let end = count.min(start + SQL_CHUNK_ROWS);
+        index.rows.take(index.by_key[&key][start..end].to_vec())
     })))
 }
 
+/// Returns the previous iteration's rows, under the column IDs of this reference to them.
 pub fn scan_work_table(env: &Env, work: u32, columns: &[Column]) -> Chunks {
     let chunks = env
         .work_tables
@@ -142,6 +151,8 @@ pub fn scan_work_table(env: &Env, work: u32, columns: &[Column]) -> Chunks {
     Box::new(chunks.map(renamed).collect::<Vec<_>>().into_iter())
 }
 
+/// A running recursive query. The rows that one iteration has produced are the work table of the
+/// next.
 struct Recursion {
     env: Env,
     step: Arc<Plan>,
@@ -198,6 +209,7 @@ impl Recursion {
         }
     }
 
+    /// Removes the rows that were already returned, unless the query has `UNION ALL`.
     fn unseen(&mut self, chunk: Chunk) -> Result<Chunk> {
         let Some(keys) = &self.keys else { return Ok(chunk) };
         let mut new = Vec::new();

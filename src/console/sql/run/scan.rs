@@ -30,15 +30,20 @@ impl Env {
 
 /// Returns a key in text format, or `None` if no row can have that key.
 pub fn key_of(table: &Table, columns: &[Column], values: &[Value]) -> Option<Vec<Bytes>> {
-    let key = columns.iter().zip(&table.columns).filter(|(_, defined)| defined.key).zip(values);
-    key.map(|((column, _), value)| {
+    let key_columns = columns.iter().zip(&table.columns).filter(|(_, defined)| defined.key);
+    let mut key = Vec::new();
+    for ((column, _), value) in key_columns.zip(values) {
+        // A value that the column would reject, round or truncate equals no stored value.
         let is_in_range =
             !column.ty.is_integer() || checked_integer(column.ty, Some(value.int())).is_ok();
         let is_unchanged = modifier::apply(column.ty, column.modifier, value.clone(), true)
             .is_ok_and(|coerced| coerced == *value);
-        printed(column.ty, value).filter(|_| is_in_range && is_unchanged)
-    })
-    .collect()
+        if !is_in_range || !is_unchanged {
+            return None;
+        }
+        key.push(printed(column.ty, value)?);
+    }
+    Some(key)
 }
 
 /// Decodes a row's key from the value of its [`Scan::row_key`] column.
@@ -49,7 +54,9 @@ pub fn row_key(digits: &str) -> Key {
 fn page_of<'a>(rows: impl Iterator<Item = Vec<Option<&'a [u8]>>>, width: usize) -> Page {
     let mut page = Page { columns: vec![TextColumn::default(); width], ..Page::default() };
     for row in rows {
-        page.columns.iter_mut().zip(row).for_each(|(column, value)| column.push(value));
+        for (column, value) in page.columns.iter_mut().zip(row) {
+            column.push(value);
+        }
         page.rows += 1;
     }
     page
@@ -62,9 +69,11 @@ fn project(rows: &[Values], indexes: &[usize]) -> Page {
     page_of(rows, indexes.len())
 }
 
+/// Reads the `needed` columns of a relation. Only a full scan of a table returns more than one
+/// chunk.
 pub fn scan(env: &Env, scan: &Scan, needed: &[Column]) -> Result<Chunks> {
     let (indexes, columns): (Vec<_>, Vec<_>) =
-        scan.columns.iter().enumerate().filter(|(_, it)| needed.contains(it)).unzip();
+        scan.columns.iter().enumerate().filter(|(_, column)| needed.contains(column)).unzip();
     let caller = &env.execution.caller;
     let row_key = scan.row_key;
     let env = env.clone();
@@ -75,19 +84,17 @@ pub fn scan(env: &Env, scan: &Scan, needed: &[Column]) -> Result<Chunks> {
             let Some(key) = key_of(table, &scan.columns, &values) else {
                 return Ok(Box::new(std::iter::empty()));
             };
-            let (keys, rows): (_, Vec<_>) = caller
-                .worker
-                .block_on_runtime(env.transaction()?.get(table, &key))?
-                .into_iter()
-                .unzip();
+            let found = caller.worker.block_on_runtime(env.transaction()?.get(table, &key))?;
+            let (keys, rows): (_, Vec<_>) = found.into_iter().unzip();
             Page { keys, ..project(&rows, &indexes) }
         }
         (Origin::View(view), _) => project(&caller.worker.block_on_runtime(view.rows())?, &indexes),
         (Origin::System(system), _) => {
             let rows = system.read(caller.catalog(), &indexes);
             page_of(
-                rows.iter()
-                    .map(|row| row.iter().map(|it| it.as_deref().map(str::as_bytes)).collect()),
+                rows.iter().map(|row| {
+                    row.iter().map(|value| value.as_deref().map(str::as_bytes)).collect()
+                }),
                 indexes.len(),
             )
         }
@@ -122,11 +129,12 @@ fn chunk_of(env: &Env, page: Page, columns: &[Column], row_key: Option<Column>) 
     })
 }
 
+/// Converts a column from text format. A type that is stored as text reuses the page's buffer.
 fn array_of(env: &Env, column: Column, texts: TextColumn) -> Result<ArrayRef> {
     let nulls = texts
         .is_null
         .contains(&true)
-        .then(|| texts.is_null.iter().map(|it| !it).collect::<NullBuffer>());
+        .then(|| texts.is_null.iter().map(|is_null| !is_null).collect::<NullBuffer>());
     if column.ty.storage() == Storage::Text {
         let offsets = OffsetBuffer::new(
             [0].into_iter().chain(texts.ends.iter().map(|end| *end as i64)).collect(),
@@ -139,11 +147,16 @@ fn array_of(env: &Env, column: Column, texts: TextColumn) -> Result<ArrayRef> {
             )
         })?));
     }
+
     let text = utf8(&texts.text)?;
     let value = |row: usize| {
-        let start = row.checked_sub(1).map_or(0, |before| texts.ends[before]);
-        text.get(start..texts.ends[row]).filter(|_| !texts.is_null[row])
+        if texts.is_null[row] {
+            return None;
+        }
+        let start = if row == 0 { 0 } else { texts.ends[row - 1] };
+        text.get(start..texts.ends[row])
     };
+
     if column.ty.is_integer() {
         let mut numbers = Vec::with_capacity(texts.ends.len());
         for row in 0..texts.ends.len() {
@@ -151,6 +164,7 @@ fn array_of(env: &Env, column: Column, texts: TextColumn) -> Result<ArrayRef> {
         }
         return Ok(Arc::new(Int64Array::new(numbers.into(), nulls)));
     }
+
     build(column.ty, texts.ends.len(), &mut env.budget(), &mut |row| {
         value(row).map_or(Ok(Value::Null), |value| read(column.ty, value))
     })

@@ -25,7 +25,8 @@ struct WindowEvaluator {
     /// The number of peer groups in the partition so far.
     peer_groups: i64,
     /// The aggregate state for the rows in `accumulated`.
-    state: (State, Budget),
+    state: State,
+    state_budget: Budget,
     accumulated: Range<usize>,
 }
 
@@ -39,9 +40,11 @@ pub fn window(env: &Env, input: Chunks, window: &Window) -> Result<Chunks> {
         partition: 0..0,
         peers: 0..0,
         peer_groups: 0,
-        state: (State::default(), env.budget()),
+        state: State::default(),
+        state_budget: env.budget(),
         accumulated: 0..0,
     };
+
     Ok(Box::new(rows.slices(SQL_CHUNK_ROWS).enumerate().map(move |(index, slice)| {
         let _held_until_last_slice = &budget;
         slice.with_columns(
@@ -71,12 +74,12 @@ impl WindowEvaluator {
     /// Returns the window function's value for a row. Rows must be requested in order.
     fn value(&mut self, index: usize) -> Result<Value> {
         if index == self.partition.end {
-            (self.partition, self.peer_groups) =
-                (self.equal_range(index, self.rows.rows, &self.window.partition)?, 0);
+            self.partition = self.equal_range(index, self.rows.rows, &self.window.partition)?;
+            self.peer_groups = 0;
         }
         if index == self.peers.end {
-            (self.peers, self.peer_groups) =
-                (self.equal_range(index, self.partition.end, &self.order)?, self.peer_groups + 1);
+            self.peers = self.equal_range(index, self.partition.end, &self.order)?;
+            self.peer_groups += 1;
         }
         match self.window.function {
             Some(function) => self.evaluate(function, index),
@@ -92,22 +95,26 @@ impl WindowEvaluator {
             from.saturating_add_signed(by as isize).clamp(partition.start, partition.end)
         };
         let start = frame.start.map_or(partition.start, |by| moved(current.start, by));
-        start..frame.end.map_or(partition.end, |by| moved(current.end, by)).max(start)
+        let end = frame.end.map_or(partition.end, |by| moved(current.end, by));
+        start..end.max(start)
     }
 
     fn aggregate(&mut self, frame: Range<usize>) -> Result<Value> {
+        // Rows cannot be removed from a state, so it is reused only while the frame grows.
         if frame.start != self.accumulated.start || frame.end < self.accumulated.end {
             self.env.tick()?;
-            (self.state, self.accumulated) =
-                ((State::default(), self.env.budget()), frame.start..frame.start);
+            self.state = State::default();
+            self.state_budget = self.env.budget();
+            self.accumulated = frame.start..frame.start;
         }
+
         let Window { call, column, .. } = &self.window;
-        let (state, budget) = &mut self.state;
         for index in self.accumulated.end..frame.end {
-            state.add(call, column.ty, Row::new(&self.env, &self.rows, index), budget)?;
+            let row = Row::new(&self.env, &self.rows, index);
+            self.state.add(call, column.ty, row, &mut self.state_budget)?;
         }
         self.accumulated = frame;
-        state.current_value(call.kind, column.ty)
+        self.state.current_value(call.kind, column.ty)
     }
 
     fn evaluate(&self, function: WindowFunction, index: usize) -> Result<Value> {
@@ -132,14 +139,14 @@ impl WindowEvaluator {
             WindowFunction::First => first_at(self.frame(index).next()),
             WindowFunction::Last => first_at(self.frame(index).next_back()),
             WindowFunction::Neighbor(direction) => {
-                match if args.len() > 1 { argument(1, index)? } else { Value::Int(1) } {
-                    Value::Null => Ok(Value::Null),
-                    distance => {
-                        match index.checked_add_signed((distance.int() * direction) as isize) {
-                            Some(other) if self.partition.contains(&other) => argument(0, other),
-                            _ => argument(2, index),
-                        }
-                    }
+                // The arguments are the value, the distance and the default.
+                let distance = if args.len() > 1 { argument(1, index)? } else { Value::Int(1) };
+                if distance.is_null() {
+                    return Ok(Value::Null);
+                }
+                match index.checked_add_signed((distance.int() * direction) as isize) {
+                    Some(other) if self.partition.contains(&other) => argument(0, other),
+                    _ => argument(2, index),
                 }
             }
         }
@@ -148,21 +155,16 @@ impl WindowEvaluator {
 
 /// Computes `ntile`. The first buckets get one extra row.
 fn ntile(tiles: &Value, row: i64, rows: i64) -> Result<Value> {
-    match *tiles {
-        Value::Int(..=0) => fail(
+    let Value::Int(tiles) = *tiles else { return Ok(Value::Null) };
+    if tiles <= 0 {
+        return fail(
             SqlState::INVALID_ARGUMENT_FOR_NTILE,
             "argument of ntile must be greater than zero",
-        ),
-        Value::Int(tiles) => {
-            let size = rows / tiles;
-            let larger = rows % tiles;
-            Ok((1 + if row < larger * (size + 1) {
-                row / (size + 1)
-            } else {
-                (row - larger) / size
-            })
-            .into())
-        }
-        _ => Ok(Value::Null),
+        );
     }
+    let size = rows / tiles;
+    let larger_tiles = rows % tiles;
+    let is_in_larger_tile = row < larger_tiles * (size + 1);
+    let tile = if is_in_larger_tile { row / (size + 1) } else { (row - larger_tiles) / size };
+    Ok(Value::Int(tile + 1))
 }

@@ -30,19 +30,25 @@ struct Writer<'a> {
     budget: Budget,
 }
 
-/// Runs a write, and returns the command tag and the rows of `RETURNING` with their budget.
-pub fn write(
-    env: &Env,
-    plan: &Arc<Plan>,
-    change: &Change,
-    returning: &[Expr],
-) -> Result<(String, Vec<Values>, Budget)> {
+/// The result of a write.
+pub struct Written {
+    /// The command tag, such as `UPDATE 3`.
+    pub tag: String,
+    /// The rows of `RETURNING`.
+    pub rows: Vec<Values>,
+    /// The budget that counts `rows`.
+    pub budget: Budget,
+}
+
+/// Computes a change for each row of the plan, and writes all changes to the transaction.
+pub fn write(env: &Env, plan: &Arc<Plan>, change: &Change, returning: &[Expr]) -> Result<Written> {
     let worker = &env.execution.caller.worker;
     let transaction = env.transaction()?;
     if !change.table.is_local {
         // Let the database report why the table is not writable, even if no row matches.
         worker.block_on_runtime(transaction.write(&change.table, Vec::new()))?;
     }
+
     let mut writer = Writer { env, change, touched: HashSet::new(), budget: env.budget() };
     let mut changes = Vec::new();
     let mut returned = Vec::new();
@@ -59,16 +65,13 @@ pub fn write(
                 let new = by_column_id(&change.columns, values);
                 let values = account::scoped(|| row.with_overrides(&new).values(returning))?;
                 returned_budget.add(key_bytes(&values))?;
-                returned.push(
-                    returning
-                        .iter()
-                        .zip(&values)
-                        .map(|(expr, value)| printed(expr.ty, value))
-                        .collect(),
-                );
+                let texts =
+                    returning.iter().zip(&values).map(|(expr, value)| printed(expr.ty, value));
+                returned.push(texts.collect());
             }
         }
     }
+
     let tag = match change.verb {
         Verb::Insert => format!("INSERT 0 {}", changes.len()),
         Verb::Update => format!("UPDATE {}", changes.len()),
@@ -76,7 +79,7 @@ pub fn write(
         Verb::Truncate => "TRUNCATE TABLE".to_owned(),
     };
     worker.block_on_runtime(transaction.write(&change.table, changes))?;
-    Ok((tag, returned, returned_budget))
+    Ok(Written { tag, rows: returned, budget: returned_budget })
 }
 
 fn by_column_id(columns: &[Column], values: Arguments) -> Vec<(u32, Value)> {
@@ -95,7 +98,8 @@ impl Writer<'_> {
 
     /// Records a key, and returns whether it is new.
     fn touch(&mut self, key: Arguments) -> Result<bool> {
-        self.budget.add(key_bytes(&key)).map(|()| self.touched.insert(key))
+        self.budget.add(key_bytes(&key))?;
+        Ok(self.touched.insert(key))
     }
 
     fn build_change(&mut self, row: Row<'_>) -> Result<RowWrite> {
@@ -121,40 +125,43 @@ impl Writer<'_> {
             .map(|at| (columns[at].ty, &values[at]))
             .collect();
         let text = key.iter().map(|(ty, value)| printed(*ty, value)).collect::<Option<Vec<_>>>();
-        if let (Some(conflict), Some(text)) = (conflict, text.filter(|text| !text.is_empty())) {
+
+        // A row cannot conflict if the table has no key, or if its key contains a NULL.
+        if let Some(conflict) = conflict
+            && let Some(text) = text
+            && !text.is_empty()
+        {
             let key = key
                 .iter()
                 .map(|(ty, value)| order::key(*ty, value))
                 .collect::<Result<Arguments>>()?;
-            match (self.touched.contains(&key), conflict.values.is_empty()) {
-                (true, true) => return Ok(None),
-                (true, false) => {
-                    return fail(
-                        SqlState::CARDINALITY_VIOLATION,
-                        "ON CONFLICT DO UPDATE command cannot affect row a second time",
-                    );
+            // The transaction cannot see this statement's rows, which are not written yet.
+            if self.touched.contains(&key) {
+                let does_nothing = conflict.values.is_empty();
+                if does_nothing {
+                    return Ok(None);
                 }
-                (false, _) => {}
+                return fail(
+                    SqlState::CARDINALITY_VIOLATION,
+                    "ON CONFLICT DO UPDATE command cannot affect row a second time",
+                );
             }
-            if let Some(old) = self
-                .env
-                .execution
-                .caller
-                .worker
-                .block_on_runtime(self.env.transaction()?.get(table, &text))?
-            {
+
+            let worker = &self.env.execution.caller.worker;
+            let existing = worker.block_on_runtime(self.env.transaction()?.get(table, &text))?;
+            if let Some(old) = existing {
                 let resolved = self.resolve(row, conflict, old, values)?;
-                return if resolved.is_some() {
-                    self.touch(key).map(|_| resolved)
-                } else {
-                    Ok(None)
-                };
+                if resolved.is_some() {
+                    self.touch(key)?;
+                }
+                return Ok(resolved);
             }
             self.touch(key)?;
         }
         Ok(Some((database::Change::Insert(self.texts(&values)), values)))
     }
 
+    /// Applies `ON CONFLICT` to an existing row. Its expressions see the new row as `excluded`.
     fn resolve(
         &self,
         row: Row<'_>,
@@ -166,11 +173,8 @@ impl Writer<'_> {
             Some(text) => read(column.ty, utf8(text)?),
             None => Ok(Value::Null),
         });
-        let both = [
-            by_column_id(&self.change.columns, old.collect::<Result<_>>()?),
-            by_column_id(&conflict.excluded, new),
-        ]
-        .concat();
+        let mut both = by_column_id(&self.change.columns, old.collect::<Result<_>>()?);
+        both.extend(by_column_id(&conflict.excluded, new));
         let row = row.with_overrides(&both);
         if conflict.values.is_empty() || !row.satisfies(&conflict.conditions)? {
             return Ok(None);

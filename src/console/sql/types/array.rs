@@ -27,6 +27,7 @@ impl Array {
         Self { element, lower: 1, values }
     }
 
+    /// Reads an array that is already in PostgreSQL's output format.
     pub fn read(ty: Type, text: &str) -> Result<Self> {
         Self::parse(ty, text, &read)
     }
@@ -39,7 +40,7 @@ impl Array {
         account::hold_parsed(text, if matches!(ty, INT2VECTOR | OIDVECTOR) { b' ' } else { b',' })?;
         let (lower, texts) = match ty {
             INT2VECTOR | OIDVECTOR => {
-                (0, text.split_ascii_whitespace().map(|it| Some(it.to_owned())).collect())
+                (0, text.split_ascii_whitespace().map(|number| Some(number.to_owned())).collect())
             }
             BOXES => return unsupported("accessing the elements of a box array"),
             _ => split(text)?,
@@ -86,15 +87,21 @@ impl Array {
     }
 
     pub fn print(&self) -> Result<Value> {
-        let has_bounds = self.lower != 1 && !self.values.is_empty();
-        let bounds =
-            if has_bounds { format!("[{}:{}]=", self.lower, self.upper()) } else { String::new() };
-        let mut out = bounds + "{";
-        for (index, value) in self.values.iter().enumerate() {
-            let element = print_element(self.element, value)?;
-            out.extend([if index > 0 { "," } else { "" }, &element]);
+        let mut out = String::new();
+        // PostgreSQL prints the bounds only if they do not start at 1.
+        if self.lower != 1 && !self.values.is_empty() {
+            out = format!("[{}:{}]=", self.lower, self.upper());
         }
-        Ok((out + "}").into())
+
+        out.push('{');
+        for (index, value) in self.values.iter().enumerate() {
+            if index > 0 {
+                out.push(',');
+            }
+            out += &print_element(self.element, value)?;
+        }
+        out.push('}');
+        Ok(out.into())
     }
 }
 
@@ -112,10 +119,12 @@ pub fn canonical(
     let Some(TextArray { dimensions, elements }) = multidimensional else {
         return Array::parse(ty, text, parse)?.print();
     };
+
     let Array { element, values, .. } = Array::from_texts(ty, 1, &elements, parse)?;
     let text = |value: &Value| {
         let text = print(element, value).into_owned();
-        account::hold(2 * text.len()).map(|()| (!value.is_null()).then_some(text))
+        account::hold(2 * text.len())?;
+        Ok((!value.is_null()).then_some(text))
     };
     let elements = values.iter().map(text).collect::<Result<_>>()?;
     Ok(TextArray { dimensions, elements }.print().into())
@@ -139,6 +148,7 @@ pub fn too_large() -> SqlError {
     )
 }
 
+/// Returns the lower bound and the elements of an array literal.
 fn split(text: &str) -> Result<(i64, Vec<Option<String>>)> {
     let array = TextArray::parse(text, ARRAY_ELEMENTS_MAX).map_err(|error| match error {
         ParseError::Length => too_large(),

@@ -17,9 +17,9 @@ pub fn overflow(what: &str) -> SqlError {
 /// PostgreSQL's.
 pub fn bad_format(ty: Type, text: &str) -> SqlError {
     let words = ["now", "today", "tomorrow", "yesterday", "epoch", "allballs"];
-    if text.contains(|c: char| c.is_ascii_digit())
-        || words.iter().any(|it| text.trim().eq_ignore_ascii_case(it))
-    {
+    let has_digits = text.contains(|c: char| c.is_ascii_digit());
+    let is_special_word = words.iter().any(|word| text.trim().eq_ignore_ascii_case(word));
+    if has_digits || is_special_word {
         return unsupported_error(format_args!(
             "the format of \"{}\" for type {ty}",
             excerpt(text)
@@ -48,6 +48,7 @@ pub fn parse(ty: Type, text: &str) -> Result<i64> {
     parse_in(Zone::default(), ty, text)
 }
 
+/// Parses a date or a time. `zone` applies to a `timestamptz` without an offset.
 pub fn parse_in(zone: Zone, ty: Type, text: &str) -> Result<i64> {
     let error = |cause| match cause {
         ParseError::Range => SqlError::new(
@@ -56,6 +57,7 @@ pub fn parse_in(zone: Zone, ty: Type, text: &str) -> Result<i64> {
         ),
         _ => bad_format(ty, text).with_hint("Use the ISO format: 2026-12-23 08:40:11.5+01:00."),
     };
+
     match ty {
         DATE => calendar::date(text).map_err(error),
         TIME => Ok(calendar::time(text).map_err(error)?.0),

@@ -21,19 +21,24 @@ pub enum Coercion {
     Explicit,
 }
 
+/// Returns the least explicit context that allows a cast, or `None` if there is no such cast.
 pub fn coercion(from: Type, to: Type) -> Option<Coercion> {
     let widening =
         |is_wider| Some(if is_wider { Coercion::Implicit } else { Coercion::Assignment });
+    // Within each list, a cast to a later type is implicit.
     for ladder in [
         &[INT2, INT4, INT8, NUMERIC, FLOAT4, FLOAT8][..],
         &[DATE, TIMESTAMP, TIMESTAMPTZ],
         &[TIME, INTERVAL],
     ] {
-        let step = |ty| ladder.iter().position(|it| *it == ty);
-        if let (Some(from), Some(to)) = (step(from), step(to)) {
+        let step = |ty| ladder.iter().position(|listed| *listed == ty);
+        if let Some(from) = step(from)
+            && let Some(to) = step(to)
+        {
             return widening(from <= to);
         }
     }
+
     let is_oid = |ty: Type| ty == OID || ty.is_reference();
     match (from, to) {
         _ if from == to || from == UNKNOWN => Some(Coercion::Implicit),
@@ -52,7 +57,8 @@ pub fn coercion(from: Type, to: Type) -> Option<Coercion> {
         }
         _ if to.is_string() => Some(Coercion::Assignment),
         _ if from.is_string() => Some(Coercion::Explicit),
-        _ => coercion(from.element()?, to.element().filter(|_| to.name().starts_with('_'))?),
+        _ if to.is_true_array() => coercion(from.element()?, to.element()?),
+        _ => None,
     }
 }
 
@@ -72,12 +78,17 @@ pub fn is_binary_coercible(from: Type, to: Type) -> bool {
 /// types that do not match.
 pub fn common(types: impl IntoIterator<Item = Type>) -> Result<Type, [Type; 2]> {
     let mut known = types.into_iter().filter(|ty| *ty != UNKNOWN);
-    let first = known.next().unwrap_or(TEXT);
-    known.try_fold(first, |chosen, ty| match (is_implicit(chosen, ty), is_implicit(ty, chosen)) {
-        (false, false) => Err([chosen, ty]),
-        (true, false) => Ok(ty),
-        _ => Ok(chosen),
-    })
+    let mut chosen = known.next().unwrap_or(TEXT);
+    for ty in known {
+        if is_implicit(ty, chosen) {
+            continue;
+        }
+        if !is_implicit(chosen, ty) {
+            return Err([chosen, ty]);
+        }
+        chosen = ty;
+    }
+    Ok(chosen)
 }
 
 /// Casts a value between types that [`coercion`] allows, except for casts that need the catalog.
@@ -93,7 +104,7 @@ pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
             }
             (Some(old), Some(new)) => {
                 let array = Array::read(from, text)?;
-                let mut values = array.values.iter().map(|it| cast(it, old, new, zone));
+                let mut values = array.values.iter().map(|value| cast(value, old, new, zone));
                 Array::collect(new, array.lower, &mut values)?.print()
             }
             _ => zone.parse(to, text),
@@ -113,6 +124,7 @@ pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
     }
 }
 
+/// Adjusts the output of the types whose cast to a string differs from their text format.
 fn as_string(text: &str, from: Type) -> String {
     match from {
         BOOL => (text == "t").to_string(),
@@ -166,6 +178,7 @@ fn from_float(number: f64, from: Type, to: Type) -> Result<Value> {
     match to {
         FLOAT4 => checked_float(to, number, number.is_finite(), number != 0.0),
         NUMERIC => {
+            // PostgreSQL keeps 6 or 15 significant digits.
             let decimals = if from == FLOAT4 { 5 } else { 14 };
             Ok(Numeric::parse(&format!("{number:.decimals$e}"))?.trimmed()?.into())
         }
@@ -179,13 +192,12 @@ fn from_float(number: f64, from: Type, to: Type) -> Result<Value> {
 /// Rounds a result to its type's precision. Fails if it has become infinite or zero only through
 /// overflow or underflow.
 pub fn checked_float(ty: Type, number: f64, is_finite: bool, is_not_zero: bool) -> Result<Value> {
-    match if ty == FLOAT4 { f64::from(number as f32) } else { number } {
-        number if number.is_infinite() && is_finite => {
-            fail(SqlState::NUMERIC_VALUE_OUT_OF_RANGE, "value out of range: overflow")
-        }
-        number if number == 0.0 && is_not_zero => {
-            fail(SqlState::NUMERIC_VALUE_OUT_OF_RANGE, "value out of range: underflow")
-        }
-        number => Ok(number.into()),
+    let number = if ty == FLOAT4 { f64::from(number as f32) } else { number };
+    if number.is_infinite() && is_finite {
+        return fail(SqlState::NUMERIC_VALUE_OUT_OF_RANGE, "value out of range: overflow");
     }
+    if number == 0.0 && is_not_zero {
+        return fail(SqlState::NUMERIC_VALUE_OUT_OF_RANGE, "value out of range: underflow");
+    }
+    Ok(number.into())
 }

@@ -60,6 +60,7 @@ impl SqlInterval for Interval {
         if !micros.is_finite() {
             return Err(overflow("interval"));
         }
+
         Self::new(
             months as i128,
             (days.trunc() + carried + more_days.trunc()) as i128,
@@ -75,8 +76,9 @@ impl SqlInterval for Interval {
         let months = year * 12 + month - 1 + i64::from(self.months);
         let year = months.div_euclid(12);
         let month = months.rem_euclid(12) + 1;
-        let day = calendar::days(year, month, day.min(calendar::days_in_month(year, month)))
-            + i64::from(self.days);
+        // A month after January 31 is the last day of February.
+        let day_of_month = day.min(calendar::days_in_month(year, month));
+        let day = calendar::days(year, month, day_of_month) + i64::from(self.days);
         calendar::timestamp(day + self.micros / DAY, time.rem_euclid(DAY) + self.micros % DAY)
     }
 

@@ -13,6 +13,7 @@ use crate::values::escaped_bytes;
 pub use untorn_core::pg_text::json::{Json, string};
 use untorn_core::pg_text::{ParseError, json};
 
+/// Parses the top level of a document. Its members or elements remain text.
 pub fn open(text: &str) -> Result<Json<'_>> {
     account::hold_parsed(text, b',')?;
     Json::parse(text).map_err(|error| SqlError {
@@ -35,6 +36,7 @@ pub fn canonical(text: &str, trims: bool) -> Result<String> {
             printed => break printed,
         }
     };
+
     printed.map_err(|error| match error {
         ParseError::Syntax => open(text)
             .err()
@@ -55,24 +57,16 @@ pub fn from_value(ty: Type, value: &Value, zone: Zone) -> Result<String> {
     if value.is_null() {
         return Ok("null".into());
     }
+
     let text = zone.print(ty, value)?;
     Ok(match ty {
         JSON | JSONB => text.into_owned(),
         BOOL => value.is_true().to_string(),
-        TIMESTAMP | TIMESTAMPTZ => {
-            let (time, era) =
-                text.strip_suffix(" BC").map_or((&*text, ""), |moment| (moment, " BC"));
-            let lacks_minutes =
-                ty == TIMESTAMPTZ && matches!(time.bytes().nth_back(2), Some(b'+' | b'-'));
-            string(&format!(
-                "{}{}{era}",
-                time.replacen(' ', "T", 1),
-                if lacks_minutes { ":00" } else { "" }
-            ))
-        }
+        TIMESTAMP | TIMESTAMPTZ => string(&iso_timestamp(ty, &text)),
         _ if ty == RECORD || (ty.is_user_defined() && !ty.is_enum()) || ty.is_reference() => {
             return unsupported(format_args!("{ty} values in JSON"));
         }
+        // NaN and the infinities are not JSON numbers, and become strings below.
         _ if ty.category() == 'N'
             && ty != super::OID
             && text.ends_with(|last: char| last.is_ascii_digit()) =>
@@ -84,6 +78,20 @@ pub fn from_value(ty: Type, value: &Value, zone: Zone) -> Result<String> {
             let elements = array.values.iter().map(|value| from_value(array.element, value, zone));
             format!("[{}]", elements.collect::<Result<Vec<_>>>()?.join(","))
         }
-        _ => account::hold(2 * escaped_bytes(text.as_bytes())).map(|()| string(&text))?,
+        _ => {
+            account::hold(2 * escaped_bytes(text.as_bytes()))?;
+            string(&text)
+        }
     })
+}
+
+/// Rewrites a printed timestamp as JSON has it: with a `T`, and with the minutes of its offset.
+fn iso_timestamp(ty: Type, text: &str) -> String {
+    let (time, era) = match text.strip_suffix(" BC") {
+        Some(time) => (time, " BC"),
+        None => (text, ""),
+    };
+    let lacks_minutes = ty == TIMESTAMPTZ && matches!(time.bytes().nth_back(2), Some(b'+' | b'-'));
+    let minutes = if lacks_minutes { ":00" } else { "" };
+    format!("{}{minutes}{era}", time.replacen(' ', "T", 1))
 }

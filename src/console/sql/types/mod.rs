@@ -77,7 +77,10 @@ struct BuiltinTypes {
 static BUILTIN_TYPES: LazyLock<BuiltinTypes> = LazyLock::new(|| {
     let all: Vec<_> = (0..BUILTIN_END).filter_map(Builtin::from_oid).collect();
     BuiltinTypes {
-        by_name: all.iter().map(|it| (it.name().to_owned(), Type(it.oid()))).collect(),
+        by_name: all
+            .iter()
+            .map(|builtin| (builtin.name().to_owned(), Type(builtin.oid())))
+            .collect(),
         all,
     }
 });
@@ -98,7 +101,7 @@ impl Type {
     }
 
     pub fn all() -> impl Iterator<Item = Self> {
-        BUILTIN_TYPES.all.iter().map(|it| Self(it.oid()))
+        BUILTIN_TYPES.all.iter().map(|builtin| Self(builtin.oid()))
     }
 
     pub fn name(self) -> &'static str {
@@ -113,10 +116,17 @@ impl Type {
         }
     }
 
+    /// Returns the type of arrays of this type.
     pub fn array(self) -> Option<Self> {
         Self::named(&format!("_{}", self.name()))
     }
 
+    /// Returns whether this is an array type other than `int2vector` and `oidvector`.
+    pub fn is_true_array(self) -> bool {
+        self.name().starts_with('_')
+    }
+
+    /// Returns the OID that clients see. Unknown and user-defined types are reported as `text`.
     pub fn client_oid(self) -> u32 {
         if self == UNKNOWN || self.is_user_defined() {
             self.collated().unwrap_or(TEXT).0

@@ -15,18 +15,27 @@ use crate::sql::syntax::{TypeName, parse_type};
 
 /// PostgreSQL's limit on the length of `varchar` and `char`.
 const LENGTH_MAX: i32 = 10_485_760;
+/// PostgreSQL adds this, the size of a value's header, to the modifiers of strings and `numeric`.
+const VARHDRSZ: i32 = 4;
+/// The bits of a `numeric` modifier that hold the scale. The precision is in the upper 16 bits.
+const SCALE_MASK: i32 = 0x7ff;
 
+/// Returns the built-in type with this name, and its packed modifier.
 pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
     let unknown = || {
         SqlError::new(SqlState::UNDEFINED_OBJECT, format!("type \"{}\" does not exist", name.name))
     };
-    let ty = Type::named(&name.name).filter(|_| name.schema.is_none()).ok_or_else(unknown)?;
+    if name.schema.is_some() {
+        return Err(unknown());
+    }
+
+    let ty = Type::named(&name.name).ok_or_else(unknown)?;
     let modifier = match (ty, name.modifiers.as_slice()) {
         (_, []) => -1,
-        (VARCHAR | BPCHAR, [length @ 1..=LENGTH_MAX]) => length + 4,
-        (NUMERIC, [precision @ 1..=1_000]) => (precision << 16) + 4,
+        (VARCHAR | BPCHAR, [length @ 1..=LENGTH_MAX]) => length + VARHDRSZ,
+        (NUMERIC, [precision @ 1..=1_000]) => (precision << 16) + VARHDRSZ,
         (NUMERIC, [precision @ 1..=1_000, scale @ -1_000..=1_000]) => {
-            (precision << 16 | scale & 0x7ff) + 4
+            (precision << 16 | scale & SCALE_MASK) + VARHDRSZ
         }
         (TIME | TIMESTAMP | TIMESTAMPTZ, [digits @ (0..)]) => *digits.min(&6),
         (VARCHAR | BPCHAR | NUMERIC, _) => {
@@ -44,12 +53,8 @@ pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
 pub fn parse_column_type(type_name: &str) -> (Type, i32) {
     if !type_name.contains('(') {
         // OID alias types such as `regclass` have no meaning outside their own server.
-        return (
-            Type::named(type_name)
-                .filter(|ty| !ty.element().unwrap_or(*ty).is_reference())
-                .unwrap_or(FOREIGN),
-            -1,
-        );
+        let ty = Type::named(type_name).filter(|ty| !ty.element().unwrap_or(*ty).is_reference());
+        return (ty.unwrap_or(FOREIGN), -1);
     }
     let element = type_name.strip_prefix('_');
     let name = parse_type(element.unwrap_or(type_name));
@@ -57,18 +62,23 @@ pub fn parse_column_type(type_name: &str) -> (Type, i32) {
         .unwrap_or((FOREIGN, -1))
 }
 
+/// Unpacks the modifier of a `numeric`.
 pub fn precision_and_scale(modifier: i32) -> (i32, i32) {
-    ((modifier - 4) >> 16, (((modifier - 4) & 0x7ff) ^ 1_024) - 1_024)
+    let packed = modifier - VARHDRSZ;
+    let precision = packed >> 16;
+    // The scale is a signed number of 11 bits, whose sign this extends.
+    let scale = ((packed & SCALE_MASK) ^ 1_024) - 1_024;
+    (precision, scale)
 }
 
 /// Formats a type modifier, including its parentheses.
 pub fn printed(ty: Type, modifier: i32) -> String {
     match ty.element().unwrap_or(ty) {
-        NUMERIC if modifier >= 4 => {
+        NUMERIC if modifier >= VARHDRSZ => {
             let (precision, scale) = precision_and_scale(modifier);
             format!("({precision},{scale})")
         }
-        VARCHAR | BPCHAR if modifier >= 4 => format!("({})", modifier - 4),
+        VARCHAR | BPCHAR if modifier >= VARHDRSZ => format!("({})", modifier - VARHDRSZ),
         TIME | TIMESTAMP | TIMESTAMPTZ if modifier >= 0 => format!("({modifier})"),
         _ => String::new(),
     }
@@ -76,9 +86,12 @@ pub fn printed(ty: Type, modifier: i32) -> String {
 
 /// Formats a type as `format_type` does.
 pub fn format_type(ty: Type, modifier: i32) -> String {
-    if let Some(element) = ty.element().filter(|_| ty.name().starts_with('_')) {
+    if let Some(element) = ty.element()
+        && ty.is_true_array()
+    {
         return format_type(element, modifier) + "[]";
     }
+
     let (name, zone) = match ty {
         BOOL => ("boolean", ""),
         CHAR => ("\"char\"", ""),
@@ -112,14 +125,15 @@ pub fn apply(ty: Type, modifier: i32, value: Value, is_explicit: bool) -> Result
         (Value::Numeric(number), _) => fit_numeric(modifier, number),
         (Value::Int(micros), _) if !is_infinite(*micros) => {
             let step = 10_i64.pow(6_u32.saturating_sub(modifier as u32));
-            Ok(((micros.abs() + step / 2) / step * step * micros.signum()).into())
+            let rounded = (micros.abs() + step / 2) / step * step;
+            Ok(Value::Int(rounded * micros.signum()))
         }
         _ => Ok(value),
     }
 }
 
 fn fit_text(ty: Type, modifier: i32, text: &str, is_explicit: bool) -> Result<Value> {
-    let length = (modifier - 4) as usize;
+    let length = (modifier - VARHDRSZ) as usize;
     let (prefix, rest) =
         text.split_at(text.char_indices().nth(length).map_or(text.len(), |(offset, _)| offset));
     if !is_explicit && rest.bytes().any(|byte| byte != b' ') {

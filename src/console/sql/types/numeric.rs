@@ -33,10 +33,12 @@ pub fn overflow() -> SqlError {
     SqlError::new(SqlState::NUMERIC_VALUE_OUT_OF_RANGE, "value overflows numeric format")
 }
 
+/// Multiplies by ten to the power of `places`.
 fn shifted(digits: &BigInt, places: u32) -> BigInt {
-    10_u64
-        .checked_pow(places)
-        .map_or_else(|| digits * BigInt::from(10).pow(places), |factor| digits * factor)
+    match 10_u64.checked_pow(places) {
+        Some(factor) => digits * factor,
+        None => digits * BigInt::from(10).pow(places),
+    }
 }
 
 fn quotient(dividend: &BigInt, divisor: &BigInt, rounding: Rounding) -> BigInt {
@@ -49,7 +51,14 @@ fn quotient(dividend: &BigInt, divisor: &BigInt, rounding: Rounding) -> BigInt {
         Rounding::Down => sign == Sign::Minus,
         Rounding::Up => sign == Sign::Plus,
     };
-    if is_away { truncated + if sign == Sign::Minus { -1 } else { 1 } } else { truncated }
+
+    if !is_away {
+        truncated
+    } else if sign == Sign::Minus {
+        truncated - 1
+    } else {
+        truncated + 1
+    }
 }
 
 /// Returns the weight and value of the first digit in base 10,000, which PostgreSQL uses
@@ -74,10 +83,10 @@ impl Numeric {
     }
 
     pub fn parse(text: &str) -> Result<Self> {
-        Self::parse_short(text).map_or_else(
-            || Self::parse_any(text),
-            |(digits, scale)| Ok(Finite(digits.into(), scale)),
-        )
+        match Self::parse_short(text) {
+            Some((digits, scale)) => Ok(Finite(digits.into(), scale)),
+            None => Self::parse_any(text),
+        }
     }
 
     /// Fast path: parses the digits and scale of a number with up to 18 digits, which covers nearly
@@ -107,11 +116,13 @@ impl Numeric {
             Some(_) => return Ok(NaN),
             None => {}
         }
+
         let Decimal { is_negative, digits, point, scale } = Decimal::parse(text.trim_ascii())
             .map_err(|_| bad_input(SqlState::INVALID_TEXT_REPRESENTATION, "numeric", text))?;
         if scale > SCALE_MAX || point > INTEGER_DIGITS_MAX {
             return Err(overflow());
         }
+
         let zeros = (point + scale - digits.len() as i64) as u32;
         let digits = BigInt::parse_bytes(digits.as_bytes(), 10).unwrap_or_default();
         Ok(Finite(shifted(&if is_negative { -digits } else { digits }, zeros), scale as u32))
@@ -139,6 +150,7 @@ impl Numeric {
         }
     }
 
+    /// Returns the number of digits after the decimal point, or `None` for NaN and the infinities.
     pub fn scale(&self) -> Option<u32> {
         if let Finite(_, scale) = self { Some(*scale) } else { None }
     }
@@ -152,6 +164,7 @@ impl Numeric {
         }
     }
 
+    /// Returns the infinity with this sign, or NaN for 0.
     fn infinity(sign: i64) -> Self {
         match sign {
             0 => NaN,
@@ -167,6 +180,7 @@ impl Numeric {
         }
     }
 
+    /// Adds in place. The sum has the larger of the two scales.
     pub fn increase(&mut self, other: &Self) -> Result {
         match (&mut *self, other) {
             (Finite(sum, scale), Finite(digits, other)) if scale == other => *sum += digits,
@@ -187,18 +201,20 @@ impl Numeric {
 
     pub fn plus(&self, other: &Self) -> Result<Self> {
         let mut sum = self.clone();
-        sum.increase(other).map(|()| sum)
+        sum.increase(other)?;
+        Ok(sum)
     }
 
     pub fn times(&self, other: &Self) -> Result<Self> {
         let (Finite(left, left_scale), Finite(right, right_scale)) = (self, other) else {
             return Ok(Self::infinity(self.sign() * other.sign()));
         };
-        let product = left * right;
         let scale = left_scale + right_scale;
-        match i64::from(scale) > SCALE_MAX {
-            true => Finite(product, scale).rounded(SCALE_MAX, Rounding::HalfAway),
-            false => Finite(product, scale).checked(),
+        let product = Finite(left * right, scale);
+        if i64::from(scale) > SCALE_MAX {
+            product.rounded(SCALE_MAX, Rounding::HalfAway)
+        } else {
+            product.checked()
         }
     }
 
@@ -210,7 +226,11 @@ impl Numeric {
         };
         let (left_weight, left_digit) = leading(left, *left_scale);
         let (right_weight, right_digit) = leading(right, *right_scale);
-        let weight = left_weight - right_weight - i64::from(left_digit <= right_digit);
+        // This estimates the quotient's weight as PostgreSQL's `select_div_scale` does.
+        let mut weight = left_weight - right_weight;
+        if left_digit <= right_digit {
+            weight -= 1;
+        }
         let scale =
             (16 - weight * 4).max(i64::from(*left_scale.max(right_scale))).min(QUOTIENT_SCALE_MAX);
         self.divided_to(other, scale as u32, Rounding::HalfAway)
@@ -220,15 +240,11 @@ impl Numeric {
         match (self, other) {
             (NaN, _) | (_, NaN) => Ok(NaN),
             _ if other.sign() == 0 => division_by_zero(),
-            (Finite(left, left_scale), Finite(right, right_scale)) => Finite(
-                quotient(
-                    &shifted(left, scale + right_scale),
-                    &shifted(right, *left_scale),
-                    rounding,
-                ),
-                scale,
-            )
-            .checked(),
+            (Finite(left, left_scale), Finite(right, right_scale)) => {
+                let dividend = shifted(left, scale + right_scale);
+                let divisor = shifted(right, *left_scale);
+                Finite(quotient(&dividend, &divisor, rounding), scale).checked()
+            }
             (Finite(..), _) => Ok(Self::integer(0)),
             (_, Finite(..)) => Ok(Self::infinity(self.sign() * other.sign())),
             _ => Ok(NaN),
@@ -251,6 +267,7 @@ impl Numeric {
         }
     }
 
+    /// Rounds to `places` digits after the decimal point, or before it if `places` is negative.
     pub fn rounded(&self, places: i64, rounding: Rounding) -> Result<Self> {
         let Finite(digits, scale) = self else { return Ok(self.clone()) };
         let places = places.clamp(-INTEGER_DIGITS_MAX - 1, SCALE_MAX);
@@ -297,6 +314,7 @@ impl Numeric {
         }
     }
 
+    /// Orders the classes of values: negative infinity, negative, zero, positive, infinity and NaN.
     fn rank(&self) -> i64 {
         match self {
             NegativeInfinity => 0,
@@ -322,15 +340,20 @@ impl Numeric {
     /// Returns a string whose bytes sort as the numbers do: the sign, the exponent, then the
     /// digits.
     pub fn key(&self) -> String {
-        let (Finite(digits, scale), 1 | 3) = (self, self.rank()) else {
-            return self.rank().to_string();
+        let (digits, scale) = match self {
+            Finite(digits, scale) if self.sign() != 0 => (digits, scale),
+            _ => return self.rank().to_string(),
         };
         let text = digits.magnitude().to_string();
         let exponent = text.len() as i64 - i64::from(*scale);
         let digits = text.trim_end_matches('0');
+
+        // The key starts with the rank. The bias gives every exponent six digits.
         if self.sign() > 0 {
             return format!("3{}{digits}", 500_000 + exponent);
         }
+
+        // Negative numbers sort in reverse. `~` follows all digits, so -1 sorts after -1.5.
         let complement: String =
             digits.bytes().map(|digit| char::from(b'9' - digit + b'0')).collect();
         format!("1{}{complement}~", 500_000 - exponent)

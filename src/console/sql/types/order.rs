@@ -34,11 +34,11 @@ pub fn check_ordering(ty: Type) -> Result {
 /// Rejects a string for which even equality depends on the source's collation. Whatever is computed
 /// from it would inherit that collation.
 pub fn check_deterministic(ty: Type) -> Result {
-    let error = || {
-        unsupported_error("operations on a column with a nondeterministic collation")
-            .with_hint("Add COLLATE \"C\" to the column to use its bytes.")
-    };
-    ty.collated().map_or(Ok(()), |_| Err(error()))
+    if ty.collated().is_none() {
+        return Ok(());
+    }
+    Err(unsupported_error("operations on a column with a nondeterministic collation")
+        .with_hint("Add COLLATE \"C\" to the column to use its bytes."))
 }
 
 fn not_comparable(ty: Type) -> Result {
@@ -75,6 +75,7 @@ pub fn key(ty: Type, value: &Value) -> Result<Value> {
     Ok(match value {
         Value::Float(number) => float_key(*number).into(),
         Value::Numeric(number) => number.key().into(),
+        // With the sign bit flipped, hexadecimal digits sort as the signed numbers do.
         Value::Interval(interval) => format!("{:032x}", interval.length() ^ i128::MIN).into(),
         Value::Text(text) if ty == BPCHAR => text.trim_end_matches(' ').into(),
         Value::Text(label) if ty.is_enum() => {
@@ -86,6 +87,8 @@ pub fn key(ty: Type, value: &Value) -> Result<Value> {
     })
 }
 
+/// Returns an array's key. A value starts with `1`, a NULL is `2`, and the end is `0`, so NULLs
+/// sort last and a prefix sorts first. The lower bound breaks ties.
 fn array_key(array: &Array) -> Result<String> {
     let mut out = String::new();
     for value in &array.values {

@@ -48,15 +48,21 @@ pub fn parse(ty: Type, text: &str) -> Result<Value> {
             return Err(unsupported_error("\"char\" values beyond ASCII"));
         }
         _ if ty.is_enum() => {
-            ty.position_of(text, SqlState::INVALID_TEXT_REPRESENTATION).map(|_| text)?.into()
+            ty.position_of(text, SqlState::INVALID_TEXT_REPRESENTATION)?;
+            text.into()
         }
         CHAR => text[..text.ceil_char_boundary(1)].into(),
         UUID => scalar::print_uuid(scalar::uuid(text).map_err(input_error(ty, text))?).into(),
         BYTEA => {
             let bytes = scalar::bytea(text).map_err(input_error(ty, text))?;
-            account::hold(4 * bytes.len()).map(|()| scalar::print_bytea(&bytes))?.into()
+            account::hold(4 * bytes.len())?;
+            scalar::print_bytea(&bytes).into()
         }
-        JSON => json::open(text).map(|_| text)?.into(),
+        JSON => {
+            // Unlike `jsonb`, `json` is only checked, and keeps its spelling.
+            json::open(text)?;
+            text.into()
+        }
         JSONB => json::canonical(text, false)?.into(),
         INT2VECTOR | OIDVECTOR => {
             text.split_ascii_whitespace().collect::<Vec<_>>().join(" ").into()
@@ -106,21 +112,18 @@ fn input_error(ty: Type, text: &str) -> impl FnOnce(ParseError) -> SqlError {
             SqlState::NUMERIC_VALUE_OUT_OF_RANGE,
             format!("value \"{}\" is out of range for type {ty}", excerpt(text)),
         ),
-        _ => bad_input(
-            if ty == BYTEA && text.starts_with("\\x") {
-                SqlState::INVALID_PARAMETER_VALUE
-            } else {
-                SqlState::INVALID_TEXT_REPRESENTATION
-            },
-            ty,
-            text,
-        ),
+        _ if ty == BYTEA && text.starts_with("\\x") => {
+            bad_input(SqlState::INVALID_PARAMETER_VALUE, ty, text)
+        }
+        _ => bad_input(SqlState::INVALID_TEXT_REPRESENTATION, ty, text),
     }
 }
 
 #[inline]
 pub fn parse_integer(ty: Type, text: &str) -> Result<i64> {
-    let number = scalar::integer(text)
-        .and_then(|number| Some(number).filter(|it| fits(ty, *it)).ok_or(ParseError::Range));
-    number.map_err(input_error(ty, text))
+    let parsed = match scalar::integer(text) {
+        Ok(number) if !fits(ty, number) => Err(ParseError::Range),
+        parsed => parsed,
+    };
+    parsed.map_err(input_error(ty, text))
 }

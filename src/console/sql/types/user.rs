@@ -33,6 +33,7 @@ pub enum UserKind {
 }
 
 impl UserType {
+    /// Returns the type that stands for this definition. Equal definitions get the same type.
     pub fn intern(self) -> Type {
         let mut types = TYPES.write();
         let index = types.iter().position(|known| **known == self).unwrap_or_else(|| {
@@ -58,7 +59,7 @@ impl Type {
     }
 
     pub fn is_enum(self) -> bool {
-        self.definition().is_some_and(|it| it.labels().is_some())
+        self.definition().is_some_and(|definition| definition.labels().is_some())
     }
 
     /// Returns the built-in type, if this stands for one under a nondeterministic collation.
@@ -68,7 +69,8 @@ impl Type {
 
     /// Returns the position of an enum's label. `code` is the error if it has no such label.
     pub fn position_of(self, label: &str, code: SqlState) -> Result<i64> {
-        let position = self.definition().and_then(|it| it.labels()?.get(label).copied());
+        let position =
+            self.definition().and_then(|definition| definition.labels()?.get(label).copied());
         position.ok_or_else(|| {
             SqlError::new(
                 code,

@@ -32,14 +32,11 @@ const MERGED: &str = "\
 pub struct Zone(values::Zone);
 
 impl Zone {
+    /// Returns the session's time zone.
     pub fn of(context: &dyn Context) -> Self {
-        Self(
-            context
-                .setting("TimeZone")
-                .and_then(|name| values::Zone::named(&name))
-                .unwrap_or_default()
-                .0,
-        )
+        let named = context.setting("TimeZone").and_then(|name| values::Zone::named(&name));
+        let (zone, _) = named.unwrap_or_default();
+        Self(zone)
     }
 
     /// Looks up a zone for `AT TIME ZONE`. Names like `CET` are rejected, because PostgreSQL reads
@@ -99,15 +96,9 @@ impl Zone {
         }
         let before = self.utc_offset(local - DAY);
         let after = self.utc_offset(local + DAY);
-        calendar::timestamp(
-            0,
-            local
-                - if before == after || self.utc_offset(local - after) == after {
-                    after
-                } else {
-                    before
-                },
-        )
+        let is_after_transition = before == after || self.utc_offset(local - after) == after;
+        let offset = if is_after_transition { after } else { before };
+        calendar::timestamp(0, local - offset)
     }
 
     /// Adds an interval: months and days in local time, and the rest in UTC.
@@ -118,10 +109,11 @@ impl Zone {
     ) -> Result<i64> {
         let none = Interval::default();
         let mut utc = utc;
-        for step in [Interval { months, ..none }, Interval { days, ..none }]
-            .into_iter()
-            .filter(|step| *step != none)
-        {
+        for step in [Interval { months, ..none }, Interval { days, ..none }] {
+            // Converting to local time and back could move a time that occurs twice.
+            if step == none {
+                continue;
+            }
             utc = self.to_utc(step.add_to(self.to_local(utc))?)?;
         }
         Interval { micros, ..none }.add_to(utc)
@@ -133,7 +125,7 @@ impl Zone {
             _ if self == Self::default() => text_form::parse(ty, text),
             TIMESTAMPTZ => calendar::parse_in(self, ty, text).map(Value::Int),
             _ if ty.element() == Some(TIMESTAMPTZ) => {
-                array::canonical(ty, text, &|ty, it| self.parse(ty, it))
+                array::canonical(ty, text, &|ty, element| self.parse(ty, element))
             }
             _ => text_form::parse(ty, text),
         }
@@ -155,7 +147,10 @@ impl Zone {
             }
             _ => text_form::print(ty, value),
         };
+
         // A short number can have very many digits.
-        account::hold(if matches!(value, Value::Text(_)) { 0 } else { text.len() }).map(|()| text)
+        let printed_bytes = if matches!(value, Value::Text(_)) { 0 } else { text.len() };
+        account::hold(printed_bytes)?;
+        Ok(text)
     }
 }
