@@ -19,9 +19,10 @@ pub struct Init<'a> {
     pub options: &'a [&'a str],
 }
 
-/// What `untorn init` has left.
+/// The result of a run of `untorn init`.
 pub struct Initialized {
-    /// The configuration without its `data_dir`. It is valid in the directory of the password files.
+    /// The configuration without its `data_dir`. It is valid in the directory of the password
+    /// files.
     pub sections: String,
     /// The errors that the final check has found, if any.
     pub errors: Option<String>,
@@ -51,11 +52,16 @@ impl Init<'_> {
         let written = std::fs::read_to_string(&config);
         std::fs::remove_file(&config).ok();
         let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-        let (Ok(written), Some(code @ (0 | CHECK_FAILED))) = (written, output.status.code()) else {
-            return Err(io::Error::other(format!("untorn init: {}\n{printed}", output.status)));
+        let failure = || io::Error::other(format!("untorn init: {}\n{printed}", output.status));
+        let written = written.map_err(|_| failure())?;
+        let errors = match output.status.code() {
+            Some(0) => None,
+            Some(CHECK_FAILED) => Some(printed),
+            _ => return Err(failure()),
         };
+
         let lines = written.split_inclusive('\n').filter(|line| !line.starts_with("data_dir"));
-        Ok(Initialized { sections: lines.collect(), errors: (code != 0).then_some(printed) })
+        Ok(Initialized { sections: lines.collect(), errors })
     }
 }
 

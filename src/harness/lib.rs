@@ -1,8 +1,9 @@
 //! What benchmarks and tests both start on this machine, so that they measure and test the same
 //! installation.
 //!
-//! **Owns** temporary PostgreSQL servers ([`server`]), their set-up by `untorn init` ([`init`]), child
-//! processes ([`process`]), free ports ([`ports`]) and a proxy that injects faults ([`proxy`]).
+//! **Owns** temporary PostgreSQL servers ([`server`]), their set-up by `untorn init` ([`init`]),
+//! child processes ([`process`]), free ports ([`ports`]) and a proxy that injects faults
+//! ([`proxy`]).
 //!
 //! **Uses** no other crate of untorn: it runs the program as a user does.
 

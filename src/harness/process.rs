@@ -1,9 +1,12 @@
-//! Child processes.
+//! Starts, signals and inspects child processes, such as servers and daemons.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
+
+/// The index of the parent's process ID among the fields that [`stat`] returns.
+const PARENT_FIELD: usize = 1;
 
 /// A process that is killed on drop.
 pub struct Process(Child);
@@ -74,13 +77,16 @@ pub fn signal(name: &str, pids: &[u32]) -> io::Result<()> {
 #[must_use]
 pub fn stat(pid: u32) -> Option<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    Some(text.rsplit_once(')')?.1.split_whitespace().map(str::to_owned).collect())
+    let (_, after_name) = text.rsplit_once(')')?;
+    Some(after_name.split_whitespace().map(str::to_owned).collect())
 }
 
+/// Returns the IDs of a process's direct children.
 #[must_use]
 pub fn children(pid: u32) -> Vec<u32> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let parent = pid.to_string();
-    pids.filter(|&child| stat(child).is_some_and(|fields| fields.get(1) == Some(&parent))).collect()
+    let is_child = |fields: Vec<String>| fields.get(PARENT_FIELD) == Some(&parent);
+    pids.filter(|&candidate| stat(candidate).is_some_and(is_child)).collect()
 }

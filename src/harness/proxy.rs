@@ -15,6 +15,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// How many reads may be on their way in one direction of a connection.
 const DELAYED_MAX: usize = 1024;
 
+/// A limited bandwidth is divided into this many reads per second.
+const THROTTLED_READS_PER_SECOND: u64 = 20;
+
 /// A fault that the proxy applies to its traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
@@ -59,6 +62,7 @@ impl Proxy {
         task.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
+                // The set keeps the result of each finished connection until it is joined.
                 while connections.try_join_next().is_some() {}
                 connections.spawn(forward(client, server.clone(), rules.clone()));
             }
@@ -81,6 +85,7 @@ impl Proxy {
         self.rule.send_replace(Rule { fault: Fault::Blackhole, text: text.to_owned() });
     }
 
+    /// Removes the current fault.
     pub fn restore(&self) {
         self.set_fault(Fault::None);
     }
@@ -90,6 +95,7 @@ impl Proxy {
 struct Connection {
     first_bytes: String,
     rules: watch::Receiver<Rule>,
+    /// The bytes read so far, in both directions together.
     passed: AtomicU64,
 }
 
@@ -99,6 +105,27 @@ impl Connection {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    ToServer,
+    ToClient,
+}
+
+/// How the proxy ends a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    Close,
+    Reset,
+}
+
+/// Data that has been read and waits to be forwarded.
+struct Delayed {
+    due: Instant,
+    /// Empty data stands for the end of the connection.
+    data: Vec<u8>,
+}
+
+/// Connects a client to the server, and forwards data until either direction ends.
 async fn forward(
     mut client: TcpStream,
     server: String,
@@ -120,79 +147,93 @@ async fn forward(
     server.set_nodelay(true)?;
     let (from_client, to_client) = client.split();
     let (from_server, to_server) = server.split();
-    let reset = tokio::select! {
-        reset = pump(from_client, to_server, false, &connection) => reset,
-        reset = pump(from_server, to_client, true, &connection) => reset,
+    let ending = tokio::select! {
+        ending = pump(from_client, to_server, Direction::ToServer, &connection) => ending,
+        ending = pump(from_server, to_client, Direction::ToClient, &connection) => ending,
     };
-    if reset {
+
+    if ending == Ending::Reset {
+        // Closing a socket with a linger time of zero sends RST instead of FIN.
         socket2::SockRef::from(&client).set_linger(Some(Duration::ZERO))?;
         socket2::SockRef::from(&server).set_linger(Some(Duration::ZERO))?;
     }
     Ok(())
 }
 
-/// Forwards data in one direction. Returns whether the connection should end with a reset.
+/// Forwards data in one direction, and returns how the connection should end.
 async fn pump(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
-    down: bool,
+    direction: Direction,
     connection: &Connection,
-) -> bool {
+) -> Ending {
     let mut rules = connection.rules.clone();
     let passed = &connection.passed;
     let mut buffer = vec![0; 16 << 10];
-    let mut dead = false;
-    // An empty read is the end of the connection.
-    let mut delayed: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
+    let mut discards_data = false;
+    let mut delayed: VecDeque<Delayed> = VecDeque::new();
     loop {
         let fault = connection.fault(&rules.borrow_and_update());
-        dead |= fault == Fault::HalfOpen && down;
-        let mut limit = buffer.len();
-        match fault {
-            Fault::Reset => return true,
+        if fault == Fault::HalfOpen && direction == Direction::ToClient {
+            discards_data = true;
+        }
+
+        let allowed_bytes = match fault {
+            Fault::Reset => return Ending::Reset,
             Fault::Blackhole => {
                 if rules.changed().await.is_err() {
-                    return false;
+                    return Ending::Close;
                 }
                 continue;
             }
-            Fault::CutAt(at) => {
-                limit = limit.min(at.saturating_sub(passed.load(Ordering::Relaxed)) as usize)
-            }
-            Fault::Bandwidth(bytes) => limit = limit.min((bytes / 20).max(1) as usize),
-            Fault::None | Fault::HalfOpen | Fault::Delay(_) => {}
+            Fault::CutAt(at) => at.saturating_sub(passed.load(Ordering::Relaxed)) as usize,
+            Fault::Bandwidth(bytes) => (bytes / THROTTLED_READS_PER_SECOND).max(1) as usize,
+            Fault::None | Fault::HalfOpen | Fault::Delay(_) => buffer.len(),
+        };
+        if allowed_bytes == 0 {
+            return Ending::Close;
         }
-        if limit == 0 {
-            return false;
-        }
-        let due = delayed.front().map(|(due, _)| *due);
-        let has_ended = delayed.back().is_some_and(|(_, data)| data.is_empty());
+        let limit = allowed_bytes.min(buffer.len());
+
+        let due = delayed.front().map(|oldest| oldest.due);
+        let has_ended = delayed.back().is_some_and(|newest| newest.data.is_empty());
+        let may_read = !has_ended && delayed.len() < DELAYED_MAX;
         let read = tokio::select! {
             biased;
             changed = rules.changed() => match changed {
                 Ok(()) => continue,
-                Err(_) => return false,
+                Err(_) => return Ending::Close,
             },
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                let data = delayed.pop_front().map(|(_, data)| data).unwrap_or_default();
-                if data.is_empty() || !dead && to.write_all(&data).await.is_err() {
-                    return false;
+                let data = delayed.pop_front().map(|oldest| oldest.data).unwrap_or_default();
+                if data.is_empty() {
+                    return Ending::Close;
+                }
+                if !discards_data {
+                    let Ok(()) = to.write_all(&data).await else { return Ending::Close };
                 }
                 continue;
             }
-            read = from.read(&mut buffer[..limit]), if !has_ended && delayed.len() < DELAYED_MAX => read,
+            read = from.read(&mut buffer[..limit]), if may_read => read,
         };
+
+        // A failed read is treated like the end of the connection.
         let read = read.unwrap_or_default();
         if read > 0 && matches!(fault, Fault::Bandwidth(_)) {
-            sleep(Duration::from_millis(50)).await;
+            sleep(Duration::from_millis(1000 / THROTTLED_READS_PER_SECOND)).await;
         }
         passed.fetch_add(read as u64, Ordering::Relaxed);
+
+        let data = &buffer[..read];
         if let Fault::Delay(delay) = fault {
-            delayed.push_back((Instant::now() + delay, buffer[..read].to_vec()));
+            delayed.push_back(Delayed { due: Instant::now() + delay, data: data.to_vec() });
         } else if due.is_some() {
-            delayed.push_back((Instant::now(), buffer[..read].to_vec()));
-        } else if read == 0 || !dead && to.write_all(&buffer[..read]).await.is_err() {
-            return false;
+            // The delay has been removed, but new data must not overtake the data that still waits.
+            delayed.push_back(Delayed { due: Instant::now(), data: data.to_vec() });
+        } else if data.is_empty() {
+            return Ending::Close;
+        } else if !discards_data {
+            let Ok(()) = to.write_all(data).await else { return Ending::Close };
         }
     }
 }

@@ -48,6 +48,7 @@ impl Server {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+
         // The server's messages are not translated: its cluster has the locale C.
         let log = log(dir);
         let kind = if log.contains("could not create any TCP/IP sockets") {
@@ -63,7 +64,7 @@ impl Server {
         self.0.pid()
     }
 
-    /// Shuts the server down cleanly, its sessions with it.
+    /// Shuts the server down cleanly, without waiting for its clients to disconnect.
     pub fn stop(mut self) -> io::Result<()> {
         self.0.end_with("INT").map(drop)
     }
@@ -121,7 +122,8 @@ pub fn base_backup(pg_bin: &Path, port: u16, data: &Path, options: &[&str]) -> i
     run(backup.args(options).arg("-D").arg(data)).map(drop)
 }
 
-/// Makes a command run as the user `postgres` if this process is root's, which PostgreSQL refuses.
+/// Makes a command run as the user `postgres` if this process runs as root, because PostgreSQL
+/// refuses to run as root.
 pub fn as_server_user(mut command: Command) -> io::Result<Command> {
     if let Some((user, group)) = server_user()? {
         command.uid(user).gid(group);
@@ -152,6 +154,8 @@ pub fn server_user() -> io::Result<Option<(u32, u32)>> {
     Ok(*USER.get_or_init(|| user))
 }
 
-/// Begins a transaction that keeps every copy from taking its snapshot, and blocks no migration. A slot
-/// waits for its XID. A later copy waits for its lock on the view in which it looks for writers.
+/// Begins a transaction that keeps every copy from taking its snapshot, but blocks no migration.
+///
+/// The creation of a slot waits for the transaction's XID. A later copy looks for writers in
+/// `pg_stat_activity`, and so waits for the transaction's lock on that view.
 pub const DELAY_COPIES: &str = "BEGIN; ALTER VIEW pg_stat_activity RESET (security_barrier)";
