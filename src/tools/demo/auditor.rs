@@ -51,7 +51,8 @@ impl AccountsRead {
     }
 
     fn add(&mut self, row: &VersionedRow) {
-        match (account(&row.key).and_then(|account| self.accounts.get_mut(account)), balance(row)) {
+        let slot = account(&row.key).and_then(|account| self.accounts.get_mut(account));
+        match (slot, balance(row)) {
             (Some(slot @ None), Some(balance)) => *slot = Some((balance, row.time)),
             _ => self.unexpected += 1,
         }
@@ -105,7 +106,9 @@ pub async fn read_accounts(
             let request =
                 ReadRequest { table, at, key: None, after, history: false, max_bytes: PAGE_BYTES };
             let page = replica.read(tablet, request).await?;
-            page.rows.iter().for_each(|row| snapshot.add(row));
+            for row in &page.rows {
+                snapshot.add(row);
+            }
             after = page.more_after;
             if after.is_none() {
                 break;
@@ -133,32 +136,54 @@ impl Auditor {
         snapshot: &AccountsRead,
         bank: &Mutex<Bank>,
     ) -> Option<String> {
-        let bank = || bank.lock();
-        let mut violation = snapshot.check_rows();
+        let violation = self.first_violation(kind, at, snapshot, bank);
         match kind {
-            ReadKind::Latest => {
-                let vanished = self.opened && !snapshot.is_open();
-                self.opened |= snapshot.is_open();
-                violation =
-                    violation.or_else(|| vanished.then(|| "the accounts disappeared".into()));
-                violation = violation.or_else(|| bank().find_torn(&snapshot.accounts));
-            }
-            ReadKind::Safe | ReadKind::Older => {
-                violation = violation.or_else(|| snapshot.check_sum());
-                violation = violation.or_else(|| snapshot.check_balances(&bank().at(at.time)?));
-            }
+            ReadKind::Latest => self.opened |= snapshot.is_open(),
+            ReadKind::Safe => self.safe = self.safe.max(at.time),
+            ReadKind::Older => {}
         }
-        if kind == ReadKind::Safe {
-            violation = violation
-                .or_else(|| (at.time < self.safe).then(|| "safe time moved backward".into()));
-            self.safe = self.safe.max(at.time);
-        }
+
         let read_point = match kind {
             ReadKind::Safe => "safe",
             ReadKind::Latest => "latest",
             ReadKind::Older => "an older time",
         };
         violation.map(|violation| format!("at {read_point}: {violation}"))
+    }
+
+    fn first_violation(
+        &self,
+        kind: ReadKind,
+        at: ReadPoint,
+        snapshot: &AccountsRead,
+        bank: &Mutex<Bank>,
+    ) -> Option<String> {
+        if let Some(violation) = snapshot.check_rows() {
+            return Some(violation);
+        }
+
+        // At `latest` the sum may be off, so only the atomicity of each transfer is checked.
+        if kind == ReadKind::Latest {
+            if self.opened && !snapshot.is_open() {
+                return Some("the accounts disappeared".into());
+            }
+            return bank.lock().find_torn(&snapshot.accounts);
+        }
+
+        if let Some(violation) = snapshot.check_sum() {
+            return Some(violation);
+        }
+
+        // The bank does not know the balances of times that precede its undo log.
+        if let Some(expected) = bank.lock().at(at.time)
+            && let Some(violation) = snapshot.check_balances(&expected)
+        {
+            return Some(violation);
+        }
+        if kind == ReadKind::Safe && at.time < self.safe {
+            return Some("safe time moved backward".into());
+        }
+        None
     }
 
     /// Reads one snapshot after another. Never returns.
@@ -174,16 +199,14 @@ impl Auditor {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut ticks = interval(SNAPSHOT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        for kind in [ReadKind::Safe, ReadKind::Latest, ReadKind::Older, ReadKind::Latest]
-            .into_iter()
-            .cycle()
-        {
+        let kinds = [ReadKind::Safe, ReadKind::Latest, ReadKind::Older, ReadKind::Latest];
+        for kind in kinds.into_iter().cycle() {
             ticks.tick().await;
-            let (Some(table), Some(latest), Some(safe)) =
-                (replica.table(table), replica.latest(), replica.safe())
-            else {
-                continue;
-            };
+            // A replica that has just started has no table and no read points yet.
+            let Some(table) = replica.table(table) else { continue };
+            let Some(latest) = replica.latest() else { continue };
+            let Some(safe) = replica.safe() else { continue };
+
             let at = match kind {
                 ReadKind::Safe => safe,
                 ReadKind::Latest => latest,
@@ -200,6 +223,7 @@ impl Auditor {
     }
 }
 
+/// Runs two readers that check the replica and report to `progress`. Never returns.
 pub async fn audit(
     replica: &dyn Replica,
     table: &str,
@@ -240,57 +264,88 @@ pub async fn compare(
 ) -> Result<FinalComparison, TabletError> {
     // The source is idle, so its balances do not change during the comparison.
     let accounts = bank.lock().accounts();
-    let mut compared = vec![false; accounts];
-    let mut difference = HistoryDifference::default();
-    let mut finish = |key: Option<Key>, versions: Vec<(HybridTime, Option<i64>)>| {
-        let Some(key) = key else { return };
-        match account(&key).filter(|&account| compared.get(account) == Some(&false)) {
-            Some(account) => {
-                compared[account] = true;
-                let bank = bank.lock();
-                bank.compare(account, versions, &mut difference);
-            }
-            None => difference.duplicated += versions.len() as u64,
-        }
+    let mut histories = HistoryComparison {
+        bank,
+        is_compared: vec![false; accounts],
+        difference: HistoryDifference::default(),
     };
     let mut newest = AccountsRead::empty(accounts);
     if let Some(table) = table {
         for tablet in 0..replica.tablets() {
-            let mut after = None;
-            let mut key = None;
-            let mut versions = Vec::new();
-            loop {
-                let request = ReadRequest {
-                    table,
-                    at,
-                    key: None,
-                    after,
-                    history: true,
-                    max_bytes: PAGE_BYTES,
-                };
-                let page = replica.read(tablet, request).await?;
-                for row in page.rows {
-                    if key.as_ref() != Some(&row.key) {
-                        finish(key.replace(row.key.clone()), std::mem::take(&mut versions));
-                    }
-                    versions.push((row.time, balance(&row)));
-                }
-                after = page.more_after;
-                if after.is_none() {
-                    break;
-                }
-            }
-            finish(key, versions);
+            histories.compare_tablet(replica, tablet, table, at).await?;
         }
         newest = read_accounts(replica, table, at, accounts).await?;
     }
+
+    let HistoryComparison { is_compared, mut difference, .. } = histories;
     let bank = bank.lock();
-    for account in (0..accounts).filter(|&account| !compared[account]) {
+    // An account that no tablet has returned has lost all of its versions.
+    for account in (0..accounts).filter(|&account| !is_compared[account]) {
         bank.compare(account, Vec::new(), &mut difference);
     }
+
+    let balances = bank.at(bank.committed());
     let equal = newest.check_rows().is_none()
-        && bank.at(bank.committed()).is_some_and(|b| newest.check_balances(&b).is_none());
+        && balances.is_some_and(|balances| newest.check_balances(&balances).is_none());
     Ok(FinalComparison { difference, equal })
+}
+
+/// A comparison of the replica's versions with the bank's, which proceeds one key at a time.
+struct HistoryComparison<'a> {
+    bank: &'a Mutex<Bank>,
+    /// For each account, whether a tablet has already returned its versions.
+    is_compared: Vec<bool>,
+    difference: HistoryDifference,
+}
+
+impl HistoryComparison<'_> {
+    async fn compare_tablet(
+        &mut self,
+        replica: &dyn Replica,
+        tablet: usize,
+        table: TableId,
+        at: ReadPoint,
+    ) -> Result<(), TabletError> {
+        let mut after = None;
+        // A key's versions are consecutive, so they are complete when the next key begins.
+        let mut current_key = None;
+        let mut versions = Vec::new();
+        loop {
+            let request =
+                ReadRequest { table, at, key: None, after, history: true, max_bytes: PAGE_BYTES };
+            let page = replica.read(tablet, request).await?;
+            for row in page.rows {
+                if current_key.as_ref() != Some(&row.key) {
+                    if let Some(key) = &current_key {
+                        self.compare_key(key, std::mem::take(&mut versions));
+                    }
+                    current_key = Some(row.key.clone());
+                }
+                versions.push((row.time, balance(&row)));
+            }
+            after = page.more_after;
+            if after.is_none() {
+                break;
+            }
+        }
+
+        if let Some(key) = &current_key {
+            self.compare_key(key, versions);
+        }
+        Ok(())
+    }
+
+    fn compare_key(&mut self, key: &Key, versions: Vec<(HybridTime, Option<i64>)>) {
+        if let Some(account) = account(key)
+            && self.is_compared.get(account) == Some(&false)
+        {
+            self.is_compared[account] = true;
+            self.bank.lock().compare(account, versions, &mut self.difference);
+        } else {
+            // The key is not an account, or the replica has that account a second time.
+            self.difference.duplicated += versions.len() as u64;
+        }
+    }
 }
 
 /// Parses the account number from a key.
@@ -302,7 +357,8 @@ fn account(key: &Key) -> Option<usize> {
 
 /// The balance in a row of the bank's table.
 fn balance(row: &VersionedRow) -> Option<i64> {
-    match row.row.as_ref()?.cells.get(1)? {
+    let [_id, balance, ..] = &row.row.as_ref()?.cells[..] else { return None };
+    match balance {
         Cell::Text(text) => std::str::from_utf8(text).ok()?.parse().ok(),
         Cell::Null | Cell::Unchanged => None,
     }

@@ -53,9 +53,10 @@ impl Bank {
     /// transaction has locked it.
     pub fn lock(&mut self, account: u32) -> Option<i64> {
         let account = self.accounts.get_mut(account as usize)?;
-        if std::mem::replace(&mut account.locked, true) {
+        if account.locked {
             return None;
         }
+        account.locked = true;
         Some(account.balance.unwrap_or(0))
     }
 
@@ -117,19 +118,24 @@ impl Bank {
     #[must_use]
     pub fn find_torn(&self, seen: &[Option<(i64, HybridTime)>]) -> Option<String> {
         for (account, version) in seen.iter().enumerate() {
-            let Some((balance, time)) = version.filter(|&(_, time)| time > self.undo_from) else {
+            let Some((balance, time)) = *version else { continue };
+            if time <= self.undo_from {
+                // The undo log may no longer have all writes of this transaction.
                 continue;
-            };
+            }
+
+            // Commit times are unique, so the writes at this time are those of one transaction.
             let first = self.undo.partition_point(|undo| undo.time < time);
             let writes = || self.undo.range(first..).take_while(|undo| undo.time == time);
             if !writes().any(|write| write.account as usize == account && write.after == balance) {
                 return Some(format!("account {account} never had balance {balance}"));
             }
-            let misses = |write: &&Undo| {
-                seen.get(write.account as usize)
-                    .is_some_and(|version| version.is_none_or(|(_, seen_at)| seen_at < time))
+            let is_missing = |write: &&Undo| match seen.get(write.account as usize) {
+                Some(Some((_, seen_at))) => *seen_at < time,
+                Some(None) => true,
+                None => false,
             };
-            let missing = writes().filter(misses).count();
+            let missing = writes().filter(is_missing).count();
             let all = writes().count();
             if missing > 0 {
                 return Some(format!("only {} of {all} writes visible", all - missing));

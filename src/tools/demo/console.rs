@@ -14,15 +14,11 @@ const PORT: u16 = 5433;
 pub(super) async fn serve(
     inspect: Arc<dyn Inspect>,
 ) -> io::Result<(String, impl Future<Output = ()>)> {
-    let listener = super::listen(PORT).await?;
+    let listener = super::endpoints::listen(PORT).await?;
     let psql = format!("psql -h 127.0.0.1 -p {} untorn", listener.local_addr()?.port());
     let console = Console::new(&ConsoleConfig::default(), Authenticator::default(), inspect)
         .map_err(io::Error::other)?;
-    Ok((
-        psql,
-        Box::pin(
-            console
-                .serve(Listeners { postgres: Some(listener), http: None }, std::future::pending()),
-        ),
-    ))
+    let listeners = Listeners { postgres: Some(listener), http: None };
+    let server = Box::pin(console.serve(listeners, std::future::pending()));
+    Ok((psql, server))
 }

@@ -27,11 +27,11 @@ impl DemoDir {
     pub fn open(named: Option<&Path>) -> Result<Self, DemoDirError> {
         let path = named.map_or_else(temporary, Path::to_owned);
         let entries = std::fs::create_dir_all(&path).and_then(|()| std::fs::read_dir(&path));
-        match entries.map(|mut entries| entries.next().is_none()) {
-            Ok(true) => Ok(Self { path, is_persistent: named.is_some() }),
-            Ok(false) => Err(DemoDirError::NotEmpty(path)),
-            Err(error) => Err(DemoDirError::Io(path, error)),
+        let mut entries = entries.map_err(|error| DemoDirError::Io(path.clone(), error))?;
+        if entries.next().is_some() {
+            return Err(DemoDirError::NotEmpty(path));
         }
+        Ok(Self { path, is_persistent: named.is_some() })
     }
 
     #[must_use]
@@ -42,9 +42,10 @@ impl DemoDir {
 
 impl Drop for DemoDir {
     fn drop(&mut self) {
-        if !self.is_persistent
-            && let Err(error) = std::fs::remove_dir_all(&self.path)
-        {
+        if self.is_persistent {
+            return;
+        }
+        if let Err(error) = std::fs::remove_dir_all(&self.path) {
             tracing::warn!(
                 folder = %self.path.display(),
                 %error,

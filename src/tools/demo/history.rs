@@ -22,7 +22,7 @@ impl AccountHistory {
         );
         put_varint(&mut self.bytes, time.to_u64().wrapping_sub(self.last_time));
         let change = balance.wrapping_sub(self.last_balance);
-        put_varint(&mut self.bytes, ((change << 1) ^ (change >> 63)) as u64);
+        put_varint(&mut self.bytes, zigzag_encode(change));
         self.last_time = time.to_u64();
         self.last_balance = balance;
         self.versions += 1;
@@ -51,12 +51,20 @@ impl AccountHistory {
         let mut balance = 0_i64;
         std::iter::from_fn(move || {
             time = time.wrapping_add(take_varint(&mut rest)?);
-            let change = take_varint(&mut rest)?;
-            let change = (change >> 1) as i64 ^ -((change & 1) as i64);
+            let change = zigzag_decode(take_varint(&mut rest)?);
             balance = balance.wrapping_add(change);
             Some((HybridTime::from_u64(time), balance))
         })
     }
+}
+
+/// Maps 0, -1, 1, -2, … to 0, 1, 2, 3, …, so that a small negative number has a short varint too.
+fn zigzag_encode(number: i64) -> u64 {
+    ((number << 1) ^ (number >> 63)) as u64
+}
+
+fn zigzag_decode(encoded: u64) -> i64 {
+    (encoded >> 1) as i64 ^ -((encoded & 1) as i64)
 }
 
 /// Appends a varint: seven bits per byte, least significant first.
@@ -114,7 +122,8 @@ impl HistoryDifference {
                 self.duplicated += 1;
             }
             match stored.next_if(|&(stored_at, _)| stored_at == time) {
-                Some((_, row)) => self.differing += u64::from(row != Some(balance)),
+                Some((_, row)) if row == Some(balance) => {}
+                Some(_) => self.differing += 1,
                 None => self.lost += 1,
             }
         }

@@ -15,6 +15,7 @@ pub mod change;
 #[cfg(feature = "sql")]
 mod console;
 pub mod directory;
+mod endpoints;
 pub mod history;
 #[cfg(test)]
 mod naive;
@@ -33,14 +34,15 @@ pub use args::DemoArgs;
 use auditor::FinalComparison;
 use bank::Bank;
 use directory::{DemoDir, DemoDirError};
+use endpoints::{serve_admin, serve_console};
 use output::ProgressOutput;
 use parking_lot::Mutex;
+use pipeline::PipelineError;
 use progress::DemoProgress;
 use replica::Replica;
 use report::DemoReport;
 use screen::DemoView;
 use source::DemoSource;
-use std::convert::Infallible;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -52,18 +54,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::server::TcpIncoming;
+use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::ReadPoint;
 use untorn_core::record::{HybridTime, LogPosition};
-use untorn_daemon::admin::health::Health;
-use untorn_daemon::admin::{self, Format, Inspect};
+use untorn_daemon::admin::Format;
 use untorn_store::cdc_service::cdc_service;
 use workload::Workload;
 
 /// The number of accounts: enough that transfers seldom conflict, few enough to read all of them 60
 /// times per second.
 const ACCOUNTS: u32 = 500;
-/// The port that `status`, `explain` and `scan` connect to by default.
-const ADMIN_PORT: u16 = 7100;
 /// A fixed seed makes runs repeatable, as far as threads and clocks allow.
 const SEED: u64 = 1808;
 /// The default duration when the output is not interactive.
@@ -109,31 +109,27 @@ pub enum DemoError {
     /// The user interrupted the demo before the final comparison.
     #[error("interrupted before the replica was compared with its source")]
     Interrupted,
-    /// The replica failed to start, or exited.
+    /// The replica failed to start.
     #[error("the replica failed: {0}")]
-    Replica(String),
+    ReplicaStart(PipelineError),
+    /// The replica exited while the demo was running.
+    #[error("the replica failed: {reason}")]
+    ReplicaExited { reason: String },
+    /// The replica could not be read for the final comparison.
+    #[error("the replica failed: {0}")]
+    ReplicaRead(TabletError),
 }
 
 /// Runs the demo, using `start` to start the replica. Prints the report and returns the exit code:
 /// 0 if every guarantee held, or if the gate was disabled.
 pub async fn run<R: Replica + 'static>(
     args: DemoArgs,
-    start: impl AsyncFnOnce(Plan) -> Result<R, String>,
+    start: impl AsyncFnOnce(Plan) -> Result<R, PipelineError>,
 ) -> ExitCode {
-    let printed = match demo(&args, start).await {
-        Ok(report) => {
-            let line = match args.format {
-                Format::Text => Ok(format!("\n{report}")),
-                Format::Json => serde_json::to_string(&report).map_err(io::Error::from),
-            };
-            let printed = line.and_then(|line| writeln!(io::stdout(), "{line}"));
-            printed.map(|()| args.without_gate || report.is_correct()).map_err(DemoError::from)
-        }
-        Err(error) => Err(error),
-    };
-    match printed {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
+    match run_and_print(&args, start).await {
+        // Without the gate, torn reads are the expected result.
+        Ok(report) if args.without_gate || report.is_correct() => ExitCode::SUCCESS,
+        Ok(_) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("untorn demo: {error}");
             ExitCode::FAILURE
@@ -141,9 +137,23 @@ pub async fn run<R: Replica + 'static>(
     }
 }
 
+async fn run_and_print<R: Replica>(
+    args: &DemoArgs,
+    start: impl AsyncFnOnce(Plan) -> Result<R, PipelineError>,
+) -> Result<DemoReport, DemoError> {
+    let report = demo(args, start).await?;
+    let text = match args.format {
+        Format::Text => format!("\n{report}"),
+        Format::Json => serde_json::to_string(&report).map_err(io::Error::from)?,
+    };
+    writeln!(io::stdout(), "{text}")?;
+    Ok(report)
+}
+
+/// Starts the source, the replica and the replica's endpoints, and serves them until the demo ends.
 async fn demo<R: Replica>(
     args: &DemoArgs,
-    start: impl AsyncFnOnce(Plan) -> Result<R, String>,
+    start: impl AsyncFnOnce(Plan) -> Result<R, PipelineError>,
 ) -> Result<DemoReport, DemoError> {
     let dir = DemoDir::open(args.dir.as_deref())?;
     let source = Arc::new(DemoSource::new(args.source_tablets, ACCOUNTS, SEED));
@@ -159,7 +169,7 @@ async fn demo<R: Replica>(
         .add_service(cdc_service(Arc::clone(&source) as _))
         .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
     let report = async {
-        let replica = start(plan).await.map_err(DemoError::Replica)?;
+        let replica = start(plan).await.map_err(DemoError::ReplicaStart)?;
         let (admin, serve) = serve_admin(replica.inspect()).await?;
         let (psql, console) = serve_console(replica.inspect()).await?;
         let report = tokio::select! {
@@ -174,72 +184,6 @@ async fn demo<R: Replica>(
         result = server => Err(result.map_or_else(DemoError::Source, |()| DemoError::SourceEnded)),
         report = report => report,
     }
-}
-
-/// Serves `status`, `explain` and `scan` on the CLI's default port, or on any free port if that is
-/// taken. Returns the address and the server future, which the caller must poll and which completes
-/// only on failure.
-async fn serve_admin(
-    inspect: Option<Arc<dyn Inspect>>,
-) -> Result<(Option<String>, impl Future<Output = io::Error>), DemoError> {
-    let listener = match &inspect {
-        Some(_) => Some(listen(ADMIN_PORT).await?),
-        None => None,
-    };
-    let address = listener.as_ref().map(TcpListener::local_addr).transpose()?;
-    let serve = async {
-        if let (Some(listener), Some(inspect)) = (listener, inspect)
-            && let Err(error) = admin::server::admin(
-                listener,
-                Arc::clone(&inspect),
-                running(inspect),
-                untorn_api::proto::admin::Installation::default(),
-                std::future::pending(),
-            )
-            .await
-        {
-            return error;
-        }
-        std::future::pending().await
-    };
-    Ok((address.map(|address| format!("http://{address}")), serve))
-}
-
-/// Likewise for the console. Returns the command that connects to it, and the server future.
-#[cfg(feature = "sql")]
-async fn serve_console(
-    inspect: Option<Arc<dyn Inspect>>,
-) -> io::Result<(Option<String>, impl Future<Output = Infallible>)> {
-    let (psql, serve) = match inspect {
-        Some(inspect) => Some(console::serve(inspect).await?).unzip(),
-        None => (None, None),
-    };
-    Ok((psql, async {
-        futures::future::OptionFuture::from(serve).await;
-        std::future::pending().await
-    }))
-}
-
-/// Without the `sql` feature the console cannot run queries, so it is not served.
-#[cfg(not(feature = "sql"))]
-async fn serve_console(
-    _: Option<Arc<dyn Inspect>>,
-) -> io::Result<(Option<String>, impl Future<Output = Infallible>)> {
-    Ok((None, std::future::pending()))
-}
-
-/// Listens on this loopback port, or on any free one if it is taken.
-async fn listen(port: u16) -> io::Result<TcpListener> {
-    match TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
-        Ok(listener) => Ok(listener),
-        Err(_) => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
-    }
-}
-
-fn running(inspect: Arc<dyn Inspect>) -> Health {
-    let health = Health::default();
-    health.set_running(Some(inspect));
-    health
 }
 
 /// Runs the workload, the auditor and the display, then compares the replica with the source.
@@ -262,7 +206,8 @@ async fn watch_replica(
         psql,
         ..DemoView::default()
     };
-    let seconds = args.seconds.or((!output::is_interactive(args.format)).then_some(SECONDS));
+    let default_seconds = if output::is_interactive(args.format) { None } else { Some(SECONDS) };
+    let seconds = args.seconds.or(default_seconds);
     let mut signal = signal(SignalKind::terminate())?;
     let mut display = ProgressOutput::new(args.format);
 
@@ -307,18 +252,19 @@ async fn watch_replica(
         () = interrupted => return Err(DemoError::Interrupted),
         () = audit => {}
         () = follow(replica, &progress) => {}
-        failure = replica.failed() => return Err(DemoError::Replica(failure)),
-        result = display.run(view, &progress, replica, notices, &stop) => return result.map_or_else(
-            |error| Err(error.into()),
-            |()| Err(DemoError::Interrupted),
-        ),
+        reason = replica.failed() => return Err(DemoError::ReplicaExited { reason }),
+        result = display.run(view, &progress, replica, notices, &stop) => {
+            result?;
+            // The user pressed a quit key while the demo was already stopping.
+            return Err(DemoError::Interrupted);
+        }
     }
+
     let origin = ReadPoint { position: LogPosition(0), time: HybridTime::MIN };
     let at = replica.safe().or_else(|| replica.latest()).unwrap_or(origin);
     let compared = auditor::compare(replica, replica.table(change::TABLE), at, &bank).await;
     drop(display);
-    let FinalComparison { difference, equal } =
-        compared.map_err(|error| DemoError::Replica(error.to_string()))?;
+    let FinalComparison { difference, equal } = compared.map_err(DemoError::ReplicaRead)?;
     Ok(DemoReport::new(&progress.stats(), difference, equal))
 }
 

@@ -185,7 +185,10 @@ impl Replica for Naive {
 
     fn safe(&self) -> Option<ReadPoint> {
         let time = *self.safe_time.borrow();
-        self.latest().filter(|_| time > HybridTime::MIN).map(|latest| ReadPoint { time, ..latest })
+        if time == HybridTime::MIN {
+            return None;
+        }
+        self.latest().map(|latest| ReadPoint { time, ..latest })
     }
 
     async fn safe_above(&self, time: HybridTime) -> Option<HybridTime> {
@@ -300,6 +303,7 @@ async fn a_lost_and_a_repeated_version_are_found() {
             bank.commit(HybridTime::from_u64(time + u64::from(account)), [(account, 5)]);
         }
     }
+
     let naive = Naive {
         gate: true,
         state: Mutex::default(),
@@ -316,6 +320,7 @@ async fn a_lost_and_a_repeated_version_are_found() {
             state.versions[0].entry(Bytes::from(key)).or_default().push(version);
         }
     }
+
     let bank = Mutex::new(bank);
     let FinalComparison { difference, equal } =
         auditor::compare(&naive, Some(TableId(1)), naive.safe().unwrap(), &bank).await.unwrap();

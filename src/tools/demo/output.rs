@@ -56,15 +56,15 @@ impl ProgressOutput {
             (Self::StderrLines, Some(psql)) => writeln!(io::stderr(), "{psql}")?,
             _ => {}
         }
-        let mut ticks =
-            interval(if matches!(self, Self::Screen(_)) { DRAW_EVERY } else { LINE_EVERY });
+
+        let is_screen = matches!(self, Self::Screen(_));
+        let mut ticks = interval(if is_screen { DRAW_EVERY } else { LINE_EVERY });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The first tick completes immediately, when there is nothing to display yet.
         ticks.tick().await;
         for tick in 0_u32.. {
             ticks.tick().await;
-            let screen = matches!(self, Self::Screen(_));
-            if !screen || tick.is_multiple_of(FRAMES_PER_UPDATE) {
+            if !is_screen || tick.is_multiple_of(FRAMES_PER_UPDATE) {
                 let stats = progress.stats();
                 progress.reset_recent();
                 view.update(stats, replica.status().await, replica.oldest_waiting().await);
@@ -73,7 +73,8 @@ impl ProgressOutput {
             match self {
                 Self::Screen(terminal) => {
                     for _ in 0..screen::quits_pressed()? {
-                        if stop.send_replace(true) {
+                        let was_stopping = stop.send_replace(true);
+                        if was_stopping {
                             return Ok(());
                         }
                     }

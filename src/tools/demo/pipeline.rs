@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
+use untorn_api::access::BadAddress;
 use untorn_api::tablet::{ReadPage, ReadRequest, TabletError, TabletLeader};
 use untorn_applier::{
     Applier, Components, CopyOptions, ExitReason, Inspector, Leadership, NamedTablet, Reader,
-    Tablets,
+    StartError, Tablets,
 };
 use untorn_core::coordinator::{CommitOrder, ReadPoint, Settings};
 use untorn_core::record::{HybridTime, TableId};
@@ -43,13 +44,30 @@ pub struct Pipeline {
     workers: mpsc::Receiver<()>,
 }
 
+/// Why a pipeline could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum PipelineError {
+    #[error(transparent)]
+    Address(#[from] BadAddress),
+    #[error(transparent)]
+    Tablets(#[from] TabletError),
+    #[error("could not start a tablet thread: {0}")]
+    Thread(io::Error),
+    #[error(transparent)]
+    Applier(#[from] StartError),
+    #[error("the applier is not the transaction leader")]
+    NotLeader,
+}
+
 impl Plan {
+    /// Returns a source for each of the source tablets.
+    ///
     /// # Errors
     /// Fails if the source's address is invalid.
-    pub fn sources(&self) -> Result<Vec<CdcSource>, String> {
+    pub fn sources(&self) -> Result<Vec<CdcSource>, BadAddress> {
         let url = format!("http://{}", self.source);
-        CdcSource::all(self.source_tablets.iter().map(|name| CdcTablet::at(&url, name)).collect())
-            .map_err(|error| error.to_string())
+        let tablets = self.source_tablets.iter().map(|name| CdcTablet::at(&url, name));
+        CdcSource::all(tablets.collect())
     }
 }
 
@@ -58,23 +76,24 @@ impl Pipeline {
     /// thread.
     ///
     /// # Errors
-    /// Returns a human-readable description of the failure.
+    /// Fails if the tablets, their threads or the applier cannot be started.
     pub async fn start(
         plan: Plan,
         spawn: impl Fn(Worker) -> io::Result<()>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, PipelineError> {
         let names: Vec<_> =
             (1..=plan.replica_tablets).map(|number| format!("replica-{number}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         // Every version is compared at the end, so garbage collection is disabled.
         let options = TabletOptions { keep_age: None, ..TabletOptions::default() };
-        let opened = embedded::open(&plan.data_dir.join("tablets"), &names, options);
-        let (engines, workers) = opened.map_err(|error| error.to_string())?;
+        let (engines, workers) = embedded::open(&plan.data_dir.join("tablets"), &names, options)?;
+
+        // Nothing is sent on this channel. Each worker holds a sender, so the channel closes when
+        // the last worker exits.
         let (running, exited) = mpsc::channel(1);
         for worker in workers {
             let running = running.clone();
-            spawn(worker.then(move || drop(running)))
-                .map_err(|error| format!("could not start a tablet thread: {error}"))?;
+            spawn(worker.then(move || drop(running))).map_err(PipelineError::Thread)?;
         }
         drop(running);
         let tablets = names.iter().zip(engines).map(|(name, engine)| {
@@ -101,9 +120,9 @@ impl Pipeline {
             memory_budget: MEMORY_BUDGET,
             owner: "untorn demo".into(),
         };
-        let applier = Applier::start(components).await.map_err(|error| error.to_string())?;
+        let applier = Applier::start(components).await?;
         let inspector = applier.inspector();
-        let reader = inspector.reader().ok_or("the applier is not the transaction leader")?;
+        let reader = inspector.reader().ok_or(PipelineError::NotLeader)?;
         let inspected = Arc::new(InspectedApplier::new(inspector.clone(), false));
         Ok(Self { applier: Mutex::new(applier), reader, inspector, inspected, workers: exited })
     }
@@ -153,7 +172,8 @@ impl Replica for Pipeline {
             .inspector
             .query(|coordinator, _| coordinator.oldest_waiting().map(|oldest| oldest.id))
             .await;
-        self.inspected.explain(&oldest.ok()??.to_string()).await.into_iter().next()
+        let Ok(Some(id)) = oldest else { return None };
+        self.inspected.explain(&id.to_string()).await.into_iter().next()
     }
 
     fn inspect(&self) -> Option<Arc<dyn Inspect>> {
@@ -172,7 +192,9 @@ impl Replica for Pipeline {
         // The storage is closed only when its workers have exited, which they do once the last
         // handle is dropped. A call still in progress can keep them alive for longer than is worth
         // waiting.
-        drop((self.reader, self.inspector, self.inspected));
+        drop(self.reader);
+        drop(self.inspector);
+        drop(self.inspected);
         let mut workers = self.workers;
         if timeout(WORKER_EXIT_TIMEOUT, workers.recv()).await.is_err() {
             tracing::debug!("the tablets' storage is still in use");

@@ -50,22 +50,27 @@ struct DemoCounts {
 /// The adaptive limit on transactions in flight.
 struct InFlightLimit {
     size: usize,
+    /// The start of the current period.
     since: Instant,
+    /// The longest commit-to-visible latency in this period.
     worst: Duration,
     /// Whether the workload had to wait for capacity in this period.
     full: bool,
 }
 
 impl InFlightLimit {
+    /// Records a latency, and adjusts the limit if the current period is over.
     fn observe(&mut self, worst: Duration, now: Instant) {
         self.worst = self.worst.max(worst);
         if now.duration_since(self.since) < WINDOW_PERIOD {
             return;
         }
-        let size = match (self.worst > WINDOW_LATENCY, self.full) {
-            (true, _) => self.size - self.size / 8,
-            (false, true) => self.size + self.size / 32 + 1,
-            (false, false) => self.size,
+        let size = if self.worst > WINDOW_LATENCY {
+            self.size - self.size / 8
+        } else if self.full {
+            self.size + self.size / 32 + 1
+        } else {
+            self.size
         };
         *self = Self {
             size: size.clamp(*WINDOW.start(), *WINDOW.end()),
@@ -154,7 +159,6 @@ impl DemoProgress {
     }
 
     fn state(&self) -> MutexGuard<'_, DemoCounts> {
-        // The statistics are only informational, so they remain usable after a panic elsewhere.
         self.state.lock()
     }
 
@@ -187,8 +191,8 @@ impl DemoProgress {
         let now = Instant::now();
         let mut state = self.state();
         let mut worst = Duration::ZERO;
-        while let Some((transaction, since)) =
-            state.in_flight.front().copied().filter(|(t, _)| t.time <= safe)
+        while let Some((transaction, since)) = state.in_flight.front().copied()
+            && transaction.time <= safe
         {
             state.in_flight.pop_front();
             let took = now.duration_since(since);
@@ -243,11 +247,9 @@ impl DemoProgress {
     #[must_use]
     pub fn stats(&self) -> DemoStats {
         let state = self.state();
+        let end = state.finished_at.unwrap_or_else(Instant::now);
         DemoStats {
-            elapsed: state
-                .finished_at
-                .unwrap_or_else(Instant::now)
-                .saturating_duration_since(state.started_at),
+            elapsed: end.saturating_duration_since(state.started_at),
             committed: state.committed,
             visible: state.visible,
             visible_rows: state.visible_rows,

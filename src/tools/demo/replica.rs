@@ -9,6 +9,8 @@ use untorn_daemon::admin::Inspect;
 use untorn_daemon::admin::explain::Explanation;
 use untorn_daemon::admin::status::Status;
 
+/// A replica that the demo can audit. Besides the product, the auditor's own tests implement this
+/// trait, with a replica that tears transactions on purpose.
 #[async_trait]
 pub trait Replica: Send + Sync {
     /// The number of replica tablets.
@@ -43,6 +45,7 @@ pub trait Replica: Send + Sync {
     /// Waits until the pipeline exits unexpectedly, and returns the reason.
     async fn failed(&self) -> String;
 
+    /// Shuts the replica down.
     async fn stop(self)
     where
         Self: Sized;

@@ -157,9 +157,10 @@ impl DemoView {
     fn draw_streams(&self, frame: &mut Frame<'_>, area: Rect) {
         let max_lines = usize::from(area.height.saturating_sub(2));
         let mut lines = Vec::new();
-        for stream in self.status.iter().flat_map(|status| &status.streams).take(max_lines) {
-            let limits_safe_time = self.status.as_ref().and_then(|status| status.held_by.as_ref())
-                == Some(&stream.name);
+        let held_by = self.status.as_ref().and_then(|status| status.held_by.as_ref());
+        let streams = self.status.iter().flat_map(|status| &status.streams);
+        for stream in streams.take(max_lines) {
+            let limits_safe_time = held_by == Some(&stream.name);
             let label = match stream.state {
                 StreamHealth::Running if limits_safe_time => " ◂ safe".dim(),
                 StreamHealth::Running => "".into(),
@@ -204,15 +205,15 @@ impl DemoView {
 
     fn draw_footer(&self, frame: &mut Frame<'_>, area: Rect) {
         let mut keys = vec![" q".bold(), " quit".dim()];
-        if let Some(psql) = self.psql.as_deref().filter(|_| self.notice.is_none()) {
-            keys.extend([" · ".dim(), psql.bold()]);
-        }
-        match (self.notice, &self.admin) {
-            (Some(notice), _) => keys.extend([" · ".dim(), notice.yellow()]),
-            (None, Some(admin)) => {
-                keys.push(format!(" · untorn status, explain, scan: {admin}").dim())
+        if let Some(notice) = self.notice {
+            keys.extend([" · ".dim(), notice.yellow()]);
+        } else {
+            if let Some(psql) = self.psql.as_deref() {
+                keys.extend([" · ".dim(), psql.bold()]);
             }
-            (None, None) => {}
+            if let Some(admin) = &self.admin {
+                keys.push(format!(" · untorn status, explain, scan: {admin}").dim());
+            }
         }
         frame.render_widget(Line::from(keys), area);
     }

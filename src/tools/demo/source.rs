@@ -32,11 +32,15 @@ const DELAY_PERIOD: Duration = Duration::from_millis(40);
 /// The WALs never change leaders, so every position has this term.
 const TERM: u64 = 1;
 
+/// The in-memory tablets that the workload appends to and that the CDC service reads from.
 pub struct DemoSource {
     names: Vec<String>,
     tablets: Vec<SourceTablet>,
+    /// Each account's number as text, which all of its records share.
     accounts: Vec<Bytes>,
+    /// The transactions that have started, and have neither committed nor aborted.
     running: Mutex<FxHashSet<TransactionNumber>>,
+    /// The bytes that all WALs together retain.
     backlog: AtomicUsize,
     /// Notified whenever the backlog shrinks.
     trimmed: Notify,
@@ -150,8 +154,8 @@ impl DemoSource {
             drop(wal);
             tablet.grew.notify_waiters();
         }
-        // Only after the append: a client that learns that a transaction is not running must find
-        // its last record at or before the WAL's end.
+        // Transactions count as running until after the append, because a client that learns that
+        // one is not running must find its last record at or before the WAL's end.
         let mut running = self.running.lock();
         for number in step.finished.drain(..) {
             running.remove(&number);
@@ -231,13 +235,13 @@ impl DemoWal {
         let mut bytes = 0;
         for (due, change) in self.records.iter().skip(skip as usize) {
             if *due > now {
-                return Ok(if changes.is_empty() {
-                    Readable::NoneUntil(*due)
-                } else {
-                    Readable::Some(changes)
-                });
+                if changes.is_empty() {
+                    return Ok(Readable::NoneUntil(*due));
+                }
+                break;
             }
             bytes += change.sent_bytes();
+            // The first record may exceed the limit, or the reader could never get past it.
             if bytes > max_bytes && !changes.is_empty() {
                 break;
             }
@@ -250,6 +254,7 @@ impl DemoWal {
 /// The result of reading a WAL.
 enum Readable {
     Some(Vec<DemoRecord>),
+    /// The next record exists, but is delayed until this time.
     NoneUntil(Instant),
     /// No records until another one is written.
     None,
@@ -269,6 +274,7 @@ impl ChangeLog for DemoSource {
             self.acknowledge(&mut tablet.wal.lock(), &request.reader, upto);
         }
         loop {
+            // The waiter is created before the WAL is read, so that no append in between is missed.
             let grew = tablet.grew.notified();
             let found = tablet.wal.lock().after(request.after, request.max_bytes)?;
             let in_time = match found {

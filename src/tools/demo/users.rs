@@ -34,48 +34,53 @@ pub async fn run_workload(
     committed.push(workload.opening(&mut bank(), &mut step));
     progress.committed(&committed);
     source.append(&mut step);
-    loop {
-        if progress.stats().in_flight == 0 {
-            progress.begin();
-            break;
-        }
+    while progress.stats().in_flight > 0 {
         tokio::select! {
             () = progress.wait_for_capacity() => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
     }
+    progress.begin();
 
     while !*stop.borrow() {
         tokio::select! {
             () = source.wait_for_capacity() => {}
             _ = stop.wait_for(|stop| *stop) => break,
         }
-        let mut capacity = progress.capacity();
-        if capacity < STEP_MIN {
-            // Woken when transactions become visible. On timeout, an empty step serves as a
-            // heartbeat.
-            capacity = match timeout(HEARTBEAT_INTERVAL, progress.wait_for_capacity()).await {
-                Ok(()) if progress.capacity() < STEP_MIN => continue,
-                Ok(()) => progress.capacity(),
-                Err(_) => 0,
-            };
-        }
+        let Some(capacity) = capacity_for_step(progress).await else { continue };
+
         committed.clear();
-        let full = {
+        let is_history_full = {
             let mut bank = bank();
             workload.step(capacity.min(STEP), &mut bank, &mut step, &mut committed);
             bank.history_bytes() > DEMO_HISTORY_BYTES
         };
         progress.committed(&committed);
         source.append(&mut step);
-        if full {
+        if is_history_full {
             tracing::warn!("stopping the workload: the auditor's version history is full");
             break;
         }
         tokio::task::yield_now().await;
     }
+
     committed.clear();
     workload.finish(&mut bank(), &mut step, &mut committed);
     progress.committed(&committed);
     source.append(&mut step);
+}
+
+/// Returns how many transactions the next step may commit, or `None` if the caller should ask
+/// again because too few have become visible.
+async fn capacity_for_step(progress: &DemoProgress) -> Option<usize> {
+    let capacity = progress.capacity();
+    if capacity >= STEP_MIN {
+        return Some(capacity);
+    }
+    match timeout(HEARTBEAT_INTERVAL, progress.wait_for_capacity()).await {
+        Ok(()) if progress.capacity() < STEP_MIN => None,
+        Ok(()) => Some(progress.capacity()),
+        // An empty step serves as a heartbeat.
+        Err(_) => Some(0),
+    }
 }

@@ -36,6 +36,13 @@ struct PlannedWrite {
     balance: i64,
 }
 
+/// How a transfer will end. This is drawn when the transfer starts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Outcome {
+    Commit,
+    Abort,
+}
+
 /// An undecided transfer.
 #[derive(Debug)]
 struct OpenTransfer {
@@ -47,7 +54,7 @@ struct OpenTransfer {
     writes: SmallVec<[PlannedWrite; 5]>,
     /// How many of the writes are already in the WALs.
     written: usize,
-    aborts: bool,
+    outcome: Outcome,
     /// Tablets whose Applying record has already been written.
     applying: SmallVec<[usize; 4]>,
 }
@@ -90,11 +97,13 @@ impl Workload {
     /// Opens every account in a single transaction, so that either all accounts are visible on a
     /// replica or none.
     pub fn opening(&mut self, bank: &mut Bank, step: &mut WorkloadStep) -> Committed {
-        let writes: SmallVec<[PlannedWrite; 5]> = (0..self.accounts)
-            .filter(|&account| bank.lock(account).is_some())
-            .map(|account| PlannedWrite { account, balance: OPENING_BALANCE })
-            .collect();
-        let open = self.begin(writes, false, step);
+        let mut writes = SmallVec::new();
+        for account in 0..self.accounts {
+            if bank.lock(account).is_some() {
+                writes.push(PlannedWrite { account, balance: OPENING_BALANCE });
+            }
+        }
+        let open = self.begin(writes, Outcome::Commit, step);
         let committed = self.commit(open, bank, step);
         self.safe_time(step);
         committed
@@ -160,14 +169,35 @@ impl Workload {
     /// Locks accounts, plans the new balances, and starts the transfer. Accounts that are already
     /// locked are skipped; with fewer than two accounts, no transfer starts.
     fn begin_transfer(&mut self, bank: &mut Bank, step: &mut WorkloadStep, now: HybridTime) {
-        let target_count = if self.chance(ONE_TABLET) { 2 } else { 4 };
+        let mut locked = self.lock_accounts(bank);
+        let (pairs, spare) = locked.as_chunks_mut::<2>();
+        for write in spare {
+            bank.unlock(write.account);
+        }
+        if pairs.is_empty() {
+            return;
+        }
+
+        let writes = self.plan_writes(pairs);
+        let is_long = self.long.len() < LONG_MAX && self.chance(LONG);
+        let outcome = if self.chance(ABORTED) { Outcome::Abort } else { Outcome::Commit };
+        let open = self.begin(writes, outcome, step);
+        if is_long {
+            self.keep_open(open, step, now);
+        } else {
+            self.open.push(open);
+        }
+    }
+
+    /// Locks up to four random accounts, and returns them with their current balances.
+    fn lock_accounts(&mut self, bank: &mut Bank) -> SmallVec<[PlannedWrite; 4]> {
+        let stays_on_one_tablet = self.chance(ONE_TABLET);
+        let target_count = if stays_on_one_tablet { 2 } else { 4 };
         let mut home: Option<usize> = None;
         let mut locked: SmallVec<[PlannedWrite; 4]> = SmallVec::new();
         for _ in 0..target_count * 2 {
             let mut account = self.random.random_range(0..self.accounts);
-            if target_count == 2
-                && let Some(home) = home
-            {
+            if stays_on_one_tablet && let Some(home) = home {
                 // Move to a nearby account on the home tablet.
                 account = account - account % self.tablets as u32 + home as u32;
             }
@@ -181,13 +211,11 @@ impl Workload {
                 break;
             }
         }
-        let (pairs, spare) = locked.as_chunks_mut::<2>();
-        for write in spare {
-            bank.unlock(write.account);
-        }
-        if pairs.is_empty() {
-            return;
-        }
+        locked
+    }
+
+    /// Moves a random amount within each pair of accounts, and returns the resulting writes.
+    fn plan_writes(&mut self, pairs: &mut [[PlannedWrite; 2]]) -> SmallVec<[PlannedWrite; 5]> {
         let mut writes: SmallVec<[PlannedWrite; 5]> = SmallVec::new();
         for [from, to] in pairs {
             let amount = self.random.random_range(0..=from.balance.min(100));
@@ -200,29 +228,27 @@ impl Workload {
             let first = PlannedWrite { balance: writes[0].balance + 1, ..writes[0] };
             writes.insert(0, first);
         }
-        let long = self.long.len() < LONG_MAX && self.chance(LONG);
-        let aborts = self.chance(ABORTED);
-        let mut open = self.begin(writes, aborts, step);
-        if long {
-            self.write(&mut open, usize::MAX, step);
-            let last = self.tablet(open.writes[open.writes.len() - 1].account);
-            if last != open.home {
-                self.applying(&mut open, last, step);
-            }
-            step.records[open.home].push(DemoRecord::Pending(open.number));
-            let until =
-                HybridTime::from_micros(now.micros() + self.random.random_range(50_000..500_000));
-            self.long.push((until, open));
-        } else {
-            self.open.push(open);
+        writes
+    }
+
+    /// Writes all rows of a long transfer, and schedules its end for a later step.
+    fn keep_open(&mut self, mut open: OpenTransfer, step: &mut WorkloadStep, now: HybridTime) {
+        self.write(&mut open, usize::MAX, step);
+        let last = self.tablet(open.writes[open.writes.len() - 1].account);
+        if last != open.home {
+            self.applying(&mut open, last, step);
         }
+        step.records[open.home].push(DemoRecord::Pending(open.number));
+        let until =
+            HybridTime::from_micros(now.micros() + self.random.random_range(50_000..500_000));
+        self.long.push((until, open));
     }
 
     /// Writes a Created record and the first half of the writes.
     fn begin(
         &mut self,
         writes: SmallVec<[PlannedWrite; 5]>,
-        aborts: bool,
+        outcome: Outcome,
         step: &mut WorkloadStep,
     ) -> OpenTransfer {
         self.next += 1;
@@ -235,7 +261,7 @@ impl Workload {
             home,
             writes,
             written: 0,
-            aborts,
+            outcome,
             applying: SmallVec::new(),
         };
         self.write(&mut open, half, step);
@@ -265,13 +291,14 @@ impl Workload {
         open.applying.push(tablet);
     }
 
+    /// Commits or aborts a transfer, as was planned. Returns `None` if it is aborted.
     fn end(
         &mut self,
         mut open: OpenTransfer,
         bank: &mut Bank,
         step: &mut WorkloadStep,
     ) -> Option<Committed> {
-        if !open.aborts {
+        if open.outcome == Outcome::Commit {
             return Some(self.commit(open, bank, step));
         }
         // An aborted transfer may omit some of its writes.
@@ -279,7 +306,9 @@ impl Workload {
         self.write(&mut open, limit, step);
         step.records[open.home].push(DemoRecord::Aborted(open.number));
         step.finished.push(open.number);
-        open.writes.iter().for_each(|write| bank.unlock(write.account));
+        for write in &open.writes {
+            bank.unlock(write.account);
+        }
         None
     }
 
