@@ -78,6 +78,7 @@ impl BacklogSpec {
     fn keys_at(&self, n: u64, branch: u64, branches: u64) -> impl Iterator<Item = u64> + use<> {
         let first = n * self.rows;
         let branch_keys = (first + branch..first + self.rows).step_by(branches as usize);
+        // Multiplying by an odd number scatters the keys and keeps them distinct.
         branch_keys.map(|key| key.wrapping_mul(0x9E37_79B9_7F4A_7C15))
     }
 
@@ -91,60 +92,88 @@ impl BacklogSpec {
         3 * self.waiting_at(tablet) + 1
     }
 
+    /// The number of waiting transactions at a tablet. The first tablets get the remainder.
     fn waiting_at(&self, tablet: u64) -> u64 {
-        self.waiting / self.tablets + u64::from(tablet < self.waiting % self.tablets)
+        let even_share = self.waiting / self.tablets;
+        if tablet < self.waiting % self.tablets { even_share + 1 } else { even_share }
+    }
+
+    /// Which branch of transaction `n` a tablet has, if any. Branch 0 is at the home tablet, which
+    /// also carries the Created and Commit records.
+    fn branch_at(&self, n: u64, tablet: u64) -> Option<u64> {
+        let home = n % self.tablets;
+        let branch = (tablet + self.tablets - home) % self.tablets;
+        (branch < self.branches()).then_some(branch)
+    }
+
+    /// The records of a transaction that never commits.
+    fn waiting_records(tablet: u64, index: u64, value: &Bytes) -> [Record; 3] {
+        let name = format!("waiting-{tablet}-{index}");
+        let id = || Some(WireTransactionId { id: name.clone().into(), incarnation: 0 });
+        [
+            Record::Created(Created { transaction: id() }),
+            write(id(), name.clone().into(), value),
+            Record::Applying(Applying { transaction: id(), records: Some(1) }),
+        ]
+    }
+
+    /// The records of one branch of transaction `n`.
+    fn branch_records(
+        &self,
+        n: u64,
+        branch: u64,
+        value: &Bytes,
+        text: &mut StringArena,
+    ) -> Vec<Record> {
+        let name = text.format(format_args!("{n}"));
+        let id = || Some(WireTransactionId { id: name.clone(), incarnation: 0 });
+        let branches = self.branches();
+        let is_home = branch == 0;
+        let mut records = Vec::with_capacity(8);
+        if is_home {
+            records.push(Record::Created(Created { transaction: id() }));
+        }
+
+        let mut writes = 0;
+        for key in self.keys_at(n, branch, branches) {
+            records.push(write(id(), text.format(format_args!("{key:016x}")), value));
+            writes += 1;
+        }
+        records.push(Record::Applying(Applying { transaction: id(), records: Some(writes) }));
+
+        if is_home {
+            let involved = |branch: u64| InvolvedTablet {
+                tablet: Self::name((n + branch) % self.tablets),
+                records: Some((self.rows - branch).div_ceil(branches)),
+            };
+            records.push(Record::Commit(Commit {
+                transaction: id(),
+                commit_hybrid_time: Self::time(n).to_u64(),
+                involved: (0..branches).map(involved).collect(),
+            }));
+        }
+        records
     }
 
     /// All records of a tablet, in order.
     fn records(self, tablet: u64) -> impl Iterator<Item = Record> {
         let value = Bytes::from(vec![b'x'; VALUE_BYTES]);
         let waiting_value = value.clone();
-        let waiting = (0..self.waiting_at(tablet)).flat_map(move |waiting_index| {
-            let name = format!("waiting-{tablet}-{waiting_index}");
-            let id = || Some(WireTransactionId { id: name.clone().into(), incarnation: 0 });
-            let applying = Record::Applying(Applying { transaction: id(), records: Some(1) });
-            [
-                Record::Created(Created { transaction: id() }),
-                write(id(), name.clone().into(), &waiting_value),
-                applying,
-            ]
-        });
-        let begin = Record::SafeTime(SafeTime { hybrid_time: Self::begin().to_u64() });
-        let branches = self.branches();
-        let tablet_transactions = (0..self.transactions)
-            .filter(move |n| (tablet + self.tablets - n % self.tablets) % self.tablets < branches);
+        let waiting = (0..self.waiting_at(tablet))
+            .flat_map(move |index| Self::waiting_records(tablet, index, &waiting_value));
+
+        let branches =
+            (0..self.transactions).filter_map(move |n| Some((n, self.branch_at(n, tablet)?)));
         let mut text = StringArena::new();
-        let committed = tablet_transactions.enumerate().flat_map(move |(index, n)| {
-            let name = text.format(format_args!("{n}"));
-            let id = || Some(WireTransactionId { id: name.clone(), incarnation: 0 });
-            let branch = (tablet + self.tablets - n % self.tablets) % self.tablets;
-            let is_home = branch == 0;
-            let mut records = Vec::with_capacity(8);
-            if is_home {
-                records.push(Record::Created(Created { transaction: id() }));
-            }
-            let keys = self.keys_at(n, branch, branches);
-            records.extend(
-                keys.map(|key| write(id(), text.format(format_args!("{key:016x}")), &value)),
-            );
-            let writes = records.len() as u64 - u64::from(is_home);
-            records.push(Record::Applying(Applying { transaction: id(), records: Some(writes) }));
-            if is_home {
-                let involved = |branch: u64| InvolvedTablet {
-                    tablet: Self::name((n + branch) % self.tablets),
-                    records: Some((self.rows - branch).div_ceil(branches)),
-                };
-                records.push(Record::Commit(Commit {
-                    transaction: id(),
-                    commit_hybrid_time: Self::time(n).to_u64(),
-                    involved: (0..branches).map(involved).collect(),
-                }));
-            }
+        let committed = branches.enumerate().flat_map(move |(index, (n, branch))| {
+            let mut records = self.branch_records(n, branch, &value, &mut text);
             if index as u64 % SAFE_TIME_EVERY == SAFE_TIME_EVERY - 1 {
                 records.push(Record::SafeTime(SafeTime { hybrid_time: Self::time(n).to_u64() }));
             }
             records
         });
+
+        let begin = Record::SafeTime(SafeTime { hybrid_time: Self::begin().to_u64() });
         let end = Record::SafeTime(SafeTime { hybrid_time: self.end().to_u64() });
         waiting.chain([begin]).chain(committed).chain([end])
     }
@@ -225,11 +254,12 @@ impl Backlog {
         &self.names
     }
 
+    /// Makes the transactions that commit readable.
     pub fn open(&self) {
         self.open.send_replace(true);
     }
 
-    /// A silent tablet behaves as if the source had not been opened.
+    /// Sets whether the first tablet behaves as if the source had not been opened.
     pub fn set_first_tablet_silent(&self, is_silent: bool) {
         self.is_first_silent.store(is_silent, Relaxed);
     }
@@ -260,6 +290,8 @@ impl Backlog {
             }
             ReaderPosition { index: after, records: Box::new(records), next: None }
         };
+        // A reader normally continues where its last page ended. For any other position, the
+        // records are generated again from the beginning.
         let mut cursor =
             cached.take().filter(|cursor| cursor.index == after).unwrap_or_else(new_cursor);
         let mut page = Vec::new();
@@ -294,11 +326,11 @@ impl ChangeLog for Backlog {
         let mut opened = self.open.subscribe();
         let mut records = self.page(tablet, request.after.index, request.max_bytes);
         // After the last record nothing more arrives, so the wait just times out.
-        if records.is_empty()
-            && self.long_polls.load(Relaxed)
-            && timeout(request.wait, opened.changed()).await.is_ok()
-        {
-            records = self.page(tablet, request.after.index, request.max_bytes);
+        if records.is_empty() && self.long_polls.load(Relaxed) {
+            let was_opened = timeout(request.wait, opened.changed()).await.is_ok();
+            if was_opened {
+                records = self.page(tablet, request.after.index, request.max_bytes);
+            }
         }
         let upto = OpId::new(TERM, request.after.index + records.len() as u64);
         let schemas = if request.need_schemas { vec![schema()] } else { Vec::new() };

@@ -60,6 +60,7 @@ pub async fn cdc(
             "streams  discarded/s      read/s  × discarded   applied/s  × discarded  idle cores"
         )?;
     }
+
     for &streams in &args.streams {
         let dir = args.output.scratch_dir("cdc");
         let spec = BacklogSpec {
@@ -110,16 +111,15 @@ async fn timed(
     backlog.open();
     backlog.disable_long_polls();
     let started_at = Instant::now();
-    let records = readers
-        .into_iter()
-        .collect::<JoinSet<_>>()
-        .join_all()
-        .await
-        .into_iter()
-        .sum::<io::Result<u64>>()?;
+    let tasks: JoinSet<_> = readers.into_iter().collect();
+    let mut records = 0;
+    for count in tasks.join_all().await {
+        records += count?;
+    }
     Ok((records, started_at.elapsed().as_secs_f64()))
 }
 
+/// Reads the backlog with plain gRPC clients, which only count the records.
 async fn discard(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
     let readers = plan.source_tablets.into_iter().map(|tablet| async move {
         let channel =
@@ -139,12 +139,14 @@ async fn discard(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
             if page.records.is_empty() {
                 return Ok(records);
             }
-            (records, request.after) = (records + page.records.len() as u64, page.upto);
+            records += page.records.len() as u64;
+            request.after = page.upto;
         }
     });
     timed(&backlog, readers).await
 }
 
+/// Reads the backlog through untorn's streams, without applying it.
 async fn read(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
     let readers = plan.sources().map_err(io::Error::other)?.into_iter().map(|source| {
         let resume = Resume {
@@ -155,6 +157,7 @@ async fn read(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
         async move {
             let (mut stream, background) =
                 source.open(resume, Arc::new(OneTable)).await.map_err(io::Error::other)?;
+            // The set aborts the stream's background task when this reader ends.
             let _background = JoinSet::from_iter([background]);
             let mut records = 0;
             while let StreamEvent::Batch(batch) = stream.next().await.map_err(io::Error::other)?
@@ -168,6 +171,7 @@ async fn read(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
     timed(&backlog, readers).await
 }
 
+/// Returns the fraction of a core that this process uses while the source returns empty pages.
 async fn idle(
     backlog: Arc<Backlog>,
     plan: Plan,

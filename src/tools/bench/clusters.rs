@@ -1,13 +1,14 @@
-//! Applies the same rows from a PostgreSQL server and from a CDC service, and to one replica server and to several.
+//! Applies the same rows from a PostgreSQL server and from a CDC service, and to one replica server
+//! and to several.
 
 use super::CommonArgs;
 use super::backlog::{Backlog, BacklogSpec, TABLETS_PER_TRANSACTION, VALUE_BYTES};
 use super::daemon::{Daemon, Installation, write_sections};
 use super::embedded::with_server;
 use super::process::{cpu_seconds, memory_bytes};
-use super::report::ratio_printer;
+use super::report::Ratio;
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
-use super::wait::{percentile, until, until_true};
+use super::wait::{median, milliseconds_since, until, until_true};
 use clap::{Args, value_parser};
 use futures::future::try_join_all;
 use std::io::{self, Write};
@@ -19,19 +20,39 @@ use std::time::{Duration, Instant};
 #[derive(Args, Debug)]
 pub struct ClustersArgs {
     /// Transactions in the backlog; each inserts four rows
-    #[arg(long, value_name = "N", default_value_t = 200_000, value_parser = value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 200_000,
+        value_parser = value_parser!(u64).range(1..)
+    )]
     pub transactions: u64,
     /// Tablets of the CDC service
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u64).range(1..=64))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = value_parser!(u64).range(1..=64)
+    )]
     pub tablets: u64,
     /// Servers of the distributed replica
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = value_parser!(u16).range(2..=16))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 4,
+        value_parser = value_parser!(u16).range(2..=16)
+    )]
     pub servers: u16,
     /// The daemon's memory_budget while one tablet is silent, in MiB
     #[arg(long, value_name = "MIB", default_value_t = 256)]
     pub memory_budget: u32,
     /// How often to repeat each measurement of time
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = value_parser!(u16).range(1..)
+    )]
     pub turns: u16,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
@@ -44,13 +65,33 @@ pub struct ClustersArgs {
 /// The daemon counts as idle once it uses less than a tenth of a core for this long.
 const IDLE: Duration = Duration::from_secs(2);
 
-/// What a backlog has cost, with the daemon's start.
+/// The row in `marks` shows when the first copy has ended, because `items` is still empty then.
+const TABLES: &str = "
+    CREATE TABLE items (id text PRIMARY KEY, body text);
+    CREATE TABLE marks (n int PRIMARY KEY);
+    INSERT INTO marks VALUES (1)";
+/// Prepares the source for the next installation.
+const RESET_SOURCE: &str = "
+    TRUNCATE items;
+    SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active";
+
+/// The cost of applying a backlog, including the daemon's start.
 struct Cost {
     milliseconds: f64,
-    /// Of the daemon and the replica's servers.
+    /// The CPU time of the daemon and of the replica's servers.
     cpu_microseconds_per_row: f64,
 }
 
+impl Cost {
+    fn median_of(costs: &[Self]) -> Self {
+        let mut times: Vec<_> = costs.iter().map(|cost| cost.milliseconds).collect();
+        let mut cpu_times: Vec<_> =
+            costs.iter().map(|cost| cost.cpu_microseconds_per_row).collect();
+        Self { milliseconds: median(&mut times), cpu_microseconds_per_row: median(&mut cpu_times) }
+    }
+}
+
+/// The servers that all measurements share.
 struct Site<'a> {
     spec: BacklogSpec,
     sources: [BenchServer; 1],
@@ -59,6 +100,8 @@ struct Site<'a> {
     dir: &'a Path,
 }
 
+/// Runs `untorn bench clusters`, and prints its results to `out`.
+///
 /// # Errors
 /// Fails if a server or the daemon fails, or if rows are missing.
 pub async fn clusters(args: &ClustersArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
@@ -72,37 +115,41 @@ pub async fn clusters(args: &ClustersArgs, out: &mut (impl Write + Send)) -> io:
         several.push(site.postgres_backlog(&format!("several_{turn}"), site.replicas.len()).await?);
         cdc.push(site.cdc_backlog(&format!("cdc_{turn}")).await?);
     }
+
     let memory = site.silent_tablet(args.memory_budget).await?;
 
-    let time = |costs: &[Cost]| {
-        percentile(&mut Vec::from_iter(costs.iter().map(|cost| cost.milliseconds)), 0.5)
-    };
-    let cpu = |costs: &[Cost]| {
-        percentile(&mut Vec::from_iter(costs.iter().map(|cost| cost.cpu_microseconds_per_row)), 0.5)
-    };
-    let mut print = ratio_printer(args.output.format, out);
-    print("backlog from a CDC service", time(&cdc), "from PostgreSQL", time(&one), "ms")?;
-    print(
-        &format!("backlog to {} servers", args.servers),
-        time(&several),
-        "to one",
-        time(&one),
-        "ms",
-    )?;
-    print(
-        &format!("CPU time per row with {} servers", args.servers),
-        cpu(&several),
-        "with one",
-        cpu(&one),
-        "µs",
-    )?;
-    print(
-        "memory while a tablet is silent",
-        memory,
-        "memory_budget",
-        args.memory_budget.into(),
-        "MiB",
-    )
+    let one = Cost::median_of(&one);
+    let several = Cost::median_of(&several);
+    let cdc = Cost::median_of(&cdc);
+    let mut report = |ratio: Ratio<'_>| ratio.print(args.output.format, out);
+    report(Ratio {
+        name: "backlog from a CDC service",
+        value: cdc.milliseconds,
+        baseline_name: "from PostgreSQL",
+        baseline: one.milliseconds,
+        unit: "ms",
+    })?;
+    report(Ratio {
+        name: &format!("backlog to {} servers", args.servers),
+        value: several.milliseconds,
+        baseline_name: "to one",
+        baseline: one.milliseconds,
+        unit: "ms",
+    })?;
+    report(Ratio {
+        name: &format!("CPU time per row with {} servers", args.servers),
+        value: several.cpu_microseconds_per_row,
+        baseline_name: "with one",
+        baseline: one.cpu_microseconds_per_row,
+        unit: "µs",
+    })?;
+    report(Ratio {
+        name: "memory while a tablet is silent",
+        value: memory,
+        baseline_name: "memory_budget",
+        baseline: args.memory_budget.into(),
+        unit: "MiB",
+    })
 }
 
 impl<'a> Site<'a> {
@@ -110,18 +157,14 @@ impl<'a> Site<'a> {
         let sources =
             [BenchServer::start(&args.pg_bin, &dir.join("source"), &PUBLISHER_SETTINGS).await?];
         let source = sources[0].connect("postgres").await?;
-        source.run("CREATE TABLE items (id text PRIMARY KEY, body text); CREATE TABLE marks (n int PRIMARY KEY); INSERT INTO marks VALUES (1)").await?;
+        source.run(TABLES).await?;
+
         let mut replicas = Vec::new();
         for index in 0..args.servers {
-            replicas.push(
-                BenchServer::start(
-                    &args.pg_bin,
-                    &dir.join(format!("replica-{index}")),
-                    &PUBLISHER_SETTINGS,
-                )
-                .await?,
-            );
+            let dir = dir.join(format!("replica-{index}"));
+            replicas.push(BenchServer::start(&args.pg_bin, &dir, &PUBLISHER_SETTINGS).await?);
         }
+
         let spec = BacklogSpec {
             tablets: args.tablets,
             waiting: 0,
@@ -131,11 +174,15 @@ impl<'a> Site<'a> {
         Ok(Self { spec, sources, source, replicas, dir })
     }
 
+    /// Measures a backlog from the PostgreSQL source to this many replica servers.
     async fn postgres_backlog(&self, name: &str, servers: usize) -> io::Result<Cost> {
-        let mut options = Vec::from_iter(
-            self.replicas[1..servers].iter().map(|replica| format!("--to={}", replica.url(name))),
-        );
-        options.extend((servers > 1).then(|| "--distribute-by=id".to_owned()));
+        let mut options = Vec::new();
+        for replica in &self.replicas[1..servers] {
+            options.push(format!("--to={}", replica.url(name)));
+        }
+        if servers > 1 {
+            options.push("--distribute-by=id".to_owned());
+        }
         let options = &Vec::from_iter(options.iter().map(String::as_str));
         Installation { options, ..Installation::new(name, &self.sources, &self.replicas[0]) }
             .install(self.dir)
@@ -144,30 +191,44 @@ impl<'a> Site<'a> {
         until_true(&self.replicas[0].connect(name).await?, "SELECT EXISTS (TABLE marks)").await?;
         daemon.stop()?;
 
+        self.write_backlog().await?;
+        let cost = self.drain(name, servers).await?;
+        self.source.run(RESET_SOURCE).await?;
+        Ok(cost)
+    }
+
+    /// Commits the same transactions at the PostgreSQL source as the CDC service generates.
+    async fn write_backlog(&self) -> io::Result<()> {
         for transactions in Vec::from_iter(0..self.spec.transactions).chunks(10_000) {
+            // Commas separate the keys of a transaction, and spaces separate the transactions.
             let keys =
                 transactions.iter().map(|&number| Vec::from_iter(self.spec.keys(number)).join(","));
             let inserts = format!(
-                "DO $$ DECLARE keys text; BEGIN FOREACH keys IN ARRAY string_to_array('{}', ' ') LOOP
-                 SET LOCAL synchronous_commit = off;
-                 INSERT INTO items SELECT string_to_table(keys, ','), repeat('x', {VALUE_BYTES}); COMMIT; END LOOP; END $$",
+                "DO $$ DECLARE keys text; BEGIN
+                     FOREACH keys IN ARRAY string_to_array('{}', ' ') LOOP
+                         SET LOCAL synchronous_commit = off;
+                         INSERT INTO items
+                         SELECT string_to_table(keys, ','), repeat('x', {VALUE_BYTES});
+                         COMMIT;
+                     END LOOP;
+                 END $$",
                 Vec::from_iter(keys).join(" ")
             );
             self.source.run(&inserts).await?;
         }
         self.source.run("CHECKPOINT").await?;
-        let cost = self.drain(name, servers).await?;
-        self.source.run("TRUNCATE items; SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active").await?;
-        Ok(cost)
+        Ok(())
     }
 
-    /// Gives a CDC service the replica that `untorn init` sets up, and serves it while `measure` runs.
+    /// Configures a daemon to replicate from a CDC service, which is served while `measure` runs.
+    /// `keys` are additional top-level keys of the configuration.
     async fn with_cdc_service<T>(
         &self,
         name: &str,
         keys: &str,
         measure: impl AsyncFnOnce(&Backlog) -> io::Result<T>,
     ) -> io::Result<T> {
+        // `init` runs with the PostgreSQL source, whose section is then replaced.
         let sections =
             Installation::new(name, &self.sources, &self.replicas[0]).init(self.dir).await?;
         let (_, replica) = sections.split_once("[replica]").unwrap_or_default();
@@ -195,7 +256,8 @@ impl<'a> Site<'a> {
         self.with_cdc_service(name, "", async |_| self.drain(name, 1).await).await
     }
 
-    /// Returns the daemon's largest private memory in MiB, until it has read what it will from the other tablets.
+    /// Returns the daemon's largest private memory in MiB while the first tablet sends nothing. The
+    /// measurement ends when the daemon has become idle.
     async fn silent_tablet(&self, budget: u32) -> io::Result<f64> {
         let name = "silent";
         self.with_cdc_service(name, &format!("memory_budget = '{budget}MiB'"), async |backlog| {
@@ -235,15 +297,16 @@ impl<'a> Site<'a> {
         let is_there = format!("SELECT true FROM items WHERE id = '{last}'");
         // One server is asked at a time, so that polling costs the same for any number of them.
         let mut turns = sessions.iter().cycle();
-        until(async || Ok(turns.next().unwrap_or(&sessions[0]).run(&is_there).await?.is_some()))
-            .await?;
+        until(async || {
+            let session = turns.next().unwrap_or(&sessions[0]);
+            Ok(session.run(&is_there).await?.is_some())
+        })
+        .await?;
+
+        let milliseconds = milliseconds_since(started_at);
+        let cpu = servers_cpu() - cpu_before + cpu_seconds(daemon.pid());
         let rows = self.spec.transactions * self.spec.rows;
-        let cost = Cost {
-            milliseconds: started_at.elapsed().as_secs_f64() * 1e3,
-            cpu_microseconds_per_row: (servers_cpu() - cpu_before + cpu_seconds(daemon.pid()))
-                * 1e6
-                / rows as f64,
-        };
+        let cost = Cost { milliseconds, cpu_microseconds_per_row: cpu * 1e6 / rows as f64 };
         daemon.stop()?;
 
         let counts =

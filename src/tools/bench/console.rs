@@ -5,7 +5,7 @@ use super::CommonArgs;
 use super::daemon::{Daemon, write};
 use super::process::memory_bytes;
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
-use super::wait::until;
+use super::wait::{milliseconds_since, until};
 use clap::Args;
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -60,9 +60,18 @@ const IDLE_SESSIONS: u32 = 500;
 struct Comparison {
     name: &'static str,
     baseline: &'static str,
-    times: [f64; 2],
+    measured_ms: f64,
+    baseline_ms: f64,
 }
 
+/// A session on each of the two systems that are compared.
+struct Clients {
+    console: Client,
+    postgres: Client,
+}
+
+/// Runs `untorn bench console`, and prints its results to `out`.
+///
 /// # Errors
 /// Fails if the server or the daemon fails, or if their query results differ.
 pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
@@ -81,40 +90,38 @@ pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::R
     let daemon = Daemon::start(NAME, &dir.path)?;
     let url = format!("postgres://bench@127.0.0.1:{port}/bench");
     until(async || Ok(connect(&url).await.is_ok())).await?;
-    let clients = [connect(&url).await?, connect(&server.url("postgres")).await?];
-    let last = format!("SELECT id FROM accounts WHERE id = {}", args.rows);
-    until(async || Ok(values(&clients[0], &last).await.is_ok_and(|found| !found.is_empty())))
-        .await?;
+    let clients = Clients {
+        console: connect(&url).await?,
+        postgres: connect(&server.url("postgres")).await?,
+    };
+    let last_row = format!("SELECT id FROM accounts WHERE id = {}", args.rows);
+    until(async || {
+        let found = values(&clients.console, &last_row).await;
+        Ok(found.is_ok_and(|found| !found.is_empty()))
+    })
+    .await?;
 
     let session_bytes = idle_session_bytes(&daemon, &url).await?;
-    print(
-        args,
-        &point_reads(args, &clients, "prepared point read, not cached", Protocol::Prepared).await?,
-        out,
-    )?;
-    print(
-        args,
-        &aggregate(1, &clients, "the first sum, of rows that are not cached", SUM).await?,
-        out,
-    )?;
+    let mut report = |comparison: Comparison| print(args, &comparison, out);
+
+    // These two measurements come first, because a scan fills the console's cache.
+    let name = "prepared point read, not cached";
+    report(point_reads(args, &clients, name, Protocol::Prepared).await?)?;
+    report(aggregate(1, &clients, "the first sum, of rows that are not cached", SUM).await?)?;
+
     for (name, query) in AGGREGATES {
-        print(args, &aggregate(args.turns, &clients, name, query).await?, out)?;
+        report(aggregate(args.turns, &clients, name, query).await?)?;
     }
-    for (name, protocol) in
-        [("prepared point read", Protocol::Prepared), ("point read", Protocol::Simple)]
-    {
-        print(args, &point_reads(args, &clients, name, protocol).await?, out)?;
-    }
+    report(point_reads(args, &clients, "prepared point read", Protocol::Prepared).await?)?;
+    report(point_reads(args, &clients, "point read", Protocol::Simple).await?)?;
+
     let update = "UPDATE accounts SET balance = balance + 1 WHERE id % 100 = 0; \
                   INSERT INTO rounds VALUES (-1)";
     source.run(update).await?;
-    wait_for_round(&clients[0], -1).await?;
-    print(
-        args,
-        &aggregate(1, &clients, "a sum after one row in a hundred has changed", SUM).await?,
-        out,
-    )?;
-    print(args, &replication(args, &source, &clients[0], &url).await?, out)?;
+    wait_for_round(&clients.console, -1).await?;
+    report(aggregate(1, &clients, "a sum after one row in a hundred has changed", SUM).await?)?;
+
+    report(replication(args, &source, &clients.console, &url).await?)?;
     match args.output.format {
         Format::Text => {
             writeln!(out, "memory per idle session: {:.1} KiB", session_bytes as f64 / 1024.0)
@@ -128,7 +135,7 @@ pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::R
 }
 
 fn print(args: &ConsoleArgs, point: &Comparison, out: &mut impl Write) -> io::Result<()> {
-    let Comparison { name, baseline, times: [measured, baseline_ms] } = *point;
+    let Comparison { name, baseline, measured_ms: measured, baseline_ms } = *point;
     let ratio = measured / baseline_ms;
     match args.output.format {
         Format::Text => writeln!(
@@ -152,9 +159,14 @@ fn print(args: &ConsoleArgs, point: &Comparison, out: &mut impl Write) -> io::Re
 
 async fn fill(source: &BenchSession, rows: u32) -> io::Result<()> {
     let tables = format!(
-        "CREATE TABLE accounts (id int8 PRIMARY KEY, owner text, branch int4, balance int8, price numeric);
-         INSERT INTO accounts SELECT n, 'owner ' || n, n % 100, n % 9973, n % 100000 * 0.01 FROM generate_series(1, {rows}) n;
-         CREATE TABLE rounds (id int4 PRIMARY KEY); CREATE PUBLICATION untorn FOR ALL TABLES"
+        "CREATE TABLE accounts (
+             id int8 PRIMARY KEY, owner text, branch int4, balance int8, price numeric
+         );
+         INSERT INTO accounts
+         SELECT n, 'owner ' || n, n % 100, n % 9973, n % 100000 * 0.01
+         FROM generate_series(1, {rows}) n;
+         CREATE TABLE rounds (id int4 PRIMARY KEY);
+         CREATE PUBLICATION untorn FOR ALL TABLES"
     );
     source.run(&tables).await?;
     source.run("VACUUM ANALYZE accounts").await.map(drop)
@@ -167,13 +179,14 @@ async fn connect(url: &str) -> io::Result<Client> {
     Ok(client)
 }
 
+/// Runs a query, and returns all values of all rows as text.
 async fn values(client: &Client, query: &str) -> io::Result<Vec<String>> {
-    let mut values = Vec::new();
-    for message in client
+    let messages = client
         .simple_query(query)
         .await
-        .map_err(|error| io::Error::other(format!("{query}: {error:?}")))?
-    {
+        .map_err(|error| io::Error::other(format!("{query}: {error:?}")))?;
+    let mut values = Vec::new();
+    for message in messages {
         if let SimpleQueryMessage::Row(row) = message {
             values.extend(
                 (0..row.len()).map(|column| row.get(column).unwrap_or_default().to_owned()),
@@ -183,27 +196,32 @@ async fn values(client: &Client, query: &str) -> io::Result<Vec<String>> {
     Ok(values)
 }
 
-fn milliseconds(since: Instant) -> f64 {
-    since.elapsed().as_secs_f64() * 1e3
-}
-
+/// Returns the fastest time of a query on each system. Fails if their results differ.
 async fn aggregate(
     turns: u32,
-    clients: &[Client; 2],
+    clients: &Clients,
     name: &'static str,
     query: &str,
 ) -> io::Result<Comparison> {
-    let mut times = [f64::MAX; 2];
-    let mut results = [Vec::new(), Vec::new()];
-    for side in (0..turns).flat_map(|_| [0, 1]) {
+    let mut measured_ms = f64::MAX;
+    let mut baseline_ms = f64::MAX;
+    let mut console_result = Vec::new();
+    let mut postgres_result = Vec::new();
+    for _ in 0..turns {
         let started_at = Instant::now();
-        results[side] = values(&clients[side], query).await?;
-        times[side] = times[side].min(milliseconds(started_at));
+        console_result = values(&clients.console, query).await?;
+        measured_ms = measured_ms.min(milliseconds_since(started_at));
+
+        let started_at = Instant::now();
+        postgres_result = values(&clients.postgres, query).await?;
+        baseline_ms = baseline_ms.min(milliseconds_since(started_at));
     }
-    if results[0] != results[1] {
+
+    if console_result != postgres_result {
+        let results = [console_result, postgres_result];
         return Err(io::Error::other(format!("{query}: the results differ: {results:?}")));
     }
-    Ok(Comparison { name, baseline: "PostgreSQL", times })
+    Ok(Comparison { name, baseline: "PostgreSQL", measured_ms, baseline_ms })
 }
 
 /// How a point read is sent.
@@ -213,29 +231,38 @@ enum Protocol {
     Simple,
 }
 
+/// Returns the time of a point read on each system, in that system's fastest turn.
 async fn point_reads(
     args: &ConsoleArgs,
-    clients: &[Client; 2],
+    clients: &Clients,
     name: &'static str,
     protocol: Protocol,
 ) -> io::Result<Comparison> {
-    let mut times = [f64::MAX; 2];
-    let reads = args.rows.min(10_000);
-    for side in (0..args.turns).flat_map(|_| [0, 1]) {
-        let query = "SELECT owner, balance FROM accounts WHERE id = ";
-        let prepared =
-            clients[side].prepare(&format!("{query}$1")).await.map_err(io::Error::other)?;
-        let started_at = Instant::now();
-        for id in (0..reads).map(|read| i64::from(read) * 7_919 % i64::from(args.rows) + 1) {
-            if protocol == Protocol::Prepared {
-                clients[side].query_one(&prepared, &[&id]).await.map_err(io::Error::other)?;
-            } else {
-                values(&clients[side], &format!("{query}{id}")).await?;
-            }
-        }
-        times[side] = times[side].min(milliseconds(started_at) / f64::from(reads));
+    let mut measured_ms = f64::MAX;
+    let mut baseline_ms = f64::MAX;
+    for _ in 0..args.turns {
+        measured_ms = measured_ms.min(mean_read_ms(&clients.console, args.rows, protocol).await?);
+        baseline_ms = baseline_ms.min(mean_read_ms(&clients.postgres, args.rows, protocol).await?);
     }
-    Ok(Comparison { name, baseline: "PostgreSQL", times })
+    Ok(Comparison { name, baseline: "PostgreSQL", measured_ms, baseline_ms })
+}
+
+async fn mean_read_ms(client: &Client, rows: u32, protocol: Protocol) -> io::Result<f64> {
+    let reads = rows.min(10_000);
+    let query = "SELECT owner, balance FROM accounts WHERE id = ";
+    let prepared = client.prepare(&format!("{query}$1")).await.map_err(io::Error::other)?;
+
+    let started_at = Instant::now();
+    for read in 0..reads {
+        // A prime stride spreads the reads over the table.
+        let id = i64::from(read) * 7_919 % i64::from(rows) + 1;
+        if protocol == Protocol::Prepared {
+            client.query_one(&prepared, &[&id]).await.map_err(io::Error::other)?;
+        } else {
+            values(client, &format!("{query}{id}")).await?;
+        }
+    }
+    Ok(milliseconds_since(started_at) / f64::from(reads))
 }
 
 async fn wait_for_round(watcher: &Client, round: i64) -> io::Result<()> {
@@ -252,14 +279,19 @@ async fn replication(
     watcher: &Client,
     url: &str,
 ) -> io::Result<Comparison> {
-    let mut times = [0.0; 2];
-    for (round, side) in
-        (0..args.turns as usize).flat_map(|turn| [turn % 2, 1 - turn % 2]).enumerate()
-    {
+    let mut measured_ms = 0.0;
+    let mut baseline_ms = 0.0;
+    for round in 0..2 * i64::from(args.turns) {
+        // Of two turns, the first begins with the endless query and the second ends with it.
+        let has_endless_query = matches!(round % 4, 0 | 3);
         let busy = connect(url).await?;
         let cancel = busy.cancel_token();
-        let endless =
-            (side == 0).then(|| tokio::spawn(async move { values(&busy, ENDLESS).await }));
+        let endless = if has_endless_query {
+            Some(tokio::spawn(async move { values(&busy, ENDLESS).await }))
+        } else {
+            drop(busy);
+            None
+        };
         tokio::time::sleep(Duration::from_millis(SQL_UNPACED_MS)).await;
         let half = args.rows / 2;
         source
@@ -269,8 +301,14 @@ async fn replication(
             ))
             .await?;
         let started_at = Instant::now();
-        wait_for_round(watcher, round as i64).await?;
-        times[side] += milliseconds(started_at) / f64::from(args.turns);
+        wait_for_round(watcher, round).await?;
+        let share_of_mean = milliseconds_since(started_at) / f64::from(args.turns);
+        if has_endless_query {
+            measured_ms += share_of_mean;
+        } else {
+            baseline_ms += share_of_mean;
+        }
+
         if let Some(endless) = endless {
             if endless.is_finished() {
                 return Err(io::Error::other(format!(
@@ -282,7 +320,12 @@ async fn replication(
             endless.await?.ok();
         }
     }
-    Ok(Comparison { name: "replication beside an endless query", baseline: "alone", times })
+    Ok(Comparison {
+        name: "replication beside an endless query",
+        baseline: "alone",
+        measured_ms,
+        baseline_ms,
+    })
 }
 
 async fn idle_session_bytes(daemon: &Daemon, url: &str) -> io::Result<u64> {

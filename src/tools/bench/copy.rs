@@ -44,6 +44,15 @@ pub struct CopyResult {
     pub memory_bytes: u64,
 }
 
+/// The parts of a [`CopyResult`] that are known before the daemon starts.
+#[derive(Clone, Copy)]
+struct Trial {
+    point: &'static str,
+    rows: u64,
+    baseline: &'static str,
+    baseline_seconds: f64,
+}
+
 /// The daemon under measurement.
 struct TimedDaemon {
     daemon: Daemon,
@@ -64,8 +73,7 @@ impl TimedDaemon {
     /// time.
     async fn until(
         &self,
-        (point, rows): (&'static str, u64),
-        (baseline, baseline_seconds): (&'static str, f64),
+        trial: Trial,
         is_done: impl Fn(&Status) -> bool,
     ) -> io::Result<CopyResult> {
         let mut client = None;
@@ -80,6 +88,7 @@ impl TimedDaemon {
         })
         .await?;
         let seconds = self.started_at.elapsed().as_secs_f64();
+        let Trial { point, rows, baseline, baseline_seconds } = trial;
         Ok(CopyResult {
             point,
             rows,
@@ -110,8 +119,13 @@ pub async fn copy(args: &CopyArgs, out: &mut (impl Write + Send)) -> io::Result<
 
     let dumped = dump(args, &source, dir).await?;
     let admin = write_embedded_config(NAME, &[source.url("postgres")], dir)?;
-    let measured =
-        initial_copy(&admin, dir, ("copy", args.rows), ("pg_dump | psql", dumped)).await?;
+    let trial = Trial {
+        point: "copy",
+        rows: args.rows,
+        baseline: "pg_dump | psql",
+        baseline_seconds: dumped,
+    };
+    let measured = initial_copy(&admin, dir, trial).await?;
     print(args, out, &measured)?;
     if let Some(shards) = args.shards {
         print(args, out, &copy_shards(args, &dir.join("shards"), shards, measured.seconds).await?)?;
@@ -127,16 +141,21 @@ pub async fn copy(args: &CopyArgs, out: &mut (impl Write + Send)) -> io::Result<
     let received = receive(args, &source, dir, &end).await?;
     let end = end.parse::<Position>().map_err(io::Error::other)?.gauge();
     let mut timed = TimedDaemon::start(&admin, dir)?;
-    let baseline = ("pg_recvlogical", received);
+    let trial = |point| Trial {
+        point,
+        rows: args.changes,
+        baseline: "pg_recvlogical",
+        baseline_seconds: received,
+    };
     let is_staged =
         |status: &Status| status.streams.iter().all(|stream| stream.durable.gauge() >= end);
-    let staged = timed.until(("stage", args.changes), baseline, is_staged).await?;
+    let staged = timed.until(trial("stage"), is_staged).await?;
     let is_visible = |status: &Status| {
         let counts = &status.transactions;
         is_staged(status)
             && counts.pending + counts.waiting_to_commit + counts.committed_not_applied == 0
     };
-    let visible = timed.until(("show", args.changes), baseline, is_visible).await?;
+    let visible = timed.until(trial("show"), is_visible).await?;
     timed.verify()?;
     print(args, out, &staged)?;
     print(args, out, &visible)?;
@@ -147,7 +166,7 @@ pub async fn copy(args: &CopyArgs, out: &mut (impl Write + Send)) -> io::Result<
 async fn start_with_rows(args: &CopyArgs, dir: &Path, condition: &str) -> io::Result<BenchServer> {
     let server = BenchServer::start(&args.pg_bin, dir, &PUBLISHER_SETTINGS).await?;
     let session = server.connect("postgres").await?;
-    // About 110 bytes a row.
+    // A row has about 110 bytes.
     session
         .run("CREATE TABLE items (id int8 PRIMARY KEY, n int8, body text, changed timestamptz)")
         .await?;
@@ -158,19 +177,15 @@ async fn start_with_rows(args: &CopyArgs, dir: &Path, condition: &str) -> io::Re
     Ok(server)
 }
 
-async fn initial_copy(
-    admin: &str,
-    dir: &Path,
-    point: (&'static str, u64),
-    baseline: (&'static str, f64),
-) -> io::Result<CopyResult> {
+async fn initial_copy(admin: &str, dir: &Path, trial: Trial) -> io::Result<CopyResult> {
     let mut timed = TimedDaemon::start(admin, dir)?;
     let copied = |status: &Status| {
         status.ready && status.streams.iter().all(|s| s.copy.state == CopyPhase::Done)
     };
-    let measured = timed.until(point, baseline, copied).await?;
+    let measured = timed.until(trial, copied).await?;
     timed.verify()?;
-    timed.daemon.stop().map(|()| measured)
+    timed.daemon.stop()?;
+    Ok(measured)
 }
 
 /// Copies the same rows from several servers, across which they are distributed by hash.
@@ -187,15 +202,22 @@ async fn copy_shards(
     }
     let urls: Vec<String> = servers.iter().map(|server| server.url("postgres")).collect();
     let admin = write_embedded_config(NAME, &urls, dir)?;
-    initial_copy(&admin, dir, ("shards", args.rows), ("one server", one_server)).await
+    let trial = Trial {
+        point: "shards",
+        rows: args.rows,
+        baseline: "one server",
+        baseline_seconds: one_server,
+    };
+    initial_copy(&admin, dir, trial).await
 }
 
 /// Returns the SQL that inserts the rows numbered `from` through `to`.
 fn insert(from: &str, to: &str) -> String {
     format!(
-        "INSERT INTO items SELECT s, s::int8 * 7919 % 1000003, md5(s::text) || md5((s + \
-         1)::text), timestamptz '2026-01-01 00:00:00Z' + s * interval '1 ms' FROM \
-         generate_series({from}, {to}) s"
+        "INSERT INTO items
+         SELECT s, s::int8 * 7919 % 1000003, md5(s::text) || md5((s + 1)::text),
+                timestamptz '2026-01-01 00:00:00Z' + s * interval '1 ms'
+         FROM generate_series({from}, {to}) s"
     )
 }
 
@@ -248,6 +270,7 @@ async fn dump(args: &CopyArgs, source: &BenchServer, dir: &Path) -> io::Result<f
     if !dump.wait()?.success() {
         return Err(io::Error::other("pg_dump failed"));
     }
+
     let seconds = started_at.elapsed().as_secs_f64();
     let count = target.connect("postgres").await?.run("SELECT count(*) FROM items").await?;
     if count != Some(args.rows.to_string()) {

@@ -8,7 +8,8 @@ use untorn_harness::init::{Init, with_keys};
 use untorn_harness::ports::free_port;
 use untorn_harness::process::Process;
 
-/// Returns a command for the program under test: the one that `UNTORN_PROGRAM` names, or else this one.
+/// Returns a command for the program under test: the one that `UNTORN_PROGRAM` names, or else this
+/// one.
 pub(super) fn program() -> io::Result<Command> {
     match std::env::var_os("UNTORN_PROGRAM") {
         Some(path) => Ok(Command::new(path)),
@@ -50,7 +51,8 @@ impl<'a> Installation<'a> {
             replica: Some(self.replica.url(self.name)),
             options: &[&["--prefix", self.name], self.options].concat(),
         };
-        Ok(with_keys(&init.run(dir)?.checked()?, "replica", self.replica_keys))
+        let sections = init.run(dir)?.checked()?;
+        Ok(with_keys(&sections, "replica", self.replica_keys))
     }
 
     /// Sets the servers up, writes the configuration, and returns its admin address.
@@ -76,16 +78,19 @@ pub(super) fn write(
     replica: &str,
     dir: &Path,
 ) -> io::Result<String> {
-    let tablets = sources.iter().enumerate().map(|(index, source)| {
+    let mut tablets = String::new();
+    for (index, source) in sources.iter().enumerate() {
+        // The sources may be databases of one server, where slot names must be unique.
         let slot =
             if sources.len() > 1 { format!("{database}_{index}") } else { database.to_owned() };
-        format!(
-            "[[source.tablets]]\nname = \"source-{index}\"\nurl = {:?}\npublication = \
-             \"untorn\"\nslot = {slot:?}\n",
-            source
-        )
-    });
-    let tablets: String = tablets.collect();
+        tablets += &format!(
+            "[[source.tablets]]\n\
+             name = \"source-{index}\"\n\
+             url = {source:?}\n\
+             publication = \"untorn\"\n\
+             slot = {slot:?}\n"
+        );
+    }
     let sections = format!("[source]\nkind = 'postgres'\n{tablets}[replica]\nkind = {replica}");
     write_sections(database, &sections, dir)
 }

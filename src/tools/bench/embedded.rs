@@ -65,21 +65,6 @@ pub async fn embedded(
     spawn: impl Fn(Worker) -> io::Result<()>,
 ) -> io::Result<()> {
     let dir = args.output.scratch_dir("embedded");
-    let rows = args.transactions * TABLETS_PER_TRANSACTION;
-    let base = BacklogSpec {
-        tablets: 4,
-        waiting: 0,
-        transactions: args.transactions,
-        rows: TABLETS_PER_TRANSACTION,
-    };
-    let tablets = args
-        .tablets
-        .iter()
-        .map(|&tablets| ("tablets", BacklogSpec { tablets: tablets.into(), ..base }));
-    let waiting = args.waiting.iter().map(|&waiting| ("waiting", BacklogSpec { waiting, ..base }));
-    let row_counts = args.rows.iter().map(|&per_txn| {
-        ("rows", BacklogSpec { rows: per_txn, transactions: (rows / per_txn).max(1), ..base })
-    });
     if args.output.format == Format::Text {
         writeln!(
             out,
@@ -87,7 +72,8 @@ pub async fn embedded(
              store       MiB"
         )?;
     }
-    for (index, (curve, spec)) in tablets.chain(waiting).chain(row_counts).enumerate() {
+
+    for (index, (curve, spec)) in workloads(args).into_iter().enumerate() {
         let point = dir.path.join(index.to_string());
         let store = write_directly(spec, &point.join("bare"))?;
         let seconds = replicate(spec, &point.join("untorn"), &spawn).await?;
@@ -127,11 +113,34 @@ pub async fn embedded(
     Ok(())
 }
 
+/// Returns the workloads to measure, each with the name of its curve. A curve varies one parameter.
+fn workloads(args: &EmbeddedArgs) -> Vec<(&'static str, BacklogSpec)> {
+    let base = BacklogSpec {
+        tablets: 4,
+        waiting: 0,
+        transactions: args.transactions,
+        rows: TABLETS_PER_TRANSACTION,
+    };
+    let mut workloads = Vec::new();
+    for &tablets in &args.tablets {
+        workloads.push(("tablets", BacklogSpec { tablets: tablets.into(), ..base }));
+    }
+    for &waiting in &args.waiting {
+        workloads.push(("waiting", BacklogSpec { waiting, ..base }));
+    }
+    for &rows in &args.rows {
+        // Larger transactions are fewer, so that the total number of rows stays the same.
+        let transactions = (base.transactions * base.rows / rows).max(1);
+        workloads.push(("rows", BacklogSpec { rows, transactions, ..base }));
+    }
+    workloads
+}
+
 /// Returns the seconds needed to write the rows directly to the store: one atomic batch per
 /// transaction, one sync per group.
 fn write_directly(spec: BacklogSpec, dir: &Path) -> io::Result<f64> {
     std::fs::create_dir_all(dir)?;
-    // Configured like the tablets' store, which also syncs only on explicit request.
+    // The store is configured like the tablets' store, which also syncs only on explicit request.
     let database = open_database(dir).map_err(io::Error::other)?;
     let memtable_bytes = memtable_bytes(REPLICA_TABLETS.into());
     let options = |index: u16| keyspace_options(index.into(), memtable_bytes);
@@ -139,6 +148,9 @@ fn write_directly(spec: BacklogSpec, dir: &Path) -> io::Result<f64> {
     let spaces =
         (0..REPLICA_TABLETS).map(space).collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
     let value = [b'x'; VALUE_BYTES];
+    // A group has the same number of rows, whatever the transaction size.
+    let group_size = (TRANSACTIONS_PER_SYNC * TABLETS_PER_TRANSACTION / spec.rows).max(1);
+
     let started_at = Instant::now();
     for n in 0..spec.transactions {
         let mut batch = database.batch();
@@ -146,10 +158,7 @@ fn write_directly(spec: BacklogSpec, dir: &Path) -> io::Result<f64> {
             batch.insert(space, key, value);
         }
         batch.commit().map_err(io::Error::other)?;
-        // A group has the same number of rows, whatever the transaction size.
-        if n % (TRANSACTIONS_PER_SYNC * TABLETS_PER_TRANSACTION / spec.rows).max(1) == 0
-            || n + 1 == spec.transactions
-        {
+        if n % group_size == 0 || n + 1 == spec.transactions {
             database.persist(PersistMode::SyncData).map_err(io::Error::other)?;
         }
     }
@@ -166,6 +175,7 @@ pub(super) async fn replicate(
         let replica = Pipeline::start(plan, spawn).await.map_err(io::Error::other)?;
         let drained = async {
             let exited = || io::Error::other("the replica exited unexpectedly");
+            // The waiting transactions are read before the clock starts.
             replica.safe_above(BacklogSpec::begin().previous()).await.ok_or_else(exited)?;
             let started_at = Instant::now();
             backlog.open();

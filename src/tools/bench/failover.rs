@@ -1,4 +1,5 @@
-//! Measures at a client how long it cannot write: in a switchover, in the one back, and when the primary then dies.
+//! Measures how long a client cannot write during a switchover, during the switchover back, and
+//! during a promotion after the primary has died.
 
 use super::CommonArgs;
 use super::daemon::{Daemon, Installation, config_file, program};
@@ -21,7 +22,12 @@ pub struct FailoverArgs {
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
     pub pg_bin: PathBuf,
     /// Number of tables, each with a sequence
-    #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 30,
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
     pub tables: u32,
     /// Working directory and output format.
     #[command(flatten)]
@@ -41,6 +47,7 @@ struct Application {
 }
 
 impl Application {
+    /// Commits transactions forever, and moves to the other server after every error.
     async fn write(&self) {
         let mut written_at = Instant::now();
         for url in self.urls.iter().cycle() {
@@ -76,7 +83,7 @@ impl Application {
     ) -> io::Result<Duration> {
         let measure = async {
             self.next_commit().await?;
-            self.longest_pause.take();
+            self.longest_pause.set(Duration::ZERO);
             event.await?;
             self.next_commit().await
         };
@@ -88,6 +95,7 @@ impl Application {
     }
 }
 
+/// Runs an untorn command on another thread, so that the application continues meanwhile.
 async fn untorn(dir: &Path, arguments: &[&str]) -> io::Result<()> {
     let mut command = program()?;
     command.args(arguments).arg("--config").arg(config_file(NAME, dir));
@@ -96,13 +104,23 @@ async fn untorn(dir: &Path, arguments: &[&str]) -> io::Result<()> {
 
 async fn create_tables(server: &BenchServer, count: u32) -> io::Result<()> {
     let sql = server.connect("postgres").await?;
-    sql.run("CREATE ROLE app LOGIN; ALTER DATABASE postgres OWNER TO app; SET ROLE app; SET synchronous_commit = off").await?;
+    let become_owner = "
+        CREATE ROLE app LOGIN;
+        ALTER DATABASE postgres OWNER TO app;
+        SET ROLE app;
+        SET synchronous_commit = off";
+    sql.run(become_owner).await?;
     for number in 1..=count {
-        sql.run(&format!("CREATE TABLE t{number} (id bigserial PRIMARY KEY); INSERT INTO t{number} DEFAULT VALUES")).await?;
+        let create = format!(
+            "CREATE TABLE t{number} (id bigserial PRIMARY KEY);
+             INSERT INTO t{number} DEFAULT VALUES"
+        );
+        sql.run(&create).await?;
     }
     Ok(())
 }
 
+/// Returns the baseline: the time that one commit takes to become visible at the replica.
 async fn commit_delay(primary: &BenchServer, replica: &BenchServer) -> io::Result<Duration> {
     let reader = replica.connect(NAME).await?;
     primary.connect("postgres").await?.run(ORDER).await?;
@@ -111,6 +129,8 @@ async fn commit_delay(primary: &BenchServer, replica: &BenchServer) -> io::Resul
     Ok(written_at.elapsed())
 }
 
+/// Runs `untorn bench failover`, and prints its results to `out`.
+///
 /// # Errors
 /// Fails if a server or a command fails, or if a switchover loses a commit.
 pub async fn failover(args: &FailoverArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
@@ -127,19 +147,22 @@ pub async fn failover(args: &FailoverArgs, out: &mut (impl Write + Send)) -> io:
     untorn(dir, &["status", "--wait"]).await?;
     let baseline = commit_delay(&primary[0], &replica).await?;
 
-    let urls = [(primary[0].port, "postgres"), (replica.port, NAME)]
-        .map(|(port, database)| format!("postgres://app@127.0.0.1:{port}/{database}"));
+    let urls = [
+        format!("postgres://app@127.0.0.1:{}/postgres", primary[0].port),
+        format!("postgres://app@127.0.0.1:{}/{NAME}", replica.port),
+    ];
+    // `t1` already has two rows: one from its creation, and one from the baseline.
     let application = Application { urls, commits: Cell::new(2), longest_pause: Cell::default() };
     let mut pauses = Vec::new();
     for name in ["switchover", "switchback"] {
-        pauses.push((
-            name,
-            application.pause_during(untorn(dir, &["switchover", "--lock-out"])).await?,
-        ));
+        let switchover = untorn(dir, &["switchover", "--lock-out"]);
+        pauses.push((name, application.pause_during(switchover).await?));
     }
+
     let has_all = format!("SELECT count(*) >= {} FROM t1", application.commits.get());
     until_true(&replica.connect(NAME).await?, &has_all).await?;
     let disaster = async {
+        // Dropping the server shuts it down immediately.
         drop(primary);
         untorn(dir, &["promote", "--accept-loss"]).await
     };

@@ -1,11 +1,11 @@
-//! Measures what untorn costs the application: the time of the event triggers, and the longest waits for
-//! its locks at a source and at the replica.
+//! Measures what untorn costs the application: the time of the event triggers, and the longest
+//! waits for its locks at a source and at the replica.
 
 use super::CommonArgs;
 use super::daemon::{Daemon, Installation, program, write_sections};
-use super::report::ratio_printer;
+use super::report::Ratio;
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
-use super::wait::{POLL_INTERVAL, percentile, until_true};
+use super::wait::{POLL_INTERVAL, median, until_true};
 use clap::Args;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,12 @@ pub struct ImpactArgs {
     #[arg(long, value_name = "N", default_value_t = 3000)]
     pub tables: u32,
     /// Migrations during a copy, and seconds for which the replica is read
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10,
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
     pub turns: u32,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
@@ -30,7 +35,7 @@ pub struct ImpactArgs {
 }
 
 const NAME: &str = "impact";
-/// They leave nothing behind, and so can be repeated.
+/// The statements that are timed. They drop what they create, so they can be repeated.
 const STATEMENTS: [&str; 9] = [
     "CREATE TABLE keyed (id int PRIMARY KEY)",
     "ALTER TABLE keyed ADD n int",
@@ -48,21 +53,45 @@ const TABLES: &str = "
     CREATE TABLE items (id int PRIMARY KEY, body text);
     INSERT INTO items SELECT n, repeat(md5(n::text), 30) FROM generate_series(1, 40000) n";
 const COPY_RATE: &str = "copy_rate = '4MiB'";
-const IS_COPYING: &str = "SELECT EXISTS (SELECT FROM pg_stat_progress_copy JOIN pg_locks USING (pid) WHERE relation = 'items'::regclass)";
+const IS_COPYING: &str = "
+    SELECT EXISTS (
+        SELECT FROM pg_stat_progress_copy JOIN pg_locks USING (pid)
+        WHERE relation = 'items'::regclass
+    )";
+/// A migration of two tables, of which a long report at the replica has locked the second.
+const BLOCKED_MIGRATION: &str = "
+    ALTER TABLE customers ADD n int DEFAULT 1;
+    ALTER TABLE orders ADD n int DEFAULT 1;
+    INSERT INTO orders VALUES (1)";
 
+/// The milliseconds of each run of one statement.
+#[derive(Default)]
+struct StatementTimes {
+    with_untorn: Vec<f64>,
+    without_untorn: Vec<f64>,
+}
+
+/// Runs `untorn bench impact`, and prints its results to `out`.
+///
 /// # Errors
 /// Fails if a server or the daemon fails.
 pub async fn impact(args: &ImpactArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let mut report = ratio_printer(args.output.format, out);
+    let mut report = |ratio: Ratio<'_>| ratio.print(args.output.format, out);
     let dir = args.output.scratch_dir(NAME);
     // Syncs would hide the differences.
     let settings = [&PUBLISHER_SETTINGS[..], &["fsync=off"]].concat();
     let start =
         async |name: &str| BenchServer::start(&args.pg_bin, &dir.path.join(name), &settings).await;
     let sources = [start("source").await?];
-    let medians = statement_times(args, &sources[0], &dir.path).await?;
-    for (statement, [with, without]) in STATEMENTS.iter().zip(medians) {
-        report(statement, with, "without untorn", without, "ms")?;
+    let all_times = statement_times(args, &sources[0], &dir.path).await?;
+    for (statement, mut times) in STATEMENTS.iter().zip(all_times) {
+        report(Ratio {
+            name: statement,
+            value: median(&mut times.with_untorn),
+            baseline_name: "without untorn",
+            baseline: median(&mut times.without_untorn),
+            unit: "ms",
+        })?;
     }
 
     let replica_server = start("replica").await?;
@@ -73,20 +102,30 @@ pub async fn impact(args: &ImpactArgs, out: &mut (impl Write + Send)) -> io::Res
     let alone = longest_migration(&source, "SELECT true", args.turns).await?;
     let _daemon = Daemon::start(NAME, &dir.path)?;
     let during_copy = longest_migration(&source, IS_COPYING, args.turns).await?;
-    report("longest migration during a copy", during_copy, "without one", alone, "ms")?;
+    report(Ratio {
+        name: "longest migration during a copy",
+        value: during_copy,
+        baseline_name: "without one",
+        baseline: alone,
+        unit: "ms",
+    })?;
 
     let replica = replica_server.connect(NAME).await?;
     until_true(&replica, "SELECT EXISTS (TABLE items)").await?;
     let long_report = replica_server.connect(NAME).await?;
     long_report.run("BEGIN; TABLE orders").await?;
     let undisturbed = longest_read(&replica, args.turns).await?;
-    source
-        .run("ALTER TABLE customers ADD n int DEFAULT 1; ALTER TABLE orders ADD n int DEFAULT 1; INSERT INTO orders VALUES (1)")
-        .await?;
+    source.run(BLOCKED_MIGRATION).await?;
     let blocked = longest_read(&replica, args.turns).await?;
     long_report.run("COMMIT").await?;
     until_true(&replica, "SELECT EXISTS (TABLE orders)").await?;
-    report("longest read while a report blocks a migration", blocked, "before", undisturbed, "ms")
+    report(Ratio {
+        name: "longest read while a report blocks a migration",
+        value: blocked,
+        baseline_name: "before",
+        baseline: undisturbed,
+        unit: "ms",
+    })
 }
 
 async fn milliseconds(session: &BenchSession, statement: &str) -> io::Result<f64> {
@@ -95,40 +134,46 @@ async fn milliseconds(session: &BenchSession, statement: &str) -> io::Result<f64
     Ok(started_at.elapsed().as_secs_f64() * 1e3)
 }
 
-/// Returns the median time of each of the [`STATEMENTS`] in a database with `untorn init`, and in one without.
+/// Creates a database with this many tables, and connects to it.
+async fn create_database(
+    server: &BenchServer,
+    name: &str,
+    tables: u32,
+) -> io::Result<BenchSession> {
+    server.connect("postgres").await?.run(&format!("CREATE DATABASE {name}")).await?;
+    let session = server.connect(name).await?;
+    for table in 0..tables {
+        let create = format!("CREATE TABLE other_{table} (id serial PRIMARY KEY, body text)");
+        session.run(&create).await?;
+    }
+    Ok(session)
+}
+
+/// Times each of the [`STATEMENTS`] in two equal databases, one of which `untorn init` has set up.
 async fn statement_times(
     args: &ImpactArgs,
     server: &BenchServer,
     dir: &Path,
-) -> io::Result<Vec<[f64; 2]>> {
-    let mut sessions = Vec::new();
-    for database in ["published", "twin"] {
-        server.connect("postgres").await?.run(&format!("CREATE DATABASE {database}")).await?;
-        let session = server.connect(database).await?;
-        for table in 0..args.tables {
-            session
-                .run(&format!("CREATE TABLE other_{table} (id serial PRIMARY KEY, body text)"))
-                .await?;
-        }
-        sessions.push(session);
-    }
+) -> io::Result<Vec<StatementTimes>> {
+    let published = create_database(server, "published", args.tables).await?;
+    let twin = create_database(server, "twin", args.tables).await?;
     let sources = vec![server.url("published")];
     Init { program: program()?, pg_bin: &args.pg_bin, sources, replica: None, options: &[] }
         .run(dir)?
         .checked()?;
 
-    let mut samples = STATEMENTS.map(|_| [Vec::new(), Vec::new()]);
+    let mut all_times: Vec<_> = STATEMENTS.iter().map(|_| StatementTimes::default()).collect();
     for _ in 0..10 * args.turns {
-        for (statement, samples) in STATEMENTS.iter().zip(&mut samples) {
-            for (session, samples) in sessions.iter().zip(samples) {
-                samples.push(milliseconds(session, statement).await?);
-            }
+        for (statement, times) in STATEMENTS.iter().zip(&mut all_times) {
+            times.with_untorn.push(milliseconds(&published, statement).await?);
+            times.without_untorn.push(milliseconds(&twin, statement).await?);
         }
     }
-    Ok(samples.map(|both| both.map(|mut samples| percentile(&mut samples, 0.5))).into())
+    Ok(all_times)
 }
 
-/// Runs an instant migration whenever a condition holds.
+/// Runs an instant migration `turns` times, each time as soon as the query `condition` returns
+/// true. Returns the milliseconds of the slowest.
 async fn longest_migration(source: &BenchSession, condition: &str, turns: u32) -> io::Result<f64> {
     let mut longest = 0.0;
     for _ in 0..turns {
@@ -139,6 +184,7 @@ async fn longest_migration(source: &BenchSession, condition: &str, turns: u32) -
     Ok(longest)
 }
 
+/// Reads the migrated tables for this many seconds, and returns the slowest read's milliseconds.
 async fn longest_read(replica: &BenchSession, seconds: u32) -> io::Result<f64> {
     let started_at = Instant::now();
     let mut longest = 0.0;

@@ -26,7 +26,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 /// rate. The competitor must be running.
 ///
 /// # Errors
-/// Fails if a server fails or timed out waiting for a commit to become visible.
+/// Fails if a server fails, or if a commit does not become visible in time.
 pub async fn measure(
     competitor: &'static str,
     source: &BenchServer,
@@ -77,10 +77,12 @@ pub(super) async fn delays(
             let id = commit(source).await?;
             committed.send((id, Instant::now())).await.map_err(io::Error::other)?;
         }
+        // Closing the channel lets `watch` return after the last commit.
         drop(committed);
         Ok::<_, io::Error>(())
     };
-    Ok(tokio::try_join!(watch(replica, commits), writing)?.0)
+    let (millis, ()) = tokio::try_join!(watch(replica, commits), writing)?;
+    Ok(millis)
 }
 
 /// Returns, for each commit, the milliseconds from its acknowledgment until a poll of the replica

@@ -1,14 +1,14 @@
-//! Puts distance between a server and its clients.
+//! Simulates network latency between a server and its clients, for the `--distance` options.
 
 use super::server::BenchServer;
 use std::io;
 use std::time::Duration;
 use untorn_harness::proxy::{Fault, Proxy};
 
-/// A way to a server with a round-trip time. Dropping it closes its connections.
+/// A network path to a server with a given round-trip time. Dropping it closes its connections.
 pub(super) struct Line {
     server_port: u16,
-    /// `None` without distance, because a proxy costs time of its own.
+    /// There is no proxy if the round-trip time is zero, because a proxy itself adds latency.
     proxy: Option<Proxy>,
 }
 

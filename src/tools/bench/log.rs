@@ -2,6 +2,7 @@
 //! engine's fencing needs, sent by the same client with the same payload. A plain durable write
 //! shows the cost of the fencing itself.
 
+use super::wait::percentile;
 use bytes::Bytes;
 use clap::Args;
 use rand::rngs::SmallRng;
@@ -62,6 +63,8 @@ struct LogResult {
     times_plain: f64,
 }
 
+/// Runs `untorn bench log`, and prints its results to `out`.
+///
 /// # Errors
 /// Fails if a server fails or the configured log already exists.
 pub async fn log(args: &LogBenchArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
@@ -77,10 +80,11 @@ pub async fn log(args: &LogBenchArgs, out: &mut (impl Write + Send)) -> io::Resu
         for &grouped in &args.grouped {
             let mut seconds =
                 bench.measure(grouped, args.appends).await.map_err(io::Error::other)?;
-            let [all, floor, plain] = [&seconds.appends, &seconds.floor, &seconds.plain]
-                .map(|samples| samples.iter().sum::<f64>());
-            let [p50_ms, p99_ms] = [0.5, 0.99]
-                .map(|fraction| super::wait::percentile(&mut seconds.appends, fraction) * 1e3);
+            let all: f64 = seconds.appends.iter().sum();
+            let floor: f64 = seconds.floor.iter().sum();
+            let plain: f64 = seconds.plain.iter().sum();
+            let p50_ms = percentile(&mut seconds.appends, 0.5) * 1e3;
+            let p99_ms = percentile(&mut seconds.appends, 0.99) * 1e3;
             let rate = seconds.appends.len() as f64 * f64::from(grouped) / all;
             let times_floor = all / floor;
             let times_plain = all / plain;
@@ -110,11 +114,10 @@ pub async fn log(args: &LogBenchArgs, out: &mut (impl Write + Send)) -> io::Resu
 fn shared_config(file: &Path) -> io::Result<SharedConfig> {
     let mut vars = process_vars();
     vars.insert("UNTORN__DATA_DIR".into(), "unused".into());
-    match Configuration::load(file, &vars)
+    let daemon = Configuration::load(file, &vars)
         .and_then(Configuration::daemon)
-        .map_err(io::Error::other)?
-        .leader
-    {
+        .map_err(io::Error::other)?;
+    match daemon.leader {
         LeaderConfig::InProcess { log: EngineConfig::Shared(config), .. } => Ok(*config),
         _ => Err(io::Error::other(format!(
             "{} does not configure a transaction log on a server; `cargo bench --bench txn_log` \
@@ -166,31 +169,35 @@ impl LogBench {
             .collect();
         let mut seconds = Durations::default();
         while seconds.appends.len() < appends as usize {
-            for (kind, samples) in [
-                (WriteKind::Append, &mut seconds.appends),
-                (WriteKind::Floor, &mut seconds.floor),
-                (WriteKind::Plain, &mut seconds.plain),
-            ] {
-                self.floor.catch_up().await?;
-                for _ in 0..WRITES_PER_TURN {
-                    self.last.0 += u64::from(kind != WriteKind::Plain);
-                    let started_at = Instant::now();
-                    match kind {
-                        WriteKind::Append => {
-                            self.log.append(self.last, self.epoch, entry.clone()).await.map(drop)?
-                        }
-                        WriteKind::Floor => {
-                            self.floor.fenced_write(self.last, entry.clone()).await?
-                        }
-                        WriteKind::Plain => self.floor.plain_write(entry.clone()).await?,
-                    }
-                    samples.push(started_at.elapsed().as_secs_f64());
-                }
-            }
-            self.log
-                .write_snapshot(self.epoch, Snapshot { position: self.last, state: entry.clone() })
-                .await?;
+            seconds.appends.extend(self.turn(WriteKind::Append, &entry).await?);
+            seconds.floor.extend(self.turn(WriteKind::Floor, &entry).await?);
+            seconds.plain.extend(self.turn(WriteKind::Plain, &entry).await?);
+
+            let snapshot = Snapshot { position: self.last, state: entry.clone() };
+            self.log.write_snapshot(self.epoch, snapshot).await?;
             self.log.trim(self.epoch, self.last).await?;
+        }
+        Ok(seconds)
+    }
+
+    /// Writes `entry` repeatedly in one way, and returns the seconds of each write.
+    async fn turn(&mut self, kind: WriteKind, entry: &Bytes) -> Result<Vec<f64>, LogError> {
+        self.floor.catch_up().await?;
+        let mut seconds = Vec::new();
+        for _ in 0..WRITES_PER_TURN {
+            // A plain write takes no position in the log.
+            if kind != WriteKind::Plain {
+                self.last = self.last.next();
+            }
+            let started_at = Instant::now();
+            match kind {
+                WriteKind::Append => {
+                    self.log.append(self.last, self.epoch, entry.clone()).await?;
+                }
+                WriteKind::Floor => self.floor.fenced_write(self.last, entry.clone()).await?,
+                WriteKind::Plain => self.floor.plain_write(entry.clone()).await?,
+            }
+            seconds.push(started_at.elapsed().as_secs_f64());
         }
         Ok(seconds)
     }

@@ -8,7 +8,7 @@ use super::wait::until_true;
 use super::workload::{INITIAL_ROWS, TABLES, UPDATE, initial_rows};
 use clap::Args;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Instant;
 use untorn_daemon::admin::Format;
 
@@ -50,18 +50,30 @@ pub struct MarkersArgs {
 
 const NAME: &str = "markers";
 
+/// Whether each part of a transfer emits a marker.
+#[derive(Clone, Copy)]
+enum Parts {
+    Unmarked,
+    Marked,
+}
+
+/// Runs `untorn bench markers`, and prints its results to `out`.
+///
 /// # Errors
 /// Fails if a server or the daemon fails.
 pub async fn markers(args: &MarkersArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     for &part_rows in &args.part_rows {
-        let mut best = [f64::MAX; 2];
-        for turn in 0..args.turns * 2 {
-            let dir = args.output.scratch_dir("markers");
-            let best = &mut best[turn as usize % 2];
-            *best = best.min(drain(args, part_rows, turn % 2 == 1, &dir.path).await?);
+        let mut plain_seconds = f64::MAX;
+        let mut marked_seconds = f64::MAX;
+        for _ in 0..args.turns {
+            plain_seconds = plain_seconds.min(drain(args, part_rows, Parts::Unmarked).await?);
+            marked_seconds = marked_seconds.min(drain(args, part_rows, Parts::Marked).await?);
         }
-        let [plain, marked] =
-            best.map(|seconds| (2 * (args.rows / part_rows * part_rows)) as f64 / seconds);
+
+        let transfers = args.rows / part_rows;
+        let rows = (2 * transfers * part_rows) as f64;
+        let plain = rows / plain_seconds;
+        let marked = rows / marked_seconds;
         let times = marked / plain;
         match args.output.format {
             Format::Text => writeln!(
@@ -85,7 +97,9 @@ pub async fn markers(args: &MarkersArgs, out: &mut (impl Write + Send)) -> io::R
 
 /// Returns the seconds needed to drain one backlog into a PostgreSQL replica, on newly created
 /// servers.
-async fn drain(args: &MarkersArgs, part_rows: u64, is_marked: bool, dir: &Path) -> io::Result<f64> {
+async fn drain(args: &MarkersArgs, part_rows: u64, parts: Parts) -> io::Result<f64> {
+    let scratch = args.output.scratch_dir(NAME);
+    let dir = &scratch.path;
     let start = async |name: &str| {
         BenchServer::start(&args.pg_bin, &dir.join(name), &PUBLISHER_SETTINGS).await
     };
@@ -95,6 +109,7 @@ async fn drain(args: &MarkersArgs, part_rows: u64, is_marked: bool, dir: &Path) 
     for (source, ids) in sources.iter().zip(["s % 2 = 0", "s % 2 = 1"]) {
         source.run(&format!("{TABLES}; {} WHERE {ids}", initial_rows())).await?;
     }
+
     let installation = Installation {
         replica_keys: "release = 'atomic'",
         ..Installation::new(NAME, &servers, &replica)
@@ -104,12 +119,15 @@ async fn drain(args: &MarkersArgs, part_rows: u64, is_marked: bool, dir: &Path) 
     let mut daemon = Daemon::start(NAME, dir)?;
     until_true(&at_replica, "SELECT count(*) > 0 FROM race").await?;
     daemon.stop()?;
+
+    // The daemon is stopped, so the transfers accumulate as a backlog.
     let transfers = args.rows / part_rows;
     for (server, source) in (0..).zip(&sources) {
         source.run("SET synchronous_commit = off").await?;
-        source.run(&workload(server, transfers, part_rows, is_marked)).await?;
+        source.run(&workload(server, transfers, part_rows, parts)).await?;
         source.run("CHECKPOINT").await?;
     }
+
     let started_at = Instant::now();
     let _daemon = Daemon::start(NAME, dir)?;
     until_true(&at_replica, "SELECT count(*) = 2 FROM over").await?;
@@ -119,17 +137,27 @@ async fn drain(args: &MarkersArgs, part_rows: u64, is_marked: bool, dir: &Path) 
 }
 
 /// Returns the SQL for one server's parts of all transfers, followed by a row that marks the end.
-fn workload(server: u64, transfers: u64, part_rows: u64, is_marked: bool) -> String {
+fn workload(server: u64, transfers: u64, part_rows: u64, parts: Parts) -> String {
     let rows = INITIAL_ROWS / 2;
     let part = server + 1;
-    let marker = format!(
-        "PERFORM pg_logical_emit_message(true, 'untorn.part', json_build_object('id', \
-         'transfer-' || t, 'part', {part}, 'of', 2)::text);"
-    );
+    let marker = match parts {
+        Parts::Unmarked => String::new(),
+        Parts::Marked => format!(
+            "PERFORM pg_logical_emit_message(true, 'untorn.part',
+                 json_build_object('id', 'transfer-' || t, 'part', {part}, 'of', 2)::text);"
+        ),
+    };
+    // Server 0 has the even IDs, and server 1 the odd ones.
     format!(
-        "DO $$ BEGIN FOR t IN 1..{transfers} LOOP FOR s IN 1..{part_rows} LOOP {UPDATE} = 2 * \
-         ((t::int8 * 7919 + s * 31) % {rows}) + 2 - {server}; END LOOP; {} COMMIT; END LOOP; \
-         INSERT INTO over VALUES ({server}); END $$",
-        if is_marked { &marker } else { "" }
+        "DO $$ BEGIN
+             FOR t IN 1..{transfers} LOOP
+                 FOR s IN 1..{part_rows} LOOP
+                     {UPDATE} = 2 * ((t::int8 * 7919 + s * 31) % {rows}) + 2 - {server};
+                 END LOOP;
+                 {marker}
+                 COMMIT;
+             END LOOP;
+             INSERT INTO over VALUES ({server});
+         END $$"
     )
 }

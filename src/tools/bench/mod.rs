@@ -66,7 +66,8 @@ pub enum Bench {
     /// Count what migrations cost at a PostgreSQL replica, and what untorn runs at an idle source,
     /// compared with the required values
     Changes(changes::ChangesArgs),
-    /// Measure how long untorn makes DDL and readers wait, compared with the same statements without it
+    /// Measure how long untorn makes DDL and readers wait, compared with the same statements
+    /// without it
     Impact(impact::ImpactArgs),
     /// Apply transactions from gRPC sources to embedded tablets, compared with writing to the store
     /// directly

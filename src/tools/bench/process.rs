@@ -6,8 +6,14 @@ use untorn_harness::process::{children, stat};
 /// The unit of CPU time in `/proc`: 1/100 s on all common Linux systems.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-fn ticks(fields: &[String], from: usize, count: usize) -> f64 {
-    fields.iter().skip(from).take(count).filter_map(|field| field.parse::<f64>().ok()).sum()
+/// The index of `utime` among the fields that [`stat`] returns. `stime` follows it.
+const OWN_TIME: usize = 11;
+/// The index of `cutime`, the time of children that have exited. `cstime` follows it.
+const EXITED_CHILDREN_TIME: usize = 13;
+
+/// Returns the sum of the user time at `index` and the system time after it.
+fn ticks(fields: &[String], index: usize) -> f64 {
+    fields.iter().skip(index).take(2).filter_map(|field| field.parse::<f64>().ok()).sum()
 }
 
 /// Returns the CPU seconds of a process and its children, including those that have exited.
@@ -18,12 +24,12 @@ pub fn cpu_seconds(pid: u32) -> f64 {
         let running = children(pid)
             .into_iter()
             .filter_map(stat)
-            .map(|fields| ticks(&fields, 11, 2))
+            .map(|fields| ticks(&fields, OWN_TIME))
             .sum::<f64>();
         // Retry if a child exited in the meantime: its time would be counted twice or not at all.
-        let exited = |fields: &[String]| ticks(fields, 13, 2);
+        let exited = |fields: &[String]| ticks(fields, EXITED_CHILDREN_TIME);
         if stat(pid).is_none_or(|again| exited(&again) == exited(&own)) {
-            return (ticks(&own, 11, 4) + running) / TICKS_PER_SECOND;
+            return (ticks(&own, OWN_TIME) + exited(&own) + running) / TICKS_PER_SECOND;
         }
     }
 }
@@ -42,6 +48,7 @@ pub fn peak_memory_bytes(pid: u32) -> u64 {
 
 /// Resets a process's peak memory. If the kernel refuses, the old peak remains.
 pub fn reset_peak(pid: u32) {
+    // The value 5 selects the peak resident set size; see proc(5).
     fs::write(format!("/proc/{pid}/clear_refs"), "5").ok();
 }
 

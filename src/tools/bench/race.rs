@@ -31,6 +31,7 @@ struct Competitor {
     durable: bool,
 }
 
+/// Each untorn installation directly follows the subscription that it is compared with.
 const COMPETITORS: [Competitor; 4] = [
     Competitor { name: "postgres", database: "native_on", untorn: false, durable: true },
     Competitor { name: "untorn", database: "untorn_on", untorn: true, durable: true },
@@ -58,8 +59,10 @@ pub async fn race(args: &RaceArgs, out: &mut (impl Write + Send)) -> io::Result<
             }
             out.flush()?;
         }
-        for latency in measured.iter().filter(|_| args.output.format == Format::Json) {
-            writeln!(out, "{}", serde_json::to_string(latency)?)?;
+        if args.output.format == Format::Json {
+            for latency in &measured {
+                writeln!(out, "{}", serde_json::to_string(latency)?)?;
+            }
         }
         all.extend(drains);
         latencies.extend(measured);
@@ -77,6 +80,7 @@ pub async fn race(args: &RaceArgs, out: &mut (impl Write + Send)) -> io::Result<
     }
 }
 
+/// Runs one workload on new servers, with every competitor.
 async fn run_point(
     args: &RaceArgs,
     point: RaceWorkload,
@@ -97,6 +101,7 @@ async fn run_point(
     for competitor in COMPETITORS {
         prepare(args, competitor, &source, &replica, dir).await?;
     }
+
     // The copies come last, or one installation's backlog would begin with the DDL of the next.
     for Competitor { database, .. } in COMPETITORS.iter().filter(|competitor| competitor.untorn) {
         let at_replica = replica.connect(database).await?;
@@ -104,11 +109,13 @@ async fn run_point(
         until(async || Ok(count(&at_replica, "race").await? > 0)).await?;
         daemon.stop()?;
     }
+
     at_source.run(&create_slot(ceiling::SLOT)).await?;
     at_source.run("SET synchronous_commit = off").await?;
     for sql in point.sql(args.rows) {
         at_source.run(&sql).await?;
     }
+
     let expected = hash(&at_source).await?;
     let mut drains: Vec<Drain> = Vec::new();
     for competitor in COMPETITORS {
@@ -122,40 +129,57 @@ async fn run_point(
         let mut drain = drain(args, point, competitor, &source, &replica, dir).await?;
         drain.wal_bytes = wal_end().await? - wal_start;
         drain.equal = hash(&at_replica).await? == expected;
-        let native = drains.iter().find(|_| competitor.untorn).and(drains.last());
-        drain.times_native = native.map(|native| drain.rows_per_second / native.rows_per_second);
+        if competitor.untorn
+            && let Some(native) = drains.last()
+        {
+            drain.times_native = Some(drain.rows_per_second / native.rows_per_second);
+        }
         drains.push(drain);
     }
-    // Measured last, with warm caches, so that no competitor had better conditions.
+
+    // The ceiling is measured last, with warm caches, so that no competitor had better conditions.
     let source_seconds = ceiling::seconds(&source).await?;
     for drain in &mut drains {
         drain.times_source = source_seconds / drain.seconds;
     }
+
     let mut latencies = Vec::new();
-    let latency_runs =
-        if point == RaceWorkload::Small && args.latency_seconds > 0 { &drains[..] } else { &[] };
+    if point == RaceWorkload::Small && args.latency_seconds > 0 {
+        latencies =
+            measure_latencies(args.latency_seconds, &drains, &source, &replica, dir).await?;
+    }
+    Ok((drains, latencies))
+}
+
+/// Measures each competitor's latency at half of the throughput that it reached in `drains`.
+async fn measure_latencies(
+    seconds: u64,
+    drains: &[Drain],
+    source: &BenchServer,
+    replica: &BenchServer,
+    dir: &Path,
+) -> io::Result<Vec<Latency>> {
+    let mut latencies = Vec::new();
     let mut native_load = None;
-    for (competitor, drain) in COMPETITORS.into_iter().zip(latency_runs) {
+    for (competitor, drain) in COMPETITORS.into_iter().zip(drains) {
         let half = (drain.transactions_per_second / 2.0).max(1.0) as u64;
         // untorn also runs at the preceding subscription's load, because latencies are comparable
         // only at equal load.
-        let loads = if competitor.untorn {
-            native_load.into_iter().chain([half]).collect()
-        } else {
-            vec![half]
+        let loads = match native_load {
+            Some(native_load) if competitor.untorn => vec![native_load, half],
+            _ => vec![half],
         };
         native_load = Some(half);
         let at_replica = replica.connect(competitor.database).await?;
         let daemon = start(competitor, &at_replica, dir).await?;
         for load in loads {
-            let seconds = args.latency_seconds;
-            latencies.push(
-                latency::measure(competitor.name, &source, &at_replica, load, seconds).await?,
-            );
+            let latency =
+                latency::measure(competitor.name, source, &at_replica, load, seconds).await?;
+            latencies.push(latency);
         }
-        stop(competitor, daemon, &at_replica, &source).await?;
+        stop(competitor, daemon, &at_replica, source).await?;
     }
-    Ok((drains, latencies))
+    Ok(latencies)
 }
 
 /// Creates a competitor's database, and a subscription's slot.
@@ -182,9 +206,9 @@ async fn prepare(
     let commit = if durable { "on" } else { "off" };
     let streaming = if at_replica.version().await? >= PARALLEL_SINCE { "parallel" } else { "on" };
     let subscribe = format!(
-        "CREATE SUBSCRIPTION {database} CONNECTION '{}' PUBLICATION untorn WITH (copy_data = \
-         false, enabled = false, create_slot = false, slot_name = '{database}', streaming = \
-         {streaming}, synchronous_commit = {commit})",
+        "CREATE SUBSCRIPTION {database} CONNECTION '{}' PUBLICATION untorn \
+         WITH (copy_data = false, enabled = false, create_slot = false, slot_name = '{database}', \
+               streaming = {streaming}, synchronous_commit = {commit})",
         source.conninfo("postgres")
     );
     source.connect("postgres").await?.run(&create_slot(database)).await?;
@@ -228,6 +252,7 @@ async fn drain(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     let seconds = started_at.elapsed().as_secs_f64();
     let daemon_cpu = daemon_pid.map_or(0.0, cpu_seconds);
     let cpu = cpu_seconds(replica.pid()) - cpu_before + daemon_cpu;
@@ -244,6 +269,7 @@ async fn drain(
         rows_per_second: rows as f64 / seconds,
         cpu_seconds_per_million_rows: cpu * 1e6 / rows as f64,
         peak_memory_bytes: peak,
+        // The caller fills in the remaining fields.
         equal: false,
         wal_bytes: 0,
         times_native: None,
@@ -274,7 +300,7 @@ async fn stop(
     match daemon {
         Some(mut daemon) => daemon.stop()?,
         None => {
-            at_replica.run(&format!("ALTER SUBSCRIPTION {database} DISABLE")).await.map(|_| ())?
+            at_replica.run(&format!("ALTER SUBSCRIPTION {database} DISABLE")).await?;
         }
     }
     let at_source = source.connect("postgres").await?;

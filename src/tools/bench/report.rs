@@ -1,4 +1,5 @@
-//! The results of `untorn bench race`, and their text tables.
+//! The results of `untorn bench race` with their text tables, and the ratios that other benchmarks
+//! print.
 
 use serde::Serialize;
 use std::fmt::Write;
@@ -55,13 +56,13 @@ pub struct Latency {
 /// Formats latencies as a table. Returns an empty string if there are none.
 #[must_use]
 pub fn latency_table(latencies: &[Latency]) -> String {
-    let mut out = String::new();
-    if !latencies.is_empty() {
-        out = format!(
-            "\n{:<8} {:<14} {:>10} {:>12} {:>9} {:>9} {:>9}\n",
-            "measure", "system", "commits", "rows/s", "p50 ms", "p99 ms", "max ms"
-        );
+    if latencies.is_empty() {
+        return String::new();
     }
+    let mut out = format!(
+        "\n{:<8} {:<14} {:>10} {:>12} {:>9} {:>9} {:>9}\n",
+        "measure", "system", "commits", "rows/s", "p50 ms", "p99 ms", "max ms"
+    );
     for Latency { point, competitor, rows_per_second, commits, p50_ms, p99_ms, max_ms } in latencies
     {
         // Writing to a string cannot fail.
@@ -111,12 +112,18 @@ pub fn table(drains: &[Drain]) -> String {
     out
 }
 
-/// Returns a function that prints a name and a value, the name and value of its baseline, and their unit.
-pub(super) fn ratio_printer(
-    format: Format,
-    out: &mut impl io::Write,
-) -> impl FnMut(&str, f64, &str, f64, &str) -> io::Result<()> {
-    move |name: &str, value: f64, baseline_name: &str, baseline: f64, unit: &str| {
+/// A measurement beside its baseline, both in the same unit.
+pub(super) struct Ratio<'a> {
+    pub name: &'a str,
+    pub value: f64,
+    pub baseline_name: &'a str,
+    pub baseline: f64,
+    pub unit: &'a str,
+}
+
+impl Ratio<'_> {
+    pub(super) fn print(&self, format: Format, out: &mut impl io::Write) -> io::Result<()> {
+        let Self { name, value, baseline_name, baseline, unit } = *self;
         let times = value / baseline;
         match format {
             Format::Text => writeln!(
@@ -125,7 +132,11 @@ pub(super) fn ratio_printer(
             ),
             Format::Json => {
                 let line = serde_json::json!({
-                    "name": name, "value": value, "baseline": baseline, "unit": unit, "times": times,
+                    "name": name,
+                    "value": value,
+                    "baseline": baseline,
+                    "unit": unit,
+                    "times": times,
                 });
                 writeln!(out, "{line}")
             }

@@ -57,6 +57,17 @@ struct ScaledWork {
     transactions: u64,
 }
 
+impl ScaledWork {
+    /// Adapts SQL to one source. A key may have only one writer, so each of several sources gets a
+    /// separate table.
+    fn for_database(&self, sql: &str, database: &str) -> String {
+        if self.sources == 1 {
+            return sql.to_owned();
+        }
+        sql.replace("items", &format!("items_of_{database}"))
+    }
+}
+
 impl Dimension {
     /// The smaller size.
     fn small(self) -> u64 {
@@ -87,8 +98,10 @@ impl Dimension {
             |setup, changes, transactions| ScaledWork { sources: 1, setup, changes, transactions };
         match self {
             Self::Tables => {
-                let table = "EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY, n int, body text)', t);
-                     EXECUTE format('INSERT INTO t%s SELECT s, 0, md5(s::text) FROM generate_series(1, 10) s', t)";
+                let table = "
+                    EXECUTE format('CREATE TABLE t%s (id int PRIMARY KEY, n int, body text)', t);
+                    EXECUTE format('INSERT INTO t%s SELECT s, 0, md5(s::text)
+                                    FROM generate_series(1, 10) s', t)";
                 work(
                     repeat(size, table),
                     repeat(size, "EXECUTE format('UPDATE t%s SET n = 1 WHERE id = 1', t)"),
@@ -113,7 +126,8 @@ impl Dimension {
             Self::Values => {
                 let setup = format!(
                     "CREATE TABLE items (id int PRIMARY KEY, n int, body text);
-                     INSERT INTO items SELECT s, 0, repeat(md5(s::text), {size} * 32) FROM generate_series(1, 5) s"
+                     INSERT INTO items SELECT s, 0, repeat(md5(s::text), {size} * 32)
+                     FROM generate_series(1, 5) s"
                 );
                 work(setup, repeat(5, "UPDATE items SET body = body || '.' WHERE id = t"), 5)
             }
@@ -201,6 +215,7 @@ pub async fn scale(args: &ScaleArgs, out: &mut (impl Write + Send)) -> io::Resul
             "ratio"
         )?;
     }
+
     for &dimension in &args.only {
         let small = measure(args, dimension, dimension.small(), &dir.path.join("small")).await?;
         let large =
@@ -229,18 +244,14 @@ async fn measure(
     let server = BenchServer::start(&args.pg_bin, &dir.path.join("source"), &settings).await?;
     let at_server = server.connect("postgres").await?;
     let databases: Vec<String> = (0..work.sources).map(|index| format!("source_{index}")).collect();
-    // A key may have only one writer, so each source gets a separate table.
-    let for_database = |sql: &str, database: &str| match work.sources {
-        1 => sql.to_owned(),
-        _ => sql.replace("items", &format!("items_of_{database}")),
-    };
     for database in &databases {
         at_server.run(&format!("CREATE DATABASE {database}")).await?;
         let at_source = server.connect(database).await?;
         at_source.run("SET synchronous_commit = off").await?;
-        at_source.run(&for_database(&work.setup, database)).await?;
+        at_source.run(&work.for_database(&work.setup, database)).await?;
         at_source.run("CREATE PUBLICATION untorn FOR ALL TABLES; ANALYZE").await?;
     }
+
     let urls: Vec<String> = databases.iter().map(|database| server.url(database)).collect();
     let admin = write_embedded_config(NAME, &urls, &dir.path)?;
     let mut daemon = Daemon::start(NAME, &dir.path)?;
@@ -257,8 +268,9 @@ async fn measure(
     for database in &databases {
         let at_source = server.connect(database).await?;
         at_source.run("SET synchronous_commit = off").await?;
-        at_source.run(&for_database(&work.changes, database)).await?;
+        at_source.run(&work.for_database(&work.changes, database)).await?;
     }
+
     let is_visible = |status: &Status| {
         status.transactions.committed_total >= work.transactions
             && status.transactions.committed_not_applied == 0

@@ -6,11 +6,12 @@ use super::daemon::{Daemon, Installation, write_sections};
 use super::line::Line;
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::transfers::{TELLERS, start_sources, transfers};
-use super::wait::{POLL_INTERVAL, TIMEOUT, percentile, until_true};
+use super::wait::{POLL_INTERVAL, TIMEOUT, milliseconds_since, percentile, until_true};
 use clap::{Args, value_parser};
 use futures::future::try_join_all;
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -29,11 +30,17 @@ pub struct ServersArgs {
     /// Two-phase transfers in one backlog, and ordinary transactions in another
     #[arg(long, value_name = "N", default_value_t = 20_000)]
     pub transfers: u64,
-    /// Round-trip time to the sources in milliseconds, such as 80; untorn is then 1 ms from the replica
+    /// Round-trip time to the sources in milliseconds, such as 80; untorn is then 1 ms from the
+    /// replica
     #[arg(long, value_name = "MS", default_value_t = 0)]
     pub distance: u64,
     /// How often to repeat each measurement
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = value_parser!(u16).range(1..)
+    )]
     pub turns: u16,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
@@ -47,8 +54,8 @@ const TABLES: &str = "CREATE TABLE items (id int8 PRIMARY KEY, n int, body text)
     CREATE TABLE marks (id int8 PRIMARY KEY)";
 const INDEXES: &str = "CREATE INDEX ON items (n)";
 
-/// With `--distance`, the round-trip time between untorn and the replica. Subscriptions run in the replica's server,
-/// so for them it adds to the sources' distance.
+/// With `--distance`, the round-trip time between untorn and the replica. Subscriptions run in the
+/// replica's server, so for them it adds to the sources' distance.
 const REPLICA_DISTANCE: Duration = Duration::from_millis(1);
 
 /// Subscriptions get enough workers, and their launcher does not pause between starting them.
@@ -62,22 +69,102 @@ const LONE_COMMITS: usize = 100;
 /// The measure whose baseline is not the subscriptions.
 const DUMPED: &str = "first copy beside pg_dump";
 
-/// The milliseconds of each turn, by measure: those of the subscriptions, and those of untorn.
-type Samples = BTreeMap<&'static str, [Vec<f64>; 2]>;
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum System {
+    /// PostgreSQL's own tools: subscriptions, or `pg_dump` for [`DUMPED`].
+    Native,
+    Untorn,
+}
 
+/// The milliseconds of one measure in each turn.
+#[derive(Default)]
+struct Timings {
+    native: Vec<f64>,
+    untorn: Vec<f64>,
+}
+
+#[derive(Default)]
+struct Samples {
+    by_measure: BTreeMap<&'static str, Timings>,
+}
+
+impl Samples {
+    fn record(&mut self, measure: &'static str, system: System, milliseconds: f64) {
+        let timings = self.by_measure.entry(measure).or_default();
+        match system {
+            System::Native => timings.native.push(milliseconds),
+            System::Untorn => timings.untorn.push(milliseconds),
+        }
+    }
+
+    fn print(self, servers: u16, format: Format, out: &mut impl Write) -> io::Result<()> {
+        for (measure, mut timings) in self.by_measure {
+            let native = Spread::of(&mut timings.native);
+            let untorn = Spread::of(&mut timings.untorn);
+            let speed = native.median / untorn.median;
+            let baseline = if measure == DUMPED { "pg_dump" } else { "subscriptions" };
+            if format == Format::Json {
+                let line = serde_json::json!({
+                    "servers": servers,
+                    "measure": measure,
+                    "speed": speed,
+                    "untorn_ms": untorn.median,
+                    format!("{baseline}_ms"): native.median,
+                });
+                writeln!(out, "{line}")?;
+            } else {
+                writeln!(
+                    out,
+                    "{servers} servers, {measure}: untorn {untorn}, {baseline} {native}; \
+                     speed {speed:.2}"
+                )?;
+            }
+        }
+        out.flush()
+    }
+}
+
+/// The median and the range of some timings, in milliseconds.
+struct Spread {
+    median: f64,
+    least: f64,
+    most: f64,
+}
+
+impl Spread {
+    fn of(timings: &mut [f64]) -> Self {
+        Self {
+            median: percentile(timings, 0.5),
+            least: percentile(timings, 0.0),
+            most: percentile(timings, 1.0),
+        }
+    }
+}
+
+impl fmt::Display for Spread {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { median, least, most } = self;
+        write!(f, "{median:.1} ms ({least:.1} to {most:.1})")
+    }
+}
+
+/// The servers of one run, which all of its turns share.
 struct Site<'a> {
     sources: Vec<BenchServer>,
     sessions: Vec<BenchSession>,
     replica: BenchServer,
-    /// untorn's ways to all servers, and the subscriptions' ways to the sources.
+    /// The lines through which untorn reaches all servers.
     untorn_lines: Vec<Line>,
+    /// The lines through which the subscriptions reach the sources.
     subscription_lines: Vec<Line>,
     dir: &'a Path,
+    /// The number of rows in `marks`, at all sources together.
     last_mark: Cell<u64>,
 }
 
+/// One system with its database at the replica, for one turn.
 struct Competitor {
-    is_untorn: bool,
+    system: System,
     database: String,
     session: BenchSession,
     daemon: Option<Daemon>,
@@ -86,49 +173,26 @@ struct Competitor {
 }
 
 impl Competitor {
-    /// A backlog may be so small that the variation between two starts hides it.
+    /// Subtracts the time of a start. The result is at least one poll interval, because a backlog
+    /// may be so small that the variation between two starts hides it.
     fn without_start(&self, milliseconds: f64) -> f64 {
         (milliseconds - self.start).max(POLL_INTERVAL.as_secs_f64() * 1e3)
     }
 }
 
-fn milliseconds_since(start: Instant) -> f64 {
-    start.elapsed().as_secs_f64() * 1e3
-}
-
+/// Runs `untorn bench servers`, and prints its results to `out`.
+///
 /// # Errors
 /// Fails if a server or a competitor fails, or if rows differ.
 pub async fn servers(args: &ServersArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     for &servers in &args.servers {
         let dir = args.output.scratch_dir("servers");
         let site = Site::start(args, servers, &dir.path).await?;
-        let mut samples = Samples::new();
+        let mut samples = Samples::default();
         for turn in 0..args.turns {
             site.turn(args, turn, &mut samples).await?;
         }
-        for (measure, both) in samples {
-            let [native, untorn] =
-                both.map(|mut all| [0.5, 0.0, 1.0].map(|at| percentile(&mut all, at)));
-            let speed = native[0] / untorn[0];
-            let baseline = if measure == DUMPED { "pg_dump" } else { "subscriptions" };
-            if args.output.format == Format::Json {
-                let line = serde_json::json!({
-                    "servers": servers, "measure": measure, "speed": speed,
-                    "untorn_ms": untorn[0], format!("{baseline}_ms"): native[0],
-                });
-                writeln!(out, "{line}")?;
-            } else {
-                let [native, untorn] = [native, untorn].map(|[median, least, most]| {
-                    format!("{median:.1} ms ({least:.1} to {most:.1})")
-                });
-                writeln!(
-                    out,
-                    "{servers} servers, {measure}: untorn {untorn}, {baseline} {native}; speed \
-                     {speed:.2}"
-                )?;
-            }
-        }
-        out.flush()?;
+        samples.print(servers, args.output.format, out)?;
     }
     Ok(())
 }
@@ -140,20 +204,23 @@ impl<'a> Site<'a> {
             try_join_all(sources.iter().map(|source| source.connect("postgres"))).await?;
         let each = u64::from(args.rows) / u64::from(servers);
         for (index, session) in (0..).zip(&sessions) {
-            let rows = format!(
-                "SELECT {index} * {each}::int8 + n, hashint4(n::int) % 100000, repeat(md5(n::text), 3)"
+            let fill = format!(
+                "{TABLES};
+                 INSERT INTO items
+                 SELECT {index} * {each}::int8 + n, hashint4(n::int) % 100000,
+                        repeat(md5(n::text), 3)
+                 FROM generate_series(1, {each}) n;
+                 {INDEXES}"
             );
-            session
-                .run(&format!(
-                    "{TABLES}; INSERT INTO items {rows} FROM generate_series(1, {each}) n; {INDEXES}"
-                ))
-                .await?;
+            session.run(&fill).await?;
             session.run("VACUUM ANALYZE").await?;
         }
+
         let mut settings = [&PUBLISHER_SETTINGS[..], &REPLICA_SETTINGS].concat();
         if sessions[0].version().await? >= 180_000 {
             settings.push("max_active_replication_origins=400");
         }
+
         let replica = BenchServer::start(&args.pg_bin, &dir.join("replica"), &settings).await?;
         let distance = Duration::from_millis(args.distance);
         let replica_distance = REPLICA_DISTANCE.min(distance);
@@ -174,73 +241,104 @@ impl<'a> Site<'a> {
         })
     }
 
+    /// Takes every measurement once for each system.
     async fn turn(&self, args: &ServersArgs, turn: u16, samples: &mut Samples) -> io::Result<()> {
-        let mut record = |measure, is_untorn, value| {
-            samples.entry(measure).or_default()[usize::from(is_untorn)].push(value)
+        let order = if turn % 2 == 1 {
+            [System::Untorn, System::Native]
+        } else {
+            [System::Native, System::Untorn]
         };
         let mut competitors = Vec::new();
-        for is_untorn in [turn % 2 == 1, turn % 2 != 1] {
-            let mut competitor = self.prepare(is_untorn, turn).await?;
-            let copied = self.catch_up(&mut competitor).await?;
-            record("first copy", is_untorn, copied);
-            if args.distance == 0 {
-                let dumped = if is_untorn { copied } else { self.dump_and_load(args).await? };
-                record(DUMPED, is_untorn, dumped);
-            }
-            let mut delays = self.lone_commits(&competitor).await?;
-            record("lone commit, median", is_untorn, percentile(&mut delays, 0.5));
-            record("lone commit, 99th percentile", is_untorn, percentile(&mut delays, 0.99));
-            self.set_running(&mut competitor, false).await?;
-            competitor.start = self.catch_up(&mut competitor).await?;
-            record("start", is_untorn, competitor.start);
-            self.set_running(&mut competitor, false).await?;
+        for system in order {
+            let mut competitor = self.prepare(system, turn).await?;
+            self.measure_without_backlog(args, &mut competitor, samples).await?;
             competitors.push(competitor);
         }
+
+        // Both competitors are stopped while a backlog is written, so they apply the same one.
         self.write_ordinary(args).await?;
         for competitor in &mut competitors {
             let total = self.catch_up(competitor).await?;
-            record("backlog of ordinary transactions", competitor.is_untorn, total);
-            record(
+            samples.record("backlog of ordinary transactions", competitor.system, total);
+            samples.record(
                 "backlog of ordinary transactions, after the start",
-                competitor.is_untorn,
+                competitor.system,
                 competitor.without_start(total),
             );
-            self.set_running(competitor, false).await?;
+            self.stop_replication(competitor).await?;
         }
-        let count = Cell::new(0);
-        try_join_all((0..TELLERS).map(|teller| {
-            transfers(&self.sources, teller, async || count.get() < args.transfers, &count)
-        }))
-        .await?;
+
+        self.write_transfers(args).await?;
         for mut competitor in competitors {
             let total = self.catch_up(&mut competitor).await?;
-            record("backlog of transfers", competitor.is_untorn, total);
-            record(
+            samples.record("backlog of transfers", competitor.system, total);
+            samples.record(
                 "backlog of transfers, after the start",
-                competitor.is_untorn,
+                competitor.system,
                 competitor.without_start(total),
             );
-            self.set_running(&mut competitor, false).await?;
-            if hash(&self.sessions).await?
-                != hash(std::slice::from_ref(&competitor.session)).await?
-            {
-                return Err(io::Error::other(format!(
-                    "{} differs from its sources",
-                    competitor.database
-                )));
-            }
+            self.stop_replication(&mut competitor).await?;
+            self.verify(&competitor).await?;
             self.for_subscriptions(&competitor, |name, _| format!("DROP SUBSCRIPTION {name}"))
                 .await?;
         }
+
+        let drop_slots = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots";
         for session in &self.sessions {
-            session
-                .run("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
-                .await?;
+            session.run(drop_slots).await?;
         }
         Ok(())
     }
 
-    /// Commits transactions on all servers. Each inserts a row, and updates an indexed column of another.
+    /// Measures the first copy, lone commits and a restart, and leaves the competitor stopped.
+    async fn measure_without_backlog(
+        &self,
+        args: &ServersArgs,
+        competitor: &mut Competitor,
+        samples: &mut Samples,
+    ) -> io::Result<()> {
+        let system = competitor.system;
+        let copied = self.catch_up(competitor).await?;
+        samples.record("first copy", system, copied);
+        if args.distance == 0 {
+            let dumped = match system {
+                System::Untorn => copied,
+                System::Native => self.dump_and_load(args).await?,
+            };
+            samples.record(DUMPED, system, dumped);
+        }
+
+        let mut delays = self.lone_commits(competitor).await?;
+        samples.record("lone commit, median", system, percentile(&mut delays, 0.5));
+        samples.record("lone commit, 99th percentile", system, percentile(&mut delays, 0.99));
+        self.stop_replication(competitor).await?;
+
+        competitor.start = self.catch_up(competitor).await?;
+        samples.record("start", system, competitor.start);
+        self.stop_replication(competitor).await
+    }
+
+    /// Fails unless the competitor's database has the rows of all sources.
+    async fn verify(&self, competitor: &Competitor) -> io::Result<()> {
+        let expected = hash(&self.sessions).await?;
+        let found = hash(std::slice::from_ref(&competitor.session)).await?;
+        if found == expected {
+            return Ok(());
+        }
+        Err(io::Error::other(format!("{} differs from its sources", competitor.database)))
+    }
+
+    async fn write_transfers(&self, args: &ServersArgs) -> io::Result<()> {
+        let count = Cell::new(0);
+        let tellers = (0..TELLERS).map(|teller| {
+            transfers(&self.sources, teller, async || count.get() < args.transfers, &count)
+        });
+        try_join_all(tellers).await?;
+        Ok(())
+    }
+
+    /// Commits transactions on all servers. Each inserts a row, and updates an indexed column of
+    /// another.
     async fn write_ordinary(&self, args: &ServersArgs) -> io::Result<()> {
         let servers = self.sessions.len() as u64;
         let transactions = args.transfers / servers;
@@ -253,7 +351,8 @@ impl<'a> Site<'a> {
                 "DO $$ BEGIN FOR i IN 1..{transactions} LOOP
                      SET LOCAL synchronous_commit = off;
                      INSERT INTO items VALUES ({first_new} + i, i, repeat(md5(i::text), 3));
-                     UPDATE items SET n = n + 1 WHERE id = {index} * {rows}::int8 + 1 + i * 7919::int8 % {rows};
+                     UPDATE items SET n = n + 1
+                     WHERE id = {index} * {rows}::int8 + 1 + i * 7919::int8 % {rows};
                      COMMIT;
                  END LOOP; END $$"
             );
@@ -262,7 +361,8 @@ impl<'a> Site<'a> {
         try_join_all(writers).await.map(drop)
     }
 
-    /// Returns the milliseconds that one `pg_dump | psql` per server takes, with the index built afterward.
+    /// Returns the milliseconds that one `pg_dump | psql` per server takes, with the index built
+    /// afterward.
     async fn dump_and_load(&self, args: &ServersArgs) -> io::Result<f64> {
         let session = self.replica.connect("postgres").await?;
         session.run(&format!("{}; CHECKPOINT", TABLES.replace("PRIMARY KEY", ""))).await?;
@@ -273,7 +373,8 @@ impl<'a> Site<'a> {
             command
                 .args(["-c", pipe])
                 .arg(&args.pg_bin)
-                .args([source, &self.replica].map(|server| server.url("postgres")))
+                .arg(source.url("postgres"))
+                .arg(self.replica.url("postgres"))
                 .output()
         };
         let outputs = try_join_all(self.sources.iter().map(load)).await?;
@@ -282,12 +383,17 @@ impl<'a> Site<'a> {
         }
         session.run(&format!("ALTER TABLE items ADD PRIMARY KEY (id); {INDEXES}")).await?;
         let milliseconds = milliseconds_since(started_at);
-        session.run("DROP TABLE items, marks").await.map(|_| milliseconds)
+        session.run("DROP TABLE items, marks").await?;
+        Ok(milliseconds)
     }
 
-    async fn prepare(&self, is_untorn: bool, turn: u16) -> io::Result<Competitor> {
-        let database = format!("{}_{turn}", if is_untorn { "untorn" } else { "native" });
-        if is_untorn {
+    /// Sets a system up with a new database at the replica, without starting it.
+    async fn prepare(&self, system: System, turn: u16) -> io::Result<Competitor> {
+        let database = match system {
+            System::Untorn => format!("untorn_{turn}"),
+            System::Native => format!("native_{turn}"),
+        };
+        if system == System::Untorn {
             let mut sections =
                 Installation::new(&database, &self.sources, &self.replica).init(self.dir).await?;
             for line in &self.untorn_lines {
@@ -295,13 +401,14 @@ impl<'a> Site<'a> {
             }
             write_sections(&database, &sections, self.dir)?;
             let session = self.replica.connect(&database).await?;
-            return Ok(Competitor { is_untorn, database, session, daemon: None, start: 0.0 });
+            return Ok(Competitor { system, database, session, daemon: None, start: 0.0 });
         }
+
         self.replica.connect("postgres").await?.run(&format!("CREATE DATABASE {database}")).await?;
         let session = self.replica.connect(&database).await?;
         session.run(&format!("{TABLES}; {INDEXES}")).await?;
         session.run("CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL)").await?;
-        let competitor = Competitor { is_untorn, database, session, daemon: None, start: 0.0 };
+        let competitor = Competitor { system, database, session, daemon: None, start: 0.0 };
         let create = |name: &str, source: &str| {
             format!(
                 "CREATE SUBSCRIPTION {name} CONNECTION '{source}' PUBLICATION untorn \
@@ -312,12 +419,14 @@ impl<'a> Site<'a> {
         Ok(competitor)
     }
 
+    /// Runs a statement for each of the competitor's subscriptions, of which untorn has none.
+    /// `statement` receives the subscription's name and its connection string.
     async fn for_subscriptions(
         &self,
         competitor: &Competitor,
         statement: impl Fn(&str, &str) -> String,
     ) -> io::Result<()> {
-        if competitor.is_untorn {
+        if competitor.system == System::Untorn {
             return Ok(());
         }
         for (index, line) in self.subscription_lines.iter().enumerate() {
@@ -328,18 +437,22 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    async fn set_running(&self, competitor: &mut Competitor, runs: bool) -> io::Result<()> {
-        let action = if runs { "ENABLE" } else { "DISABLE" };
-        self.for_subscriptions(competitor, |name, _| format!("ALTER SUBSCRIPTION {name} {action}"))
+    async fn start_replication(&self, competitor: &mut Competitor) -> io::Result<()> {
+        self.for_subscriptions(competitor, |name, _| format!("ALTER SUBSCRIPTION {name} ENABLE"))
             .await?;
-        if runs {
-            competitor.daemon = competitor
-                .is_untorn
-                .then(|| Daemon::start(&competitor.database, self.dir))
-                .transpose()?;
-            return Ok(());
+        if competitor.system == System::Untorn {
+            competitor.daemon = Some(Daemon::start(&competitor.database, self.dir)?);
         }
-        competitor.daemon.take().map_or(Ok(()), |mut daemon| daemon.stop())?;
+        Ok(())
+    }
+
+    /// Stops a competitor, and waits until its slots are inactive.
+    async fn stop_replication(&self, competitor: &mut Competitor) -> io::Result<()> {
+        self.for_subscriptions(competitor, |name, _| format!("ALTER SUBSCRIPTION {name} DISABLE"))
+            .await?;
+        if let Some(mut daemon) = competitor.daemon.take() {
+            daemon.stop()?;
+        }
         for session in &self.sessions {
             until_true(session, "SELECT NOT bool_or(active) FROM pg_replication_slots").await?;
         }
@@ -361,7 +474,7 @@ impl<'a> Site<'a> {
         }
         competitor.session.run("CHECKPOINT").await?;
         let started_at = Instant::now();
-        self.set_running(competitor, true).await?;
+        self.start_replication(competitor).await?;
         until_true(&competitor.session, &visible).await?;
         let copied = "SELECT count(*) = 0 FROM pg_subscription_rel WHERE srsubstate IN ('i', 'd')";
         until_true(&competitor.session, copied).await?;
@@ -372,8 +485,9 @@ impl<'a> Site<'a> {
         Ok(milliseconds_since(started_at))
     }
 
+    /// Commits single rows at an idle source, and returns the milliseconds until each was visible.
     async fn lone_commits(&self, competitor: &Competitor) -> io::Result<Vec<f64>> {
-        // Both clean up after a copy.
+        // Both systems clean up after a copy, which should not count as delay.
         tokio::time::sleep(Duration::from_secs(3)).await;
         let mut delays = Vec::new();
         for _ in 0..LONE_COMMITS {

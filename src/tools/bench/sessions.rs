@@ -3,7 +3,7 @@
 use super::CommonArgs;
 use super::daemon::{Daemon, Installation};
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
-use super::wait::{percentile, until_true};
+use super::wait::{median, until_true};
 use clap::{Args, value_parser};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -17,10 +17,20 @@ pub struct SessionsArgs {
     #[arg(long, value_delimiter = ',', default_values_t = [1, 2, 4])]
     pub sessions: Vec<u16>,
     /// Transactions in the backlog; each inserts five rows and updates five
-    #[arg(long, value_name = "N", default_value_t = 30_000, value_parser = value_parser!(u32).range(1..=50_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 30_000,
+        value_parser = value_parser!(u32).range(1..=50_000)
+    )]
     pub transactions: u32,
     /// How often to repeat each measurement
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = value_parser!(u16).range(1..)
+    )]
     pub turns: u16,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
@@ -34,13 +44,20 @@ const TABLES: &str =
     "CREATE TABLE items (id bigserial PRIMARY KEY, n int, body text); CREATE INDEX ON items (n)";
 const HASH: &str = "SELECT sum(hashtextextended(i::text, 0)) FROM items i";
 
-/// One installation, whose name is also that of its database and begins that of its slot.
+/// Whether the first copy's rows are visible, and both indexes are built.
+const IS_COPIED: &str = "
+    SELECT EXISTS (TABLE items) AND count(*) = 2
+    FROM pg_index WHERE indrelid = 'items'::regclass AND indisvalid";
+
+/// One installation. Its name is also the name of its database, and the prefix of its slot.
 struct Competitor {
     name: String,
     session: BenchSession,
     milliseconds: Vec<f64>,
 }
 
+/// Runs `untorn bench sessions`, and prints its results to `out`.
+///
 /// # Errors
 /// Fails if a server or the daemon fails, or if rows differ.
 pub async fn sessions(args: &SessionsArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
@@ -59,6 +76,7 @@ pub async fn sessions(args: &SessionsArgs, out: &mut (impl Write + Send)) -> io:
 
     let mut competitors = Vec::new();
     for (index, count) in args.sessions.iter().enumerate() {
+        // The final letter keeps one name from being a prefix of another.
         let name = format!("run{index}x");
         let replica_keys = &format!("apply_sessions = {count}");
         Installation { replica_keys, ..Installation::new(&name, &sources, &replica) }
@@ -67,17 +85,20 @@ pub async fn sessions(args: &SessionsArgs, out: &mut (impl Write + Send)) -> io:
         let session = replica.connect(&name).await?;
         competitors.push(Competitor { name, session, milliseconds: Vec::new() });
     }
+
     for competitor in &competitors {
         let mut daemon = Daemon::start(&competitor.name, dir)?;
-        let is_copied = "SELECT EXISTS (TABLE items) AND count(*) = 2 FROM pg_index WHERE indrelid = 'items'::regclass AND indisvalid";
-        until_true(&competitor.session, is_copied).await?;
+        until_true(&competitor.session, IS_COPIED).await?;
         daemon.stop()?;
     }
+
     for _ in 0..args.turns {
         let backlog = format!(
             "DO $$ BEGIN FOR i IN 1..{transactions} LOOP
                  SET LOCAL synchronous_commit = off;
-                 UPDATE items SET n = n + 1 WHERE id = ANY (ARRAY(SELECT (random() * {rows})::int8 FROM generate_series(1, 5)));
+                 UPDATE items SET n = n + 1 WHERE id = ANY (ARRAY(
+                     SELECT (random() * {rows})::int8 FROM generate_series(1, 5)
+                 ));
                  {insert} generate_series(1, 5);
                  COMMIT;
              END LOOP; END $$"
@@ -89,9 +110,14 @@ pub async fn sessions(args: &SessionsArgs, out: &mut (impl Write + Send)) -> io:
         }
     }
 
-    let medians =
-        Vec::from_iter(competitors.iter_mut().map(|one| percentile(&mut one.milliseconds, 0.5)));
-    for (count, median) in args.sessions.iter().zip(&medians) {
+    let medians: Vec<_> =
+        competitors.iter_mut().map(|competitor| median(&mut competitor.milliseconds)).collect();
+    print(args, rows, &medians, out)
+}
+
+/// Prints the median milliseconds for each number of sessions, and the speed relative to the first.
+fn print(args: &SessionsArgs, rows: u32, medians: &[f64], out: &mut impl Write) -> io::Result<()> {
+    for (count, median) in args.sessions.iter().zip(medians) {
         let speed = medians[0] / median;
         if args.output.format == Format::Json {
             writeln!(
@@ -123,13 +149,17 @@ impl Competitor {
         blocker.run("CHECKPOINT; BEGIN; LOCK items IN SHARE MODE").await?;
         let mut daemon = Daemon::start(&self.name, dir)?;
         let is_staged = format!(
-            "SELECT confirmed_flush_lsn >= '{end}' FROM pg_replication_slots WHERE starts_with(slot_name, '{}')",
+            "SELECT confirmed_flush_lsn >= '{end}'
+             FROM pg_replication_slots WHERE starts_with(slot_name, '{}')",
             self.name
         );
         until_true(source, &is_staged).await?;
         blocker.run("COMMIT").await?;
         let is_applied = format!("SELECT EXISTS (SELECT FROM items WHERE id = {last})");
-        let is_writing = "EXISTS (SELECT FROM pg_locks WHERE relation = 'items'::regclass AND mode = 'RowExclusiveLock')";
+        let is_writing = "EXISTS (
+            SELECT FROM pg_locks WHERE relation = 'items'::regclass AND mode = 'RowExclusiveLock'
+        )";
+        // A small backlog may be applied between two polls, so that its lock is never seen.
         until_true(&self.session, &format!("{is_applied} OR {is_writing}")).await?;
         let started_at = Instant::now();
         until_true(&self.session, &is_applied).await?;

@@ -16,7 +16,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use untorn_daemon::admin::Format;
 
-const COMPETITORS: [(&str, &str); 2] = [("postgres", "native"), ("untorn", "untorn")];
+struct Competitor {
+    name: &'static str,
+    /// Its database on the replica's server.
+    database: &'static str,
+}
+
+const COMPETITORS: [Competitor; 2] = [
+    Competitor { name: "postgres", database: "native" },
+    Competitor { name: "untorn", database: "untorn" },
+];
 
 /// What a competitor's reader saw.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -44,6 +53,7 @@ pub async fn torn(args: &TornArgs, out: &mut (impl Write + Send)) -> io::Result<
     if args.output.format == Format::Text {
         writeln!(out, "servers  system      transfers      reads  torn reads  max error  equal")?;
     }
+
     let mut failed = false;
     for &servers in &args.servers {
         for result in run(args, servers, &dir.path.join(servers.to_string())).await? {
@@ -84,7 +94,8 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
     replica.connect("postgres").await?.run("CREATE DATABASE native").await?;
     let native = replica.connect("native").await?;
     native.run("CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL)").await?;
-    let readers = try_join_all(COMPETITORS.map(|(_, database)| replica.connect(database))).await?;
+    let readers =
+        try_join_all(COMPETITORS.map(|competitor| replica.connect(competitor.database))).await?;
     for (index, source) in sources.iter().enumerate() {
         let subscribe = format!(
             "CREATE SUBSCRIPTION native_{index} CONNECTION '{}' PUBLICATION untorn WITH \
@@ -93,6 +104,9 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
         );
         native.run(&subscribe).await?;
     }
+
+    // The transfers wait for both copies, and for the subscriptions to enable two-phase decoding,
+    // which they do only after their copy.
     let total = u64::from(servers) * ACCOUNTS * BALANCE;
     until(async || {
         let enabled = "SELECT count(*) FROM pg_subscription WHERE subtwophasestate = 'e'";
@@ -111,18 +125,9 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
         transfers(&sources, teller, async || Instant::now() < deadline, &transferred)
     });
     let writing = async {
-        let written = try_join_all(tellers).await;
-        let equal = async {
-            let expected = hash(&sources.iter().collect::<Vec<_>>(), "postgres").await?;
-            let mut equal = Vec::new();
-            for (_, database) in COMPETITORS {
-                let same = until(async || Ok(hash(&[&replica], database).await? == expected)).await;
-                equal.push(same.is_ok());
-            }
-            Ok::<_, io::Error>(equal)
-        };
-        let equal = match written {
-            Ok(_) => equal.await,
+        // The readers continue until the replicas have caught up, and must stop after an error too.
+        let equal = match try_join_all(tellers).await {
+            Ok(_) => wait_until_equal(&sources, &replica).await,
             Err(error) => Err(error),
         };
         stop.set(true);
@@ -136,18 +141,32 @@ async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornRe
     for index in 0..servers {
         native.run(&format!("DROP SUBSCRIPTION native_{index}")).await?;
     }
-    let all = COMPETITORS.iter().zip(seen).zip(equal);
-    Ok(all
-        .map(|((&(competitor, _), ReadCounts { reads, torn_reads, worst }), equal)| TornResult {
+
+    let mut results = Vec::new();
+    for ((competitor, counts), equal) in COMPETITORS.iter().zip(seen).zip(equal) {
+        results.push(TornResult {
             servers,
-            competitor,
+            competitor: competitor.name,
             transactions: transferred.get(),
-            reads,
-            torn_reads,
-            worst,
+            reads: counts.reads,
+            torn_reads: counts.torn_reads,
+            worst: counts.worst,
             equal,
-        })
-        .collect())
+        });
+    }
+    Ok(results)
+}
+
+/// Waits for each competitor's rows to match the sources', and returns for each whether they did.
+async fn wait_until_equal(sources: &[BenchServer], replica: &BenchServer) -> io::Result<Vec<bool>> {
+    let expected = hash(sources, "postgres").await?;
+    let replica = std::slice::from_ref(replica);
+    let mut equal = Vec::new();
+    for Competitor { database, .. } in COMPETITORS {
+        let waited = until(async || Ok(hash(replica, database).await? == expected)).await;
+        equal.push(waited.is_ok());
+    }
+    Ok(equal)
 }
 
 #[derive(Default)]
@@ -164,7 +183,9 @@ async fn read(session: &BenchSession, total: u64, stop: &Cell<bool>) -> io::Resu
     while !stop.get() {
         let deviation = sum(session).await?.abs_diff(total);
         counts.reads += 1;
-        counts.torn_reads += u64::from(deviation > 0);
+        if deviation > 0 {
+            counts.torn_reads += 1;
+        }
         counts.worst = counts.worst.max(deviation);
     }
     Ok(counts)
@@ -176,11 +197,11 @@ async fn sum(session: &BenchSession) -> io::Result<u64> {
 }
 
 /// Returns an order-independent hash of the rows on several servers.
-async fn hash(servers: &[&BenchServer], database: &str) -> io::Result<i128> {
+async fn hash(servers: &[BenchServer], database: &str) -> io::Result<i128> {
     let mut hash = 0;
     for server in servers {
-        let part = server.connect(database).await?;
-        let part = part
+        let session = server.connect(database).await?;
+        let part = session
             .run("SELECT coalesce(sum(hashtextextended(accounts::text, 0)), 0) FROM accounts")
             .await?;
         hash += part.and_then(|part| part.parse::<i128>().ok()).unwrap_or_default();

@@ -27,7 +27,8 @@ pub(super) async fn start_sources(
         let first = u64::from(index) * ACCOUNTS;
         let accounts = format!(
             "CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL);
-             INSERT INTO accounts SELECT {first} + s, {BALANCE} FROM generate_series(0, {ACCOUNTS} - 1) s;
+             INSERT INTO accounts
+             SELECT {first} + s, {BALANCE} FROM generate_series(0, {ACCOUNTS} - 1) s;
              CREATE PUBLICATION untorn FOR ALL TABLES"
         );
         source.connect("postgres").await?.run(&accounts).await?;
@@ -48,12 +49,17 @@ pub(super) async fn transfers(
     let mut number = 0_u64;
     while should_continue().await {
         number += 1;
-        // Knuth's multiplicative hash, so that every run has the same transfers.
+        // Knuth's multiplicative hash replaces a random number, so that every run has the same
+        // transfers. Different bits of it select the two servers and the two accounts.
         let random = (number * TELLERS + teller).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16;
         let from = random % servers;
         let to = (from + 1 + (random >> 8) % (servers - 1)) % servers;
-        let account =
-            |server: u64, of: u64| server * ACCOUNTS + of % (ACCOUNTS / TELLERS) * TELLERS + teller;
+        // Tellers never share an account, so they never wait for each other's row locks.
+        let account = |server: u64, bits: u64| {
+            let own_account = bits % (ACCOUNTS / TELLERS);
+            server * ACCOUNTS + own_account * TELLERS + teller
+        };
+
         let gid = format!("t{teller}-{number}");
         let branch = |account: u64, by: &str| {
             format!(
@@ -63,10 +69,9 @@ pub(super) async fn transfers(
         };
         let debit = branch(account(from, random >> 20), "-");
         let credit = branch(account(to, random >> 32), "+");
-        let (Some(payer), Some(payee)) = (sessions.get(from as usize), sessions.get(to as usize))
-        else {
-            continue;
-        };
+        let Some(payer) = sessions.get(from as usize) else { continue };
+        let Some(payee) = sessions.get(to as usize) else { continue };
+
         let (debited, credited) = join(payer.run(&debit), payee.run(&credit)).await;
         debited.and(credited)?;
         let commit = format!("COMMIT PREPARED '{gid}'");

@@ -86,6 +86,7 @@ impl RaceWorkload {
     }
 }
 
+/// The beginning of an update. The caller appends the rest of the condition, such as `= 1`.
 pub(super) const UPDATE: &str =
     "UPDATE race SET n = n + 1, changed = changed + interval '1 s' WHERE id";
 
@@ -104,14 +105,20 @@ fn two_updates() -> String {
 pub fn paced(transactions_per_second: u64, seconds: u64) -> String {
     let transactions = transactions_per_second * seconds;
     format!(
-        "DO $$ DECLARE begun timestamptz := clock_timestamp(); BEGIN FOR t IN 1..{transactions} \
-         LOOP {body} COMMIT; PERFORM pg_sleep(t::float8 / {transactions_per_second} - \
-         extract(epoch FROM clock_timestamp() - begun)); END LOOP; END $$",
+        "DO $$ DECLARE begun timestamptz := clock_timestamp(); BEGIN
+             FOR t IN 1..{transactions} LOOP
+                 {body}
+                 COMMIT;
+                 PERFORM pg_sleep(t::float8 / {transactions_per_second}
+                                  - extract(epoch FROM clock_timestamp() - begun));
+             END LOOP;
+         END $$",
         body = two_updates()
     )
 }
 
-/// The SQL that creates the tables, at both source and replica.
+/// The SQL that creates the tables, at both source and replica. A row in `over` marks the end of a
+/// workload, and `probe` receives the commits whose latency is measured.
 pub const TABLES: &str =
     "CREATE TABLE race (id int8 PRIMARY KEY, n int8, body text, changed timestamptz);
     CREATE TABLE over (id int PRIMARY KEY); CREATE TABLE probe (id serial PRIMARY KEY)";

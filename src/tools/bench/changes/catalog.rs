@@ -13,8 +13,14 @@ const STATEMENTS_PER_SECOND_MAX: f64 = 5.0;
 const CONNECTIONS_MAX: f64 = 3.0;
 /// Long enough that sampling adds little to the servers' CPU time.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// The units of the figures that [`work`] returns.
-const UNITS: [&str; 3] = ["statements at the sources", "statements at the replica", "CPU seconds"];
+
+/// The work that untorn has caused.
+struct Work {
+    source_statements: f64,
+    replica_statements: f64,
+    /// The CPU time of the daemon and of all servers.
+    cpu_seconds: f64,
+}
 
 pub(super) async fn run(
     args: &ChangesArgs,
@@ -29,10 +35,17 @@ pub(super) async fn run(
     if !args.has(Part::Catalog) {
         return Ok(());
     }
+
     let many = one_ddl(&site, window).await?;
     drop(site);
     let few = one_ddl(&start(args, servers, FEW_TABLES).await?, window).await?;
-    for ((unit, value), few) in UNITS.into_iter().zip(many).zip(few) {
+
+    let comparisons = [
+        ("statements at the sources", many.source_statements, few.source_statements),
+        ("statements at the replica", many.replica_statements, few.replica_statements),
+        ("CPU seconds", many.cpu_seconds, few.cpu_seconds),
+    ];
+    for (unit, value, few) in comparisons {
         printer.print(&Figure {
             name: &format!("one DDL among {} tables", args.tables),
             value,
@@ -60,7 +73,8 @@ async fn start(args: &ChangesArgs, servers: u32, tables: u32) -> io::Result<Site
     Ok(site)
 }
 
-/// Prints the figures of the source with the most statements, and of that with the most connections.
+/// Prints the figures of the source with the most statements, and of that with the most
+/// connections.
 async fn idle(
     site: &Site,
     name: &str,
@@ -71,6 +85,7 @@ async fn idle(
     for source in &site.sources {
         before.push(source.statements().await?);
     }
+
     let started_at = Instant::now();
     let mut connections = 0.0;
     while started_at.elapsed() < window {
@@ -79,11 +94,13 @@ async fn idle(
         }
         sleep(SAMPLE_INTERVAL).await;
     }
+
     let seconds = started_at.elapsed().as_secs_f64();
     let mut statements = 0.0;
     for (source, before) in site.sources.iter().zip(before) {
         statements = (source.statements().await? - before).max(statements);
     }
+
     for (value, unit, limit) in [
         (statements / seconds, "statements a second", Limit::Below(STATEMENTS_PER_SECOND_MAX)),
         (connections, "connections", Limit::AtMost(CONNECTIONS_MAX)),
@@ -95,8 +112,8 @@ async fn idle(
 
 /// Adds a column at one source after the other, and returns the work from then until the replica
 /// has it. The measurement lasts at least for `window`, because a migration also causes later work.
-async fn one_ddl(site: &Site, window: Duration) -> io::Result<[f64; 3]> {
-    let mut difference = work(site).await?;
+async fn one_ddl(site: &Site, window: Duration) -> io::Result<Work> {
+    let before = work_so_far(site).await?;
     let started_at = Instant::now();
     for (index, source) in site.sources.iter().enumerate() {
         source.sql.run("ALTER TABLE t1 ADD added int").await?;
@@ -110,14 +127,20 @@ async fn one_ddl(site: &Site, window: Duration) -> io::Result<[f64; 3]> {
         .await?;
     }
     sleep_until(started_at + window).await;
-    for (before, after) in difference.iter_mut().zip(work(site).await?) {
-        *before = after - *before;
-    }
+
+    let after = work_so_far(site).await?;
     site.verify("t1").await?;
-    Ok(difference)
+    Ok(Work {
+        source_statements: after.source_statements - before.source_statements,
+        replica_statements: after.replica_statements - before.replica_statements,
+        cpu_seconds: after.cpu_seconds - before.cpu_seconds,
+    })
 }
 
-async fn work(site: &Site) -> io::Result<[f64; 3]> {
-    let at_sources = site.at_sources(Node::statements).await?;
-    Ok([at_sources, site.replica.statements().await?, site.cpu_seconds()])
+async fn work_so_far(site: &Site) -> io::Result<Work> {
+    Ok(Work {
+        source_statements: site.at_sources(Node::statements).await?,
+        replica_statements: site.replica.statements().await?,
+        cpu_seconds: site.cpu_seconds(),
+    })
 }

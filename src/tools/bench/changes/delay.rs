@@ -11,13 +11,14 @@ use tokio::time::{Instant, interval};
 
 const TABLES: &str =
     "CREATE TABLE probe (id bigserial PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)";
-/// They leave nothing behind, and so can be repeated.
+/// The DDL that runs during the measurement. It drops what it creates, so it can be repeated.
 const STATEMENTS: [&str; 4] = [
     "CREATE TABLE work (id int PRIMARY KEY)",
     "ALTER TABLE work ADD n int",
     "CREATE INDEX ON work (n)",
     "DROP TABLE work",
 ];
+/// The DDL that runs instead with `--keep-tables`.
 const ALTERATIONS: [&str; 4] = [
     "ALTER TABLE kept ADD n int",
     "CREATE INDEX kept_n ON kept (n)",
@@ -48,6 +49,7 @@ pub(super) async fn run(
     if !distance.is_zero() {
         name += &format!(", {} ms away", distance.as_millis());
     }
+
     for (unit, fraction) in [("ms (median)", 0.5), ("ms (99th percentile)", 0.99)] {
         let without = percentile(&mut without, fraction);
         printer.print(&Figure {

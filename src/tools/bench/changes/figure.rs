@@ -4,6 +4,7 @@ use std::fmt;
 use std::io::{self, Write};
 use untorn_daemon::admin::Format;
 
+/// The upper bound that a measurement is required to meet.
 #[derive(Clone, Copy)]
 pub(super) enum Limit {
     Below(f64),
@@ -32,6 +33,7 @@ fn rounded(value: f64) -> f64 {
     (value * 100.0).round() / 100.0
 }
 
+/// One measurement, which is printed as one line.
 pub(super) struct Figure<'a> {
     pub name: &'a str,
     pub value: f64,
@@ -41,6 +43,7 @@ pub(super) struct Figure<'a> {
     pub required: Option<Limit>,
 }
 
+/// Prints the figures of a run with a given number of source servers.
 pub(super) struct Printer<'a, W> {
     pub format: Format,
     pub servers: u32,

@@ -4,6 +4,7 @@ use super::figure::{Figure, Limit, Printer};
 use super::site::{self, Node, Site};
 use super::{ChangesArgs, Part};
 use std::io::{self, Write};
+use std::path::Path;
 use std::process::Command;
 
 /// The table has no TOAST table until its column becomes `text`, so a rewrite leaves few traces.
@@ -36,7 +37,8 @@ struct Change {
     free_with: FreeWith,
 }
 
-/// Each builds on those before it.
+/// The changes that leave the rows as they are. They run in this order, and each uses the names
+/// that the earlier ones have given.
 const INSTANT: [Change; 11] = [
     Change {
         name: "VACUUM FULL",
@@ -120,12 +122,12 @@ pub(super) async fn run(
     servers: u32,
     printer: &mut Printer<'_, impl Write + Send>,
 ) -> io::Result<()> {
-    let repack = args.pg_bin.join("pg_repack");
-    let has_repack = repack.exists();
-    let extension = if has_repack { "CREATE EXTENSION pg_repack;" } else { "" };
+    let repack = Some(args.pg_bin.join("pg_repack")).filter(|program| program.exists());
+    let extension = if repack.is_some() { "CREATE EXTENSION pg_repack;" } else { "" };
     let setup = |index| {
         format!(
-            "{extension} {SCHEMA}; INSERT INTO {FIRST_NAME} SELECT n, 0, 'open', repeat(md5(n::text), 3)
+            "{extension} {SCHEMA};
+             INSERT INTO {FIRST_NAME} SELECT n, 0, 'open', repeat(md5(n::text), 3)
              FROM generate_series({index}, {} - 1, {servers}) n",
             args.rows
         )
@@ -133,47 +135,55 @@ pub(super) async fn run(
     let site = Site::start(args, servers, setup).await?;
     let has_triggers = !args.no_event_triggers;
     let mut table = FIRST_NAME;
-    for change in INSTANT.iter().filter(|_| args.has(Part::Instant)) {
-        let name = change.name;
-        table = change.table;
-        let cost = match change.action {
-            Action::Sql(statement) => {
-                roll(&site, table, async |source| source.sql.run(statement).await.map(drop)).await
-            }
-            Action::Repack if has_repack => {
-                let run = async |source: &Node| {
-                    let mut command = Command::new(&repack);
-                    let port = source.server.port.to_string();
-                    command.args(["-h", "127.0.0.1", "-U", "postgres", "-p", &port]);
-                    command.args(["--table", FIRST_NAME, "postgres"]);
-                    site::run(command).await
-                };
-                roll(&site, table, run).await
-            }
-            Action::Repack => continue,
-        };
-        let cost = cost.map_err(|error| io::Error::other(format!("{name}: {error}")))?;
-        let is_required = match change.free_with {
-            FreeWith::Any => true,
-            FreeWith::Triggers => has_triggers,
-            FreeWith::TriggersAndOneSource => has_triggers && servers == 1,
-        };
-        let rows_limit = is_required.then_some(Limit::AtMost(0.0));
-        let wal_limit = is_required.then_some(Limit::Below(WAL_BYTES_MAX));
-        cost.print(name, rows_limit, wal_limit, printer)?;
+    if args.has(Part::Instant) {
+        for change in &INSTANT {
+            let name = change.name;
+            table = change.table;
+            let cost = match (&change.action, &repack) {
+                (Action::Sql(statement), _) => roll_statement(&site, table, statement).await,
+                (Action::Repack, Some(program)) => {
+                    roll(&site, table, async |source| run_repack(program, source).await).await
+                }
+                (Action::Repack, None) => continue,
+            };
+            let cost = cost.map_err(|error| io::Error::other(format!("{name}: {error}")))?;
+
+            let must_be_free = match change.free_with {
+                FreeWith::Any => true,
+                FreeWith::Triggers => has_triggers,
+                FreeWith::TriggersAndOneSource => has_triggers && servers == 1,
+            };
+            let rows_limit = must_be_free.then_some(Limit::AtMost(0.0));
+            let wal_limit = must_be_free.then_some(Limit::Below(WAL_BYTES_MAX));
+            cost.print(name, rows_limit, wal_limit, printer)?;
+        }
     }
+
     if args.has(Part::Rewrite) {
         let statement = format!("ALTER TABLE {table} ADD token uuid DEFAULT gen_random_uuid()");
-        let cost = roll(&site, table, async |source| source.sql.run(&statement).await.map(drop));
+        let cost = roll_statement(&site, table, &statement).await?;
         let rows_limit = has_triggers.then_some(Limit::AtMost(args.rows.into()));
-        cost.await?.print("rewrite", rows_limit, None, printer)?;
+        cost.print("rewrite", rows_limit, None, printer)?;
 
         let statement = format!("ALTER TABLE {table} ALTER n TYPE bigint");
-        let cost = roll(&site, table, async |source| source.sql.run(&statement).await.map(drop));
+        let cost = roll_statement(&site, table, &statement).await?;
         let rows_limit = has_triggers.then_some(Limit::AtMost(0.0));
-        cost.await?.print("wider integer", rows_limit, None, printer)?;
+        cost.print("wider integer", rows_limit, None, printer)?;
     }
     Ok(())
+}
+
+async fn run_repack(program: &Path, source: &Node) -> io::Result<()> {
+    let mut command = Command::new(program);
+    let port = source.server.port.to_string();
+    command.args(["-h", "127.0.0.1", "-U", "postgres", "-p", &port]);
+    command.args(["--table", FIRST_NAME, "postgres"]);
+    site::run(command).await
+}
+
+/// Like [`roll`], for a migration that is one statement.
+async fn roll_statement(site: &Site, table: &str, statement: &str) -> io::Result<Cost> {
+    roll(site, table, async |source| source.sql.run(statement).await.map(drop)).await
 }
 
 /// Migrates one source after the other, and waits for the replica after each.

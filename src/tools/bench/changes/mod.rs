@@ -18,7 +18,12 @@ use std::time::Duration;
 #[derive(Args, Debug)]
 pub struct ChangesArgs {
     /// Parts to run
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Part::value_variants().to_vec())]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_values_t = Part::value_variants().to_vec()
+    )]
     pub only: Vec<Part>,
     /// Numbers of source servers; each value is one run
     #[arg(
@@ -30,13 +35,28 @@ pub struct ChangesArgs {
     )]
     pub servers: Vec<u32>,
     /// Rows of the changed table on all sources together, about 110 bytes each
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(100..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1_000_000,
+        value_parser = clap::value_parser!(u32).range(100..)
+    )]
     pub rows: u32,
     /// Tables, each with a sequence, for the parts catalog and idle
-    #[arg(long, value_name = "N", default_value_t = 3000, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3000,
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
     pub tables: u32,
     /// Seconds of each measurement of the parts catalog, idle and delay
-    #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 15,
+        value_parser = clap::value_parser!(u64).range(1..=3600)
+    )]
     pub seconds: u64,
     /// Round-trip times to the sources for the part delay, in milliseconds; each value is one run
     #[arg(
@@ -48,7 +68,12 @@ pub struct ChangesArgs {
     )]
     pub distance: Vec<u64>,
     /// Single-row transactions during the hold; the default is ten minutes at 5,000 per second
-    #[arg(long, value_name = "N", default_value_t = 3_000_000, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3_000_000,
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
     pub transactions: u32,
     /// Set untorn up with `init --no-event-triggers`, except for the part operations
     #[arg(long)]
@@ -89,7 +114,7 @@ impl ChangesArgs {
 
 const NAME: &str = "changes";
 
-/// A missed requirement is printed, and is no error.
+/// Runs the selected parts. A missed requirement is printed, but is not an error.
 ///
 /// # Errors
 /// Fails if a server or the daemon fails, or if the replica's rows differ.

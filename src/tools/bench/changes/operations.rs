@@ -3,9 +3,9 @@
 use super::{ChangesArgs, NAME};
 use crate::bench::daemon::{Daemon, Installation};
 use crate::bench::process::{peak_memory_bytes, reset_peak};
-use crate::bench::report::ratio_printer;
+use crate::bench::report::Ratio;
 use crate::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
-use crate::bench::wait::{percentile, until, until_true};
+use crate::bench::wait::{median, milliseconds_since, until, until_true};
 use std::io::{self, Write};
 use std::time::Instant;
 use untorn_daemon::admin::client::AdminClient;
@@ -18,6 +18,26 @@ const TABLES: &str = "
     CREATE TABLE events_0 PARTITION OF events FOR VALUES IN (0)";
 const PARTITIONS: u32 = 21;
 
+/// The median milliseconds until an inserted row is visible.
+struct PartitionDelays {
+    new_partition: f64,
+    old_partition: f64,
+}
+
+/// Whether a migration holds the replica back while the transactions are written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hold {
+    Without,
+    With,
+}
+
+struct UpdateCost {
+    /// The daemon's peak memory.
+    peak_megabytes: f64,
+    /// The time from the first transaction until all are visible.
+    seconds: f64,
+}
+
 struct Site {
     source: BenchSession,
     replica: BenchSession,
@@ -26,7 +46,7 @@ struct Site {
 }
 
 pub(super) async fn run(args: &ChangesArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let mut report = ratio_printer(args.output.format, out);
+    let mut report = |ratio: Ratio<'_>| ratio.print(args.output.format, out);
     let dir = args.output.scratch_dir(NAME);
     let start = async |name: &str| {
         BenchServer::start(&args.pg_bin, &dir.path.join(name), &PUBLISHER_SETTINGS).await
@@ -47,39 +67,68 @@ pub(super) async fn run(args: &ChangesArgs, out: &mut (impl Write + Send)) -> io
     let admin = AdminClient::connect(admin.as_str()).await.map_err(io::Error::other)?;
     let mut site = Site { source, replica, admin, daemon };
 
-    let (new, old) = site.partitions().await?;
-    report("first row of a new partition", new, "row of an old one", old, "ms")?;
-    report(
-        "WAL of a rebuild in which 1% differ",
-        site.rebuild().await?,
-        "first copy",
-        first_copy,
-        "MB",
-    )?;
-    let (plain_memory, plain_seconds) = site.update(args, 1, false).await?;
-    let (memory, seconds) = site.update(args, 2, true).await?;
-    report("peak memory with a hold", memory, "without", plain_memory, "MB")?;
-    report("time to write and apply with a hold", seconds, "without", plain_seconds, "s")
+    let delays = site.partitions().await?;
+    report(Ratio {
+        name: "first row of a new partition",
+        value: delays.new_partition,
+        baseline_name: "row of an old one",
+        baseline: delays.old_partition,
+        unit: "ms",
+    })?;
+
+    let rebuild = site.rebuild().await?;
+    report(Ratio {
+        name: "WAL of a rebuild in which 1% differ",
+        value: rebuild,
+        baseline_name: "first copy",
+        baseline: first_copy,
+        unit: "MB",
+    })?;
+
+    let plain = site.update(args, 1, Hold::Without).await?;
+    let held = site.update(args, 2, Hold::With).await?;
+    report(Ratio {
+        name: "peak memory with a hold",
+        value: held.peak_megabytes,
+        baseline_name: "without",
+        baseline: plain.peak_megabytes,
+        unit: "MB",
+    })?;
+    report(Ratio {
+        name: "time to write and apply with a hold",
+        value: held.seconds,
+        baseline_name: "without",
+        baseline: plain.seconds,
+        unit: "s",
+    })
 }
 
 impl Site {
-    /// Returns the median milliseconds until a row is visible, in a new and in an old partition.
-    async fn partitions(&self) -> io::Result<(f64, f64)> {
-        let mut samples = [Vec::new(), Vec::new()];
+    /// Creates partitions, and times a row in each of them and a row in the original partition.
+    async fn partitions(&self) -> io::Result<PartitionDelays> {
+        let mut in_new = Vec::new();
+        let mut in_old = Vec::new();
         for id in 1..=PARTITIONS {
             let create =
                 format!("CREATE TABLE events_{id} PARTITION OF events FOR VALUES IN ({id})");
             self.source.run(&create).await?;
-            for (samples, month) in samples.iter_mut().zip([id, 0]) {
-                self.source.run(&format!("INSERT INTO events VALUES ({id}, {month})")).await?;
-                let started_at = Instant::now();
-                let visible =
-                    format!("SELECT count(*) = 1 FROM events WHERE id = {id} AND month = {month}");
-                until_true(&self.replica, &visible).await?;
-                samples.push(started_at.elapsed().as_secs_f64() * 1e3);
-            }
+            in_new.push(self.event_delay(id, id).await?);
+            in_old.push(self.event_delay(id, 0).await?);
         }
-        Ok(samples.map(|mut samples| percentile(&mut samples, 0.5)).into())
+        Ok(PartitionDelays {
+            new_partition: median(&mut in_new),
+            old_partition: median(&mut in_old),
+        })
+    }
+
+    /// Inserts an event, and returns the milliseconds until it is visible.
+    async fn event_delay(&self, id: u32, month: u32) -> io::Result<f64> {
+        self.source.run(&format!("INSERT INTO events VALUES ({id}, {month})")).await?;
+        let started_at = Instant::now();
+        let is_visible =
+            format!("SELECT count(*) = 1 FROM events WHERE id = {id} AND month = {month}");
+        until_true(&self.replica, &is_visible).await?;
+        Ok(milliseconds_since(started_at))
     }
 
     /// Returns the megabytes of WAL that a rebuild writes.
@@ -91,42 +140,67 @@ impl Site {
         Ok(wal_megabytes(&self.replica).await? - before)
     }
 
-    /// Commits the transactions, and returns the daemon's peak megabytes and the seconds until all
-    /// are visible.
+    /// Commits the transactions, followed by an event with the ID `-round` that marks their end,
+    /// and waits until that event is visible.
     async fn update(
         &mut self,
         args: &ChangesArgs,
-        n: u32,
-        is_held: bool,
-    ) -> io::Result<(f64, f64)> {
-        if is_held {
-            // The migration needs a copy, whose snapshot waits for the prepared transaction.
-            self.source.run(&format!("{DELAY_COPIES}; PREPARE TRANSACTION 'open'")).await?;
-            self.source.run("ALTER TABLE migrated ADD r float8 DEFAULT random(); INSERT INTO migrated VALUES (1)").await?;
-            until(async || Ok(self.admin.status().await.map_err(io::Error::other)?.hold.is_some()))
-                .await?;
+        round: u32,
+        hold: Hold,
+    ) -> io::Result<UpdateCost> {
+        if hold == Hold::With {
+            self.begin_hold().await?;
         }
+
         reset_peak(self.daemon.pid());
         let started_at = Instant::now();
         let ChangesArgs { rows, transactions, .. } = args;
         self.source.run("SET synchronous_commit = off").await?;
         let updates = format!(
-            "DO $$ BEGIN FOR t IN 1..{transactions} LOOP UPDATE items SET n = t WHERE id = 1 + t % {rows}; COMMIT; END LOOP; END $$"
+            "DO $$ BEGIN FOR t IN 1..{transactions} LOOP
+                 UPDATE items SET n = t WHERE id = 1 + t % {rows};
+                 COMMIT;
+             END LOOP; END $$"
         );
         self.source.run(&updates).await?;
-        self.source.run(&format!("INSERT INTO events VALUES (-{n}, 0)")).await?;
-        if is_held {
-            let end = self.source.run("SELECT pg_current_wal_insert_lsn() - 1000").await?;
-            let received = format!(
-                "SELECT bool_or(confirmed_flush_lsn >= '{}') FROM pg_replication_slots WHERE NOT temporary",
-                end.unwrap_or_default()
-            );
-            until_true(&self.source, &received).await?;
-            self.source.run("ROLLBACK PREPARED 'open'").await?;
+        self.source.run(&format!("INSERT INTO events VALUES (-{round}, 0)")).await?;
+
+        if hold == Hold::With {
+            self.end_hold().await?;
         }
-        until_true(&self.replica, &format!("SELECT count(*) = 1 FROM events WHERE id = -{n}"))
-            .await?;
-        Ok((peak_memory_bytes(self.daemon.pid()) as f64 / 1e6, started_at.elapsed().as_secs_f64()))
+
+        let is_visible = format!("SELECT count(*) = 1 FROM events WHERE id = -{round}");
+        until_true(&self.replica, &is_visible).await?;
+        Ok(UpdateCost {
+            peak_megabytes: peak_memory_bytes(self.daemon.pid()) as f64 / 1e6,
+            seconds: started_at.elapsed().as_secs_f64(),
+        })
+    }
+
+    async fn begin_hold(&mut self) -> io::Result<()> {
+        // The migration needs a copy, whose snapshot waits for the prepared transaction.
+        self.source.run(&format!("{DELAY_COPIES}; PREPARE TRANSACTION 'open'")).await?;
+        let migration =
+            "ALTER TABLE migrated ADD r float8 DEFAULT random(); INSERT INTO migrated VALUES (1)";
+        self.source.run(migration).await?;
+        until(async || {
+            let status = self.admin.status().await.map_err(io::Error::other)?;
+            Ok(status.hold.is_some())
+        })
+        .await
+    }
+
+    /// Waits until the daemon has received the transactions, and then lets the copy proceed.
+    async fn end_hold(&self) -> io::Result<()> {
+        let end = self.source.run("SELECT pg_current_wal_insert_lsn() - 1000").await?;
+        let is_received = format!(
+            "SELECT bool_or(confirmed_flush_lsn >= '{}')
+             FROM pg_replication_slots WHERE NOT temporary",
+            end.unwrap_or_default()
+        );
+        until_true(&self.source, &is_received).await?;
+        self.source.run("ROLLBACK PREPARED 'open'").await?;
+        Ok(())
     }
 }
 

@@ -26,12 +26,14 @@ const SETTINGS: [&str; 6] = [
     "pg_stat_statements.max=50000",
     "pg_stat_statements.save=off",
 ];
-/// Each server has this database, so that the extension is not among what is replicated.
+/// The database for `pg_stat_statements`. It is separate, so that the extension is not replicated.
 const STATISTICS: &str = "statistics";
-/// The benchmark itself is `postgres`, and untorn has the roles that `init` creates.
+/// Counts untorn's statements. The benchmark itself connects as `postgres`, whereas untorn has the
+/// roles that `init` creates.
 const STATEMENTS: &str =
     "SELECT sum(calls) FROM pg_stat_statements(false) WHERE userid <> 'postgres'::regrole";
 
+/// A source or the replica, with the benchmark's sessions on it.
 pub(super) struct Node {
     /// A session in the replicated database.
     pub sql: BenchSession,
@@ -66,10 +68,12 @@ impl Node {
     }
 }
 
+/// Runs a query that returns a number. NULL counts as 0.
 async fn number(session: &BenchSession, query: &str) -> io::Result<f64> {
     session.run(query).await?.map_or(Ok(0.0), |text| text.parse().map_err(io::Error::other))
 }
 
+/// A running installation. Dropping it stops its processes and removes their files.
 pub(super) struct Site {
     // Fields are dropped in order: the daemon before its servers, and those before their directory.
     daemon: Daemon,
@@ -108,6 +112,7 @@ impl Site {
             source_servers.push(server);
             sessions.push((sql, statistics));
         }
+
         let mut replica = Node::start(args, &dir, "replica").await?;
         let options: &[&str] = if args.no_event_triggers { &["--no-event-triggers"] } else { &[] };
         let installation =
@@ -141,7 +146,8 @@ impl Site {
         run(status).await
     }
 
-    /// Fails unless the replica's table has exactly the rows of all sources, in any order of columns.
+    /// Fails unless the replica's table has exactly the rows of all sources, in any order of
+    /// columns.
     pub(super) async fn verify(&self, table: &str) -> io::Result<()> {
         // The sum stays far below 2^53, and so is exact.
         let checksum =
@@ -164,10 +170,14 @@ impl Site {
         socket.read_to_string(&mut response).await?;
         let counters = response.lines().filter(|line| line.starts_with(STREAM_COPIED_ROWS));
         let rows = counters.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-        // The first copy has counted rows. Without any, every change would seem to be free.
-        Some(rows.sum())
-            .filter(|rows| *rows > 0.0)
-            .ok_or_else(|| io::Error::other(format!("the daemon has no {STREAM_COPIED_ROWS}")))
+        let total: f64 = rows.sum();
+        // The first copy always reads rows, so a total of zero means that the metric is missing.
+        // Every change would then seem to be free.
+        if total > 0.0 {
+            Ok(total)
+        } else {
+            Err(io::Error::other(format!("the daemon has no {STREAM_COPIED_ROWS}")))
+        }
     }
 
     /// Returns the CPU seconds of the daemon and of all servers.

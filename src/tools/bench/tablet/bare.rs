@@ -9,7 +9,12 @@ use std::sync::{Arc, mpsc};
 use tokio::sync::oneshot;
 use untorn_store::embedded::{keyspace_options, memtable_bytes, open_database};
 
-type Commit = ([u64; ROWS_PER_TRANSACTION], oneshot::Sender<()>);
+/// A transaction that waits for the writer thread.
+struct Commit {
+    keys: [u64; ROWS_PER_TRANSACTION],
+    /// The writer replies once the transaction is durable.
+    reply: oneshot::Sender<()>,
+}
 
 pub(super) struct BareStore {
     keyspaces: Vec<Keyspace>,
@@ -28,9 +33,12 @@ impl BareStore {
         let space = |index: u16| database.keyspace(&format!("tablet-{index}"), || options(index));
         let keyspaces =
             (0..tablets).map(space).collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
-        (0..rows)
-            .try_for_each(|key| keyspace_of(&keyspaces, key).insert(key.to_be_bytes(), VALUE))
-            .map_err(io::Error::other)?;
+        for key in 0..rows {
+            keyspace_of(&keyspaces, key)
+                .insert(key.to_be_bytes(), VALUE)
+                .map_err(io::Error::other)?;
+        }
+
         let (commits, waiting) = mpsc::channel();
         let written = keyspaces.clone();
         // On failure the reply channels are dropped, which notifies the waiting clients.
@@ -48,16 +56,18 @@ fn write(
 ) -> fjall::Result<()> {
     while let Ok(first) = waiting.recv() {
         let mut replies = Vec::new();
-        for (keys, reply) in std::iter::once(first).chain(waiting.try_iter()) {
+        for Commit { keys, reply } in std::iter::once(first).chain(waiting.try_iter()) {
             let mut batch = database.batch();
-            keys.into_iter().for_each(|key| {
-                batch.insert(keyspace_of(keyspaces, key), key.to_be_bytes(), VALUE)
-            });
+            for key in keys {
+                batch.insert(keyspace_of(keyspaces, key), key.to_be_bytes(), VALUE);
+            }
             batch.commit()?;
             replies.push(reply);
         }
         database.persist(PersistMode::SyncData)?;
-        replies.into_iter().for_each(|reply| _ = reply.send(()));
+        for reply in replies {
+            reply.send(()).ok();
+        }
     }
     Ok(())
 }
@@ -72,17 +82,23 @@ impl Contender for BareStore {
             row.ok_or_else(|| io::Error::other(format!("row {key} is missing from the store")))?;
         }
         let (reply, durable) = oneshot::channel();
-        self.commits.send((keys, reply)).map_err(io::Error::other)?;
-        durable.await.map(|()| true).map_err(io::Error::other)
+        self.commits.send(Commit { keys, reply }).map_err(io::Error::other)?;
+        durable.await.map_err(io::Error::other)?;
+        // The bare store detects no conflicts, so every transaction commits.
+        Ok(true)
     }
 
     /// Scans one keyspace after another, so the baseline does not pay for merging.
     async fn scan(self: Arc<Self>) -> io::Result<u64> {
-        let count = move || {
-            let mut entries = self.keyspaces.iter().flat_map(Keyspace::iter);
-            entries.try_fold(0, |rows, entry| {
-                entry.into_inner().map(|(_, value)| rows + u64::from(value.len() == VALUE.len()))
-            })
+        let count = move || -> fjall::Result<u64> {
+            let mut rows = 0;
+            for entry in self.keyspaces.iter().flat_map(Keyspace::iter) {
+                let (_, value) = entry.into_inner()?;
+                if value.len() == VALUE.len() {
+                    rows += 1;
+                }
+            }
+            Ok(rows)
         };
         tokio::task::spawn_blocking(count).await?.map_err(io::Error::other)
     }

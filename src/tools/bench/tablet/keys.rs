@@ -3,6 +3,7 @@
 use rand::Rng;
 use serde::Serialize;
 
+/// The exponent of the Zipf distribution.
 const SKEW: f64 = 0.99;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
@@ -33,10 +34,17 @@ impl KeySampler {
         let rows = self.rows as f64;
         let first_two = 1.0 + 0.5_f64.powf(SKEW);
         let drawn = rng.random::<f64>();
-        if drawn * self.zeta < first_two {
-            return u64::from(drawn * self.zeta >= 1.0);
+        // The two most frequent keys are drawn exactly, and only the others are approximated.
+        let weight = drawn * self.zeta;
+        if weight < 1.0 {
+            return 0;
         }
+        if weight < first_two {
+            return 1;
+        }
+
         let eta = (1.0 - (2.0 / rows).powf(1.0 - SKEW)) / (1.0 - first_two / self.zeta);
-        ((rows * (eta * drawn - eta + 1.0).powf(1.0 / (1.0 - SKEW))) as u64).min(self.rows - 1)
+        let rank = rows * (eta * drawn - eta + 1.0).powf(1.0 / (1.0 - SKEW));
+        (rank as u64).min(self.rows - 1)
     }
 }

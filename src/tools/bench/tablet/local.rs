@@ -63,6 +63,7 @@ impl LocalTableBench {
         Ok(Self { pipeline, tables, table, side_table })
     }
 
+    /// Returns the memory that one open transaction takes.
     pub(super) async fn open_transaction_bytes(&self) -> io::Result<u64> {
         let before = memory_bytes(std::process::id());
         let mut open = Vec::new();
@@ -83,12 +84,9 @@ impl LocalTableBench {
         let large = tokio::spawn(async move {
             let transaction = tables.begin(ScanAt::Safe)?;
             for first in (0..rows).step_by(FILL_BATCH_ROWS as usize) {
-                transaction
-                    .write(
-                        &table,
-                        &(first..rows.min(first + FILL_BATCH_ROWS)).map(put).collect::<Vec<_>>(),
-                    )
-                    .await?;
+                let end = rows.min(first + FILL_BATCH_ROWS);
+                let changes: Vec<_> = (first..end).map(put).collect();
+                transaction.write(&table, &changes).await?;
                 tokio::task::yield_now().await;
             }
             transaction.commit().await?;
@@ -127,7 +125,8 @@ impl Contender for LocalTableBench {
     async fn transact(&self, keys: [u64; ROWS_PER_TRANSACTION]) -> io::Result<bool> {
         match self.read_and_write(&self.table, &keys).await {
             Err(error) if error.reason == Reason::Conflict => Ok(false),
-            done => Ok(done.map(|()| true)?),
+            Err(error) => Err(error.into()),
+            Ok(()) => Ok(true),
         }
     }
 
@@ -136,12 +135,12 @@ impl Contender for LocalTableBench {
             self.tables.begin(ScanAt::Safe)?.scan(&self.table, KeyRange::default(), None)?;
         let mut rows = 0;
         while let Some(page) = scan.next().await? {
-            rows += page
-                .iter()
-                .filter(|row| {
-                    row.cells().nth(1).flatten().is_some_and(|value| value.len() == VALUE.len())
-                })
-                .count() as u64;
+            for row in page.iter() {
+                let value = row.cells().nth(1).flatten();
+                if value.is_some_and(|value| value.len() == VALUE.len()) {
+                    rows += 1;
+                }
+            }
         }
         Ok(rows)
     }

@@ -127,6 +127,7 @@ impl Load {
     }
 }
 
+/// Runs transactions from concurrent clients for the given time.
 async fn load(
     side: &Arc<impl Contender>,
     keys: KeySampler,
@@ -142,7 +143,9 @@ async fn load(
             let mut load = Load::default();
             while started_at.elapsed() < duration {
                 let attempt_start = Instant::now();
-                if side.transact(std::array::from_fn(|_| keys.key(&mut rng))).await? {
+                let row_keys = std::array::from_fn(|_| keys.key(&mut rng));
+                let has_committed = side.transact(row_keys).await?;
+                if has_committed {
                     load.latencies.push(attempt_start.elapsed());
                 } else {
                     load.conflicts += 1;
@@ -153,6 +156,7 @@ async fn load(
             io::Result::Ok(load)
         });
     }
+
     let mut all = Load::default();
     for load in tasks.join_all().await {
         let mut load = load?;
@@ -218,39 +222,42 @@ pub async fn tablet(
              store  × store, first scan  load s  stall ms  bytes/open txn"
         )?;
     }
+
     let mut open_bytes = None;
-    for (tablets, keys) in args.tablets.iter().flat_map(|tablets| {
-        [KeyDistribution::Uniform, KeyDistribution::Zipf].map(|keys| (*tablets, keys))
-    }) {
-        let sampler = KeySampler::new(keys, args.rows);
-        let point = dir.path.join(format!("{tablets}-{keys:?}"));
-        let local = Arc::new(LocalTableBench::start(&point.join("untorn"), tablets, &spawn).await?);
-        // Measured only once, because reused memory does not increase the process size.
-        let open_transaction_bytes =
-            *open_bytes.get_or_insert(local.open_transaction_bytes().await?);
-        let (load_seconds, slowest) = local.fill(args.rows).await?;
-        let untorn = measure(&local, args, sampler).await?;
-        local.stop().await;
-        let bare = Arc::new(BareStore::with_rows(&point.join("bare"), tablets, args.rows)?);
-        let store = measure(&bare, args, sampler).await?;
-        let measured = TabletPoint {
-            tablets,
-            keys,
-            transactions_per_second: untorn.load.rate(),
-            store_transactions_per_second: store.load.rate(),
-            times_store: untorn.load.rate() / store.load.rate(),
-            conflicts: untorn.load.conflict_fraction(),
-            commit_p50_ms: untorn.p50_ms,
-            store_write_p50_ms: store.p50_ms,
-            times_store_write: untorn.p50_ms / store.p50_ms,
-            scanned_rows_per_second: untorn.fastest_scan,
-            times_store_iteration: untorn.fastest_scan / store.fastest_scan,
-            first_times_store_iteration: untorn.first_scan / store.first_scan,
-            load_seconds,
-            slowest_beside_load_ms: slowest.as_secs_f64() * 1e3,
-            open_transaction_bytes,
-        };
-        print(&measured, args.output.format, out)?;
+    for &tablets in &args.tablets {
+        for keys in [KeyDistribution::Uniform, KeyDistribution::Zipf] {
+            let sampler = KeySampler::new(keys, args.rows);
+            let point = dir.path.join(format!("{tablets}-{keys:?}"));
+            let local =
+                Arc::new(LocalTableBench::start(&point.join("untorn"), tablets, &spawn).await?);
+            // Only the first result counts, because reused memory does not increase the process
+            // size.
+            let open_transaction_bytes =
+                *open_bytes.get_or_insert(local.open_transaction_bytes().await?);
+            let (load_seconds, slowest) = local.fill(args.rows).await?;
+            let untorn = measure(&local, args, sampler).await?;
+            local.stop().await;
+            let bare = Arc::new(BareStore::with_rows(&point.join("bare"), tablets, args.rows)?);
+            let store = measure(&bare, args, sampler).await?;
+            let measured = TabletPoint {
+                tablets,
+                keys,
+                transactions_per_second: untorn.load.rate(),
+                store_transactions_per_second: store.load.rate(),
+                times_store: untorn.load.rate() / store.load.rate(),
+                conflicts: untorn.load.conflict_fraction(),
+                commit_p50_ms: untorn.p50_ms,
+                store_write_p50_ms: store.p50_ms,
+                times_store_write: untorn.p50_ms / store.p50_ms,
+                scanned_rows_per_second: untorn.fastest_scan,
+                times_store_iteration: untorn.fastest_scan / store.fastest_scan,
+                first_times_store_iteration: untorn.first_scan / store.first_scan,
+                load_seconds,
+                slowest_beside_load_ms: slowest.as_secs_f64() * 1e3,
+                open_transaction_bytes,
+            };
+            print(&measured, args.output.format, out)?;
+        }
     }
     Ok(())
 }

@@ -43,13 +43,15 @@ impl Cluster {
 
     /// Every fault of every member. Only etcd's members have an index.
     pub(super) fn faults(&self) -> Vec<(Fault, usize)> {
-        use Fault::{MemberCutOff, MemberFrozen, MemberKilled};
-        use Fault::{StandbyCutOff, StandbyFrozen, StandbyKilled};
-        let faults =
-            [MemberKilled, MemberFrozen, MemberCutOff, StandbyKilled, StandbyFrozen, StandbyCutOff];
+        let of_member = [Fault::MemberKilled, Fault::MemberFrozen, Fault::MemberCutOff];
+        let of_standby = [Fault::StandbyKilled, Fault::StandbyFrozen, Fault::StandbyCutOff];
         match self {
-            Self::Etcd(_) => (0..3 * MEMBERS).map(|turn| (faults[turn % 3], turn / 3)).collect(),
-            Self::Postgres(_) => faults.map(|fault| (fault, 0)).into(),
+            Self::Etcd(_) => {
+                (0..MEMBERS).flat_map(|member| of_member.map(|fault| (fault, member))).collect()
+            }
+            Self::Postgres(_) => {
+                of_member.into_iter().chain(of_standby).map(|fault| (fault, 0)).collect()
+            }
         }
     }
 
@@ -70,6 +72,7 @@ impl Cluster {
     }
 }
 
+/// Polls `is_done` until it returns true. `awaited` names the condition in a timeout's message.
 pub(super) async fn until(awaited: &str, is_done: impl AsyncFn() -> bool) -> io::Result<()> {
     let waiting = async {
         while !is_done().await {

@@ -29,6 +29,12 @@ struct Member {
     process: Option<Child>,
 }
 
+impl Member {
+    fn is_running(&mut self) -> bool {
+        self.process.as_mut().is_some_and(|process| matches!(process.try_wait(), Ok(None)))
+    }
+}
+
 impl EtcdCluster {
     pub(super) async fn start(dir: &Path) -> io::Result<Self> {
         let mut members = Vec::new();
@@ -57,7 +63,9 @@ impl EtcdCluster {
             _ => {
                 // A request between members names both: in `Host` and in `X-PeerURLs`.
                 let address = self.members[self.failed].link.address.to_string();
-                self.members.iter().for_each(|member| member.link.cut_mentioning(&address));
+                for member in &self.members {
+                    member.link.cut_mentioning(&address);
+                }
                 Ok(())
             }
         }
@@ -65,12 +73,16 @@ impl EtcdCluster {
 
     pub(super) async fn repair(&mut self) -> io::Result<()> {
         self.signal("CONT")?;
-        self.members.iter().for_each(|member| member.link.restore());
+        for member in &self.members {
+            member.link.restore();
+        }
         self.bring_up().await
     }
 
+    /// Sends a signal to the member that failed last.
     fn signal(&self, name: &str) -> io::Result<()> {
-        signal(name, self.members[self.failed].process.as_ref().and_then(Child::id).as_slice())
+        let pid = self.members[self.failed].process.as_ref().and_then(Child::id);
+        signal(name, pid.as_slice())
     }
 
     /// Starts the members that are not running, and waits until all are healthy.
@@ -79,8 +91,7 @@ impl EtcdCluster {
             |(index, member): (usize, &Member)| format!("m{index}=http://{}", member.link.address);
         let peers = Vec::from_iter(self.members.iter().enumerate().map(peer)).join(",");
         for (index, member) in self.members.iter_mut().enumerate() {
-            if member.process.as_mut().is_some_and(|process| matches!(process.try_wait(), Ok(None)))
-            {
+            if member.is_running() {
                 continue;
             }
             let mut etcd = Command::new("etcd");
@@ -97,6 +108,7 @@ impl EtcdCluster {
             let missing = |error| io::Error::other(format!("etcd: {error}; install etcd"));
             member.process = Some(spawned.map_err(missing)?);
         }
+
         for member in &self.members {
             let is_healthy = async || {
                 health(member.client_port).await.is_ok_and(|text| text.contains("\"true\""))

@@ -24,6 +24,7 @@ use serde::Serialize;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::iter::repeat_n;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
@@ -32,7 +33,8 @@ use untorn_daemon::admin::status::DaemonRole;
 use untorn_harness::proxy::Proxy;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// From less than a request's timeout to more than it takes a leader to resign.
+/// How long the log server's standby is absent: from less than a request's timeout to more than it
+/// takes a leader to resign.
 const STANDBY_ABSENT_MS: std::ops::Range<u64> = 200..5_000;
 const READ_EVERY: Duration = Duration::from_millis(200);
 
@@ -87,15 +89,31 @@ pub struct TakeoverArgs {
 #[serde(rename_all = "kebab-case")]
 enum Fault {
     None,
+
+    // These faults affect the leading daemon.
     Killed,
     Frozen,
     CutOff,
+
+    // These affect the log's cluster: a member of etcd, or PostgreSQL's primary.
     MemberKilled,
     MemberFrozen,
     MemberCutOff,
+
+    // These affect the synchronous standby of the log's PostgreSQL server.
     StandbyKilled,
     StandbyFrozen,
     StandbyCutOff,
+}
+
+impl Fault {
+    fn affects_cluster(self) -> bool {
+        !matches!(self, Self::None | Self::Killed | Self::Frozen | Self::CutOff)
+    }
+
+    fn affects_cluster_standby(self) -> bool {
+        matches!(self, Self::StandbyKilled | Self::StandbyFrozen | Self::StandbyCutOff)
+    }
 }
 
 struct TakeoverBench<'a> {
@@ -104,10 +122,14 @@ struct TakeoverBench<'a> {
     cluster: Option<Cluster>,
     daemons: [Daemon; 2],
     sources: Vec<BenchSession>,
+    /// The sum of the counters in the table `probe`, at all sources together.
     probes: i64,
+    /// The seconds until a commit was visible, for each trial of each fault.
     seconds: BTreeMap<Fault, Vec<f64>>,
 }
 
+/// Runs `untorn bench takeover`, and prints its results to `out`.
+///
 /// # Errors
 /// Fails if a server fails, no daemon takes over, or a read is torn.
 pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
@@ -117,12 +139,12 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
         Some(kind) => Some(Cluster::start(kind, &args.pg_bin, &dir.path.join("log")).await?),
         None => None,
     };
-    let mut log = args
-        .log
-        .as_ref()
-        .map(std::fs::read_to_string)
-        .transpose()?
-        .or(cluster.as_ref().map(Cluster::section));
+    let mut log = match &args.log {
+        Some(file) => Some(std::fs::read_to_string(file)?),
+        None => cluster.as_ref().map(Cluster::section),
+    };
+
+    // One more server is the replica, or keeps the transaction log if nothing else does.
     let mut server = None;
     let mut replica = None;
     if log.is_none() || args.postgres_replica {
@@ -134,17 +156,20 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
             log = Some(format!("[log]\nkind = 'postgres'\nurl = {:?}", server.url("postgres")));
         }
     }
+
     let pair = Pair::prepare(&sources, replica, log.as_deref(), &dir.path).await?;
     if pair.links[0].is_empty() && args.cuts > 0 {
         return Err(io::Error::other(
             "cannot disconnect a leader from this transaction log; add --cuts 0",
         ));
     }
+
     let mut bench = TakeoverBench::start(&pair, &sources, cluster, &dir.path).await?;
     let idle = sources[0].connect("postgres").await?;
     if args.open_transaction {
         idle.run("BEGIN; SELECT pg_logical_emit_message(true, 'open', '')").await?;
     }
+
     let pause = Cell::new(Duration::from_millis(args.rest_ms));
     let transferred = Cell::new(0);
     let reads = Cell::new(0);
@@ -156,31 +181,17 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
     };
     let tellers =
         (0..TELLERS).map(|teller| transfers(&sources, teller, &after_pause, &transferred));
+    // The tellers and the auditors run until they fail, or until the benchmark ends.
     let spurious = tokio::select! {
         Err(error) = try_join_all(tellers) => Err(error),
         Err(error) = try_join_all([0, 1].map(|daemon| audit(&pair, daemon, &reads))) => Err(error),
         spurious = Box::pin(bench.run(args, &pause)) => spurious,
     }?;
-    for (fault, seconds) in &mut bench.seconds {
-        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|fraction| percentile(seconds, fraction));
-        let times = seconds.len();
-        let line = serde_json::json!({
-            "fault": fault,
-            "times": times,
-            "p50_seconds": p50,
-            "p99_seconds": p99,
-            "max_seconds": max,
-        });
-        let fault = line["fault"].as_str().unwrap_or_default();
-        match args.output.format {
-            Format::Json => writeln!(out, "{line}")?,
-            Format::Text => writeln!(
-                out,
-                "{fault:<15} {times:>4} trials: visible after {p50:.2} s (p50), {p99:.2} s (p99), \
-                 {max:.2} s (max)"
-            )?,
-        }
+
+    for (&fault, seconds) in &mut bench.seconds {
+        print_trials(fault, seconds, args.output.format, out)?;
     }
+
     let transferred = transferred.get();
     let reads = reads.get();
     let steady = args.steady_seconds;
@@ -204,6 +215,34 @@ pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io:
     }
 }
 
+fn print_trials(
+    fault: Fault,
+    seconds: &mut [f64],
+    format: Format,
+    out: &mut impl Write,
+) -> io::Result<()> {
+    let p50 = percentile(seconds, 0.5);
+    let p99 = percentile(seconds, 0.99);
+    let max = percentile(seconds, 1.0);
+    let times = seconds.len();
+    let line = serde_json::json!({
+        "fault": fault,
+        "times": times,
+        "p50_seconds": p50,
+        "p99_seconds": p99,
+        "max_seconds": max,
+    });
+    let fault = line["fault"].as_str().unwrap_or_default();
+    match format {
+        Format::Json => writeln!(out, "{line}"),
+        Format::Text => writeln!(
+            out,
+            "{fault:<15} {times:>4} trials: visible after {p50:.2} s (p50), {p99:.2} s (p99), \
+             {max:.2} s (max)"
+        ),
+    }
+}
+
 /// Sums the balances that a daemon serves, and fails as soon as a sum is wrong.
 async fn audit(pair: &Pair, daemon: usize, reads: &Cell<u64>) -> io::Result<()> {
     loop {
@@ -211,7 +250,8 @@ async fn audit(pair: &Pair, daemon: usize, reads: &Cell<u64>) -> io::Result<()> 
             Some(sum) if sum.cast_unsigned() != 2 * ACCOUNTS * BALANCE => {
                 return Err(io::Error::other(format!("torn read: the balances add up to {sum}")));
             }
-            read => reads.set(reads.get() + u64::from(read.is_some())),
+            Some(_) => reads.set(reads.get() + 1),
+            None => {}
         }
         sleep(READ_EVERY).await;
     }
@@ -226,12 +266,11 @@ impl<'a> TakeoverBench<'a> {
     ) -> io::Result<Self> {
         let sources = try_join_all(servers.iter().map(|server| server.connect("postgres"))).await?;
         for (index, source) in sources.iter().enumerate() {
-            source
-                .run(&format!(
-                    "CREATE TABLE probe (id int PRIMARY KEY, n int); INSERT INTO probe VALUES \
-                     ({index}, 0)"
-                ))
-                .await?;
+            let create = format!(
+                "CREATE TABLE probe (id int PRIMARY KEY, n int); \
+                 INSERT INTO probe VALUES ({index}, 0)"
+            );
+            source.run(&create).await?;
         }
         let daemons = [Daemon::start(NAMES[0], dir)?, Daemon::start(NAMES[1], dir)?];
         Ok(Self { pair, dir, cluster, daemons, sources, probes: 0, seconds: BTreeMap::new() })
@@ -240,15 +279,13 @@ impl<'a> TakeoverBench<'a> {
     /// Injects the faults in random order, then runs the steady load. Returns the number of
     /// takeovers under that load.
     async fn run(&mut self, args: &TakeoverArgs, pause: &Cell<Duration>) -> io::Result<u64> {
-        let of_leader = [
-            (Fault::Killed, args.kills),
-            (Fault::Frozen, args.freezes),
-            (Fault::CutOff, args.cuts),
-        ];
-        let mut faults = of_leader.map(|(fault, times)| vec![(fault, 0); times]).concat();
-        let of_members =
-            self.cluster.iter().flat_map(|cluster| cluster.faults().into_iter().cycle());
-        faults.extend(of_members.take(args.member_faults));
+        let mut faults = Vec::new();
+        faults.extend(repeat_n((Fault::Killed, 0), args.kills));
+        faults.extend(repeat_n((Fault::Frozen, 0), args.freezes));
+        faults.extend(repeat_n((Fault::CutOff, 0), args.cuts));
+        if let Some(cluster) = &self.cluster {
+            faults.extend(cluster.faults().into_iter().cycle().take(args.member_faults));
+        }
         let mut random = SmallRng::seed_from_u64(args.seed);
         faults.shuffle(&mut random);
         for (fault, member) in faults {
@@ -257,13 +294,19 @@ impl<'a> TakeoverBench<'a> {
             sleep(Duration::from_millis(random.random_range(0..200))).await;
             self.inject(fault, member, &mut random).await?;
         }
-        let epoch = async || Some(self.pair.status(self.pair.leader().await?).await?.epoch.0);
+        // Every takeover begins a new epoch.
+        let epoch = async || {
+            let leader = self.pair.leader().await?;
+            let status = self.pair.status(leader).await?;
+            Some(status.epoch.0)
+        };
         let before = self.until("a leader and a standby", &epoch).await?;
         pause.set(Duration::ZERO);
         sleep(Duration::from_secs(args.steady_seconds)).await;
         Ok(self.until("a leader and a standby", &epoch).await? - before)
     }
 
+    /// Injects a fault, records the time until a new commit is visible, and repairs the fault.
     async fn inject(
         &mut self,
         fault: Fault,
@@ -272,15 +315,17 @@ impl<'a> TakeoverBench<'a> {
     ) -> io::Result<()> {
         let leader =
             self.until("a leader and a standby", async || self.pair.leader().await).await?;
-        let mut cluster = self.cluster.take_if(|_| fault >= Fault::MemberKilled);
-        if let Some(cluster) = &mut cluster {
+        if fault.affects_cluster()
+            && let Some(cluster) = &mut self.cluster
+        {
             cluster.fail(fault, member).await?;
             // Nothing commits without a synchronous standby, so the time runs from its return.
-            if fault >= Fault::StandbyKilled {
+            if fault.affects_cluster_standby() {
                 sleep(Duration::from_millis(random.random_range(STANDBY_ABSENT_MS))).await;
                 cluster.repair().await?;
             }
         }
+
         let started_at = Instant::now();
         match fault {
             Fault::Killed => self.daemons[leader].signal("KILL")?,
@@ -288,15 +333,16 @@ impl<'a> TakeoverBench<'a> {
             Fault::CutOff => self.pair.links[leader].iter().for_each(Proxy::cut),
             _ => {}
         }
-        self.probes += try_join_all(
-            self.sources.iter().map(|source| source.run("UPDATE probe SET n = n + 1")),
-        )
-        .await?
-        .len() as i64;
+
+        let updates = self.sources.iter().map(|source| source.run("UPDATE probe SET n = n + 1"));
+        try_join_all(updates).await?;
+        self.probes += self.sources.len() as i64;
+
         let visible = async || {
             let reader = match fault {
                 Fault::None => self.pair.leader().await?,
                 Fault::Killed | Fault::Frozen | Fault::CutOff => 1 - leader,
+                // After a fault in the log's cluster, either daemon may be the leader.
                 _ if self.pair.status(1).await?.role == DaemonRole::Leader => 1,
                 _ => 0,
             };
@@ -310,8 +356,10 @@ impl<'a> TakeoverBench<'a> {
             Fault::CutOff => self.pair.links[leader].iter().for_each(Proxy::restore),
             _ => {}
         }
-        if let Some(cluster) = cluster {
-            self.cluster.insert(cluster).repair().await?;
+        if fault.affects_cluster()
+            && let Some(cluster) = &mut self.cluster
+        {
+            cluster.repair().await?;
         }
         Ok(())
     }
@@ -325,8 +373,8 @@ impl<'a> TakeoverBench<'a> {
             sleep(3 * POLL_INTERVAL).await;
         }
         let log = std::fs::read_to_string(self.dir.join("untorn.log"))?;
-        let last =
-            Vec::from_iter(log.lines().skip(log.lines().count().saturating_sub(20))).join("\n");
+        let lines: Vec<_> = log.lines().collect();
+        let last = lines[lines.len().saturating_sub(20)..].join("\n");
         Err(io::Error::other(format!(
             "timed out after {TIMEOUT:?} waiting for {awaited}; the daemons' log ends with:\n{last}"
         )))

@@ -14,7 +14,7 @@ use untorn_harness::ports::free_port;
 use untorn_harness::proxy::Proxy;
 
 pub(super) const NAMES: [&str; 2] = ["first", "second"];
-/// Needed because a frozen daemon accepts connections but never responds.
+/// How long a request may take. A frozen daemon accepts connections but never responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Pair {
@@ -26,8 +26,8 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    /// Sets up the replica, and writes the daemons' configurations. A PostgreSQL replica is set up by
-    /// `untorn init`, whose transaction log is used unless `log` names another.
+    /// Sets up the replica, and writes the daemons' configurations. A PostgreSQL replica is set up
+    /// by `untorn init`, whose transaction log is used unless `log` names another.
     pub(super) async fn prepare(
         sources: &[BenchServer],
         postgres: Option<&BenchServer>,
@@ -54,9 +54,11 @@ impl Pair {
         let server =
             regex::Regex::new(r"(127\.0\.0\.1|localhost):[0-9]+").map_err(io::Error::other)?;
         // A Kafka broker advertises its own address, so clients would bypass the proxy.
-        let servers = Vec::from_iter(server.find_iter(log).filter(|_| !log.contains("kafka://")));
+        let servers =
+            if log.contains("kafka://") { Vec::new() } else { server.find_iter(log).collect() };
         for (index, name) in NAMES.into_iter().enumerate() {
             let mut log = log.to_owned();
+            // Replacing from the end keeps the ranges of the earlier addresses valid.
             for server in servers.iter().rev() {
                 let link = Proxy::to(server.as_str().to_owned()).await?;
                 log.replace_range(server.range(), &link.address.to_string());
@@ -78,42 +80,35 @@ impl Pair {
         let both = [self.status(0).await?, self.status(1).await?];
         let leader =
             both.iter().position(|status| status.role == DaemonRole::Leader && status.ready)?;
-        let roster = both[1 - leader]
-            .leadership
-            .as_ref()
-            .filter(|_| both[1 - leader].role == DaemonRole::Standby)?;
+        let other = &both[1 - leader];
+        if other.role != DaemonRole::Standby {
+            return None;
+        }
+        let roster = other.leadership.as_ref()?;
         (roster.other_leads() && roster.own_obstacle().is_none()).then_some(leader)
     }
 
     /// The sum of a table's second column, if this daemon serves it.
     pub(super) async fn sum(&self, daemon: usize, table: &str) -> Option<i64> {
         if let Some(replica) = &self.replica {
-            return replica
-                .run(&format!("SELECT sum(value) FROM {table} AS t (id, value)"))
-                .await
-                .ok()??
-                .parse()
-                .ok();
+            let query = format!("SELECT sum(value) FROM {table} AS t (id, value)");
+            let Ok(Some(sum)) = replica.run(&query).await else { return None };
+            return sum.parse().ok();
         }
-        let scanned = async {
-            let mut rows = AdminClient::connect(self.admins[daemon].as_str())
-                .await
-                .ok()?
-                .scan(table, ScanAt::Safe)
-                .await
-                .ok()?;
-            let mut sum = 0;
-            while let Some(page) = rows.next().await.ok()? {
-                for row in page {
-                    sum += std::str::from_utf8(row.cells.get(1)?.as_ref()?)
-                        .ok()?
-                        .parse::<i64>()
-                        .ok()?;
-                }
+        timeout(RESPONSE_TIMEOUT, self.sum_by_scan(daemon, table)).await.ok()?
+    }
+
+    async fn sum_by_scan(&self, daemon: usize, table: &str) -> Option<i64> {
+        let mut admin = AdminClient::connect(self.admins[daemon].as_str()).await.ok()?;
+        let mut rows = admin.scan(table, ScanAt::Safe).await.ok()?;
+        let mut sum = 0;
+        while let Some(page) = rows.next().await.ok()? {
+            for row in page {
+                let [_id, Some(value), ..] = &row.cells[..] else { return None };
+                sum += std::str::from_utf8(value).ok()?.parse::<i64>().ok()?;
             }
-            Some(sum)
-        };
-        timeout(RESPONSE_TIMEOUT, scanned).await.ok()?
+        }
+        Some(sum)
     }
 }
 

@@ -21,6 +21,7 @@ pub(super) struct PostgresPair {
     other: Option<BenchServer>,
     /// Whether the other host's data is that of a standby.
     has_standby: bool,
+    /// The IDs of the processes that are suspended.
     frozen: Vec<u32>,
 }
 
@@ -41,25 +42,33 @@ impl PostgresPair {
         };
         let hosts = [host().await?, host().await?];
         let primary = BenchServer::start_on(hosts[0].port, pg_bin, &dir.join("0"), &[]).await?;
-        let pg_bin = pg_bin.to_owned();
-        let dir = dir.to_owned();
-        let frozen = Vec::new();
-        let mut pair =
-            Self { pg_bin, dir, hosts, turn: 0, primary, other: None, has_standby: false, frozen };
+        let mut pair = Self {
+            pg_bin: pg_bin.to_owned(),
+            dir: dir.to_owned(),
+            hosts,
+            turn: 0,
+            primary,
+            other: None,
+            has_standby: false,
+            frozen: Vec::new(),
+        };
+        // The first standby is created in the same way as the one after a failover.
         pair.repair().await?;
         Ok(pair)
     }
 
     pub(super) fn section(&self) -> String {
-        let [first, second] = self.hosts.each_ref().map(|host| host.clients.address);
+        let first = self.hosts[0].clients.address;
+        let second = self.hosts[1].clients.address;
         let url = format!("postgres://postgres@{first},{second}/postgres?sslmode=disable");
         format!("[log]\nkind = 'postgres'\nurl = '{url}'")
     }
 
     pub(super) async fn fail(&mut self, fault: Fault) -> io::Result<()> {
         let failed = self.other.as_mut().ok_or_else(|| io::Error::other("there is no standby"))?;
-        self.has_standby = fault >= Fault::StandbyKilled;
+        self.has_standby = fault.affects_cluster_standby();
         if !self.has_standby {
+            // The standby becomes the primary, so the server that fails is always the other one.
             std::mem::swap(&mut self.primary, failed);
             self.turn = 1 - self.turn;
         }
@@ -70,7 +79,9 @@ impl PostgresPair {
             }
             _ => {
                 self.hosts[1 - self.turn].clients.cut();
-                self.hosts.iter().for_each(|host| host.replication.cut());
+                for host in &self.hosts {
+                    host.replication.cut();
+                }
             }
         }
         if !self.has_standby {
@@ -79,14 +90,16 @@ impl PostgresPair {
         Ok(())
     }
 
+    /// Ends all faults, and waits until the primary has a synchronous standby.
     pub(super) async fn repair(&mut self) -> io::Result<()> {
         signal("CONT", &std::mem::take(&mut self.frozen))?;
-        self.hosts
-            .iter()
-            .flat_map(|host| [&host.clients, &host.replication])
-            .for_each(Proxy::restore);
+        for host in &self.hosts {
+            host.clients.restore();
+            host.replication.restore();
+        }
         let dir = self.dir.join((1 - self.turn).to_string());
-        if !std::mem::replace(&mut self.has_standby, true) {
+        if !self.has_standby {
+            self.has_standby = true;
             self.other = None;
             // The copy is taken before the setting changes, so it accepts commits when promoted.
             self.primary.copy_for_standby(&dir).await?;
