@@ -1,39 +1,19 @@
-//! The program's self-documentation: a sample configuration, shell completions and the manual page.
+//! The commands. Each module has the arguments of one command or of a few related ones, turns them
+//! into a call to another crate, and prints the result.
 
-use super::Cli;
-use clap::CommandFactory;
-use clap_complete::Shell;
-use std::io::{self, Write};
-
-pub(super) const SAMPLE: &str = include_str!("../../docs/untorn.sample.toml");
-
-pub(super) fn completions(shell: Shell, out: &mut impl Write) -> io::Result<()> {
-    // The generator panics if it cannot write.
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "untorn", &mut script);
-    out.write_all(&script)
-}
-
-/// Writes one manual page that covers every command.
-pub(super) fn manual(out: &mut impl Write) -> io::Result<()> {
-    let mut cli = Cli::command();
-    cli.build();
-    let page = clap_mangen::Man::new(cli.clone()).title("untorn").manual("untorn");
-    page.render_title(out)?;
-    page.render_name_section(out)?;
-    page.render_synopsis_section(out)?;
-    page.render_description_section(out)?;
-    page.render_options_section(out)?;
-    writeln!(out, ".SH COMMANDS")?;
-    for command in cli.get_subcommands().filter(|command| !command.is_hide_set()) {
-        let mut command = command.clone();
-        let help = command.render_long_help().to_string();
-        writeln!(out, ".SS untorn {}\n.nf", command.get_name())?;
-        // In roff, a line that begins with a dot would be a request.
-        help.lines().try_for_each(|line| {
-            writeln!(out, "\\&{}", line.replace('\\', "\\e").replace('-', "\\-"))
-        })?;
-        writeln!(out, ".fi")?;
-    }
-    page.render_version_section(out)
-}
+pub mod bench;
+pub mod check;
+pub mod config;
+pub mod cut;
+pub mod init;
+pub mod log;
+pub mod promote;
+pub mod repair;
+pub mod run;
+pub mod scan;
+pub mod source;
+pub mod status;
+pub mod switchover;
+pub mod uninstall;
+pub mod verify;
+pub mod version;

@@ -1,20 +1,17 @@
-//! The program's entry point: sets up arguments, configuration and logging first, then the async
-//! runtime.
+//! The program's entry point: parses the command line, runs the command, and turns its result into
+//! an exit code.
 
-use super::source::retire;
-use super::{Cli, Command, CommandError, SourceCommand, commands, kubernetes_secret};
-use clap::Parser;
-use std::io::{self, IsTerminal, Write};
+use crate::command_line::{Cli, Command};
+use crate::commands::{
+    bench, check, config, cut, init, log, promote, repair, run, scan, source, status, switchover,
+    uninstall, verify, version,
+};
+use crate::error::CommandError;
+use crate::runtime::{block_on, start_logging};
+use crate::{documentation, help};
+use clap::FromArgMatches;
+use std::io::{self, Write};
 use std::process::ExitCode;
-use tokio::runtime::{Builder, Runtime};
-use untorn_daemon::config::{self, Configuration};
-use untorn_daemon::telemetry;
-use untorn_store::engine::Worker;
-use untorn_tools::bench::{self, Bench};
-use untorn_tools::demo;
-
-/// The storage engine warns when a temporary directory is removed before its background work has ended.
-const REVERSAL_LOG_FILTER: &str = "warn,lsm_tree=error";
 
 /// Runs the command given on the command line, and returns the exit code. `revision` is the commit
 /// that the program was built from.
@@ -23,148 +20,65 @@ pub fn program(revision: &str) -> ExitCode {
     // Two crypto providers are linked, so rustls cannot choose one by itself. This fails only if
     // one is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    run(Cli::parse().command, revision).unwrap_or_else(|failure| {
-        eprintln!("{failure}");
-        ExitCode::from(failure.exit_code())
-    })
+
+    let cli =
+        Cli::from_arg_matches(&help::command().get_matches()).unwrap_or_else(|error| error.exit());
+    match execute(cli.command, revision) {
+        Ok(exit_code) => exit_code,
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::from(error.exit_code())
+        }
+    }
 }
 
-fn run(command: Command, revision: &str) -> Result<ExitCode, CommandError> {
-    let mut out = io::BufWriter::new(io::stdout());
+fn execute(command: Command, revision: &str) -> Result<ExitCode, CommandError> {
+    // Dropping the buffer flushes it, so a command's output precedes its error.
+    let out = &mut io::BufWriter::new(io::stdout());
     match command {
-        Command::Demo(args) => {
-            // Log only warnings and errors, and nothing while the screen is active, unless RUST_LOG
-            // overrides that.
-            let is_interactive = demo::output::is_interactive(args.format);
-            match std::env::var("RUST_LOG") {
-                Ok(filter) => start_logging(&filter)?,
-                // Even the filter "off" lets audit events through, so a CREATE TABLE in psql would
-                // write over the screen.
-                Err(_) if is_interactive && io::stderr().is_terminal() => {}
-                Err(_) => start_logging(if is_interactive { "off" } else { "warn" })?,
-            }
-            let start = async |plan| demo::pipeline::Pipeline::start(plan, spawn_worker).await;
-            return Ok(runtime()?.block_on(demo::run(args, start)));
-        }
-        Command::Run(args) => {
-            let file = &args.config.config;
-            if args.await_config
-                && !file.exists()
-                && !runtime()?.block_on(kubernetes_secret::await_config(file))?
-            {
-                return Ok(ExitCode::SUCCESS);
-            }
-            let config = Configuration::load(file, &config::process_vars())?.daemon()?;
-            telemetry::start(&config.tracing.filter, config.tracing.json)
-                .map_err(CommandError::of)?;
-            runtime()?.block_on(super::run(config, args, spawn_worker))?;
-        }
-        Command::Tablet(args) => {
-            let config =
-                Configuration::load(&args.config, &config::process_vars())?.tablet_server()?;
-            telemetry::start(&config.tracing.filter, config.tracing.json)
-                .map_err(CommandError::of)?;
-            runtime()?.block_on(super::tablet(config, spawn_worker))?;
-        }
-        Command::Completions { shell } => commands::completions(shell, &mut out)?,
-        Command::Config(args) => super::import::config(&args, &mut out)?,
-        Command::Man => commands::manual(&mut out)?,
-        Command::Version => write!(out, "{}", super::version::describe(revision))?,
-        Command::Init { args, secret } => {
-            let init = Box::pin(super::init::init(&args, &mut out));
-            runtime()?.block_on(secret.around_init(init))?;
-        }
-        Command::Uninstall { args, secret } => {
-            let uninstall = Box::pin(super::uninstall::uninstall(&args, &mut out));
-            runtime()?.block_on(secret.around_uninstall(uninstall))?;
-        }
-        Command::Check(args) => runtime()?.block_on(super::check(&args, &mut out))?,
-        Command::Status(args) => runtime()?.block_on(super::status(&args, &mut out))?,
-        Command::Top(args) => runtime()?.block_on(super::top(&args))?,
-        Command::LogLevel(args) => runtime()?.block_on(super::log_level(&args, &mut out))?,
-        Command::Explain(args) => runtime()?.block_on(super::explain(&args, &mut out))?,
-        Command::Skip(args) => runtime()?.block_on(super::skip(&args, &mut out))?,
-        Command::Retry(args) => runtime()?.block_on(super::retry(&args, &mut out))?,
-        Command::Trim(args) => runtime()?.block_on(super::trim(&args, &mut out))?,
-        Command::Bench(bench) => {
-            runtime()?.block_on(run_bench(bench, &mut out)).map_err(CommandError::of)?
-        }
-        Command::Scan(args) => runtime()?.block_on(super::scan(&args, &mut out))?,
-        Command::Cut(args) => runtime()?.block_on(super::cut::cut(&args, &mut out))?,
-        Command::Promote(args) => runtime()?.block_on(super::promote::promote(&args, &mut out))?,
-        Command::Switchover(args) => {
-            start_logging(
-                &std::env::var("RUST_LOG").unwrap_or_else(|_| REVERSAL_LOG_FILTER.into()),
-            )?;
-            runtime()?.block_on(super::switchover::switchover(&args, &mut out))?;
-        }
-        Command::Rejoin(args) => {
-            start_logging(
-                &std::env::var("RUST_LOG").unwrap_or_else(|_| REVERSAL_LOG_FILTER.into()),
-            )?;
-            runtime()?.block_on(super::switchover::rejoin(&args, &mut out))?;
-        }
-        Command::Recopy(args) => runtime()?.block_on(super::recopy(&args, &mut out))?,
-        Command::Log(tool) => {
-            start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
-            runtime()?.block_on(super::log::log(&tool, &mut out))?;
-        }
-        Command::Source(command) => {
-            start_logging(&std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into()))?;
-            match command {
-                SourceCommand::Drop(args) => {
-                    runtime()?.block_on(super::drop_slots(&args, &mut out))?
-                }
-                SourceCommand::Retire(args) => {
-                    runtime()?.block_on(retire::retire(&args, &mut out))?
-                }
-                SourceCommand::Forget(args) => retire::forget(&args, &mut out)?,
-            }
-        }
+        Command::Demo(args) => return run::demo(args),
+        Command::Init(args) => block_on(init::init(&args, out))?,
+        Command::Config(args) => config::config(&args, out)?,
+        Command::Check(args) => block_on(check::check(&args, out))?,
+        Command::Uninstall(args) => block_on(uninstall::uninstall(&args, out))?,
+
+        Command::Run(args) => run::daemon(&args)?,
+        Command::Tablet(args) => run::tablet_server(&args)?,
+
+        Command::Status(args) => block_on(status::status(&args, out))?,
+        Command::Top(args) => block_on(status::top(&args))?,
+        Command::Explain(args) => block_on(status::explain(&args, out))?,
         Command::Verify(args) => {
-            let equal = runtime()?.block_on(super::verify(&args, &mut out))?;
-            return Ok(if equal { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+            let is_equal = block_on(verify::verify(&args, out))?;
+            return Ok(if is_equal { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
+        Command::Scan(args) => block_on(scan::scan(&args, out))?,
+        Command::LogLevel(args) => block_on(status::log_level(&args, out))?,
+
+        Command::Retry(args) => block_on(repair::retry(&args, out))?,
+        Command::Skip(args) => block_on(repair::skip(&args, out))?,
+        Command::Recopy(args) => block_on(repair::recopy(&args, out))?,
+
+        Command::Switchover(args) => switchover::switchover(&args, out)?,
+        Command::Promote(args) => block_on(promote::promote(&args, out))?,
+        Command::Rejoin(args) => switchover::rejoin(&args, out)?,
+
+        Command::Cut(args) => block_on(cut::cut(&args, out))?,
+        Command::Source(command) => {
+            start_logging("warn")?;
+            block_on(source::run(&command, out))?;
+        }
+        Command::Log(command) => {
+            start_logging("warn")?;
+            block_on(log::run(&command, out))?;
+        }
+        Command::Trim(args) => block_on(repair::trim(&args, out))?,
+
+        Command::Bench(benchmark) => block_on(bench::run(benchmark, out))?,
+        Command::Completions { shell } => documentation::completions(shell, out)?,
+        Command::Man => documentation::manual(out)?,
+        Command::Version => write!(out, "{}", version::describe(revision))?,
     }
     out.flush()?;
     Ok(ExitCode::SUCCESS)
-}
-
-async fn run_bench(bench: Bench, out: &mut (impl io::Write + Send)) -> io::Result<()> {
-    match bench {
-        Bench::Race(args) => bench::race::race(&args, out).await,
-        Bench::Torn(args) => bench::torn::torn(&args, out).await,
-        Bench::Servers(args) => bench::servers::servers(&args, out).await,
-        Bench::Sessions(args) => Box::pin(bench::sessions::sessions(&args, out)).await,
-        Bench::Clusters(args) => Box::pin(bench::clusters::clusters(&args, out)).await,
-        Bench::Failover(args) => Box::pin(bench::failover::failover(&args, out)).await,
-        Bench::Changes(args) => Box::pin(bench::changes::changes(&args, out)).await,
-        Bench::Impact(args) => Box::pin(bench::impact::impact(&args, out)).await,
-        Bench::Markers(args) => bench::markers::markers(&args, out).await,
-        #[cfg(feature = "sql")]
-        Bench::Console(args) => bench::console::console(&args, out).await,
-        Bench::Embedded(args) => bench::embedded::embedded(&args, out, spawn_worker).await,
-        Bench::Tablet(args) => Box::pin(bench::tablet::tablet(&args, out, spawn_worker)).await,
-        Bench::Cdc(args) => bench::cdc::cdc(&args, out, spawn_worker).await,
-        Bench::Copy(args) => bench::copy::copy(&args, out).await,
-        #[cfg(feature = "shared-log")]
-        Bench::Log(args) => bench::log::log(&args, out).await,
-        Bench::Takeover(args) => Box::pin(bench::takeover::takeover(&args, out)).await,
-        Bench::Scale(args) => bench::scale::scale(&args, out).await,
-    }
-}
-
-/// Runs a storage worker on its own thread.
-pub(super) fn spawn_worker(worker: Worker) -> io::Result<()> {
-    std::thread::Builder::new().name(worker.name()).spawn(|| worker.run()).map(|_| ())
-}
-
-fn start_logging(filter: &str) -> Result<(), CommandError> {
-    telemetry::start(filter, false).map_err(CommandError::of)
-}
-
-fn runtime() -> Result<Runtime, CommandError> {
-    Builder::new_multi_thread().enable_all().build().map_err(|error| {
-        CommandError::Failed(format!("could not start the async runtime: {error}"))
-    })
 }

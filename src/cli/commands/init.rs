@@ -1,0 +1,155 @@
+//! `untorn init`: sets the servers up, and then checks the result as the daemon would see it.
+
+use super::check::print_findings;
+use crate::args::{Expected, SecretArgs};
+use crate::error::CommandError;
+use crate::terminal::Terminal;
+use clap::Args;
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+use untorn_core::problem::command;
+use untorn_service::check::{CheckOptions, check};
+use untorn_setup::init::{Choice, InitOptions};
+use untorn_setup::limits::INIT_WARNINGS_PRINTED;
+
+/// `untorn init`.
+#[derive(Args, Debug)]
+pub struct InitArgs {
+    /// The source databases, with an administrator's login. Prefix a URL with NAME= to name the
+    /// server. env:VARIABLE and file:PATH read a URL from there. A source that the configuration
+    /// lacks is added
+    #[arg(value_name = "SOURCE_URL", required = true)]
+    sources: Vec<String>,
+    /// The replica's database, with an administrator's login. It is created if it is missing. With
+    /// --distribute-by, repeat it for each server, or name a Citus coordinator [default: embedded
+    /// tablets]
+    #[arg(long, value_name = "REPLICA_URL")]
+    to: Vec<String>,
+    /// Spread the tables that have this column over the replica's servers, and write the others to
+    /// all of them
+    #[arg(long, value_name = "COLUMN", requires = "to")]
+    distribute_by: Option<String>,
+    /// How that column's value selects a server [default: sha256]
+    #[arg(
+        long,
+        value_name = "RULE",
+        requires = "distribute_by",
+        value_parser = ["sha256", "postgres", "modulo"]
+    )]
+    hash: Option<String>,
+    /// The configuration file to write. The password files and the data directory go beside it
+    #[arg(short, long, value_name = "FILE", default_value = "untorn.toml")]
+    config: PathBuf,
+    /// The name of the publication, and the prefix of the roles and slots
+    #[arg(long, value_name = "NAME", default_value = "untorn", value_parser = prefix)]
+    prefix: String,
+    /// Replicate only these schemas or tables: SCHEMA or SCHEMA.TABLE, with * as a wildcard
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',', value_parser = Choice::parse)]
+    include: Vec<Choice>,
+    /// Omit these schemas, or the rows of these tables
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',', value_parser = Choice::parse)]
+    exclude: Vec<Choice>,
+    /// Replicate only the first source's rows of these tables, as for the migration histories of
+    /// frameworks
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',', value_parser = Choice::parse)]
+    shared: Vec<Choice>,
+    /// Let the sources' users log in at the replica, with their passwords if those can be read
+    #[arg(long, requires = "to")]
+    with_logins: bool,
+    /// Also prepare the opposite direction, for `untorn switchover` and `untorn rejoin`. untorn's
+    /// writing role then exists at the sources too. It implies --with-logins
+    #[arg(long, requires = "to", conflicts_with = "local_log")]
+    way_back: bool,
+    /// Use a replica database that has rows in the sources' tables. They must be removed before the
+    /// first copy
+    #[arg(long, requires = "to")]
+    take_over: bool,
+    /// The data directory in a new configuration [default: NAME-data, beside the file]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
+    /// Keep the transaction log and the staged rows in the data directory, not on the replica's
+    /// server
+    #[arg(long)]
+    local_log: bool,
+    /// Create no event triggers. A new table without a primary key then rejects UPDATE and DELETE
+    /// at its source, and schema changes may become visible after their rows
+    #[arg(long)]
+    no_event_triggers: bool,
+    /// Only print the SQL and the configuration
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long, conflicts_with = "dry_run")]
+    yes: bool,
+    #[command(flatten)]
+    secret: SecretArgs,
+}
+
+impl InitArgs {
+    fn options(&self) -> InitOptions {
+        InitOptions {
+            sources: self.sources.clone(),
+            to: self.to.clone(),
+            distribute_by: self.distribute_by.clone(),
+            hash: self.hash.clone(),
+            config: self.config.clone(),
+            prefix: self.prefix.clone(),
+            include: self.include.clone(),
+            exclude: self.exclude.clone(),
+            shared: self.shared.clone(),
+            data_dir: self.data_dir.clone(),
+            with_logins: self.with_logins,
+            way_back: self.way_back,
+            take_over: self.take_over,
+            local_log: self.local_log,
+            no_event_triggers: self.no_event_triggers,
+            dry_run: self.dry_run,
+        }
+    }
+}
+
+fn prefix(text: &str) -> Result<String, Expected> {
+    let is_valid = text.len() <= 20
+        && text.starts_with(|c: char| c.is_ascii_lowercase())
+        && text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
+    if !is_valid {
+        return Err(Expected(
+            "up to 20 lowercase letters, digits and underscores, beginning with a letter",
+        ));
+    }
+    Ok(text.to_owned())
+}
+
+pub async fn init(args: &InitArgs, out: &mut impl Write) -> Result<(), CommandError> {
+    // The set-up keeps the files that it finds beside the configuration, and so uses the Secret's
+    // passwords.
+    let mut secret = args.secret.read().await?;
+    if let Some(secret) = &mut secret {
+        secret.add_passwords(&args.prefix).await?;
+        secret.unpack(&args.config)?;
+    }
+
+    let terminal = if args.yes { Terminal::NeverAsks } else { Terminal::RequiresAnswer };
+    Box::pin(untorn_setup::init::init(&args.options(), &terminal, out)).await?;
+    if args.dry_run {
+        return Ok(());
+    }
+
+    let options = CheckOptions {
+        config_file: &args.config,
+        connect: true,
+        daemon: None,
+        timeout: Duration::ZERO,
+    };
+    let findings = check(&options).await;
+    print_findings(&findings, INIT_WARNINGS_PRINTED, out)?;
+    out.flush()?;
+    findings.errors.or(())?;
+    writeln!(out, "to start: {}", command("run --config", &args.config.to_string_lossy()))?;
+
+    if let Some(secret) = &mut secret {
+        secret.store_configuration(&args.config).await?;
+    }
+    Ok(())
+}

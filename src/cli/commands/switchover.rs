@@ -1,0 +1,116 @@
+//! `untorn switchover` and `untorn rejoin`: reverse the direction of replication.
+
+use crate::args::{AdminArgs, ConfirmArgs, duration};
+use crate::error::CommandError;
+use crate::runtime::{block_on, start_logging};
+use clap::Args;
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+use untorn_setup::switchover::{self, Clients, RejoinOptions, ReversalOptions, SwitchoverOptions};
+
+/// The default log filter of both commands. The storage engine warns when a temporary directory is
+/// removed before its background work has ended.
+const REVERSAL_LOG_FILTER: &str = "warn,lsm_tree=error";
+
+/// The options of both commands.
+#[derive(Args, Debug)]
+struct ReversalArgs {
+    /// A database of either side with an administrator's login, for the steps that untorn's role
+    /// may not take. It may be repeated. env:VARIABLE and file:PATH read the URL from there
+    #[arg(long, value_name = "URL")]
+    administrator: Vec<String>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+    /// How long to wait for the writers to stop, and for the backlog, such as 30s or 5m
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+impl ReversalArgs {
+    fn options(&self) -> ReversalOptions {
+        ReversalOptions {
+            administrators: self.administrator.clone(),
+            timeout: self.timeout,
+            client: self.admin.options(),
+        }
+    }
+}
+
+/// `untorn switchover`.
+#[derive(Args, Debug)]
+pub struct SwitchoverArgs {
+    /// The name of the server that is to be the primary. If it is already, nothing is changed
+    /// [default: the replica]
+    #[arg(long, value_name = "NAME")]
+    to: Option<String>,
+    /// End the application's sessions at the old primary, and keep it out, instead of waiting until
+    /// it has stopped
+    #[arg(long)]
+    lock_out: bool,
+    /// Only let the application connect again where it is locked out
+    #[arg(long, conflicts_with_all = ["to", "lock_out", "check", "accept_gaps"])]
+    unlock: bool,
+    /// With --unlock, if the replica was lost during a switchover: let the old primary accept
+    /// writes again
+    #[arg(long, requires = "unlock")]
+    force: bool,
+    /// Switch over although the application may not work there
+    #[arg(long)]
+    accept_gaps: bool,
+    /// Only check whether a switchover is possible
+    #[arg(long)]
+    check: bool,
+    /// Without `untorn init --way-back`: the configuration of the opposite direction, which has not
+    /// run yet
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = ["to", "lock_out", "unlock", "accept_gaps", "administrator"]
+    )]
+    back: Option<PathBuf>,
+    #[command(flatten)]
+    common: ReversalArgs,
+}
+
+/// `untorn rejoin`.
+#[derive(Args, Debug)]
+pub struct RejoinArgs {
+    /// Rejoin although the old primary's last commits cannot be saved, as when its slot is lost
+    #[arg(long)]
+    accept_loss: bool,
+    #[command(flatten)]
+    common: ReversalArgs,
+}
+
+pub fn switchover(args: &SwitchoverArgs, out: &mut impl Write) -> Result<(), CommandError> {
+    start_logging(REVERSAL_LOG_FILTER)?;
+    let terminal = args.common.confirm.terminal();
+    let common = args.common.options();
+    if args.back.is_none() {
+        if args.force {
+            return block_on(switchover::reopen(&common, &terminal, out));
+        }
+        if args.unlock {
+            return block_on(switchover::unlock(&common, &terminal, out));
+        }
+    }
+
+    let options = SwitchoverOptions {
+        to: args.to.clone(),
+        clients: if args.lock_out { Clients::LockOut } else { Clients::Await },
+        accept_gaps: args.accept_gaps,
+        only_check: args.check,
+        back_file: args.back.clone(),
+        common,
+    };
+    block_on(switchover::switchover(&options, &terminal, out))
+}
+
+pub fn rejoin(args: &RejoinArgs, out: &mut impl Write) -> Result<(), CommandError> {
+    start_logging(REVERSAL_LOG_FILTER)?;
+    let options = RejoinOptions { accept_loss: args.accept_loss, common: args.common.options() };
+    block_on(switchover::rejoin(&options, &args.common.confirm.terminal(), out))
+}

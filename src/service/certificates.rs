@@ -1,0 +1,48 @@
+//! The certificate files for PostgreSQL servers and the transaction log's server. Their clients
+//! read them without the keyring, which only reports when they expire.
+
+use untorn_api::access::{Keyring, Secret};
+use untorn_daemon::config::{DaemonConfig, LeaderConfig, ReplicaConfig, SourceConfig};
+use untorn_pg_client::parameters::Parameters;
+use untorn_txn_log::{EngineConfig, ServerConfig};
+
+/// Adds every such file of a configuration to the keyring.
+pub(crate) fn watch(config: &DaemonConfig, keys: &mut Keyring) {
+    if let SourceConfig::Postgres(source) = &config.source {
+        for (i, server) in source.tablets.iter().enumerate() {
+            watch_url(&format!("{}[{i}]", source.key), &server.url, keys);
+        }
+    }
+    if let ReplicaConfig::Postgres(replica) = &config.replica {
+        for (i, server) in replica.servers.iter().enumerate() {
+            watch_url(&format!("{}[{i}]", replica.key), &server.url, keys);
+        }
+    }
+    let LeaderConfig::InProcess { log: EngineConfig::Shared(log), .. } = &config.leader else {
+        return;
+    };
+    let tls = match &log.server {
+        ServerConfig::Postgres(server) => return watch_url("log", &server.url, keys),
+        ServerConfig::Etcd(server) => &server.tls,
+        ServerConfig::ObjectStore(server) => &server.tls,
+        ServerConfig::Kafka(server) => &server.tls,
+    };
+    let Some(tls) = tls else { return };
+    if let Some(file) = &tls.ca {
+        keys.watch("log.tls.ca".into(), file);
+    }
+    if let Some((file, _)) = &tls.identity {
+        keys.watch("log.tls.cert".into(), file);
+    }
+}
+
+/// Adds the certificates that a PostgreSQL URL or libpq's environment variables name.
+fn watch_url(section: &str, url: &Secret, keys: &mut Keyring) {
+    let environment = |name: &str| std::env::var(name).ok();
+    let Ok(parameters) = Parameters::from_url(url.expose(), &environment) else { return };
+    for name in ["sslcert", "sslrootcert"] {
+        if let Some(file) = parameters.file(name) {
+            keys.watch(format!("{section}.{name}"), file);
+        }
+    }
+}

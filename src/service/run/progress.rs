@@ -1,0 +1,33 @@
+//! Reports the progress of the start and of the first copy.
+
+use crate::limits::PROGRESS_INTERVAL;
+use std::sync::Arc;
+use untorn_daemon::admin::Inspect;
+use untorn_daemon::admin::replication::{Replication, ReplicationState};
+use untorn_daemon::admin::status::StreamHealth;
+
+/// Passes a line to `on_progress` whenever it changes, until the daemon is neither starting nor
+/// copying.
+pub(super) async fn report(inspect: Arc<dyn Inspect>, on_progress: fn(&str)) {
+    let mut last_line = String::new();
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        let status = inspect.status().await;
+        let replication = Replication::of(&status);
+
+        let mut line = replication.headline;
+        for stream in &status.streams {
+            if stream.state == StreamHealth::Copying {
+                line += &format!("; {}: {}", stream.name, stream.copy);
+            }
+        }
+        if line != last_line {
+            on_progress(&line);
+            last_line = line;
+        }
+
+        if !matches!(replication.state, ReplicationState::Starting | ReplicationState::Copying) {
+            return;
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Starts the daemon again in the same process when all that it knows is outdated: after the
+//! direction has been reversed, and after a standby that may lack the last commits has replaced the
+//! replica's server.
+//!
+//! That is as safe as a crash, and a service manager does not notice it.
+
+use crate::direction;
+use crate::error::ServiceError;
+use crate::limits::{DIRECTION_POLL_INTERVAL, DIRECTION_READ_TIMEOUT};
+use crate::signals::Signals;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use tokio::time::{sleep, timeout};
+use untorn_daemon::config::{DaemonConfig, ReplicaConfig};
+use untorn_pg_client::Sql;
+use untorn_replica::side::Direction;
+use untorn_txn_log::EngineConfig;
+
+const REVERSED: &str = "the direction has been reversed";
+const FAILED_OVER: &str = "a standby has replaced the replica's server";
+
+/// Watches for the reasons to restart.
+pub(super) struct Restart<'a> {
+    configured: &'a DaemonConfig,
+    /// `None` once the daemon has been asked to stop.
+    signals: Option<Signals>,
+}
+
+impl<'a> Restart<'a> {
+    pub(super) fn new(configured: &'a DaemonConfig) -> Result<Self, ServiceError> {
+        Ok(Self { configured, signals: Some(Signals::new()?) })
+    }
+
+    /// Waits until a server says in which direction the rows flow.
+    pub(super) async fn current_config(&self) -> Result<DaemonConfig, ServiceError> {
+        loop {
+            match direction::reversals(self.configured).await {
+                Ok(reversals) => return direction::after(self.configured, reversals),
+                Err(error) => tracing::warn!(%error, "waiting for a server"),
+            }
+            sleep(DIRECTION_READ_TIMEOUT).await;
+        }
+    }
+
+    /// Restarts the daemon as soon as `current` is outdated, unless a signal has asked it to stop.
+    /// Returns only if the restart fails.
+    pub(super) async fn when_outdated(&mut self, current: &DaemonConfig) -> ServiceError {
+        let failed_over = async {
+            while !has_failed_over(current) {
+                sleep(DIRECTION_POLL_INTERVAL).await;
+            }
+        };
+        if let Some(signals) = &mut self.signals {
+            tokio::select! {
+                biased;
+                () = signals.terminated() => self.signals = None,
+                () = failed_over => return restart(FAILED_OVER),
+                () = until_reversed(self.configured, current) => return restart(REVERSED),
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Restarts if a failover explains why the daemon has ended, and returns the error if that
+    /// fails.
+    pub(super) fn after_failure(&self, current: &DaemonConfig) -> Option<ServiceError> {
+        let is_stopping = self.signals.is_none();
+        if is_stopping || !has_failed_over(current) {
+            return None;
+        }
+        Some(restart(FAILED_OVER))
+    }
+}
+
+/// Whether a standby has replaced a server of the replica, or the server of its staged rows.
+fn has_failed_over(config: &DaemonConfig) -> bool {
+    let ReplicaConfig::Postgres(replica) = &config.replica else { return false };
+    let mut timelines = replica.servers.iter().flat_map(|server| &server.timeline);
+    if timelines.any(|timeline| timeline.has_failed_over()) {
+        return true;
+    }
+    matches!(&config.staging, Some(EngineConfig::Shared(log)) if log.observed.has_failed_over())
+}
+
+/// Waits until a server records a later direction than `current`. It polls the replica, and asks
+/// the primary only while the replica does not respond.
+async fn until_reversed(configured: &DaemonConfig, current: &DaemonConfig) {
+    let writers = direction::writers(current).unwrap_or_default();
+    let Some((way_back, replica)) = current.way_back.as_ref().zip(writers.first()) else {
+        return std::future::pending().await;
+    };
+    let mut session: Option<Sql> = None;
+    loop {
+        sleep(DIRECTION_POLL_INTERVAL).await;
+
+        // The session is put back only after a successful read, so a broken one is replaced.
+        let read = async {
+            let sql = match session.take() {
+                Some(sql) => sql,
+                None => replica.sql().await.ok()?,
+            };
+            let direction = Direction::read(&sql).await.ok()?;
+            session = Some(sql);
+            Some(direction.reversals)
+        };
+        let mut reversals = timeout(DIRECTION_READ_TIMEOUT, read).await.ok().flatten();
+        if reversals.is_none() {
+            sleep(DIRECTION_READ_TIMEOUT).await;
+            reversals = direction::reversals(configured).await.ok();
+        }
+        if reversals.is_some_and(|reversals| reversals > way_back.reversals) {
+            return;
+        }
+    }
+}
+
+/// Executes the program again with the same arguments. Returns only if that fails.
+fn restart(reason: &str) -> ServiceError {
+    tracing::info!(reason, "restarting");
+    // An upgrade may have replaced the file. The running version then continues.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut arguments = std::env::args_os();
+    let error = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()))
+        .arg0(arguments.next().unwrap_or_default())
+        .args(arguments)
+        .exec();
+    ServiceError::other(format!(
+        "{reason}, and untorn could not restart itself: {error}; start it again"
+    ))
+}

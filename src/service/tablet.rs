@@ -1,0 +1,116 @@
+//! `untorn tablet`: a tablet server. It serves its tablets to an applier, and their change records
+//! to downstream consumers.
+
+use crate::components::tablet_options;
+use crate::data_dir::DataDir;
+use crate::engines::spawn_worker;
+use crate::error::ServiceError;
+use crate::listeners::bind;
+use crate::signals::{Signals, wait_until_set};
+use futures::future::join_all;
+use std::sync::Arc;
+use tokio::sync::watch;
+use untorn_api::access::Keyring;
+use untorn_api::metrics;
+use untorn_api::tablet::TabletLeader;
+use untorn_api::tablet::change_log::ChangeLog;
+use untorn_daemon::admin::health::Health;
+use untorn_daemon::admin::server;
+use untorn_daemon::config::TabletServerConfig;
+use untorn_store::embedded;
+use untorn_store::engine::{TabletOptions, TabletWals};
+
+/// Serves until a signal arrives.
+///
+/// # Errors
+/// A human-readable description of what failed, at startup or later.
+pub async fn run(config: TabletServerConfig) -> Result<(), ServiceError> {
+    let mut signals = Signals::new()?;
+    let recorder =
+        metrics::install().map_err(|error| ServiceError::other(format!("metrics: {error}")))?;
+
+    let mut keys = Keyring::default();
+    let listener = bind("tablet.listen", &config.listen, &mut keys).await?;
+    let metrics_listener = match &config.metrics {
+        Some(listen) => Some(bind("metrics.listen", listen, &mut keys).await?),
+        None => None,
+    };
+
+    let data_dir = DataDir::open(&config.data_dir)?;
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(data_dir.report_space());
+
+    let names: Vec<&str> = config.names.iter().map(String::as_str).collect();
+    let options = TabletOptions {
+        wal: true,
+        wal_bytes: config.wal_retention,
+        ..tablet_options(config.history, config.read_cache)
+    };
+    let opened = embedded::open(&config.data_dir.join("tablets"), &names, options);
+    let (engines, workers) = opened.map_err(|error| data_dir.storage_error(error))?;
+    for worker in workers {
+        spawn_worker(worker).map_err(ServiceError::TabletThread)?;
+    }
+    data_dir.create_reserve();
+
+    let watched_engine = engines.first().cloned();
+    let maintained = engines.clone();
+    let maintenance = async {
+        join_all(maintained.iter().map(TabletLeader::run_background_work)).await;
+        std::future::pending::<()>().await;
+    };
+
+    let leaders = engines.iter().map(|engine| Arc::new(engine.clone()) as Arc<dyn TabletLeader>);
+    let tablets = config.names.iter().cloned().zip(leaders).collect();
+    let wals: Arc<dyn ChangeLog> = Arc::new(TabletWals::new(engines));
+
+    let (stop, stopped) = watch::channel(false);
+    let until_stopped = || wait_until_set(stopped.clone());
+    let health = Health::default();
+    health.set_running(None);
+    let serve = untorn_store::server::serve(listener, tablets, Some(wals), until_stopped());
+    let export = async {
+        match metrics_listener {
+            Some(metrics_listener) => {
+                server::metrics(metrics_listener, recorder, health.clone(), keys, until_stopped())
+                    .await
+            }
+            None => {
+                until_stopped().await;
+                Ok(())
+            }
+        }
+    };
+    let storage_failure = async {
+        match watched_engine {
+            Some(engine) => engine.failed().await,
+            None => std::future::pending().await,
+        }
+    };
+
+    tracing::info!(
+        listen = %config.listen,
+        tablets = %config.names.join(", "),
+        "the tablet server is running"
+    );
+    // The first signal stops the listeners, which ends the first branch below.
+    let second_signal = async {
+        signals.terminated().await;
+        health.set_draining();
+        stop.send_replace(true);
+        signals.terminated().await;
+    };
+    tokio::select! {
+        (served, exported) = async { tokio::join!(serve, export) } => {
+            served.map_err(|error| listener_failed("tablet", &error))?;
+            exported.map_err(|error| listener_failed("metrics", &error))
+        }
+        cause = storage_failure => Err(data_dir.storage_error(cause)),
+        () = maintenance => Ok(()),
+        () = second_signal => Err(ServiceError::SecondSignal),
+    }
+}
+
+fn listener_failed(name: &str, error: &dyn std::fmt::Display) -> ServiceError {
+    ServiceError::other(format!("the {name} listener failed: {error}"))
+}

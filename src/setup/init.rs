@@ -1,0 +1,250 @@
+//! `untorn init`: from administrators' URLs to a working installation.
+//!
+//! It rehearses on all servers before it commits on any, and does only what is missing. So after a
+//! failure it can simply be run again.
+
+mod configuration;
+mod context;
+mod databases;
+mod distribution;
+mod imitation;
+mod installed;
+mod logins;
+mod model;
+mod options;
+mod plan;
+mod publication;
+mod replica;
+mod report;
+mod schema;
+mod script;
+mod selection;
+mod servers;
+mod shards;
+mod source;
+mod survey;
+mod way_back;
+
+pub use options::InitOptions;
+pub use selection::{Choice, ChoiceError};
+
+use crate::error::SetupError;
+use crate::files::write_configuration;
+use crate::passwords::Passwords;
+use crate::user::User;
+use context::Context;
+use installed::Installed;
+use model::{IS_PROMOTED, Model};
+use plan::Plan;
+use report::print_first_warnings;
+use script::Mode;
+use servers::Servers;
+use std::io::Write;
+use std::sync::Arc;
+use way_back::{set_up_replica, set_up_source};
+
+/// Prints what the servers and the configuration lack, and adds it once the user has confirmed.
+///
+/// The caller should check the configuration afterward, because only that shows whether the
+/// daemon's logins work.
+pub async fn init(
+    options: &InitOptions,
+    user: &dyn User,
+    out: &mut impl Write,
+) -> Result<(), SetupError> {
+    let mut run = Box::pin(Run::connect(options, user)).await?;
+    let mut plan = run.rehearse().await?;
+    if options.dry_run {
+        plan.print_sql(&run.context, out)?;
+        plan.check()?;
+    } else {
+        plan.check()?;
+        plan.print_summary(out)?;
+    }
+
+    if !plan.has_changes() {
+        writeln!(out, "nothing to change")?;
+        return Ok(());
+    }
+    if options.dry_run {
+        return Ok(());
+    }
+    out.flush()?;
+    user.confirm("Make these changes? (--dry-run prints their SQL)")?;
+
+    // Nothing could be rehearsed in a missing database, so the second plan may have new warnings.
+    if let Some(complete_plan) = run.create_databases().await? {
+        let printed = plan.warnings();
+        let mut warnings = complete_plan.warnings();
+        warnings.retain(|warning| !printed.contains(warning));
+        print_first_warnings(&warnings, "untorn init --dry-run", out)?;
+        plan = complete_plan;
+    }
+
+    let warnings = Box::pin(run.apply(&plan)).await?;
+    print_first_warnings(&warnings, "untorn verify --schema", out)?;
+    Ok(())
+}
+
+/// Combines the options with an existing configuration. The way back is known only once the servers
+/// have been asked.
+fn initial_context<'a>(
+    options: &'a InitOptions,
+    user: &'a dyn User,
+    installed: Option<&Installed>,
+) -> Result<Context<'a>, SetupError> {
+    let reader = format!("{}_reader", options.prefix);
+    let writer = format!("{}_writer", options.prefix);
+    let mut roles = vec![reader.as_str()];
+    if !options.to.is_empty() {
+        roles.push(&writer);
+    }
+    let passwords = Passwords::load(&options.config, &roles)?;
+
+    let mut schemas = match installed {
+        Some(installed) => installed.schemas(),
+        None => selection::schemas(&options.include, &options.exclude),
+    };
+    schemas.distribution_column = distribution::column(options, installed)?;
+    // A single server can distribute rows only if it is a Citus coordinator.
+    if schemas.distribution_column.is_some() && options.to.len() == 1 {
+        schemas.is_for_citus = true;
+    }
+
+    let table_patterns = match installed {
+        Some(installed) => installed.table_patterns(),
+        None => options.table_patterns(),
+    };
+    Ok(Context {
+        options,
+        user,
+        reader,
+        writer,
+        passwords,
+        schemas: Arc::new(schemas),
+        table_patterns,
+        way_back: None,
+    })
+}
+
+/// One run, after it has connected to all servers.
+struct Run<'a> {
+    context: Context<'a>,
+    installed: Option<Installed>,
+    servers: Servers,
+    /// `None` without a PostgreSQL replica.
+    model: Option<Model>,
+}
+
+impl<'a> Run<'a> {
+    async fn connect(options: &'a InitOptions, user: &'a dyn User) -> Result<Self, SetupError> {
+        let installed = Installed::read(&options.config)?;
+        let mut context = initial_context(options, user, installed.as_ref())?;
+        let mut servers = Servers::connect(installed.as_ref(), &context).await?;
+        distribution::check_citus(&servers, &context).await?;
+
+        context.way_back = way_back::read(&mut servers, installed.as_ref(), options).await?;
+        if context.is_reversed() && servers.all_sources.len() == 1 {
+            // The only configured source is the replica now, so it gets all rows.
+            Arc::make_mut(&mut context.schemas).distribution_column = None;
+        }
+
+        let model = if servers.replicas.is_empty() {
+            None
+        } else {
+            Some(Model::read(&mut servers, &context).await?)
+        };
+        Ok(Self { context, installed, servers, model })
+    }
+
+    async fn rehearse(&mut self) -> Result<Plan, SetupError> {
+        let Self { context, installed, servers, model } = self;
+        Box::pin(Plan::rehearse(servers, model.as_ref(), installed.as_ref(), context)).await
+    }
+
+    /// Creates the replica's missing databases, and returns the plan of a rehearsal in them. If
+    /// that fails, they are dropped again. Returns `None` if none was missing.
+    async fn create_databases(&mut self) -> Result<Option<Plan>, SetupError> {
+        let mut created = Vec::new();
+        let create_and_rehearse = async {
+            let locale = self.model.as_ref().and_then(|model| model.survey.locale());
+            for (index, replica) in self.servers.replicas.iter_mut().enumerate() {
+                if !replica.exists {
+                    created.push((index, replica.create(locale).await?));
+                }
+            }
+            if created.is_empty() {
+                return Ok(None);
+            }
+            let plan = self.rehearse().await?;
+            plan.check()?;
+            Ok(Some(plan))
+        };
+
+        let plan = Box::pin(create_and_rehearse).await;
+        if plan.is_err() {
+            for (index, session) in created {
+                self.servers.replicas[index].drop_again(session).await?;
+            }
+        }
+        plan
+    }
+
+    /// Makes the changes, and returns warnings about what the replica's schema still lacks.
+    async fn apply(&mut self, plan: &Plan) -> Result<Vec<String>, SetupError> {
+        // The passwords are saved before any role has them, because a repeated run never replaces a
+        // role's password.
+        self.context.passwords.write()?;
+
+        // The replica comes first, because no application depends on it yet.
+        let changes_replica = plan.replicas.iter().any(|(_, report)| report.has_changes());
+        if changes_replica {
+            self.apply_at_replica(plan).await?;
+        }
+        let model = self.model.as_ref();
+        for (server, (_, report)) in self.servers.sources.iter_mut().zip(&plan.sources) {
+            if report.has_changes() {
+                Box::pin(set_up_source(server, model, &self.context, Mode::Commit)).await?;
+            }
+        }
+
+        let warnings = if changes_replica || self.context.is_reversed() {
+            self.build_schemas().await?
+        } else {
+            Vec::new()
+        };
+
+        // The configuration comes last, so that no daemon starts with servers that are not ready.
+        write_configuration(&self.context.options.config, &plan.configuration)?;
+        Ok(warnings)
+    }
+
+    async fn apply_at_replica(&mut self, plan: &Plan) -> Result<(), SetupError> {
+        let Some(model) = &self.model else { return Ok(()) };
+        for replica in &mut self.servers.replicas {
+            Box::pin(set_up_replica(&mut replica.server, model, &self.context, Mode::Commit))
+                .await?;
+        }
+        if let Some(log) = &plan.log
+            && let Some(first) = self.servers.replicas.first_mut()
+        {
+            log.creation.run(&mut first.server).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the primary's objects on each server that follows it. A warning that several servers
+    /// have is returned once.
+    async fn build_schemas(&mut self) -> Result<Vec<String>, SetupError> {
+        let mut warnings = Vec::new();
+        for following in self.servers.following(&self.context)? {
+            if following.server.holds(IS_PROMOTED).await? {
+                continue;
+            }
+            let mut at_server = schema::build(following, &self.context).await?;
+            at_server.retain(|warning| !warnings.contains(warning));
+            warnings.extend(at_server);
+        }
+        Ok(warnings)
+    }
+}

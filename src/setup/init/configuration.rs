@@ -1,0 +1,201 @@
+//! The text of the configuration. A file that exists is only appended to, so its edits and comments
+//! stay.
+
+use super::context::Context;
+use super::installed::Installed;
+use super::report::listed;
+use crate::error::SetupError;
+use crate::files::create_file;
+use crate::names::slot_name;
+use std::path::Path;
+use untorn_daemon::config::pgdog::string;
+use untorn_daemon::config::{self, Configuration};
+
+/// A server, with the URL of untorn's role.
+#[derive(Clone)]
+pub(super) struct Entry {
+    pub(super) name: String,
+    pub(super) url: String,
+}
+
+/// What the configuration lacks.
+pub(super) struct Additions {
+    pub(super) sources: Vec<Entry>,
+    pub(super) replicas: Vec<Entry>,
+    /// The `[log]` section.
+    pub(super) log: Option<String>,
+    pub(super) has_way_back: bool,
+    /// The tables of which only the rows of `first_source` are replicated.
+    pub(super) shared: Vec<String>,
+    pub(super) first_source: String,
+}
+
+/// Returns a line for a list of strings, unless it is empty.
+fn list_key(key: &str, values: &[String]) -> String {
+    if values.is_empty() {
+        return String::new();
+    }
+    let values: Vec<String> = values.iter().map(|value| string(value)).collect();
+    format!("{key} = [{}]\n", values.join(", "))
+}
+
+impl Entry {
+    fn text(&self, list: &str, role: &str) -> String {
+        let name = string(&self.name);
+        let url = string(&self.url);
+        format!("\n[[{list}]]\nname = {name}\nurl = {url}\npassword_file = \"{role}.password\"\n")
+    }
+}
+
+impl Additions {
+    fn sources_text(&self, list: &str, context: &Context<'_>) -> String {
+        let prefix = &context.options.prefix;
+        let mut text = String::new();
+        for source in &self.sources {
+            let slot = slot_name(prefix, &source.name);
+            text += &source.text(&format!("source.{list}"), &context.reader);
+            text += &format!("publication = \"{prefix}\"\nslot = \"{slot}\"\n");
+        }
+        text
+    }
+
+    fn shared_text(&self) -> String {
+        if self.shared.is_empty() {
+            return String::new();
+        }
+        format!(
+            "\n# Each shard has its own copy of these, and only one of them is replicated.\n\
+             [[source.shared]]\n{}server = {}\n",
+            list_key("tables", &self.shared),
+            string(&self.first_source)
+        )
+    }
+
+    fn way_back_text(&self, context: &Context<'_>) -> String {
+        match &context.way_back {
+            Some(way_back) if self.has_way_back => format!(
+                "\n# This file stays as it is after a switchover. `untorn status` shows the \
+                 direction.\n[way_back]\nname = \"{}\"\n",
+                way_back.name
+            ),
+            _ => String::new(),
+        }
+    }
+
+    /// Returns a whole configuration.
+    fn new_text(&self, shared: &str, context: &Context<'_>) -> String {
+        let default_dir = format!("{}-data", context.options.prefix);
+        let data_dir = context.options.data_dir.as_ref().unwrap_or(&default_dir);
+        let mut text =
+            format!("data_dir = {}\n\n[source]\nkind = \"postgres\"\n", string(data_dir));
+        text += &list_key("include", &context.table_patterns.include);
+        text += &list_key("exclude", &context.table_patterns.exclude);
+        text += &self.sources_text("servers", context);
+        text += shared;
+        if !self.replicas.is_empty() {
+            text += &self.replica_text(context);
+        }
+        text
+    }
+
+    /// Returns the `[replica]` and `[log]` sections for a PostgreSQL replica.
+    fn replica_text(&self, context: &Context<'_>) -> String {
+        let mut text = "\n[replica]\nkind = \"postgres\"\nfollow_schema = true\n".to_owned();
+        text += &list_key("include_schemas", &context.schemas.include);
+        text += &list_key("exclude_schemas", &context.schemas.exclude);
+        if self.log.is_some() {
+            text += "staging = \"log\"\n";
+        }
+        if let Some(column) = &context.schemas.distribution_column {
+            text += &format!("distribution_column = {}\n", string(column));
+        }
+        if let Some(hash) = &context.options.hash {
+            text += &format!("distribution_hash = {}\n", string(hash));
+        }
+        for replica in &self.replicas {
+            text += &replica.text("replica.servers", &context.writer);
+        }
+        text += self.log.as_deref().unwrap_or_default();
+        text
+    }
+
+    /// Returns what to write or append, and refuses what the daemon would reject.
+    pub(super) fn text(
+        &self,
+        installed: Option<&Installed>,
+        context: &Context<'_>,
+    ) -> Result<String, SetupError> {
+        let Some(installed) = installed else {
+            let text = self.new_text(&self.shared_text(), context) + &self.way_back_text(context);
+            validate(&text, context)?;
+            return Ok(text);
+        };
+
+        // The existing file may name files that are still missing, so the new sources are validated
+        // without it.
+        if !self.sources.is_empty() {
+            validate(&self.new_text("", context), context)?;
+        }
+        let text = self.sources_text(installed.list_key(), context)
+            + &self.shared_text()
+            + &self.way_back_text(context);
+        if format!("{}{text}", installed.text).parse::<toml::Table>().is_err() {
+            let file = context.options.config.display();
+            return Err(SetupError::other(format!(
+                "{file} has its servers in an inline array, so add these by hand, and run the \
+                 command again:\n{text}"
+            )));
+        }
+        Ok(text)
+    }
+
+    /// Returns the lines of the summary.
+    pub(super) fn describe(&self, installed: Option<&Installed>, file: &Path) -> Vec<String> {
+        let is_new = installed.is_none();
+        let mut changes = Vec::new();
+        if is_new {
+            changes.push("create it, with the roles' passwords in files beside it".to_owned());
+        } else if !self.sources.is_empty() {
+            let names = Vec::from_iter(self.sources.iter().map(|source| &source.name));
+            changes.push(format!("add {}; restart untorn afterward", listed(&names)));
+        }
+        if self.has_way_back && !is_new {
+            changes.push("add the way back; restart untorn afterward".to_owned());
+        }
+        if !self.shared.is_empty() {
+            changes.push(format!(
+                "replicate only {}'s rows of {} (see [[source.shared]] there)",
+                self.first_source,
+                listed(&self.shared)
+            ));
+        }
+        if changes.is_empty() {
+            return Vec::new();
+        }
+
+        let mut lines = vec![format!("{}:", file.display())];
+        lines.extend(changes.iter().map(|change| format!("  {change}")));
+        lines
+    }
+}
+
+/// Checks a new configuration by loading it from a temporary directory, with dummy password files.
+fn validate(text: &str, context: &Context<'_>) -> Result<(), SetupError> {
+    let dir = tempfile::tempdir().map_err(SetupError::in_file(&std::env::temp_dir()))?;
+    let mut text = text.to_owned();
+    for role in context.passwords.roles() {
+        // A relative path would be ambiguous if the current directory has that file too.
+        let name = format!("{role}.password");
+        let file = dir.path().join(&name);
+        create_file(&file, 0o600, "trial")?;
+        text = text.replace(&string(&name), &string(&file.to_string_lossy()));
+    }
+    let file = dir.path().join("untorn.toml");
+    create_file(&file, 0o600, &text)?;
+
+    let mut vars = config::process_vars();
+    // A sharding rule may name servers that this text lacks. The final check reads it.
+    vars.retain(|name, _| !name.to_uppercase().starts_with("UNTORN__WAY_BACK__"));
+    Configuration::load(&file, &vars)?.daemon()?;
+    Ok(())
+}

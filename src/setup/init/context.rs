@@ -1,0 +1,49 @@
+//! What all steps of one run of `untorn init` have in common.
+
+use super::options::InitOptions;
+use super::selection::TablePatterns;
+use crate::passwords::Passwords;
+use crate::user::User;
+use std::sync::Arc;
+use untorn_schema::Selection;
+
+/// The options, and what follows from them. Where an existing configuration differs from the
+/// options, the other fields follow the configuration.
+pub(super) struct Context<'a> {
+    pub(super) options: &'a InitOptions,
+    pub(super) user: &'a dyn User,
+    /// untorn's role at the sources.
+    pub(super) reader: String,
+    /// untorn's role at the replica.
+    pub(super) writer: String,
+    pub(super) passwords: Passwords,
+    /// The schemas whose definitions follow to the replica.
+    pub(super) schemas: Arc<Selection>,
+    pub(super) table_patterns: TablePatterns,
+    pub(super) way_back: Option<WayBack>,
+}
+
+impl Context<'_> {
+    /// Whether the sources' users get logins at the replica. A way back implies that.
+    pub(super) fn has_logins(&self) -> bool {
+        self.options.with_logins || self.way_back.is_some()
+    }
+
+    /// Whether the configured replica is the primary now.
+    pub(super) fn is_reversed(&self) -> bool {
+        self.way_back.as_ref().is_some_and(|way_back| way_back.is_reversed)
+    }
+}
+
+/// The opposite direction of an installation that is prepared for a switchover.
+pub(super) struct WayBack {
+    /// The name of its publication and its slot, and the prefix of its reading role.
+    pub(super) name: String,
+    /// Whether the configured replica is the primary now.
+    pub(super) is_reversed: bool,
+    /// The name of the source whose server gets the transaction log.
+    pub(super) first_source: String,
+    /// Whether the sources are shards that no distribution column describes, so that their schemas
+    /// cannot follow.
+    pub(super) has_shards: bool,
+}

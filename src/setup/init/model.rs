@@ -1,0 +1,75 @@
+//! What a replica is modeled on: the schemas, roles and logins of the side that is the primary now.
+
+use super::context::Context;
+use super::logins::Logins;
+use super::servers::Servers;
+use super::survey::Survey;
+use crate::error::SetupError;
+
+/// Whether the database is a promoted replica. Unlike `to_regclass`, this condition needs no
+/// privilege on the schema.
+pub(super) const IS_PROMOTED: &str =
+    "EXISTS (SELECT FROM pg_tables WHERE (schemaname, tablename) = ('untorn', 'promotion'))";
+
+pub(super) struct Model {
+    pub(super) survey: Survey,
+    /// The primary's logins. They are read only if the replica is to get them.
+    pub(super) logins: Logins,
+    /// Whether the primary is a promoted replica, so that this may be the way back.
+    pub(super) is_way_back: bool,
+}
+
+impl Model {
+    pub(super) async fn read(
+        servers: &mut Servers,
+        context: &Context<'_>,
+    ) -> Result<Self, SetupError> {
+        if context.is_reversed() {
+            Self::of_configured_replica(servers, context).await
+        } else {
+            Self::of_configured_sources(servers, context).await
+        }
+    }
+
+    async fn of_configured_replica(
+        servers: &mut Servers,
+        context: &Context<'_>,
+    ) -> Result<Self, SetupError> {
+        let readers = servers.reverse_readers(context)?;
+        let mut logins = Logins::default();
+        if let Some(first) = servers.replicas.first_mut() {
+            let server = &mut first.server;
+            logins.read(&mut server.sql).await.map_err(|failure| server.error(&failure.message))?;
+            logins.has_first_source = true;
+        }
+        let survey = Survey::read(&readers, context).await?;
+        Ok(Self { survey, logins, is_way_back: true })
+    }
+
+    async fn of_configured_sources(
+        servers: &mut Servers,
+        context: &Context<'_>,
+    ) -> Result<Self, SetupError> {
+        let survey = Survey::read(&servers.surveyed().await, context).await?;
+        let mut model = Self { survey, logins: Logins::default(), is_way_back: false };
+
+        // The first source that has a login decides it, so they are read in the configuration's
+        // order. Only those on the command line have an administrator's session.
+        for (index, target) in servers.all_sources.iter().enumerate() {
+            let given =
+                servers.sources.iter_mut().find(|source| source.target.name() == target.name());
+            let Some(source) = given else { continue };
+            if source.holds(IS_PROMOTED).await? {
+                model.is_way_back = true;
+            }
+            if context.has_logins() {
+                let read = model.logins.read(&mut source.sql).await;
+                read.map_err(|failure| source.error(&failure.message))?;
+                if index == 0 {
+                    model.logins.has_first_source = true;
+                }
+            }
+        }
+        Ok(model)
+    }
+}

@@ -1,0 +1,49 @@
+//! The options of `untorn init`.
+
+use super::selection::{Choice, TablePatterns};
+use std::path::PathBuf;
+
+/// What to set up. Each field has the name of the command-line option that sets it.
+pub struct InitOptions {
+    /// The source databases with an administrator's login: `URL`, `env:VARIABLE` or `file:PATH`,
+    /// each optionally preceded by `NAME=`.
+    pub sources: Vec<String>,
+    /// The replica's databases, in the same form. Without any, the replica consists of embedded
+    /// tablets.
+    pub to: Vec<String>,
+    /// The column whose value selects a row's server at the replica.
+    pub distribute_by: Option<String>,
+    /// The value of `replica.distribution_hash`.
+    pub hash: Option<String>,
+    /// The configuration file to create or extend.
+    pub config: PathBuf,
+    /// The name of the publication, and the prefix of the roles and slots. It is used in SQL
+    /// without quotes, so it must consist of lowercase letters, digits and underscores.
+    pub prefix: String,
+    pub include: Vec<Choice>,
+    pub exclude: Vec<Choice>,
+    /// The tables of which only the first source's rows are replicated.
+    pub shared: Vec<Choice>,
+    /// Whether the sources' users can log in at the replica.
+    pub with_logins: bool,
+    /// Whether to prepare the opposite direction too.
+    pub way_back: bool,
+    /// Whether to accept a replica that has rows in the sources' tables.
+    pub take_over: bool,
+    pub data_dir: Option<String>,
+    /// Whether the transaction log is kept in the data directory, instead of on the replica's
+    /// server.
+    pub local_log: bool,
+    pub no_event_triggers: bool,
+    /// Whether to print the SQL and the configuration, and change nothing.
+    pub dry_run: bool,
+}
+
+impl InitOptions {
+    pub(super) fn table_patterns(&self) -> TablePatterns {
+        TablePatterns {
+            include: self.include.iter().map(Choice::pattern).collect(),
+            exclude: self.exclude.iter().map(Choice::pattern).collect(),
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! Everything that one run changes, as the rehearsals on all servers have found it.
+
+use super::configuration::{Additions, Entry};
+use super::context::Context;
+use super::databases::LogDatabase;
+use super::distribution;
+use super::installed::Installed;
+use super::model::Model;
+use super::report::{self, Report};
+use super::script::Mode;
+use super::selection::Choice;
+use super::servers::Servers;
+use super::shards::Shards;
+use super::survey::unmatched_patterns;
+use super::way_back::{set_up_replica, set_up_source};
+use crate::error::SetupError;
+use std::io::{self, Write};
+use untorn_core::problem::Server;
+use untorn_core::record::split_table_name;
+use untorn_source::postgres::Pattern;
+
+#[derive(Default)]
+pub(super) struct Plan {
+    /// The rehearsal at each source, in the order of [`Servers::sources`].
+    pub(super) sources: Vec<(Server, Report)>,
+    pub(super) replicas: Vec<(Server, Report)>,
+    /// The lines of [`distribution::describe`].
+    distribution: Vec<String>,
+    pub(super) log: Option<LogDatabase>,
+    /// What to write or append to the configuration.
+    pub(super) configuration: String,
+    /// The lines that describe that change in the summary.
+    file_changes: Vec<String>,
+    /// The warnings that concern no single server.
+    warnings: Vec<String>,
+}
+
+/// Whether any of the patterns matches a qualified table name.
+fn is_among(table: &str, patterns: &[String]) -> bool {
+    let Some((schema, name)) = split_table_name(table) else { return false };
+    patterns
+        .iter()
+        .any(|text| Pattern::parse(text).is_ok_and(|pattern| pattern.matches(&schema, name)))
+}
+
+impl Plan {
+    /// Sets every server up in a transaction that is rolled back, and records what that took.
+    pub(super) async fn rehearse(
+        servers: &mut Servers,
+        model: Option<&Model>,
+        installed: Option<&Installed>,
+        context: &Context<'_>,
+    ) -> Result<Self, SetupError> {
+        let mut plan = Self::default();
+        // The sources are rehearsed one after the other, because the databases of one server share
+        // its roles.
+        for server in &mut servers.sources {
+            let report = Box::pin(set_up_source(server, model, context, Mode::Rehearsal)).await?;
+            plan.sources.push((server.target.label(), report));
+        }
+        if let Some(model) = model {
+            Box::pin(plan.rehearse_replica(servers, model, installed, context)).await?;
+        }
+        plan.configure(servers, installed, context).await?;
+        Ok(plan)
+    }
+
+    async fn rehearse_replica(
+        &mut self,
+        servers: &mut Servers,
+        model: &Model,
+        installed: Option<&Installed>,
+        context: &Context<'_>,
+    ) -> Result<(), SetupError> {
+        let needs_two_phase = servers.replicas.len() > 1;
+        for replica in &mut servers.replicas {
+            let mut report = if replica.exists {
+                set_up_replica(&mut replica.server, model, context, Mode::Rehearsal).await?
+            } else {
+                replica.creation_report(model.survey.locale(), context)
+            };
+            let lacks_two_phase = "current_setting('max_prepared_transactions') = '0'";
+            if needs_two_phase && replica.server.holds(lacks_two_phase).await? {
+                report.obstacles.push(
+                    "several servers commit together by two-phase commit; raise \
+                     max_prepared_transactions, and restart the server"
+                        .to_owned(),
+                );
+            }
+            self.replicas.push((replica.target.label(), report));
+        }
+        if installed.is_none() || context.options.dry_run {
+            self.distribution = distribution::describe(&model.survey, context)?;
+        }
+        self.plan_log(servers, installed, context).await
+    }
+
+    /// Places the transaction log on the replica's first server, if that is wanted and possible.
+    async fn plan_log(
+        &mut self,
+        servers: &mut Servers,
+        installed: Option<&Installed>,
+        context: &Context<'_>,
+    ) -> Result<(), SetupError> {
+        let wants_log =
+            servers.is_replica_apart() && cfg!(feature = "postgres") && !context.options.local_log;
+        let Some(replica) = servers.replicas.first_mut() else { return Ok(()) };
+        let Some((_, report)) = self.replicas.first_mut() else { return Ok(()) };
+        if wants_log {
+            self.log = LogDatabase::plan(replica, context).await?;
+            if self.log.is_none() && installed.is_none() {
+                report.warnings.push(format!(
+                    "this user may not create or use the database {}_log, so untorn keeps its own \
+                     state in its data directory, which must be persistent",
+                    context.options.prefix
+                ));
+            }
+        }
+
+        if let Some(log) = &self.log {
+            if installed.is_none_or(|installed| installed.has_log(&log.url)) {
+                log.creation.describe(report);
+            } else {
+                // An existing configuration keeps its log where it is.
+                self.log = None;
+            }
+        }
+
+        let stages_in_log = match installed {
+            Some(installed) => installed.stages_in_log(),
+            None => self.log.is_some(),
+        };
+        if context.way_back.is_some() && !stages_in_log {
+            report.obstacles.push(
+                "a way back needs the transaction log and the staged rows on this server; see \
+                 docs/reference/transaction-log.md"
+                    .to_owned(),
+            );
+            return Err(replica.server.error(&report.obstacles.join("\n")));
+        }
+
+        Ok(())
+    }
+
+    /// Plans the changes to the configuration file.
+    async fn configure(
+        &mut self,
+        servers: &Servers,
+        installed: Option<&Installed>,
+        context: &Context<'_>,
+    ) -> Result<(), SetupError> {
+        let options = context.options;
+        let shared = self.plan_shared_tables(servers, installed, context).await?;
+        for pattern in unmatched_patterns(&servers.all_sources, options).await? {
+            self.warnings.push(format!(
+                "the pattern {pattern} matches nothing at the sources; case matters"
+            ));
+        }
+        self.warn_about_options(servers, installed, context);
+
+        let replicas = servers.replicas.iter().map(|replica| Entry {
+            name: replica.address.name.clone(),
+            url: replica.url_as(&context.writer),
+        });
+        let additions = Additions {
+            sources: servers.new_sources.clone(),
+            replicas: replicas.collect(),
+            log: self.log.as_ref().map(|log| log.section.clone()),
+            has_way_back: context.way_back.is_some()
+                && !installed.is_some_and(Installed::has_way_back),
+            shared,
+            first_source: servers.first_source_name(),
+        };
+        self.configuration = additions.text(installed, context)?;
+        self.file_changes = additions.describe(installed, &options.config);
+        Ok(())
+    }
+
+    /// Returns the patterns to add to `[[source.shared]]`, and warns about the other tables in
+    /// which the shards' rows may clash.
+    async fn plan_shared_tables(
+        &mut self,
+        servers: &Servers,
+        installed: Option<&Installed>,
+        context: &Context<'_>,
+    ) -> Result<Vec<String>, SetupError> {
+        let shards = Shards::read(&servers.all_sources, &context.table_patterns.rules()).await?;
+        let configured: Vec<String> =
+            installed.iter().flat_map(|file| file.shared_patterns()).cloned().collect();
+        let mut added: Vec<String> = context.options.shared.iter().map(Choice::pattern).collect();
+        added.retain(|pattern| !configured.contains(pattern));
+
+        // Migration histories are added only together with a new shard, so that a rule that the
+        // user has removed does not come back with every run.
+        if !servers.new_sources.is_empty() {
+            let histories: Vec<String> = shards
+                .histories(servers.all_sources.len())
+                .filter(|table| !is_among(table, &configured) && !is_among(table, &added))
+                .cloned()
+                .collect();
+            added.extend(histories);
+        }
+
+        let is_shared = |table: &str| is_among(table, &configured) || is_among(table, &added);
+        self.warnings.extend(shards.collision_warning(is_shared));
+        self.warnings.extend(shards.keyless_warning(is_shared));
+        Ok(added)
+    }
+
+    fn warn_about_options(
+        &mut self,
+        servers: &Servers,
+        installed: Option<&Installed>,
+        context: &Context<'_>,
+    ) {
+        let options = context.options;
+        let file = options.config.display();
+        let given = options.table_patterns();
+        if !given.is_empty() && given != context.table_patterns {
+            self.warnings.push(format!(
+                "{file} keeps its own selection of tables; to change that, edit source.include, \
+                 source.exclude, replica.include_schemas and replica.exclude_schemas there"
+            ));
+        }
+
+        if context.way_back.as_ref().is_some_and(|way_back| way_back.has_shards)
+            && !installed.is_some_and(Installed::has_way_back)
+        {
+            self.warnings.push(format!(
+                "before a switchover, state in {file} how the rows are divided among the shards: \
+                 see [[way_back.sharded]]"
+            ));
+        }
+
+        let replica = servers.replicas.iter().map(|replica| &replica.address);
+        let mut addresses = servers.sources.iter().map(|source| &source.address).chain(replica);
+        if installed.is_none() && addresses.any(|address| address.has_client_certificate()) {
+            self.warnings.push(format!(
+                "untorn does not get the administrator's client certificate; if its roles need \
+                 one, add sslcert and sslkey to their URLs in {file}, and run this command again"
+            ));
+        }
+    }
+
+    fn reports(&self) -> Vec<(&Server, &Report)> {
+        self.sources.iter().chain(&self.replicas).map(|(server, report)| (server, report)).collect()
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        !self.configuration.is_empty()
+            || self.reports().iter().any(|(_, report)| report.has_changes())
+    }
+
+    /// Fails if any server cannot be set up.
+    pub(super) fn check(&self) -> Result<(), SetupError> {
+        let obstacles = report::collect(&self.reports(), |report| &report.obstacles);
+        if obstacles.is_empty() {
+            return Ok(());
+        }
+        let obstacles = obstacles.join("\n");
+        Err(SetupError::other(format!(
+            "{obstacles}\nnothing was changed; run this command again afterward"
+        )))
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.warnings.clone();
+        warnings.extend(report::collect(&self.reports(), |report| &report.warnings));
+        warnings
+    }
+
+    /// Prints all statements and warnings, as a script with comments.
+    pub(super) fn print_sql(&self, context: &Context<'_>, out: &mut impl Write) -> io::Result<()> {
+        report::print_sql(&self.reports(), out)?;
+        for line in &self.distribution {
+            writeln!(out, "-- {}", line.replace('\n', "\n-- "))?;
+        }
+        if !self.configuration.is_empty() {
+            writeln!(out, "-- {}:", context.options.config.display())?;
+            for line in self.configuration.lines() {
+                writeln!(out, "--   {line}")?;
+            }
+        }
+        for warning in self.warnings() {
+            writeln!(out, "-- warning: {}", warning.replace('\n', "\n-- "))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn print_summary(&self, out: &mut impl Write) -> io::Result<()> {
+        report::print_summary(&self.reports(), out)?;
+        for line in self.distribution.iter().chain(&self.file_changes) {
+            writeln!(out, "{line}")?;
+        }
+        report::print_first_warnings(&self.warnings(), "untorn init --dry-run", out)
+    }
+}

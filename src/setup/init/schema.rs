@@ -1,0 +1,47 @@
+//! Creates the sources' objects at the replica. It logs in as the daemon will, so it sees the same
+//! definitions, and no code of a source runs with the administrator's privileges unless it needs
+//! them.
+
+use super::context::Context;
+use super::servers::Following;
+use super::survey::Survey;
+use crate::error::SetupError;
+use untorn_pg_client::settings::{ACT_AS_REPLICA, DDL_LOCK_TIMEOUT};
+use untorn_schema::Blueprint;
+
+/// Builds the schema on one server, and returns warnings about what it lacks afterward.
+pub(super) async fn build(
+    following: Following<'_>,
+    context: &Context<'_>,
+) -> Result<Vec<String>, SetupError> {
+    let Following { server: replica, readers, writer } = following;
+    for target in readers.iter().chain([&writer]) {
+        // A warning is enough, because the check that ends `untorn init` explains the cause.
+        if target.sql().await.is_err() {
+            return Ok(vec![format!(
+                "the schema was not created, because {} cannot log in to {}; fix that, and run \
+                 this command again",
+                target.user(),
+                target.label()
+            )]);
+        }
+    }
+
+    let survey = Survey::read(&readers, context).await?;
+    let built = async {
+        let mut sql = writer.sql_with(&[("default_transaction_read_only", "off")]).await?;
+        sql.adapt_to_citus().await?;
+        // Nobody queues behind this session's locks yet, so it need not give way.
+        sql.text(&format!("{ACT_AS_REPLICA}; SET {DDL_LOCK_TIMEOUT} = '10s'")).await?;
+        let blueprint =
+            Blueprint::new(&mut sql, &survey.described, &context.schemas, writer.user()).await?;
+        Box::pin(blueprint.build(&mut sql, &mut replica.sql)).await
+    };
+    let differences = built.await.map_err(|failure| {
+        replica.error(&format!(
+            "could not create the schema: {}; run the command again to finish",
+            failure.message
+        ))
+    })?;
+    Ok(differences.iter().map(ToString::to_string).collect())
+}

@@ -1,0 +1,32 @@
+-- Returns each table whose primary key is a single column that a sequence fills, with the state of
+-- that sequence.
+SELECT DISTINCT nspname::text AS schema,
+    relname::text AS name,
+    seqstart AS first,
+    seqincrement AS step,
+    seqmin AS lowest,
+    seqmax AS highest,
+    CASE WHEN has_sequence_privilege(seqrelid, 'SELECT, USAGE')
+        THEN pg_sequence_last_value(seqrelid)
+    END AS last
+FROM pg_index
+JOIN pg_class c ON c.oid = indrelid
+JOIN pg_namespace n ON n.oid = relnamespace,
+LATERAL (
+    -- The sequence belongs to an identity column, or the column's default calls it.
+    SELECT objid FROM pg_depend
+    WHERE (refclassid, refobjid, refobjsubid, classid, deptype)
+        = (c.tableoid, c.oid, indkey[0], c.tableoid, 'i')
+    UNION
+    SELECT refobjid FROM pg_attrdef d
+    JOIN pg_depend ON (classid, objid, refclassid) = (d.tableoid, d.oid, c.tableoid)
+    WHERE (adrelid, adnum) = (c.oid, indkey[0]) AND pg_get_expr(adbin, 0) ~ '^nextval[(]'
+) s (id)
+JOIN pg_sequence ON seqrelid = id
+WHERE indisprimary AND indnkeyatts = 1
+    AND c.oid >= 16384 AND relpersistence = 'p' AND NOT relispartition
+    -- A sequence that is being altered is skipped, because reading it would wait.
+    AND seqrelid NOT IN (
+        SELECT relation FROM pg_locks
+        WHERE locktype = 'relation' AND mode ~ '^(ShareRow|Access)Exclusive'
+    )

@@ -1,0 +1,103 @@
+//! Reads the sources' schemas, roles and database parameters, which the replica is to get.
+
+use super::context::Context;
+use super::options::InitOptions;
+use super::selection::Choice;
+use crate::catalog::read_catalog;
+use crate::error::SetupError;
+use futures::future::try_join_all;
+use std::collections::BTreeSet;
+use untorn_pg_client::{Failure, Sql, Target};
+use untorn_schema::roles::{Locale, SettingValues};
+use untorn_schema::{SourceDescriptions, Watch};
+
+/// Lists each table, and each schema with an empty name for the table.
+const NAMES: &str = "
+    SELECT schemaname::text AS schema_name, tablename::text AS table_name FROM pg_tables
+    UNION ALL SELECT nspname::text, '' FROM pg_namespace";
+
+#[derive(Default)]
+pub(super) struct Survey {
+    pub(super) described: SourceDescriptions,
+    /// The unquoted names of the roles that the sources' databases use.
+    pub(super) named_roles: BTreeSet<String>,
+    pub(super) settings: SettingValues,
+}
+
+impl Survey {
+    pub(super) async fn read(
+        sources: &[Target],
+        context: &Context<'_>,
+    ) -> Result<Self, SetupError> {
+        let mut watches: Vec<Watch> = sources.iter().cloned().map(Watch::new).collect();
+        let catalogs = try_join_all(watches.iter_mut().map(read_catalog)).await?;
+        let mut survey = Self::default();
+        for (watch, catalog) in watches.iter().zip(catalogs) {
+            let target = &watch.target;
+            survey.described.catalogs.insert(target.name().to_owned(), catalog);
+            survey.described.roles.extend(watch.roles());
+            survey
+                .add_details(target)
+                .await
+                .map_err(|failure| SetupError::at(target, failure.message))?;
+        }
+
+        // untorn's own roles are set up separately, and do not follow.
+        survey.named_roles.remove(&context.reader);
+        survey.named_roles.remove(&context.writer);
+        if let Some(way_back) = &context.way_back {
+            survey.named_roles.remove(&format!("{}_reader", way_back.name));
+        }
+        Ok(survey)
+    }
+
+    async fn add_details(&mut self, target: &Target) -> Result<(), Failure> {
+        let mut sql = open(target).await?;
+        for row in sql.query(include_str!("named_roles.sql"), &[]).await? {
+            self.named_roles.insert(row.try_get("rolname")?);
+        }
+        self.settings.read(&mut sql).await?;
+        self.described.others.read(&mut sql).await
+    }
+
+    /// Returns the encoding and locale for a new replica: those of a source that can store every
+    /// character, or else the first one's.
+    pub(super) fn locale(&self) -> Option<&Locale> {
+        let locales = self.described.roles.iter().map(|roles| roles.locale());
+        locales.min_by_key(|locale| !locale.is_unicode())
+    }
+}
+
+/// Opens a session for catalog queries. Its lock timeout ends a query before a migration can become
+/// a deadlock's victim.
+pub(super) async fn open(target: &Target) -> Result<Sql, Failure> {
+    target.sql_with(&[("search_path", ""), ("lock_timeout", "300ms")]).await
+}
+
+/// Returns the patterns of the command line that match no schema or table of any source.
+pub(super) async fn unmatched_patterns(
+    sources: &[Target],
+    options: &InitOptions,
+) -> Result<Vec<String>, SetupError> {
+    let mut remaining: Vec<&Choice> =
+        options.include.iter().chain(&options.exclude).chain(&options.shared).collect();
+    for target in sources {
+        if remaining.is_empty() {
+            break;
+        }
+        remove_matched(target, &mut remaining)
+            .await
+            .map_err(|failure| SetupError::at(target, failure.message))?;
+    }
+    Ok(remaining.into_iter().map(Choice::pattern).collect())
+}
+
+async fn remove_matched(source: &Target, choices: &mut Vec<&Choice>) -> Result<(), Failure> {
+    let mut sql = open(source).await?;
+    for row in sql.query(NAMES, &[]).await? {
+        let schema = row.try_get("schema_name")?;
+        let table = row.try_get("table_name")?;
+        choices.retain(|choice| !choice.matches(schema, table));
+    }
+    Ok(())
+}

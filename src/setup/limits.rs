@@ -1,0 +1,74 @@
+//! The limits of this crate, with their units and reasons.
+
+use std::time::Duration;
+
+/// How often a daemon looks for a configuration that a Kubernetes job has yet to store.
+pub const CONFIG_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How many transactions of `untorn uninstall` share a round trip. 3,000 tables that are 80 ms away
+/// then take ten seconds. `join_all` polls up to 30 futures together, as a session requires.
+pub const UNINSTALL_PIPELINE_MAX: usize = 25;
+
+/// How often `untorn uninstall` plans for one server: to join untorn's role, to remove, to catch up
+/// with concurrent migrations, and to find nothing left.
+pub const UNINSTALL_PASSES_MAX: usize = 5;
+
+/// How many statements or names of one kind `untorn uninstall` shows, so that its plan fits a
+/// screen.
+pub const UNINSTALL_SHOWN_MAX: usize = 5;
+
+/// How often a switchover checks whether its next step can begin.
+pub const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a switchover makes writers wait before it leaves the way back to a rebuild.
+pub const SWITCHOVER_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How many warnings of one kind `untorn init` prints, so that its output fits on a screen.
+pub const INIT_WARNINGS_PRINTED: usize = 6;
+
+/// How many statements share a round trip when `untorn init` sets up roles and privileges.
+pub const INIT_STEPS_AT_ONCE: usize = 100;
+
+/// A sequence is taken to collide with another shard's if it comes this close to that one's first
+/// value.
+pub const INIT_SEQUENCE_GAP_MIN: i128 = 100_000;
+
+/// How long a command waits for migrations that keep it from reading a schema.
+pub const SCHEMA_READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long `--lock-out` keeps the application out without a promotion, before it gives up.
+pub const LOCK_OUT_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// How long the daemon may take to connect to a former primary that has returned.
+pub const REJOIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a switchover waits for a daemon that is starting. The daemon may have to outlast its
+/// predecessor's lease.
+pub const DAEMON_START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What each table adds to the timeout for creating the transaction log of the way back. It takes
+/// several round trips.
+pub const FIRST_CUT_TIME_PER_TABLE: Duration = Duration::from_secs(2);
+
+/// How long `untorn init` and `untorn uninstall` wait without progress for the transactions that
+/// are in their way.
+pub const LOCK_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// The pause between attempts to get a lock. It is several times as long as one attempt, so that
+/// few queries notice them.
+pub const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The longest wait for daemons to exit. An unlimited `--timeout` could overflow the deadline.
+pub const DAEMON_EXIT_WAIT_MAX: Duration = Duration::from_secs(86_400);
+
+/// How often `untorn uninstall` asks the servers whether a daemon is still connected.
+pub const UNINSTALL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often `untorn source retire` checks whether a daemon still uses the data directory.
+pub const RETIRE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long the sessions that `--lock-out` has ended may take to exit before they are reported.
+pub const SESSION_EXIT_GRACE: Duration = Duration::from_millis(500);
+
+/// How many sequences the text of a promotion's report lists.
+pub const SEQUENCES_LISTED: usize = 10;

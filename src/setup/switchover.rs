@@ -1,0 +1,198 @@
+//! `untorn switchover` and `untorn rejoin`: the replica becomes the primary, and the primary its
+//! replica.
+//!
+//! A reversal has four parts: the `preflight`, the `handover` during which nobody can write, the
+//! `demotion` of the old primary, and the record that makes the daemon change its direction. The
+//! servers show how far it has come, so a command that is repeated continues there. The replica
+//! accepts writes only after the old primary has been closed.
+
+mod access;
+mod administrators;
+mod back_file;
+mod demotion;
+mod first_cut;
+mod flow;
+mod handover;
+mod options;
+mod output;
+mod preflight;
+mod reversal;
+
+pub use access::{reopen, unlock};
+pub use options::{Clients, RejoinOptions, ReversalOptions, SwitchoverOptions};
+
+use crate::error::SetupError;
+use crate::user::User;
+use demotion::Demotion;
+use output::line_by_line;
+use preflight::OldRows;
+use reversal::{NewReplica, Reversal, Stage};
+use std::io::Write;
+use untorn_api::promotion::PromoteAction;
+use untorn_service::signals::Signals;
+
+/// Reverses the direction without loss, or continues a switchover that was interrupted.
+pub async fn switchover(
+    options: &SwitchoverOptions,
+    user: &dyn User,
+    out: &mut impl Write,
+) -> Result<(), SetupError> {
+    if let Some(file) = &options.back_file {
+        return Box::pin(back_file::switchover(file, options, user, out)).await;
+    }
+    let out = &mut line_by_line(out);
+    let (mut reversal, stage) = Box::pin(Reversal::connect(&options.common, user)).await?;
+    let old = reversal.old_name();
+    let new = reversal.new_name();
+    let is_to_old = match &options.to {
+        Some(name) => reversal.is_old(name)?,
+        None => false,
+    };
+
+    match stage {
+        Stage::Replicating if reversal.old[0].rejects_writes().await? => {
+            Err(SetupError::other(format!(
+                "{old} is recorded as the primary, but rejects writes, as if its server had lost \
+                 the promotion; run `untorn promote --accept-loss` to return to {new}, and then \
+                 `untorn rejoin`"
+            )))
+        }
+        Stage::Replicating if is_to_old => {
+            reversal.let_application_back(out).await?;
+            Ok(writeln!(out, "the primary is already {old}")?)
+        }
+        Stage::Replicating => Box::pin(begin(&mut reversal, options, out)).await,
+        _ if is_to_old || options.only_check => Err(SetupError::other(format!(
+            "{new} has been promoted, and {old} is not its replica yet; finish with `untorn \
+             switchover`, or after a failover with `untorn rejoin`"
+        ))),
+        Stage::Promoted => Box::pin(resume(&mut reversal, options, out)).await,
+        Stage::Recorded(replica) => reversal.finish(replica, out).await,
+    }
+}
+
+/// Performs a whole switchover, while the old direction still replicates.
+async fn begin(
+    reversal: &mut Reversal<'_>,
+    options: &SwitchoverOptions,
+    out: &mut impl Write,
+) -> Result<(), SetupError> {
+    let old = reversal.old_name();
+    let new = reversal.new_name();
+    if !options.only_check {
+        reversal.let_application_back(out).await?;
+    }
+    let plan = Box::pin(reversal.preflight(options, out)).await?;
+    writeln!(out, "{new} can take over from {old}, and replicate back without a copy")?;
+    if options.only_check {
+        return Ok(());
+    }
+    reversal.user.confirm_for(
+        &reversal.before.config,
+        &format!("Make {new} the primary, and {old} its replica?"),
+    )?;
+
+    // From here on, a signal must not end the process while nobody can write.
+    let mut signals = Signals::new()?;
+    let paused_at = reversal.promote(options.clients, &mut signals, out).await?;
+    let starts = reversal.open(&plan, paused_at, out).await.map_err(SetupError::unfinished)?;
+    tokio::select! {
+        result = Box::pin(reversal.complete(plan, starts, options.clients, out)) => result,
+        () = signals.terminated() => Err(SetupError::Interrupted.unfinished()),
+    }
+}
+
+/// Continues after a promotion without loss.
+async fn resume(
+    reversal: &mut Reversal<'_>,
+    options: &SwitchoverOptions,
+    out: &mut impl Write,
+) -> Result<(), SetupError> {
+    let old = reversal.old_name();
+    let new = reversal.new_name();
+    let paused_at = std::time::Instant::now();
+    reversal.user.confirm_for(
+        &reversal.before.config,
+        &format!("{new} has been promoted. Make {old} its replica?"),
+    )?;
+
+    // While the application is locked out, nobody may be able to write, so the daemon is asked only
+    // later.
+    if !reversal.old[0].is_locked_out().await? {
+        let report = reversal.ask_daemon(PromoteAction::UpdateMissing).await?;
+        if report.missing_committed + report.missing_prepared > 0 {
+            return Err(SetupError::other(format!(
+                "{new} has been promoted, and lacks transactions of {old}, which are in \
+                 untorn.missing. `untorn rejoin` removes them at {old} too; to keep that as the \
+                 primary, see \"After an interruption\" in docs/guides/disaster-recovery.md"
+            )));
+        }
+    }
+
+    reversal.lock_out().await?;
+    let old_catalogs = reversal.describe_old().await?;
+    let plan = reversal.plan(old_catalogs).await?;
+    let starts = reversal.open(&plan, paused_at, out).await.map_err(SetupError::unfinished)?;
+    Box::pin(reversal.complete(plan, starts, options.clients, out)).await
+}
+
+/// Makes the old primary the replica after `untorn promote`. Its commits that never arrived are
+/// saved in `untorn.missing`, and its rows are then replaced.
+pub async fn rejoin(
+    options: &RejoinOptions,
+    user: &dyn User,
+    out: &mut impl Write,
+) -> Result<(), SetupError> {
+    let out = &mut line_by_line(out);
+    let (mut reversal, stage) = Box::pin(Reversal::connect(&options.common, user)).await?;
+    let old = reversal.old_name();
+    let new = reversal.new_name();
+    match stage {
+        Stage::Replicating => {
+            return Ok(writeln!(
+                out,
+                "nothing to do: the primary is {old}, and {new} has not been promoted"
+            )?);
+        }
+        Stage::Recorded(replica) => return reversal.finish(replica, out).await,
+        Stage::Promoted => {}
+    }
+
+    reversal.check_shards(OldRows::Replaced).await?;
+    let question =
+        format!("Lock the application out of {old}, and replace its rows with those of {new}?");
+    reversal.user.confirm_for(&reversal.before.config, &question)?;
+
+    let demoted = Box::pin(demote_after_failover(&mut reversal, options, out)).await;
+    let replica = demoted.map_err(SetupError::unfinished)?;
+    reversal.finish(replica, out).await
+}
+
+async fn demote_after_failover(
+    reversal: &mut Reversal<'_>,
+    options: &RejoinOptions,
+    out: &mut impl Write,
+) -> Result<NewReplica, SetupError> {
+    reversal.lock_out().await?;
+    writeln!(out, "locked the application out of {}", reversal.old_name())?;
+
+    let old_catalogs = reversal.describe_old().await?;
+    let mut steps = reversal.plan(old_catalogs).await?.steps;
+    if !reversal.new[0].rejects_writes().await? {
+        // `untorn promote` has taken the other steps, and migrations may have changed their objects
+        // since.
+        for server_steps in &mut steps {
+            server_steps.retain(|step| step.needs_administrator);
+        }
+    }
+    reversal.finish_primary(&steps, out).await?;
+    reversal.accept_writes(out).await?;
+
+    let demotion = Demotion {
+        catalogs: reversal.read_new_catalogs().await?,
+        starts: None,
+        clients: Clients::LockOut,
+        accepts_loss: options.accept_loss,
+    };
+    Ok(reversal.demote(demotion, out).await?.replica)
+}

@@ -1,0 +1,170 @@
+//! `untorn uninstall`: removes what untorn has created on the servers, and keeps the replicated
+//! data.
+//!
+//! It plans on all servers before it changes any, and plans only from their catalogs. So after a
+//! failure it can simply be run again, and it works without the configuration and the data
+//! directory.
+
+mod configured;
+mod log;
+mod plan;
+mod replica;
+mod role;
+mod server;
+mod source;
+mod way_back;
+
+use crate::administrator::Address;
+use crate::error::SetupError;
+use crate::limits::{
+    DAEMON_EXIT_WAIT_MAX, UNINSTALL_PASSES_MAX, UNINSTALL_POLL_INTERVAL, UNINSTALL_SHOWN_MAX,
+};
+use crate::user::User;
+use configured::Configured;
+use plan::Plan;
+use server::{Server, Side};
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use untorn_pg_client::Failure;
+
+/// Where to remove untorn. Servers are given in the same form as for `untorn init`.
+pub struct UninstallOptions {
+    /// The source databases, with an administrator's login.
+    pub sources: Vec<String>,
+    /// The replica's databases, with an administrator's login.
+    pub to: Vec<String>,
+    /// The configuration file, which need not exist.
+    pub config: PathBuf,
+    /// The name of the publication, and the prefix of the roles and slots.
+    pub prefix: String,
+    /// How long to wait until the daemons and their sessions have ended.
+    pub timeout: Duration,
+    /// Whether to print all SQL, and change nothing.
+    pub dry_run: bool,
+}
+
+/// Prints the SQL that removes untorn, and runs it once the user has confirmed.
+pub async fn uninstall(
+    options: &UninstallOptions,
+    user: &dyn User,
+    out: &mut impl Write,
+) -> Result<(), SetupError> {
+    let mut servers = connect(options).await?;
+    let configured = Configured::read(&options.config, &mut servers)?;
+    way_back::add(&mut servers, &configured).await?;
+    if !options.dry_run {
+        wait_for_daemons(&servers, &configured, options.timeout).await?;
+    }
+
+    let mut plans = Vec::new();
+    for (index, server) in servers.iter().enumerate() {
+        plans.push(plan(server, &servers[..index]).await?);
+    }
+    let steps_shown = if options.dry_run { usize::MAX } else { UNINSTALL_SHOWN_MAX };
+    for (server, plan) in servers.iter().zip(&plans) {
+        plan.show(server, steps_shown, out)?;
+    }
+    for warning in &configured.warnings {
+        writeln!(out, "-- warning: {warning}")?;
+    }
+    if plans.iter().all(Plan::is_empty) {
+        return Ok(writeln!(out, "nothing to remove")?);
+    }
+    if options.dry_run {
+        return Ok(());
+    }
+    out.flush()?;
+    if user.is_asked() {
+        user.confirm("Make these changes? Replicating again then needs a new copy.")?;
+        // A daemon may have started while the question was open.
+        wait_for_daemons(&servers, &configured, options.timeout).await?;
+    }
+
+    for (index, server) in servers.iter().enumerate() {
+        clean(server, &servers[..index], user).await.map_err(|error| {
+            SetupError::other(format!("{error}\nrun the command again to finish"))
+        })?;
+        // With a way back, each database is cleaned twice, and reported after the second time.
+        if servers[index + 1..].iter().all(|later| later.target.label() != server.target.label()) {
+            writeln!(out, "{}: done", server.target.label())?;
+        }
+        out.flush()?;
+    }
+    if let Some(files) = configured.files() {
+        writeln!(out, "{files}")?;
+    }
+    Ok(())
+}
+
+async fn connect(options: &UninstallOptions) -> Result<Vec<Server>, SetupError> {
+    let mut servers = Vec::new();
+    for (number, url) in (1..).zip(&options.sources) {
+        let address = Address::parse(url, &format!("source-{number}"))?;
+        servers.push(Server::connect(address, Side::Source, &options.prefix).await?);
+    }
+    for address in Address::parse_replicas(&options.to)? {
+        servers.push(Server::connect(address, Side::Replica, &options.prefix).await?);
+    }
+    Ok(servers)
+}
+
+/// Waits until no daemon uses the data directory or any of the servers.
+async fn wait_for_daemons(
+    servers: &[Server],
+    configured: &Configured,
+    timeout: Duration,
+) -> Result<(), SetupError> {
+    let deadline = Instant::now() + timeout.min(DAEMON_EXIT_WAIT_MAX);
+    loop {
+        let mut running = configured.daemon();
+        for server in servers {
+            running = running.or(server.daemon().await?);
+        }
+        let Some(running) = running else { return Ok(()) };
+        if Instant::now() >= deadline {
+            return Err(SetupError::other(format!(
+                "{running}; stop it first. Nothing was changed"
+            )));
+        }
+        sleep(UNINSTALL_POLL_INTERVAL).await;
+    }
+}
+
+/// Plans for one database. `earlier` has the servers that are cleaned before this one.
+async fn plan(server: &Server, earlier: &[Server]) -> Result<Plan, SetupError> {
+    let cleaned: Vec<&str> = earlier
+        .iter()
+        .filter(|other| other.cluster == server.cluster && other.side == server.side)
+        .map(|other| other.target.database())
+        .collect();
+    let plan = match server.side {
+        Side::Source => source::plan(server, &cleaned).await,
+        Side::Replica => replica::plan(server).await,
+    };
+    plan.map_err(|failure| server.error(&failure.message))
+}
+
+/// Removes untorn from one database, and plans again until nothing is left. One plan may not be
+/// enough: as a member of untorn's role, the administrator may see more, and the event triggers may
+/// set an identity until they are dropped.
+async fn clean(server: &Server, earlier: &[Server], user: &dyn User) -> Result<(), SetupError> {
+    let failed = |failure: Failure| server.error(&failure.message);
+    let mut has_joined = false;
+    for _ in 0..UNINSTALL_PASSES_MAX {
+        let plan = plan(server, earlier).await?;
+        if plan.is_empty() {
+            return if has_joined { role::leave(server).await.map_err(failed) } else { Ok(()) };
+        }
+        if let Some(join) = &plan.join
+            && !has_joined
+        {
+            server.sql.shared_text(join).await.map_err(failed)?;
+            has_joined = true;
+        } else {
+            plan.run(server, user).await.map_err(failed)?;
+        }
+    }
+    Err(server.error("some statements had no effect; --dry-run shows them"))
+}

@@ -1,0 +1,125 @@
+//! What untorn has at a PostgreSQL replica, promoted or not. Its tables, rows and other roles stay.
+
+use super::log;
+use super::plan::{Plan, Step, abbreviate};
+use super::role::Role;
+use super::server::Server;
+use untorn_pg_client::Failure;
+
+const CLOSED_TABLES: &str = "
+    SELECT polrelid::regclass::text AS name FROM pg_policy
+    WHERE polname = 'untorn_deny_all' ORDER BY name";
+
+pub(super) async fn plan(server: &Server) -> Result<Plan, Failure> {
+    let mut plan = Plan::default();
+    let mut role = Role::read(server).await?;
+    let has_schema = examine_schema(server, &mut plan).await?;
+    if role.is_none() && !has_schema && server.configured_log.is_none() {
+        return Ok(plan);
+    }
+    let mut dropped_schemas = log::plan(server, role.as_mut(), &mut plan).await?;
+    dropped_schemas.push("untorn".to_owned());
+
+    let query = include_str!("replica_steps.sql");
+    let rows = server.sql.query_cached(query, &[&server.role, &dropped_schemas]).await?;
+    let steps = |stage: &str| -> Result<Vec<Step>, Failure> {
+        let mut steps = Vec::new();
+        for row in &rows {
+            if row.try_get::<_, &str>("stage")? == stage {
+                steps.push(Step { sql: row.try_get("sql")?, table: row.try_get("locked")? });
+            }
+        }
+        Ok(steps)
+    };
+
+    if has_schema {
+        plan.add(steps("drop")?);
+        plan.add(["DROP SCHEMA untorn CASCADE;".to_owned()]);
+    }
+    plan.add(steps("owner")?);
+    plan.add(steps("comment")?);
+    plan.add(steps("membership")?);
+    if let Some(role) = role {
+        role.plan(&mut plan)?;
+    }
+    Ok(plan)
+}
+
+/// Returns whether the schema `untorn` exists. Fails if it is another installation's, or cannot be
+/// dropped without other objects.
+async fn examine_schema(server: &Server, plan: &mut Plan) -> Result<bool, Failure> {
+    let rows = server.sql.query_cached(include_str!("replica_state.sql"), &[]).await?;
+    let Some(row) = rows.first() else { return Ok(false) };
+    let owner: &str = row.try_get("owner")?;
+    if owner != server.role {
+        if server.configured_user.as_deref() != Some(owner) {
+            return Err(Failure::connection(format!(
+                "schema untorn belongs to {owner}, not to {}; give that installation's --prefix \
+                 or --config",
+                server.role
+            )));
+        }
+        if !row.try_get::<_, bool>("may_drop")? {
+            return Err(Failure::connection(format!(
+                "this user may not drop schema untorn; use a login that has the privileges of its \
+                 owner {owner}"
+            )));
+        }
+    }
+
+    let dependents: Vec<String> = row.try_get("dependents")?;
+    if !dependents.is_empty() {
+        return Err(Failure::connection(format!(
+            "these objects depend on schema untorn; drop or change them first: {}",
+            abbreviate(&dependents)
+        )));
+    }
+
+    let tables: Vec<&str> = row.try_get("tables")?;
+    note_consequences(server, &tables, plan).await?;
+    Ok(true)
+}
+
+/// Notes what is lost with the schema `untorn`, which has these `tables`, and what stays behind.
+async fn note_consequences(
+    server: &Server,
+    tables: &[&str],
+    plan: &mut Plan,
+) -> Result<(), Failure> {
+    if tables.contains(&"promotion") {
+        plan.notes.push(
+            "the promotion's report and its list of missing transactions, untorn.missing, are \
+             dropped"
+                .to_owned(),
+        );
+    } else if tables.contains(&"progress") {
+        plan.notes.push(
+            "this replica is not promoted, so its sequences may be behind its rows. If \
+             applications will write here, run `untorn promote` first"
+                .to_owned(),
+        );
+    }
+    if tables.contains(&"locked_out")
+        && server.sql.shared_text("TABLE untorn.locked_out").await?.is_some()
+    {
+        plan.notes.push(
+            "the application stays locked out; to end that, run `untorn switchover --unlock` first"
+                .to_owned(),
+        );
+    }
+    if tables.contains(&"cron_job") {
+        plan.notes.push("the sources' pg_cron jobs in untorn.cron_job are dropped".to_owned());
+    }
+
+    let closed = server.sql.query_cached(CLOSED_TABLES, &[]).await?;
+    let closed: Vec<String> =
+        closed.iter().map(|row| row.try_get("name")).collect::<Result<_, _>>()?;
+    if !closed.is_empty() {
+        plan.notes.push(format!(
+            "these tables keep the policy untorn_deny_all, because they lack their sources' row \
+             security: {}",
+            abbreviate(&closed)
+        ));
+    }
+    Ok(())
+}

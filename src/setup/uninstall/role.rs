@@ -1,0 +1,106 @@
+//! untorn's role, which all databases of a server share.
+
+use super::plan::Plan;
+use super::server::Server;
+use std::collections::BTreeSet;
+use untorn_pg_client::{Failure, quote};
+
+/// The state of untorn's role, and what the administrator may do with it.
+pub(super) struct Role {
+    /// The quoted name.
+    pub(super) name: String,
+    /// Whether the administrator has its privileges, as a superuser has.
+    pub(super) is_joined: bool,
+    /// Whether the administrator may grant and drop the role.
+    may_manage: bool,
+    /// The administrator's quoted name.
+    administrator: String,
+    /// Whether it may drop slots, and the administrator may not.
+    pub(super) lends_replication: bool,
+    /// The administrator's quoted name, if this role is a member of it, because it owns replicated
+    /// objects.
+    member_of: Option<String>,
+    /// Whether a membership has the options of version 16.
+    has_options: bool,
+    /// Whether the role has objects or privileges in this database.
+    is_used_here: bool,
+    /// The other databases that need it.
+    pub(super) used_by: BTreeSet<String>,
+    /// The statements that restore the shared objects and privileges that those databases need.
+    give_back: Vec<String>,
+    /// The statement that removes its settings for this database.
+    reset: Option<String>,
+}
+
+impl Role {
+    /// Reads the role, or returns `None` if it does not exist.
+    pub(super) async fn read(server: &Server) -> Result<Option<Self>, Failure> {
+        let rows = server.sql.query_cached(include_str!("role.sql"), &[&server.role]).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        let mut databases = BTreeSet::from_iter(row.try_get::<_, Vec<String>>("databases")?);
+        let is_used_here = databases.remove(server.target.database());
+        Ok(Some(Self {
+            name: quote(&server.role),
+            is_joined: row.try_get("is_joined")?,
+            administrator: row.try_get("administrator")?,
+            may_manage: row.try_get("may_manage")?,
+            lends_replication: row.try_get("lends_replication")?,
+            member_of: row.try_get("member_of")?,
+            has_options: row.try_get("has_options")?,
+            is_used_here,
+            used_by: databases,
+            give_back: row.try_get("give_back")?,
+            reset: row.try_get("reset")?,
+        }))
+    }
+
+    /// Ends a plan. The role's objects go to the administrator, and it is dropped unless another
+    /// database needs it.
+    pub(super) fn plan(&self, plan: &mut Plan) -> Result<(), Failure> {
+        let name = &self.name;
+        let is_dropped = self.used_by.is_empty();
+        // Citus 13 crashes if the new owner is written as CURRENT_USER.
+        let administrator = &self.administrator;
+        let release = format!("REASSIGN OWNED BY {name} TO {administrator}; DROP OWNED BY {name};");
+        if is_dropped {
+            plan.add([format!("{release} DROP ROLE {name};")]);
+        } else {
+            let databases = Vec::from_iter(self.used_by.iter().map(String::as_str)).join(", ");
+            plan.notes.push(format!("role {name} stays, because it is used in {databases}"));
+            if self.is_used_here {
+                // These are one transaction, so the other databases never lack anything.
+                let mut statements = vec![release];
+                statements.extend_from_slice(&self.give_back);
+                plan.add([statements.join(" ")]);
+            }
+            plan.add(self.reset.clone());
+        }
+
+        let needs_membership = !self.is_joined && !plan.is_empty();
+        if !self.may_manage && (is_dropped || needs_membership) {
+            return Err(Failure::connection(format!(
+                "this user may not drop role {name}; use the administrator who ran `untorn init`"
+            )));
+        }
+        if needs_membership {
+            // Memberships cannot form a cycle.
+            let revoke = match &self.member_of {
+                Some(administrator) if is_dropped => {
+                    format!("REVOKE {administrator} FROM {name}; ")
+                }
+                _ => String::new(),
+            };
+            let options = if self.has_options { " WITH INHERIT TRUE, SET TRUE" } else { "" };
+            plan.join = Some(format!("{revoke}GRANT {name} TO CURRENT_USER{options};"));
+        }
+        Ok(())
+    }
+}
+
+/// Ends the membership that [`Plan::join`] has begun, if the role stays.
+pub(super) async fn leave(server: &Server) -> Result<(), Failure> {
+    if let Some(role) = Role::read(server).await? {
+        server.sql.shared_text(&format!("REVOKE {} FROM CURRENT_USER", role.name)).await?;
+    }
+    Ok(())
+}
