@@ -2,7 +2,7 @@
 //! a transaction that wrote to many tablets becomes visible on the replica atomically, or not at
 //! all.
 //!
-//! **Owns** the program's entry point. It also exports the commands ([`cli`]), the Rust client for
+//! **Owns** the program's entry point. It also exports the command line ([`cli`]), the Rust client for
 //! local tables, [`admin::local::LocalClient`], and the modules that define the types in the client's
 //! signatures. It has no other code, because every commit recompiles it.
 //!

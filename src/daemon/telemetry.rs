@@ -119,17 +119,18 @@ pub fn parse(text: &str) -> Result<EnvFilter, TelemetryError> {
 
 /// The modules that a filter may name after `untorn::`, and the targets of their events, which
 /// start with the name of a crate.
-const TARGETS: [(&str, &str); 16] = [
+const TARGETS: [(&str, &str); 17] = [
     ("access", "untorn_api::access"),
     ("admin", "untorn_daemon::admin"),
     ("admin", "untorn_daemon::status"),
     ("applier", "untorn_applier"),
     ("bench", "untorn_tools::bench"),
-    ("cli", "untorn_cli"),
+    ("cli", "untorn_service"),
     ("config", "untorn_daemon::config"),
     ("console", "untorn_console"),
     ("demo", "untorn_tools::demo"),
     ("postgres", "untorn_pg_client"),
+    ("service", "untorn_service"),
     ("source", "untorn_source"),
     ("standby", "untorn_daemon::standby"),
     ("tablet", "untorn_store"),

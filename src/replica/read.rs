@@ -287,7 +287,7 @@ fn parse_row(
     line: &Bytes,
 ) -> Result<VersionedRow, TabletError> {
     let cells = copy_text::cells(line, schema.columns.len())
-        .map_err(|cause| TabletError::Indeterminate(cause.into()))?;
+        .map_err(|cause| TabletError::Indeterminate(cause.to_string().into()))?;
     let key_cells = schema.columns.iter().zip(&cells).filter(|(column, _)| column.key);
     let key = Key::from_columns(key_cells.map(|(_, cell)| match cell {
         Cell::Text(text) => &text[..],

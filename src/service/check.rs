@@ -16,7 +16,7 @@ use std::path::Path;
 use std::time::Duration;
 use tonic::transport::Uri;
 use untorn_core::coordinator::Coordinator;
-use untorn_daemon::admin::connect;
+use untorn_daemon::preflight;
 use untorn_daemon::config::{
     self, ConfigErrors, Configuration, ConsoleConfig, DaemonConfig, LeaderConfig, ReplicaConfig,
     SourceConfig,
@@ -116,7 +116,7 @@ impl CheckFindings {
             }
         }
 
-        let report = connect::check_servers(&config, self.log.as_ref()).await;
+        let report = preflight::check_servers(&config, self.log.as_ref()).await;
         self.errors.extend(report.faults);
         self.warnings.extend(report.warnings);
         self.servers = report.servers;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use untorn_api::proto::admin::StatusRequest;
 use untorn_daemon::admin::client::ClientError;
-use untorn_daemon::admin::status::Status;
+use untorn_daemon::status::Status;
 
 /// Polls until every stream is running and earlier commits are visible to readers. Passes what is
 /// missing to `on_waiting` whenever that changes. It also waits for a stopped stream, which resumes
@@ -75,8 +75,8 @@ async fn poll(
 mod tests {
     use super::*;
     use std::cell::Cell;
-    use untorn_daemon::admin::sample_status::sample;
-    use untorn_daemon::admin::status::StreamHealth;
+    use untorn_daemon::status::sample::sample;
+    use untorn_daemon::status::StreamHealth;
 
     /// Waits for a daemon whose second stream is stopped until poll number `fixed_at`.
     async fn wait_for_daemon(
@@ -101,7 +101,7 @@ mod tests {
         let fetch_status = async |_| {
             let mut status = Status { ready: true, ..sample() };
             status.streams[1].state = StreamHealth::Running;
-            status.streams[0].durable = untorn_daemon::admin::status::Position::Lsn(1);
+            status.streams[0].durable = untorn_daemon::status::Position::Lsn(1);
             // It committed shortly before the wait began.
             status.safe_time_lag_seconds = started_at.elapsed().as_secs_f64() + 0.1;
             tokio::time::sleep(Duration::from_secs(1)).await;

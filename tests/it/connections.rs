@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Opens an SQL session and a replication session, and returns the first error.
 async fn connect(url: &str) -> Result<(), String> {
-    let target = Target::parse("a", url, None)?;
+    let target = Target::parse("a", url, None).map_err(|error| error.to_string())?;
     target.sql().await.map_err(|failure| failure.message)?;
     target.replication(TIMEOUT).await.map_err(|error| error.to_string())?;
     Ok(())

@@ -25,7 +25,7 @@ use untorn_core::coordinator::{Coordinator, Settings};
 use untorn_core::record::{Epoch, ReplicaTabletId, Row, SourceTabletId};
 use untorn_daemon::admin::Inspect;
 use untorn_daemon::admin::inspected::InspectedApplier;
-use untorn_daemon::admin::status::{DaemonRole, Status, StreamHealth};
+use untorn_daemon::status::{DaemonRole, Status, StreamHealth};
 
 /// How a tablet responds to decisions.
 #[derive(Clone, Copy, PartialEq)]

@@ -27,7 +27,7 @@ const TABLE: TableId = TableId(1);
 
 /// A tablet on a real server, and the positions of what has been sent to it.
 struct TabletRig {
-    tablet: PostgresReplica<MemoryStore>,
+    tablet: PostgresReplica,
     store: MemoryStore,
     server: Postgres,
     /// The position in the transaction log up to which the tablet has received decisions.
@@ -40,7 +40,7 @@ fn open(
     store: &MemoryStore,
     server: &Postgres,
     missing: MissingPolicy,
-) -> PostgresReplica<MemoryStore> {
+) -> PostgresReplica {
     let (staging, workers) = memory::open(store.clone(), TabletOptions::default()).unwrap();
     workers.into_iter().for_each(|worker| drop(std::thread::spawn(|| worker.run())));
     let target = Target::parse("reports", &server.url("postgres"), None).unwrap();

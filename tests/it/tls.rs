@@ -26,7 +26,7 @@ use untorn_api::proto::transaction::transaction_service_client::TransactionServi
 use untorn_api::proto::transaction::{GetTransactionRecordRequest, OpenStreamRequest};
 use untorn_daemon::admin::client::AdminClient;
 use untorn_daemon::admin::scan::ScanAt;
-use untorn_daemon::admin::status::Status;
+use untorn_daemon::status::Status;
 use untorn_support::authority::{TestCa, address, files, write_atomically};
 use untorn_support::process::{Process, free_port};
 use untorn_support::upstream::{TABLE, TABLETS, TOTAL, Upstream, name};

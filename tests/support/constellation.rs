@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use untorn_api::access::Address;
 use untorn_core::record::HybridTime;
 use untorn_daemon::admin::client::AdminClient;
-use untorn_daemon::admin::status::{Status, StreamHealth};
+use untorn_daemon::status::{Status, StreamHealth};
 
 /// The timeout of every wait. It only bounds the test and is not a property under test.
 const TIMEOUT: Duration = Duration::from_secs(90);

@@ -93,7 +93,7 @@ impl LocalLeader {
         let now = host.clock.now();
         coordinator
             .handle_opened(now, epoch, owner, &tablets.partitioning())
-            .map_err(StartError::Configuration)?;
+            .map_err(|mismatch| StartError::Configuration(mismatch.to_string()))?;
         remove_unconfigured_streams(&mut coordinator, streams, now);
 
         let (sender, inputs) = mpsc::channel(LEADER_INPUTS);

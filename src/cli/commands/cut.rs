@@ -12,7 +12,7 @@ use std::time::Duration;
 use untorn_api::proto::admin::ServerCut;
 use untorn_core::pg_text::lsn::lsn;
 use untorn_core::pg_text::timestamp;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 
 /// `untorn cut`.
 #[derive(Args, Debug)]

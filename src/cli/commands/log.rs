@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use untorn_applier::ReplayedLog;
 use untorn_core::coordinator::Entry;
 use untorn_core::pg_text::timestamp;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use untorn_service::log::ConfiguredLog;
 use untorn_service::log_move::{MoveOptions, MoveOutcome, move_log};
 

@@ -10,7 +10,7 @@ use untorn_api::promotion::{
     Gap, PromoteAction, PromotedSequence, PromotedSource, RemainingStep, Report,
 };
 use untorn_core::pg_text::lsn::lsn;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use untorn_setup::promotion::{self, PromoteOptions};
 use untorn_setup::promotion_text::write_report;
 

@@ -7,7 +7,8 @@ use std::io::Write;
 use std::time::Duration;
 use untorn_api::proto::admin::ServerPosition;
 use untorn_core::pg_text::lsn::parse_lsn;
-use untorn_daemon::admin::scan::{JsonRows, ScanAt, csv_row};
+use untorn_daemon::admin::scan::ScanAt;
+use untorn_daemon::terminal::rows::{JsonRows, csv_row};
 
 /// `untorn scan`.
 #[derive(Args, Debug)]

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use std::io::{self, Write};
 use std::time::Duration;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use untorn_setup::retire::{self, RetireOptions};
 use untorn_setup::slots::{self, DropAttempt, DropOptions, DropOutcome};
 

@@ -7,8 +7,8 @@ use clap::Args;
 use std::io::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use untorn_api::proto::admin::StatusRequest;
-use untorn_daemon::admin::Format;
-use untorn_daemon::admin::top::Top;
+use untorn_daemon::terminal::Format;
+use untorn_daemon::terminal::top::Top;
 use untorn_service::wait::until_running;
 
 /// `untorn status`.

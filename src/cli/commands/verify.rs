@@ -7,10 +7,10 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use untorn_daemon::admin::client::AdminClient;
-use untorn_daemon::admin::verify::report::{TableReport, VerifyReport};
-use untorn_daemon::admin::verify::{Event, Progress};
+use untorn_daemon::terminal::verify::{TableReport, VerifyReport};
+use untorn_daemon::verify::{Event, Progress};
 use untorn_service::schema_check;
 
 /// Moves the cursor to the beginning of its line, and erases the line.
@@ -182,7 +182,7 @@ fn failed(file: &Path, error: &io::Error) -> CommandError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use untorn_daemon::admin::verify::TableResult;
+    use untorn_daemon::verify::TableResult;
 
     #[test]
     fn a_truncated_line_loses_no_other_result() {

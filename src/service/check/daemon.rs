@@ -4,7 +4,7 @@ use crate::limits::HEALTH_POLL_INTERVAL;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Uri;
-use untorn_daemon::admin::replication::ReplicationState;
+use untorn_daemon::status::replication::ReplicationState;
 use untorn_daemon::admin::summary::Summary;
 use untorn_daemon::config::value::{self, Vars};
 use untorn_daemon::config::{DaemonConfig, ReplicaConfig, SourceConfig};

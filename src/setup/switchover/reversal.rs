@@ -15,7 +15,7 @@ use untorn_api::access::audit;
 use untorn_api::promotion::{PromoteAction, PromoteRequest, Report};
 use untorn_api::source::Source;
 use untorn_daemon::admin::client::AdminClient;
-use untorn_daemon::admin::status::DaemonRole;
+use untorn_daemon::status::DaemonRole;
 use untorn_daemon::config::DaemonConfig;
 use untorn_replica::side::{Direction, Side};
 use untorn_schema::Watch;

@@ -37,6 +37,7 @@ use untorn_api::source::{
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::record::OpId;
+use untorn_pg_client::connect::TargetError;
 use untorn_pg_client::catalog_changes::Watcher;
 use untorn_pg_client::{Failure, Sql, Target};
 
@@ -113,7 +114,7 @@ impl PostgresSource {
     ///
     /// # Errors
     /// The URL is invalid.
-    pub fn new(options: SourceOptions) -> Result<Self, String> {
+    pub fn new(options: SourceOptions) -> Result<Self, TargetError> {
         let target = Target::parse(&options.name, &options.url, options.password_file.clone())?;
         Ok(Self {
             target,

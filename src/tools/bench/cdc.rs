@@ -22,7 +22,7 @@ use untorn_api::proto::cdc::cdc_service_client::CdcServiceClient;
 use untorn_api::source::{Catalog, Resume, Source, SourceError, StreamEvent};
 use untorn_core::coordinator::RelationInfo;
 use untorn_core::record::{Column, TableId, TableSchema};
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use untorn_store::engine::Worker;
 
 /// How long CPU use is measured while the source returns only empty pages.

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 use untorn_console::limits::SQL_UNPACED_MS;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 
 /// `untorn bench console`.
 #[derive(Args, Debug)]

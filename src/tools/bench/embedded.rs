@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tonic::transport::server::TcpIncoming;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use untorn_store::cdc_service::cdc_service;
 use untorn_store::embedded::{keyspace_options, memtable_bytes, open_database};
 use untorn_store::engine::Worker;

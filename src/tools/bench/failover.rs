@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tokio_postgres::NoTls;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use untorn_harness::process;
 
 /// `untorn bench failover`.

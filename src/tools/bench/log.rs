@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use untorn_api::txn_log::{LogError, Snapshot, TransactionLog};
 use untorn_core::record::{Epoch, LogPosition};
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use untorn_daemon::config::{Configuration, LeaderConfig, process_vars};
 use untorn_txn_log as txn_log;
 use untorn_txn_log::shared::floor::Floor;

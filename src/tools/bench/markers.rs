@@ -10,7 +10,7 @@ use clap::Args;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Instant;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 
 /// `untorn bench markers`.
 #[derive(Args, Debug)]

@@ -43,7 +43,7 @@ pub mod workload;
 use clap::{Args, Subcommand, ValueEnum};
 use scale::Dimension;
 use std::path::PathBuf;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use workload::RaceWorkload;
 
 /// The benchmark to run.

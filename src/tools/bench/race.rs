@@ -15,7 +15,7 @@ use super::{RaceArgs, ceiling};
 use std::io::{self, Write};
 use std::path::Path;
 use std::time::Instant;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 
 /// The first `server_version_num` at which a subscription applies large transactions while they are
 /// being streamed.

@@ -4,7 +4,7 @@
 use serde::Serialize;
 use std::fmt::Write;
 use std::io;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 
 /// The result of one competitor draining one workload.
 #[derive(Clone, PartialEq, Debug, Serialize)]

@@ -16,9 +16,9 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use untorn_daemon::admin::client::AdminClient;
-use untorn_daemon::admin::status::{CopyPhase, Status, StreamHealth};
+use untorn_daemon::status::{CopyPhase, Status, StreamHealth};
 
 /// The name of the daemon and of its slots.
 const NAME: &str = "untorn";

@@ -15,7 +15,7 @@ use std::fmt;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 
 /// `untorn bench servers`.
 #[derive(Args, Debug)]

@@ -8,7 +8,7 @@ use clap::{Args, value_parser};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 
 /// `untorn bench sessions`.
 #[derive(Args, Debug)]

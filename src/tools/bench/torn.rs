@@ -14,7 +14,7 @@ use std::cell::Cell;
 use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 
 struct Competitor {
     name: &'static str,

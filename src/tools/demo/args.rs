@@ -2,7 +2,7 @@
 
 use clap::Args;
 use std::path::PathBuf;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 
 /// Demonstrates atomic replication in one process, without any setup.
 #[derive(Args, Clone, Debug)]

@@ -57,7 +57,7 @@ use tonic::transport::server::TcpIncoming;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::ReadPoint;
 use untorn_core::record::{HybridTime, LogPosition};
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use untorn_store::cdc_service::cdc_service;
 use workload::Workload;
 

@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
-use untorn_daemon::admin::{Format, screen};
+use untorn_daemon::terminal::{Format, screen};
 
 /// How often keys are read and the screen is drawn; short enough to feel responsive.
 const DRAW_EVERY: Duration = Duration::from_millis(100);

@@ -4,7 +4,7 @@ use super::history::HistoryDifference;
 use super::progress::{DemoStats, LatencyPercentiles};
 use serde::Serialize;
 use std::fmt;
-use untorn_daemon::admin::screen::grouped;
+use untorn_daemon::terminal::screen::grouped;
 
 /// The last line of `demo --format json`. Scripts rely on the field names.
 #[derive(Clone, PartialEq, Debug, Serialize)]

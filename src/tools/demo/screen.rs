@@ -7,9 +7,9 @@ use ratatui::style::{Color, Style, Stylize};
 use ratatui::text::Line;
 use ratatui::widgets::{Padding, Paragraph, Wrap};
 use std::fmt;
-use untorn_daemon::admin::explain::{Explanation, WaitsFor};
-use untorn_daemon::admin::screen::{RateHistory, block, grouped, lag_bar, rate, seconds};
-use untorn_daemon::admin::status::{Status, StreamHealth, TransactionCounts};
+use untorn_daemon::status::explain::{Explanation, WaitsFor};
+use untorn_daemon::terminal::screen::{RateHistory, block, grouped, lag_bar, rate, seconds};
+use untorn_daemon::status::{Status, StreamHealth, TransactionCounts};
 
 /// The lag that fills a stream's bar.
 const BAR_SECONDS: f64 = 0.1;
@@ -272,8 +272,8 @@ mod tests {
     use ratatui::backend::TestBackend;
     use std::time::Duration;
     use untorn_core::record::{Epoch, OpId};
-    use untorn_daemon::admin::explain::{Cause, TransactionStatus};
-    use untorn_daemon::admin::status::{CopyPhase, CopyStatus, DaemonRole, Position, StreamStatus};
+    use untorn_daemon::status::explain::{Cause, TransactionStatus};
+    use untorn_daemon::status::{CopyPhase, CopyStatus, DaemonRole, Position, StreamStatus};
 
     fn view(torn: u64) -> DemoView {
         let admin = Some("http://127.0.0.1:7100".into());

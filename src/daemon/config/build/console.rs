@@ -78,10 +78,10 @@ impl ConfigBuilder<'_> {
 
     fn users_file(&mut self, section: &Section<'_>) -> Option<PathBuf> {
         let file = PathBuf::from(section.text("users_file")?);
-        if let Err(message) = read_users(&file) {
+        if let Err(error) = read_users(&file) {
             let remedy = "add a line \"name\" \"SCRAM-SHA-256$…\" for each user, as in \
                           PostgreSQL's pg_shadow";
-            self.errors.push(&section.key("users_file"), message, remedy);
+            self.errors.push(&section.key("users_file"), error.to_string(), remedy);
         }
         Some(file)
     }

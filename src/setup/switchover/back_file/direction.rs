@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use untorn_core::coordinator::Coordinator;
 use untorn_core::record::TableSchema;
-use untorn_daemon::admin::connect::check_servers;
+use untorn_daemon::preflight::check_servers;
 use untorn_daemon::config::{Configuration, Vars};
 use untorn_pg_client::Target;
 use untorn_replica::way_back;

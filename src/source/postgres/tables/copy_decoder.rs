@@ -43,7 +43,7 @@ impl CopyDecoder {
             // A table without columns yields empty lines, just like a single empty string.
             let cells = match schema.columns.len() {
                 0 => Vec::new(),
-                count => cells(&line, count).map_err(to_error)?,
+                count => cells(&line, count).map_err(|error| to_error(error.to_string()))?,
             };
             let row = self.layout.copied_row(cells, target.name(), self.decoded);
             page.push(row.map_err(|unreadable| to_error(unreadable.cause.to_string()))?);

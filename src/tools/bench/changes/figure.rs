@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io::{self, Write};
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 
 /// The upper bound that a measurement is required to meet.
 #[derive(Clone, Copy)]

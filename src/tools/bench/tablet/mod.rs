@@ -18,7 +18,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use untorn_store::engine::Worker;
 
 /// Rows that a transaction reads and writes.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use untorn_daemon::admin::client::AdminClient;
 use untorn_daemon::admin::scan::ScanAt;
-use untorn_daemon::admin::status::{DaemonRole, Status};
+use untorn_daemon::status::{DaemonRole, Status};
 use untorn_harness::ports::free_port;
 use untorn_harness::proxy::Proxy;
 
