@@ -20,6 +20,14 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).unwrap()
 }
 
+/// `--force` reopens the old primary, so it must never take effect as part of another request.
+#[test]
+fn switchover_rejects_force_without_unlock() {
+    for other in ["--check", "--lock-out", "--accept-gaps", "--to=west", "--yes"] {
+        assert_eq!(code(&untorn(&["switchover", "--force", other])), 2, "{other}");
+    }
+}
+
 #[test]
 fn usage_exits_2() {
     for args in

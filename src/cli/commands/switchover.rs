@@ -55,7 +55,9 @@ pub struct SwitchoverArgs {
     unlock: bool,
     /// With --unlock, if the replica was lost during a switchover: let the old primary accept
     /// writes again
-    #[arg(long, requires = "unlock")]
+    // clap does not require an option that conflicts with one that is present, so the conflicts of
+    // `--unlock` are repeated here.
+    #[arg(long, requires = "unlock", conflicts_with_all = ["to", "lock_out", "check", "accept_gaps"])]
     force: bool,
     /// Switch over although the application may not work there
     #[arg(long)]
