@@ -30,7 +30,8 @@ const CHECKED_XIDS_MAX: u64 = 100_000;
 pub struct UpgradeHistory {
     /// The old cluster's next XID. Very low for a cluster that was never upgraded.
     pub upgraded_at: u64,
-    /// How many transactions the old cluster committed, starting at the XID in the transaction log.
+    /// How many transactions the old cluster may have committed, starting at the XID in the
+    /// transaction log.
     pub committed_since: u64,
 }
 
@@ -49,7 +50,12 @@ impl UpgradeHistory {
             _ => 0,
         };
 
-        let span = since..upgraded_at.min(since.saturating_add(CHECKED_XIDS_MAX));
+        let span = since..upgraded_at;
+        let length = upgraded_at.saturating_sub(since);
+        if length > CHECKED_XIDS_MAX {
+            // Any transaction that is not checked may have committed.
+            return Ok(Self { upgraded_at, committed_since: length });
+        }
         if span.is_empty() {
             return Ok(Self { upgraded_at, committed_since: 0 });
         }
