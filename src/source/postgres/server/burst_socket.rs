@@ -157,7 +157,9 @@ impl AsyncWrite for BurstSocket {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.register()?;
+        if matches!(self.socket, Socket::Deregistered(_)) {
+            self.register()?;
+        }
         match &mut self.socket {
             Socket::Registered(socket) => Pin::new(socket).poll_shutdown(cx),
             Socket::Deregistered(_) | Socket::Lost => {
@@ -231,6 +233,15 @@ mod tests {
         assert_eq!(bursts.read_u8().await.unwrap(), 1, "new data wakes the reader again");
         assert!(!bursts.is_deregistered());
         later.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_shutdown_leaves_the_socket_readable() {
+        let (mut server, mut bursts) = pair().await;
+        bursts.shutdown().await.unwrap();
+        assert_eq!(server.read(&mut [0]).await.unwrap(), 0);
+        server.write_u8(1).await.unwrap();
+        assert_eq!(bursts.read_u8().await.unwrap(), 1);
     }
 
     #[test]
