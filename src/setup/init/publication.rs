@@ -300,7 +300,8 @@ impl Publication {
 }
 
 async fn describe_lock_holder(sql: &mut Sql, table: &str) -> Result<String, Failure> {
-    let query = "SELECT min(pid) AS pid FROM pg_locks WHERE relation = to_regclass($1) AND granted";
+    let query = "SELECT min(pid) AS pid FROM pg_locks WHERE relation = to_regclass($1) AND granted
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
     let rows = sql.query(query, &[&table]).await?;
     if let Some(row) = rows.first()
         && let Some(pid) = row.try_get::<_, Option<i32>>("pid")?
