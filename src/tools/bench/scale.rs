@@ -6,7 +6,7 @@
 //! matters is the ratio: cost should grow no faster than size.
 
 use super::ScaleArgs;
-use super::daemon::{Daemon, write_embedded_config};
+use super::daemon::{Daemon, program, write_embedded_config};
 use super::process::{cpu_seconds, peak_memory_bytes, reset_peak};
 use super::server::{BenchServer, PUBLISHER_SETTINGS, ScratchDir};
 use super::wait::until;
@@ -14,7 +14,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 use std::io::{self, Write};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 use untorn_daemon::terminal::Format;
 use untorn_daemon::admin::client::AdminClient;
@@ -280,7 +280,7 @@ async fn measure(
 
     if dimension == Dimension::History {
         let step = CostMeter::begin(&daemon, &server, size);
-        let mut scan = Command::new(std::env::current_exe()?);
+        let mut scan = program()?;
         scan.args(["scan", "--admin", &admin, "--table", "public.items"]).stdout(Stdio::null());
         let scanned = scan.status()?;
         if !scanned.success() {

@@ -369,9 +369,10 @@ impl<'a> Site<'a> {
         let started_at = Instant::now();
         let pipe = r#""$0/pg_dump" -a -t items "$1" | "$0/psql" -qX -v ON_ERROR_STOP=1 "$2""#;
         let load = |source: &BenchServer| {
-            let mut command = tokio::process::Command::new("sh");
+            let mut command = tokio::process::Command::new("bash");
+            // Without `pipefail`, a failed dump would count as a very fast load.
             command
-                .args(["-c", pipe])
+                .args(["-o", "pipefail", "-c", pipe])
                 .arg(&args.pg_bin)
                 .arg(source.url("postgres"))
                 .arg(self.replica.url("postgres"))
