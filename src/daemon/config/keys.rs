@@ -93,8 +93,7 @@ pub const KEYS: &[ConfigKey] = &[
          or `citus`, `pgdog`, `xa` (postgres)",
     ),
     key(
-        "source.discovery_interval",
-        Text,
+        "source.discovery_interval", Duration,
         "2ms for each server",
         "Minimum time between two discovery rounds, which a two-phase transaction waits for \
          (postgres)",
@@ -246,8 +245,7 @@ pub const KEYS: &[ConfigKey] = &[
          copy](postgresql-replica.md#the-first-copy) (postgres)",
     ),
     key(
-        "replica.direct_copy_from",
-        Text,
+        "replica.direct_copy_from", Size,
         "`1MiB`",
         "Table size from which [copies](postgresql-replica.md#copying-tables) are not staged \
          (postgres)",
@@ -287,8 +285,7 @@ pub const KEYS: &[ConfigKey] = &[
     ),
     key("replica.shared", Names, "none", "Tables that every server has in full (postgres)"),
     key(
-        "replica.cancel_readers_after",
-        Text,
+        "replica.cancel_readers_after", Duration,
         "never",
         "How long readers may [block \
          replication](../concepts/application-impact.md#locks-at-the-replica) (postgres)",

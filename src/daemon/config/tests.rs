@@ -433,6 +433,7 @@ fn common_spellings_are_accepted() {
 fn mistakes_get_a_specific_remedy() {
     let cases = [
         ("data_dir='d'\nmemory_budget=536870912", "with its unit, in quotes"),
+        ("data_dir='d'\nreplica.cancel_readers_after=30", "with its unit, in quotes"),
         ("[metrics]\ndata_dir='d'", "data_dir belongs above the first [section]"),
         ("data_dir='d'\n[admin]\ntablet_count=3", "tablet_count belongs in [replica]"),
         ("data_dir='d'\n[tracing]\nfilter='debgu'", "the levels are off, error, warn"),
