@@ -53,14 +53,12 @@ impl Authenticator {
     /// Wraps a connection without TLS, and returns it with the peer's identity as far as it is
     /// known yet.
     pub(super) fn accept_plain(&self, tcp: TcpStream, address: SocketAddr) -> (Connection, Peer) {
-        (
-            Either::Left(tcp),
-            if self.is_open() {
-                Peer::anonymous_admin(address)
-            } else {
-                Peer::unauthenticated(address)
-            },
-        )
+        let peer = if self.is_open() {
+            Peer::anonymous_admin(address)
+        } else {
+            Peer::unauthenticated(address)
+        };
+        (Either::Left(tcp), peer)
     }
 
     /// Performs the TLS handshake, and returns the connection with the peer's identity, or `None`
@@ -71,14 +69,9 @@ impl Authenticator {
         address: SocketAddr,
         protocol: &str,
     ) -> Option<(Connection, Peer)> {
-        let (tls, peer) = access::accept_tls(
-            tcp,
-            address,
-            Arc::clone(self.keys.as_ref()?),
-            &self.grants,
-            Some(protocol),
-        )
-        .await?;
+        let keys = Arc::clone(self.keys.as_ref()?);
+        let (tls, peer) =
+            access::accept_tls(tcp, address, keys, &self.grants, Some(protocol)).await?;
         Some((Either::Right(Box::new(tls)), peer))
     }
 

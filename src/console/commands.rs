@@ -59,43 +59,56 @@ impl Command {
 
     /// Runs the command, and returns a human-readable summary of what it did.
     pub(super) async fn run(&self, daemon: &Daemon, peer: &Peer) -> Result<String> {
-        let (action, subject, outcome) = match self {
-            Self::Retry => {
-                let outcome = async {
-                    daemon.require_leader()?;
-                    Ok(retry_summary(daemon.inspect.retry().await))
-                };
-                ("retry", String::new(), outcome.await)
-            }
-            Self::Skip(id) => (
-                "skip",
-                id.clone(),
-                daemon.inspect.skip(id).await.map(skip_summary).map_err(wrong_state),
-            ),
-            Self::Recopy { server, table } => {
-                let subject: Vec<&str> = server.iter().chain(table).map(String::as_str).collect();
-                (
-                    "recopy",
-                    subject.join(" "),
-                    recopy(daemon, server.as_deref(), table.as_deref()).await,
-                )
-            }
-            Self::Trim => (
-                "trim",
-                String::new(),
-                daemon.inspect.trim().await.map(trim_summary).map_err(wrong_state),
-            ),
-        };
-        let details = [subject.as_str()]
-            .into_iter()
-            .chain(outcome.as_deref().ok())
-            .filter(|part| !part.is_empty());
-        audit(Some(peer), action, &details.collect::<Vec<_>>().join(": "), &outcome);
-        let at_micros = super::now_micros();
-        let caller = peer.to_string();
-        let tag = self.tag();
-        daemon.journal.add(Entry { at_micros, caller, tag, subject, outcome: outcome.clone() });
+        let outcome = self.execute(daemon).await;
+
+        let subject = self.subject();
+        let mut details = vec![subject.as_str(), outcome.as_deref().unwrap_or_default()];
+        details.retain(|part| !part.is_empty());
+        audit(Some(peer), self.audit_action(), &details.join(": "), &outcome);
+
+        daemon.journal.add(Entry {
+            at_micros: super::now_micros(),
+            caller: peer.to_string(),
+            tag: self.tag(),
+            subject,
+            outcome: outcome.clone(),
+        });
         outcome
+    }
+
+    async fn execute(&self, daemon: &Daemon) -> Result<String> {
+        match self {
+            Self::Retry => {
+                daemon.require_leader()?;
+                Ok(retry_summary(daemon.inspect.retry().await))
+            }
+            Self::Skip(id) => daemon.inspect.skip(id).await.map(skip_summary).map_err(wrong_state),
+            Self::Recopy { server, table } => {
+                recopy(daemon, server.as_deref(), table.as_deref()).await
+            }
+            Self::Trim => daemon.inspect.trim().await.map(trim_summary).map_err(wrong_state),
+        }
+    }
+
+    const fn audit_action(&self) -> &'static str {
+        match self {
+            Self::Retry => "retry",
+            Self::Skip(_) => "skip",
+            Self::Recopy { .. } => "recopy",
+            Self::Trim => "trim",
+        }
+    }
+
+    /// Returns what the command acts on, or an empty string if it has no arguments.
+    fn subject(&self) -> String {
+        match self {
+            Self::Retry | Self::Trim => String::new(),
+            Self::Skip(id) => id.clone(),
+            Self::Recopy { server, table } => {
+                let names: Vec<&str> = server.iter().chain(table).map(String::as_str).collect();
+                names.join(" ")
+            }
+        }
     }
 }
 
@@ -112,14 +125,14 @@ fn skip_summary(Skipped { transaction, dependents, left_out, was_visible }: Skip
     if was_visible {
         return format!("accepted: {}", transaction.source_id);
     }
-    let dependents =
-        dependents.iter().map(|later| format!("{} later wrote the same rows", later.transaction));
-    let left_out = left_out.iter().map(|part| format!("omitted at {part}"));
-    let parts = [format!("skipped {}", transaction.transaction)]
-        .into_iter()
-        .chain(left_out)
-        .chain(dependents);
-    parts.collect::<Vec<_>>().join("; ")
+    let mut parts = vec![format!("skipped {}", transaction.transaction)];
+    for part in &left_out {
+        parts.push(format!("omitted at {part}"));
+    }
+    for later in &dependents {
+        parts.push(format!("{} later wrote the same rows", later.transaction));
+    }
+    parts.join("; ")
 }
 
 fn trim_summary(Trimmed { versions, bytes, recent, pinned, pinned_by }: Trimmed) -> String {

@@ -26,7 +26,10 @@ impl Daemon {
     /// Fails on a standby, which has no transaction state and must not report that there are no
     /// transactions.
     pub fn require_leader(&self) -> Result {
-        self.inspect.redirect().map_or(Ok(()), |elsewhere| Err(wrong_state(elsewhere)))
+        match self.inspect.redirect() {
+            Some(redirect) => Err(wrong_state(redirect)),
+            None => Ok(()),
+        }
     }
 
     pub fn database(&self) -> Result<Arc<dyn Database>> {

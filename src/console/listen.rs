@@ -59,14 +59,11 @@ impl Console {
                 // Connections beyond the limits wait in the kernel's backlog.
                 (slot, accepted) = accept(), if has_room => match accepted {
                     Ok((tcp, address)) => {
-                        tcp.set_nodelay(true).ok();
-                        // Without keepalives, a subscriber whose machine has failed would occupy
-                        // its connection slot forever.
-                        let keepalive = TcpKeepalive::new().with_time(CONSOLE_STALL_TIMEOUT);
-                        SockRef::from(&tcp).set_tcp_keepalive(&keepalive).ok();
+                        configure_socket(&tcp);
                         let logged_in = LoggedIn::default();
                         let serving = serve(Arc::clone(self), tcp, address, logged_in.clone());
-                        let slot = slot.ok().filter(|_| !self.authenticator.is_open());
+                        // An open console has no logins to limit.
+                        let slot = if self.authenticator.is_open() { None } else { slot.ok() };
                         connections.spawn(admit(Box::pin(serving), logged_in, slot));
                     }
                     Err(error) => {
@@ -77,11 +74,17 @@ impl Console {
             }
         }
         drop(listener);
-        let _ = timeout(CONSOLE_DRAIN_TIMEOUT, async {
-            while connections.join_next().await.is_some() {}
-        })
-        .await;
+        let all_closed = async { while connections.join_next().await.is_some() {} };
+        let _ = timeout(CONSOLE_DRAIN_TIMEOUT, all_closed).await;
     }
+}
+
+fn configure_socket(tcp: &TcpStream) {
+    tcp.set_nodelay(true).ok();
+    // Without keepalives, a subscriber whose machine has failed would occupy its connection slot
+    // forever.
+    let keepalive = TcpKeepalive::new().with_time(CONSOLE_STALL_TIMEOUT);
+    SockRef::from(tcp).set_tcp_keepalive(&keepalive).ok();
 }
 
 /// Serves a connection, which occupies `slot` until its client has logged in. It is closed if that

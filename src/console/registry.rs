@@ -14,8 +14,13 @@ pub struct Registry(Arc<Mutex<Sessions>>);
 #[derive(Default)]
 struct Sessions {
     last_pid: i32,
-    /// Each session's secret key and cancel handle, by process ID.
-    by_pid: BTreeMap<i32, (i32, Arc<Cancel>)>,
+    by_pid: BTreeMap<i32, CancelTarget>,
+}
+
+struct CancelTarget {
+    /// The key that a cancel request must present.
+    secret: i32,
+    cancel: Arc<Cancel>,
 }
 
 /// A session's entry in the registry. Dropping it unregisters the session.
@@ -36,6 +41,7 @@ impl Registry {
             return Err(SqlError::new(SqlState::TOO_MANY_CONNECTIONS, message)
                 .with_hint("Close unused sessions, or use a connection pool."));
         }
+        // Process IDs are positive, and wrap around to 1.
         let mut pid = sessions.last_pid % i32::MAX + 1;
         while sessions.by_pid.contains_key(&pid) {
             pid = pid % i32::MAX + 1;
@@ -47,17 +53,20 @@ impl Registry {
             registry: self.clone(),
         };
         sessions.last_pid = pid;
-        sessions.by_pid.insert(pid, (registration.secret, Arc::clone(&registration.cancel)));
+        let target =
+            CancelTarget { secret: registration.secret, cancel: Arc::clone(&registration.cancel) };
+        sessions.by_pid.insert(pid, target);
         ::metrics::gauge!(CONSOLE_SESSIONS).set(sessions.by_pid.len() as f64);
         Ok(registration)
     }
 
     /// Cancels a session's running statement. A wrong process ID or secret key is silently ignored.
     pub fn cancel(&self, pid: i32, secret: i32) {
-        if let Some((_, cancel)) =
-            self.0.lock().by_pid.get(&pid).filter(|(expected, _)| *expected == secret)
+        let sessions = self.0.lock();
+        if let Some(target) = sessions.by_pid.get(&pid)
+            && target.secret == secret
         {
-            cancel.request();
+            target.cancel.request();
         }
     }
 }

@@ -28,7 +28,7 @@ const HIDDEN_KEY: &str = "untorn_row";
 /// # Errors
 /// Fails if this process is not the leader, or the replica is a PostgreSQL server.
 pub fn database(inspect: &dyn Inspect) -> Result<Arc<dyn Database>> {
-    Ok(Arc::new(Replica(inspect.local_tables()?)))
+    Ok(Arc::new(Replica { tables: inspect.local_tables()? }))
 }
 
 impl From<LocalError> for SqlError {
@@ -62,7 +62,9 @@ impl From<LocalError> for SqlError {
     }
 }
 
-struct Replica(LocalTables);
+struct Replica {
+    tables: LocalTables,
+}
 
 fn has_hidden_key(layout: &LocalLayout) -> bool {
     layout.table.columns.last().is_some_and(|last| last.key && last.name == HIDDEN_KEY)
@@ -72,33 +74,38 @@ fn full_name(table: &Table) -> String {
     table_name(&table.schema, &table.name)
 }
 
+/// Returns a local table's columns, without its hidden key.
+fn visible_columns(layout: &LocalLayout) -> Vec<TableColumn> {
+    let mut columns = Vec::with_capacity(layout.table.columns.len());
+    for column in &layout.table.columns {
+        let LocalColumn { name, type_name, key, not_null, default } = column.clone();
+        columns.push(TableColumn { name, type_name, key, not_null, default });
+    }
+    if has_hidden_key(layout) {
+        columns.pop();
+    }
+    columns
+}
+
+fn replicated_columns(table: &AnyTable) -> Vec<TableColumn> {
+    table
+        .columns()
+        .into_iter()
+        .map(|column| TableColumn {
+            name: column.name,
+            type_name: column.type_name,
+            key: column.key,
+            not_null: column.key,
+            default: None,
+        })
+        .collect()
+}
+
 fn describe_table(table: &AnyTable) -> Arc<Table> {
-    let columns =
-        match table {
-            AnyTable::Local(layout) => {
-                let visible = layout
-                    .table
-                    .columns
-                    .iter()
-                    .take(layout.table.columns.len() - usize::from(has_hidden_key(layout)));
-                let column = |LocalColumn { name, type_name, key, not_null, default }| {
-                    TableColumn { name, type_name, key, not_null, default }
-                };
-                visible.cloned().map(column).collect()
-            }
-            AnyTable::Replicated(_) => {
-                let columns = table.columns().into_iter();
-                columns
-                    .map(|column| TableColumn {
-                        name: column.name,
-                        type_name: column.type_name,
-                        key: column.key,
-                        not_null: column.key,
-                        default: None,
-                    })
-                    .collect()
-            }
-        };
+    let columns = match table {
+        AnyTable::Local(layout) => visible_columns(layout),
+        AnyTable::Replicated(_) => replicated_columns(table),
+    };
     let (schema, name) = split_table_name(table.name()).unwrap_or(("public".into(), table.name()));
     Arc::new(Table {
         id: table.id(),
@@ -112,11 +119,11 @@ fn describe_table(table: &AnyTable) -> Arc<Table> {
 #[async_trait]
 impl Database for Replica {
     fn local_schema(&self) -> String {
-        self.0.settings().schema.clone()
+        self.tables.settings().schema.clone()
     }
 
     fn tables(&self) -> Vec<Arc<Table>> {
-        self.0
+        self.tables
             .all()
             .iter()
             .map(describe_table)
@@ -125,15 +132,16 @@ impl Database for Replica {
     }
 
     fn table(&self, schema: &str, name: &str) -> Option<Arc<Table>> {
+        let mut table = self.tables.named(&table_name(schema, name));
         // A CDC service may name a table without a schema.
-        let bare = || {
-            self.0.named(name).filter(|_| schema == "public" && split_table_name(name).is_none())
-        };
-        self.0.named(&table_name(schema, name)).or_else(bare).as_ref().map(describe_table)
+        if table.is_none() && schema == "public" && split_table_name(name).is_none() {
+            table = self.tables.named(name);
+        }
+        table.as_ref().map(describe_table)
     }
 
     fn begin(&self, at: ScanAt) -> Result<Arc<dyn Transaction>> {
-        Ok(ReplicaTransaction::shared(self.0.begin(at)?, false))
+        Ok(ReplicaTransaction::shared(self.tables.begin(at)?, false))
     }
 
     async fn create_table(&self, name: &str, columns: Vec<TableColumn>) -> Result {
@@ -159,12 +167,14 @@ impl Database for Replica {
                 ..LocalColumn::default()
             });
         }
-        self.0.create_table(&table_name(&self.0.settings().schema, name), columns).await?;
+        self.tables
+            .create_table(&table_name(&self.tables.settings().schema, name), columns)
+            .await?;
         Ok(())
     }
 
     async fn drop_table(&self, table: &Table) -> Result {
-        Ok(self.0.drop_table(&full_name(table)).await?)
+        Ok(self.tables.drop_table(&full_name(table)).await?)
     }
 
     async fn subscribe(
@@ -174,7 +184,10 @@ impl Database for Replica {
     ) -> Result<BoxStream<'static, Result<Update>>> {
         let width = table.columns.len();
         let has_key = table.columns.iter().any(|column| column.key);
-        let feed = self.0.subscribe(self.0.table(&full_name(table))?, with_rows, !has_key).await?;
+        let feed = self
+            .tables
+            .subscribe(self.tables.table(&full_name(table))?, with_rows, !has_key)
+            .await?;
         let fit_to_width = move |mut values: Values| {
             values.resize(width, None);
             values
@@ -252,8 +265,10 @@ fn page(table: &AnyTable, rows: &PackedRows, indexes: &[usize], with_keys: bool)
         is_null: Vec::with_capacity(rows.len()),
     };
     let mut columns: Vec<_> = indexes.iter().map(|_| column()).collect();
-    for row in rows.iter().filter(|_| !indexes.is_empty()) {
-        table.pick(row.row, indexes, |index, cell| columns[index].push(cell));
+    if !indexes.is_empty() {
+        for row in rows.iter() {
+            table.pick(row.row, indexes, |index, cell| columns[index].push(cell));
+        }
     }
     let keys = match table {
         AnyTable::Local(layout) if with_keys => {
@@ -335,10 +350,9 @@ impl Transaction for ReplicaTransaction {
             }
             key => key?,
         };
-        let row = self.transaction.get(&table, &key).await?;
-        Ok(row.map(|row| {
-            (table.writable().map_or(key, |layout| row_key(layout, &row)), table.values(&row))
-        }))
+        let Some(row) = self.transaction.get(&table, &key).await? else { return Ok(None) };
+        let key = table.writable().map_or(key, |layout| row_key(layout, &row));
+        Ok(Some((key, table.values(&row))))
     }
 
     async fn write(&self, table: &Table, changes: Vec<Change>) -> Result {

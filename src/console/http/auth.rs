@@ -24,11 +24,14 @@ pub struct Caller {
     /// Whether the connection was accepted on a loopback address.
     pub is_loopback: bool,
     pub logged_in: LoggedIn,
+    /// The connection's task waits until every clone of this sender has been dropped.
     pub _alive: mpsc::Sender<Infallible>,
 }
 
-/// A user's name and password.
-pub type Credentials = (String, String);
+pub struct Credentials {
+    pub user: String,
+    pub password: String,
+}
 
 fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
@@ -56,10 +59,8 @@ impl Caller {
             host.parse::<Authority>()
                 .is_ok_and(|host| is_loopback(host.host().trim_matches(['[', ']'])))
         };
-        if self.console.authenticator.is_open()
-            && self.is_loopback
-            && !host.is_none_or(is_localhost)
-        {
+        let trusts_loopback = self.console.authenticator.is_open() && self.is_loopback;
+        if trusts_loopback && !host.is_none_or(is_localhost) {
             return Err(SqlError::new(
                 SqlState::INSUFFICIENT_PRIVILEGE,
                 "a console without passwords or certificates accepts only requests for localhost",
@@ -69,29 +70,25 @@ impl Caller {
         Ok(())
     }
 
+    /// Authenticates the client. The password is checked only if the connection has no role yet.
     pub async fn log_in(&self, credentials: Option<Credentials>) -> Result<Login> {
         let authenticator = &self.console.authenticator;
-        let (peer, user) = match (authenticator.requires_password(&self.peer)?, credentials) {
-            (true, Some((user, password))) => {
-                (authenticator.check_password(&self.peer, &user, password).await?, user)
-            }
-            (true, None) => {
+        let (peer, user) = if authenticator.requires_password(&self.peer)? {
+            let Some(Credentials { user, password }) = credentials else {
                 return Err(SqlError::new(
                     SqlState::INVALID_PASSWORD,
                     "the console requires a user name and password",
                 ));
-            }
-            (false, credentials) => {
-                let certificate_name =
-                    self.peer.names.as_deref().and_then(<[String]>::first).cloned();
-                (
-                    self.peer.clone(),
-                    certificate_name
-                        .or(credentials.map(|(user, _)| user))
-                        .unwrap_or_else(|| "untorn".into()),
-                )
-            }
+            };
+            let peer = authenticator.check_password(&self.peer, &user, password).await?;
+            (peer, user)
+        } else {
+            let certificate_name = self.peer.names.as_deref().and_then(<[String]>::first).cloned();
+            let claimed_name = credentials.map(|credentials| credentials.user);
+            let user = certificate_name.or(claimed_name).unwrap_or_else(|| "untorn".into());
+            (self.peer.clone(), user)
         };
+
         self.logged_in.notify_one();
         Ok(Login { peer, user, database: "untorn".into() })
     }
@@ -99,11 +96,13 @@ impl Caller {
 
 /// Returns the credentials of HTTP Basic authentication.
 pub fn credentials(headers: &HeaderMap) -> Option<Credentials> {
-    let (_, encoded) = header_text(headers, header::AUTHORIZATION)?
-        .split_once(' ')
-        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
+    let (scheme, encoded) = header_text(headers, header::AUTHORIZATION)?.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
     let decoded = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
-    decoded.split_once(':').map(|(user, password)| (user.into(), password.into()))
+    let (user, password) = decoded.split_once(':')?;
+    Some(Credentials { user: user.into(), password: password.into() })
 }
 
 /// Builds the response to a request that was rejected before any statement ran.

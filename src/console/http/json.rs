@@ -10,6 +10,11 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use untorn_daemon::admin::scan::{self, JsonForm};
 
+/// The memory that is counted for each object of a parsed request.
+const PARSED_OBJECT_BYTES: usize = 320;
+/// The memory that is counted for each array element or object member of a parsed request.
+const PARSED_ITEM_BYTES: usize = 64;
+
 /// Counts JSON against `query_memory`, one buffer's worth at a time, until it is dropped.
 pub struct Reserved {
     engine: Arc<dyn Engine>,
@@ -32,13 +37,15 @@ impl Reserved {
     }
 
     pub fn add_row(&mut self, row: &Values) -> Result {
-        self.add(row.iter().map(|value| value.as_deref().map_or(5, escaped_bytes)).sum())
+        let sizes = row.iter().map(|value| value.as_deref().map_or("null,".len(), escaped_bytes));
+        self.add(sizes.sum())
     }
 
     /// Counts a part of a request with its parsed form, in which objects and items are large.
     pub fn add_request(&mut self, part: &[u8]) -> Result {
         let objects = memchr::memchr_iter(b'{', part).count();
-        self.add(part.len() + 320 * objects + 64 * memchr::memchr2_iter(b',', b'[', part).count())
+        let items = memchr::memchr2_iter(b',', b'[', part).count();
+        self.add(part.len() + PARSED_OBJECT_BYTES * objects + PARSED_ITEM_BYTES * items)
     }
 
     pub fn clear(&mut self) {

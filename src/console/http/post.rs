@@ -33,7 +33,8 @@ async fn read(body: Body, reserved: &mut Reserved) -> Result<Vec<u8>> {
             let message = format!("request exceeds the limit of {CONSOLE_MESSAGE_BYTES_MAX} bytes");
             return Err(SqlError::new(SqlState::PROGRAM_LIMIT_EXCEEDED, message));
         }
-        reserved.add_request(&part).map(|()| bytes.extend_from_slice(&part))?;
+        reserved.add_request(&part)?;
+        bytes.extend_from_slice(&part);
     }
     Ok(bytes)
 }
@@ -42,37 +43,31 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<Bytes>
     caller.reject_cross_site(&headers)?;
     let login = caller.log_in(auth::credentials(&headers)).await?;
     let mut reserved = Reserved::new(&caller.console.engine);
-    let body = timeout(CONSOLE_STALL_TIMEOUT, read(body, &mut reserved)).await;
-    let request = Request::parse(&body.map_err(|_| malformed("timed out reading the body"))??)?;
+    let body = timeout(CONSOLE_STALL_TIMEOUT, read(body, &mut reserved))
+        .await
+        .map_err(|_| malformed("timed out reading the body"))?;
+    let request = Request::parse(&body?)?;
     if !request.has_statements() {
         return Err(malformed("\"query\" or \"queries\" is missing"));
     }
     let (mut session, warnings) = Session::open(&caller.console, login, &request.settings())?;
-    warnings.into_iter().next().map_or(Ok(()), Err)?;
+    if let Some(unknown_setting) = warnings.into_iter().next() {
+        return Err(unknown_setting);
+    }
+
     let (mut sender, response) = oneshot::channel();
     // This future is dropped if the client disconnects, which must not interrupt a commit.
     tokio::spawn(async move {
+        // Holding the caller makes this task count against the limit on connections.
         let _caller = caller;
         let cancel = session.cancel_handle();
-        let text = "{\"results\":[".to_owned();
-        let columns = Columns::default();
-        let notices = Vec::new();
-        let mut results = Results {
-            finished: text.len(),
-            text,
-            description: None,
-            columns,
-            notices,
-            reserved,
-            failure: None,
-        };
+        let mut results = Results::new(reserved);
         tokio::select! {
             () = request.run(&mut session, &mut results) => {}
             never = async { sender.closed().await; cancel.abandon().await } => match never {},
         }
         drop(session);
-        results.text.truncate(results.text[..results.finished].trim_end_matches(',').len());
-        results.text.push_str("]}\n");
+        results.close();
         let _ = sender.send(Bytes::from_owner(results));
     });
     response.await.map_err(|_| {
@@ -105,12 +100,35 @@ impl AsRef<[u8]> for Results {
 }
 
 impl Results {
+    fn new(reserved: Reserved) -> Self {
+        let text = "{\"results\":[".to_owned();
+        Self {
+            finished: text.len(),
+            text,
+            description: None,
+            columns: Columns::default(),
+            notices: Vec::new(),
+            reserved,
+            failure: None,
+        }
+    }
+
+    /// Ends the JSON document after the last finished statement.
+    fn close(&mut self) {
+        let length = self.text[..self.finished].trim_end_matches(',').len();
+        self.text.truncate(length);
+        self.text.push_str("]}\n");
+    }
+
+    /// Completes the running statement's result by wrapping its rows. The text before them is
+    /// inserted only now, because it contains the command tag.
     fn finish(&mut self, before_rows: &str, after_rows: &str) {
         let notices = Value::from(std::mem::take(&mut self.notices)).to_string();
         self.failure = self.reserved.add(before_rows.len()).err();
         self.text.insert_str(self.finished, before_rows);
         self.text.extend([after_rows, ",\"notices\":", &notices, "},"]);
-        (self.description, self.finished) = (None, self.text.len());
+        self.description = None;
+        self.finished = self.text.len();
     }
 }
 
@@ -128,10 +146,14 @@ impl Client for Results {
         match reply {
             Reply::Fields(fields, _) => {
                 let (columns, description) = Columns::new(fields);
-                (self.columns, self.description) = (columns, Some(description));
+                self.columns = columns;
+                self.description = Some(description);
             }
             Reply::Row(values) => {
-                self.text.extend((self.text.len() > self.finished).then_some(','));
+                let has_rows = self.text.len() > self.finished;
+                if has_rows {
+                    self.text.push(',');
+                }
                 self.columns.write_row(values, &mut self.text);
             }
             Reply::Complete(tag) => match (Value::from(tag), self.description.take()) {

@@ -42,12 +42,17 @@ impl Request {
         if request.query.is_some() && request.queries.is_some() {
             return Err(malformed("cannot specify both \"query\" and \"queries\""));
         }
-        let texts =
-            request.query.iter().chain(request.queries.iter().flatten().map(|query| &query.query));
-        texts.into_iter().try_for_each(|text| utf8(text.as_bytes()).map(drop))?;
+        // JSON can encode a zero byte, which `utf8` rejects.
+        if let Some(query) = &request.query {
+            utf8(query.as_bytes())?;
+        }
+        for Query { query, .. } in request.queries.iter().flatten() {
+            utf8(query.as_bytes())?;
+        }
         Ok(request)
     }
 
+    /// Keeps the request's memory counted until the request is dropped.
     pub(super) fn holding(self, reserved: Reserved) -> Self {
         Self { _reserved: Some(reserved), ..self }
     }
@@ -76,8 +81,9 @@ impl Request {
         while let Some(Query { query, params }) = queries.next() {
             let parameters: Values =
                 params.iter().map(|value| (!value.is_null()).then(|| text(value).into())).collect();
+            let has_successor = queries.len() > 0;
             let mut result =
-                session.run_with_parameters(&query, parameters, queries.len() > 0, client).await;
+                session.run_with_parameters(&query, parameters, has_successor, client).await;
             if result.is_ok() && client.is_full() {
                 result = client.flush().await;
             }

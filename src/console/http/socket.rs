@@ -69,14 +69,18 @@ async fn run_session(
         .await
         .map_err(|_| malformed("timed out waiting for the first message"))?;
     let Some(first) = first.transpose()? else { return Ok(()) };
-    let credentials = first
-        .user
-        .clone()
-        .map(|user| (user, first.password.clone().unwrap_or_default()))
-        .or(credentials);
-    let (mut session, warnings) =
-        Session::open(&caller.console, caller.log_in(credentials).await?, &first.settings())?;
-    warnings.into_iter().next().map_or(Ok(()), Err)?;
+    // A user in the first message takes precedence over the `Authorization` header.
+    let credentials = match first.user.clone() {
+        Some(user) => {
+            Some(Credentials { user, password: first.password.clone().unwrap_or_default() })
+        }
+        None => credentials,
+    };
+    let login = caller.log_in(credentials).await?;
+    let (mut session, warnings) = Session::open(&caller.console, login, &first.settings())?;
+    if let Some(unknown_setting) = warnings.into_iter().next() {
+        return Err(unknown_setting);
+    }
     session.report_settings(output);
     let cancel = session.cancel_handle();
     let mut request = Ok(first);
@@ -152,15 +156,13 @@ impl Input {
         }
     }
 
+    fn queued_bytes(&self) -> usize {
+        self.queued.iter().map(|entry @ (bytes, _)| bytes + size_of_val(entry)).sum()
+    }
+
     /// Reads ahead while a request runs, to notice a cancel request or a disconnect.
     async fn watch(&mut self, cancel: &Cancel) -> Infallible {
-        while self
-            .queued
-            .iter()
-            .map(|queued @ (bytes, _)| bytes + size_of_val(queued))
-            .sum::<usize>()
-            < CONSOLE_BUFFER_BYTES
-        {
+        while self.queued_bytes() < CONSOLE_BUFFER_BYTES {
             match self.read().await {
                 Some((_, Ok(request))) if request.cancel => cancel.request(),
                 Some(queued) => self.queued.push_back(queued),
@@ -240,11 +242,10 @@ impl Client for Output {
         self.bytes = 0;
         let mut messages =
             futures::stream::iter(std::mem::take(&mut self.messages)).map(Message::text).map(Ok);
-        self.is_broken = self.is_broken
-            || !matches!(
-                timeout(CONSOLE_STALL_TIMEOUT, self.sink.send_all(&mut messages)).await,
-                Ok(Ok(()))
-            );
+        if !self.is_broken {
+            let sent = timeout(CONSOLE_STALL_TIMEOUT, self.sink.send_all(&mut messages)).await;
+            self.is_broken = !matches!(sent, Ok(Ok(())));
+        }
         self.reserved.clear();
         if self.is_broken {
             Err(SqlError::new(SqlState::CONNECTION_FAILURE, "could not send data to client"))

@@ -43,12 +43,15 @@ impl Analysis {
     /// inferred defaults to text.
     fn with_declared_types(mut self, declared: &[u32]) -> Self {
         self.parameters.resize(self.parameters.len().max(declared.len()), 0);
-        for (index, inferred) in self.parameters.iter_mut().enumerate() {
-            let candidates = declared.get(index).copied().into_iter().chain([*inferred]);
-            *inferred = candidates
-                .into_iter()
-                .find(|oid| ![0, Type::UNKNOWN.oid()].contains(oid))
-                .unwrap_or(Type::TEXT.oid());
+        let is_specified = |oid| oid != 0 && oid != Type::UNKNOWN.oid();
+        for (index, oid) in self.parameters.iter_mut().enumerate() {
+            if let Some(&declared) = declared.get(index)
+                && is_specified(declared)
+            {
+                *oid = declared;
+            } else if !is_specified(*oid) {
+                *oid = Type::TEXT.oid();
+            }
         }
         self
     }
@@ -91,6 +94,8 @@ impl Session {
         self.apply(Event::Prepare { is_query }, client).map(drop)
     }
 
+    /// Resolves the objects that a statement refers to. The future is boxed because nested
+    /// statements make this function recursive.
     fn look_up<'a>(
         &'a mut self,
         statement: Statement,

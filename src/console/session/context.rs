@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use untorn_api::access::{Peer, Role};
+use untorn_applier::ScanAt;
 
 /// An authenticated client.
 #[derive(Clone, Debug)]
@@ -76,24 +77,23 @@ impl Shared {
         let has_read = self.has_transaction();
         let mut settings = self.settings.lock();
         let (name, value) = settings.validate(name, value)?;
-        let too_late = match (&*name, &*value) {
-            _ if settings.get(&name) == value => None,
-            ("read_point", _) if has_read => Some((
+        let too_late = match name.as_str() {
+            "read_point" if has_read => Some((
                 SqlState::ACTIVE_SQL_TRANSACTION,
                 "read_point must be set before a transaction reads a table",
             )),
-            _ if !has_queried => None,
-            ("transaction_read_only", "off") => Some((
+            "transaction_read_only" if has_queried && value == "off" => Some((
                 SqlState::INVALID_TRANSACTION_STATE,
                 "transaction read-write mode must be set before any query",
             )),
-            ("transaction_isolation", _) => Some((
+            "transaction_isolation" if has_queried => Some((
                 SqlState::ACTIVE_SQL_TRANSACTION,
                 "SET TRANSACTION ISOLATION LEVEL must be called before any query",
             )),
             _ => None,
         };
-        if let Some((code, message)) = too_late {
+        let is_change = settings.get(&name) != value;
+        if is_change && let Some((code, message)) = too_late {
             return Err(SqlError::new(code, message).with_hint("End the transaction first."));
         }
         settings.put((name, value), is_local);
@@ -179,10 +179,11 @@ impl Context for Shared {
         if let Some(current) = &*transaction {
             return Ok(Arc::clone(current));
         }
-        let at =
-            self.settings.lock().get("read_point").parse().map_err(|message: String| {
-                SqlError::new(SqlState::INVALID_PARAMETER_VALUE, message)
-            })?;
-        Ok(Arc::clone(transaction.insert(self.database()?.begin(at)?)))
+        let read_point = self.settings.lock().get("read_point").parse::<ScanAt>();
+        let read_point = read_point
+            .map_err(|error| SqlError::new(SqlState::INVALID_PARAMETER_VALUE, error.to_string()))?;
+        let begun = self.database()?.begin(read_point)?;
+        *transaction = Some(Arc::clone(&begun));
+        Ok(begun)
     }
 }

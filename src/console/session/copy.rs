@@ -30,7 +30,27 @@ struct Batch {
     written: usize,
 }
 
+impl Batch {
+    fn push(&mut self, row: Values) {
+        self.bytes += row.iter().flatten().map(Bytes::len).sum::<usize>();
+        self.values.extend(row);
+    }
+
+    fn is_full(&self) -> bool {
+        self.values.len() >= CONSOLE_COPY_BATCH_VALUES || self.bytes >= CONSOLE_COPY_BATCH_BYTES
+    }
+
+    /// Returns an `INSERT … VALUES ($1, $2), ($3, $4), …` with this many parameters.
+    fn insert_query(&self, parameter_count: usize) -> Query {
+        let parameters: Vec<_> = (1..=parameter_count).map(|number| format!("${number}")).collect();
+        let rows: Vec<_> =
+            parameters.chunks(self.width).map(|row| format!("({})", row.join(", "))).collect();
+        Query { text: format!("{} VALUES {}", self.head, rows.join(", ")), offset: None }
+    }
+}
+
 impl Session {
+    /// Runs `COPY TO` for the query `inner`, and returns the command tag.
     pub(super) async fn copy_to(
         &mut self,
         format: &CopyFormat,
@@ -45,11 +65,15 @@ impl Session {
         let mut rows = self.open_rows(inner, parameters, client).await?;
         client.push(Reply::CopyOut { columns: fields.len(), is_binary });
         let mut writer = CopyWriter::new(format);
-        writer.header(fields).into_iter().for_each(|header| client.push(Reply::CopyData(header)));
+        if let Some(header) = writer.header(fields) {
+            client.push(Reply::CopyData(header));
+        }
         let sent = rows
             .send(SendLimit::ALL, Sink::Copy(&encoder, &mut writer), &self.interrupts, client)
             .await?;
-        writer.trailer().into_iter().for_each(|trailer| client.push(Reply::CopyData(trailer)));
+        if let Some(trailer) = writer.trailer() {
+            client.push(Reply::CopyData(trailer));
+        }
         client.push(Reply::CopyDone);
         Ok(format!("COPY {sent}"))
     }
@@ -62,24 +86,16 @@ impl Session {
         client: &mut dyn Client,
     ) -> Result<String> {
         check_protocol(client)?;
-        let columns: Vec<_> = inner
-            .fields
-            .iter()
-            .flat_map(|fields| fields.iter())
-            .map(|it| quote(&it.name))
-            .collect();
+        let fields = inner.fields.as_deref().unwrap_or_default();
+        let columns: Vec<_> = fields.iter().map(|field| quote(&field.name)).collect();
         let width = columns.len().max(1);
         let is_binary = copy.format == CopyFormat::Binary;
         let head =
             format!("INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE", copy.table, columns.join(", "));
         // Insert zero rows first, so that a table that rejects writes fails before the client sends
         // data.
-        let empty_insert = self
-            .prepare(
-                &Query { text: format!("{head} {} LIMIT 0", copy.columns.text), offset: None },
-                &[],
-            )
-            .await?;
+        let text = format!("{head} {} LIMIT 0", copy.columns.text);
+        let empty_insert = self.prepare(&Query { text, offset: None }, &[]).await?;
         self.interrupts.run(empty_insert.execute(&[], &self.context())).await?;
         let formats = Formats(vec![is_binary]);
         let mut batch = Batch {
@@ -99,11 +115,8 @@ impl Session {
             has_ended = data.is_none();
             reader.feed(data.as_deref());
             while let Some(row) = reader.row()? {
-                batch.bytes += row.iter().flatten().map(|value| value.len()).sum::<usize>();
-                batch.values.extend(row);
-                if batch.values.len() >= CONSOLE_COPY_BATCH_VALUES
-                    || batch.bytes >= CONSOLE_COPY_BATCH_BYTES
-                {
+                batch.push(row);
+                if batch.is_full() {
                     self.write_batch(&mut batch).await?;
                 }
             }
@@ -131,35 +144,15 @@ impl Session {
     }
 
     async fn insert(&mut self, batch: &mut Batch, values: &[Option<Bytes>]) -> Result {
-        let insert = match batch
-            .insert
-            .take()
-            .filter(|last| last.description().parameters.len() == values.len())
-        {
-            Some(last) => last,
-            None => {
-                let parameters: Vec<_> =
-                    (1..=values.len()).map(|number| format!("${number}")).collect();
-                let rows: Vec<_> = parameters
-                    .chunks(batch.width)
-                    .map(|row| format!("({})", row.join(", ")))
-                    .collect();
-                self.prepare(
-                    &Query {
-                        text: format!("{} VALUES {}", batch.head, rows.join(", ")),
-                        offset: None,
-                    },
-                    &[],
-                )
-                .await?
-            }
+        let insert = match batch.insert.take() {
+            Some(last) if last.description().parameters.len() == values.len() => last,
+            _ => self.prepare(&batch.insert_query(values.len()), &[]).await?,
         };
-        let texts = to_text_format(
-            (values.to_vec(), batch.formats.clone()),
-            &insert.description().parameters,
-        )?;
+        let types = &insert.description().parameters;
+        let texts = to_text_format(values.to_vec(), &batch.formats, types)?;
         self.interrupts.run(insert.execute(&texts, &self.context())).await?;
-        (batch.insert, batch.written) = (Some(insert), batch.written + values.len() / batch.width);
+        batch.insert = Some(insert);
+        batch.written += values.len() / batch.width;
         Ok(())
     }
 }

@@ -32,7 +32,8 @@ impl Session {
             progress,
             ..Portal::new(Arc::clone(inner), Values::new(), Formats::default())?
         };
-        self.store_portal(name, cursor).map(|()| "DECLARE CURSOR".into())
+        self.store_portal(name, cursor)?;
+        Ok("DECLARE CURSOR".into())
     }
 
     /// Like [`Self::run`], for a `FETCH` that may return `remaining` more rows.
@@ -45,7 +46,8 @@ impl Session {
         client: &mut dyn Client,
     ) -> Result<Option<String>> {
         let mut cursor = self.take_portal(&fetch.cursor, "cursor")?;
-        if let (Progress::Bound, Some(_)) = (&cursor.progress, &cursor.analysis.fields) {
+        // A portal of the extended protocol can be fetched from before it has been executed.
+        if matches!(cursor.progress, Progress::Bound) && cursor.analysis.fields.is_some() {
             self.authorize(&cursor.analysis)?;
             self.apply(self.statement_event(cursor.analysis.kind), client)?;
             cursor.progress =
@@ -69,8 +71,7 @@ impl Session {
         if demand.with_fields && !fetch.is_move {
             client.push(Reply::Fields(fields, formats));
         }
-        let (sink, tag) =
-            if fetch.is_move { (Sink::Discard, "MOVE") } else { (Sink::Rows(&encoder), "FETCH") };
+        let sink = if fetch.is_move { Sink::Discard } else { Sink::Rows(&encoder) };
         let wait = fetch
             .timeout
             .map_or(Wait::UntilFirstRow, |timeout| Wait::Until(Instant::now() + timeout));
@@ -78,7 +79,13 @@ impl Session {
         let limit = SendLimit { count: max_rows.min(*remaining), wait };
         let sent = rows.send(limit, sink, &self.interrupts, client).await?;
         self.portals.insert(fetch.cursor.clone(), cursor);
-        *remaining = if sent == max_rows { *remaining - sent } else { 0 };
-        Ok((sent < max_rows).then(|| format!("{tag} {sent}")))
+        // If the client's row limit ended the `FETCH`, its next Execute message resumes it.
+        if sent == max_rows {
+            *remaining -= sent;
+            return Ok(None);
+        }
+        *remaining = 0;
+        let tag = if fetch.is_move { "MOVE" } else { "FETCH" };
+        Ok(Some(format!("{tag} {sent}")))
     }
 }

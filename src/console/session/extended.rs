@@ -15,6 +15,8 @@ use std::sync::Arc;
 type Fields = Option<Arc<[Field]>>;
 
 impl Session {
+    /// Creates a prepared statement. An empty name denotes the unnamed statement. `declared` has
+    /// the OIDs of the parameter types that the client specified.
     pub async fn parse(
         &mut self,
         name: &str,
@@ -36,21 +38,23 @@ impl Session {
         self.store_statement(name, analysis)
     }
 
-    /// Creates a portal. `parameters` has the values and their formats; `results` has the result
-    /// formats that the client requests.
+    /// Creates a portal from a prepared statement. `results` has the result formats that the client
+    /// requests.
     pub fn bind(
         &mut self,
-        (portal, statement): (&str, &str),
-        parameters: (Values, Formats),
+        portal: &str,
+        statement: &str,
+        parameters: Values,
+        parameter_formats: &Formats,
         results: Formats,
         client: &mut dyn Client,
     ) -> Result {
         let analysis = self.statement(statement)?;
         self.start(Arrival::Alone, client)?;
         self.check_can_prepare(&analysis.statement, client)?;
-        let parameters = to_text_format(parameters, &analysis.parameters)?;
-        if let Some(fields) =
-            self.fields(&analysis).filter(|fields| !results.is_valid_for(fields.len()))
+        let parameters = to_text_format(parameters, parameter_formats, &analysis.parameters)?;
+        if let Some(fields) = self.fields(&analysis)
+            && !results.is_valid_for(fields.len())
         {
             let message = format!(
                 "bind message has {} result formats but query has {} columns",
@@ -104,10 +108,11 @@ impl Session {
     ) -> Result {
         self.parse("", text, &[], client).await?;
         if has_successor && self.statement("")?.kind == super::machine::Kind::Single {
-            // It could not be rolled back if a later statement fails.
+            // The statement could not be rolled back if a later one fails. In an implicit
+            // transaction block, the state machine refuses it.
             self.start(Arrival::WithOthers, client)?;
         }
-        self.bind(("", ""), (parameters, Formats::default()), Formats::default(), client)?;
+        self.bind("", "", parameters, &Formats::default(), Formats::default(), client)?;
         self.execute("", Demand::ALL, client).await
     }
 
@@ -120,8 +125,10 @@ impl Session {
     }
 }
 
+/// Converts binary parameters to text, and checks the number, encoding and total size of all.
 pub(super) fn to_text_format(
-    (mut values, formats): (Values, Formats),
+    mut values: Values,
+    formats: &Formats,
     types: &[u32],
 ) -> Result<Values> {
     if values.len() != types.len() || !formats.is_valid_for(values.len()) {

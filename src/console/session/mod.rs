@@ -94,25 +94,21 @@ impl Session {
             stopping: console.stopping.child_token(),
             deadline: None,
         };
-        let statements = BTreeMap::new();
-        let portals = BTreeMap::new();
-        Ok((
-            Self {
-                shared,
-                registration,
-                state: State::default(),
-                deferred: None,
-                may_create_early: false,
-                statements,
-                portals,
-                portals_created: 0,
-                savepoints: VecDeque::new(),
-                failed_modes: Vec::new(),
-                interrupts,
-                was_leader: false,
-            },
-            unknown,
-        ))
+        let session = Self {
+            shared,
+            registration,
+            state: State::default(),
+            deferred: None,
+            may_create_early: false,
+            statements: BTreeMap::new(),
+            portals: BTreeMap::new(),
+            portals_created: 0,
+            savepoints: VecDeque::new(),
+            failed_modes: Vec::new(),
+            interrupts,
+            was_leader: false,
+        };
+        Ok((session, unknown))
     }
 
     /// Returns the process ID and secret key with which a client can cancel this session's
@@ -131,10 +127,10 @@ impl Session {
     /// must be disconnected.
     pub fn expiry(&self) -> impl Future<Output = SqlError> + Send + use<> {
         // Some drivers prepare a statement without sending Sync, and then wait for the application.
-        let (setting, code, kind) = if self.state.status_indicator() == b'I'
+        let is_idle = self.state.status_indicator() == b'I'
             && !self.state.has_queried
-            && !self.shared.has_transaction()
-        {
+            && !self.shared.has_transaction();
+        let (setting, code, kind) = if is_idle {
             ("idle_session_timeout", SqlState::IDLE_SESSION_TIMEOUT, "idle-session")
         } else {
             (
@@ -160,17 +156,17 @@ impl Session {
     /// Fails if another process has taken over. The caller then closes the connection, because a
     /// pool would keep it although it rejects everything.
     pub fn check_still_leader(&self) -> Result {
-        match self.was_leader.then(|| self.shared.console.daemon.require_leader()) {
-            Some(Err(elsewhere)) => Err(SqlError::new(
-                SqlState::ADMIN_SHUTDOWN,
-                format!("terminating connection: {elsewhere}"),
-            )),
-            _ => Ok(()),
+        if !self.was_leader {
+            return Ok(());
         }
+        self.shared.console.daemon.require_leader().map_err(|redirect| {
+            SqlError::new(SqlState::ADMIN_SHUTDOWN, format!("terminating connection: {redirect}"))
+        })
     }
 
     /// Runs a string of statements up to its first error, and ends an implicit transaction.
     pub async fn query(&mut self, text: &str, client: &mut dyn Client) {
+        // As in PostgreSQL, a simple query destroys the unnamed statement and portal.
         self.statements.remove("");
         self.portals.remove("");
         if let Err(error) = self.run_string(text, client).await {
@@ -185,6 +181,7 @@ impl Session {
             client.push(Reply::Empty);
             return self.end(client).await;
         }
+        // A syntax error in any statement prevents all of them from running.
         if count > 1 {
             self.check_syntax(&statements).await?;
         }
@@ -270,7 +267,7 @@ impl Session {
     /// wait.
     fn apply(&mut self, event: Event, client: &mut dyn Client) -> Result<Effect> {
         let step = machine::step(self.state, event);
-        if (self.state.status, step.state.status) == (Status::InTransaction, Status::Failed) {
+        if self.state.status == Status::InTransaction && step.state.status == Status::Failed {
             self.failed_modes = self.modes();
         }
         self.state = step.state;
@@ -280,6 +277,7 @@ impl Session {
         match step.effect {
             Effect::Refuse(refusal) => return Err(refusal.into()),
             Effect::Open => self.shared.record_start_time(),
+            // The transaction is kept, because `ROLLBACK TO` can still resume it.
             Effect::Fail if !self.savepoints.is_empty() => {}
             Effect::RollBack | Effect::Fail => {
                 self.savepoints.clear();

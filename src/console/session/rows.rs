@@ -96,7 +96,8 @@ impl Rows {
                 let Some(batch) = self.next(limit.wait, sent > 0, interrupts, client).await? else {
                     break;
                 };
-                (self.buffered, self.is_consistent) = (batch.rows.into_iter(), batch.is_consistent);
+                self.buffered = batch.rows.into_iter();
+                self.is_consistent = batch.is_consistent;
                 continue;
             };
             match &mut sink {
@@ -141,14 +142,15 @@ impl Rows {
             Wait::UntilFirstRow if self.is_consistent && has_sent => Some(Instant::now()),
             _ => None,
         };
-        if let Some(batch) =
-            interrupts.run(async { Ok(self.batches.try_next().now_or_never()) }).await?
-        {
+        // A batch that is already available is returned even after the deadline.
+        let poll_once = async { Ok(self.batches.try_next().now_or_never()) };
+        if let Some(batch) = interrupts.run(poll_once).await? {
             return batch;
         }
         if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Ok(None);
         }
+        // The wait may be long, so the client gets the buffered rows first.
         client.flush().await?;
         tokio::select! {
             batch = interrupts.run(self.batches.try_next()) => batch,

@@ -1,4 +1,5 @@
-//! Statement execution.
+//! Runs a portal. Transaction control and settings are handled here; queries go to the engine, and
+//! cursors, `COPY` and `SUBSCRIBE` to their own modules.
 
 use super::analysis::{Analysis, Subject};
 use super::machine::{Effect, Event, Kind, Rule, Status};
@@ -48,8 +49,8 @@ impl Session {
                 return Ok(Some(tag));
             }
         }
-        if let (Statement::Fetch(fetch), Progress::Fetching(remaining)) =
-            (&analysis.statement, &mut portal.progress)
+        if let Statement::Fetch(fetch) = &analysis.statement
+            && let Progress::Fetching(remaining) = &mut portal.progress
         {
             return self.fetch(fetch, remaining, &portal.formats, demand, client).await;
         }
@@ -60,7 +61,9 @@ impl Session {
             ));
         };
         let encoder = self.row_encoder(fields.as_deref().unwrap_or_default(), &portal.formats)?;
-        if let (Some(fields), true) = (&fields, demand.with_fields) {
+        if demand.with_fields
+            && let Some(fields) = &fields
+        {
             client.push(Reply::Fields(fields, &portal.formats));
         }
         let sink = if fields.is_some() { Sink::Rows(&encoder) } else { Sink::Discard };
@@ -68,8 +71,12 @@ impl Session {
         let sent = rows
             .send(SendLimit { count, ..SendLimit::ALL }, sink, &self.interrupts, client)
             .await?;
-        let tag =
-            (sent < count).then(|| rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}")));
+        let is_complete = sent < count;
+        let tag = if is_complete {
+            Some(rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}")))
+        } else {
+            None
+        };
         if fields.is_none() {
             // Otherwise a second Execute would return a write's command tag without writing
             // anything.
@@ -107,10 +114,8 @@ impl Session {
         let has_queried = self.state.has_queried;
         let effect = self.apply(self.statement_event(analysis.kind), client)?;
         if analysis.kind == Kind::Single {
-            return self
-                .run_or_defer(portal, effect, has_queried, client)
-                .await
-                .map(|tag| Some(tag.into()));
+            let tag = self.run_or_defer(portal, effect, has_queried, client).await?;
+            return Ok(Some(tag.into()));
         }
         let tag = match (&analysis.statement, &analysis.subject) {
             (Statement::Declare { name, .. }, Subject::Inner(inner)) => {
@@ -156,10 +161,10 @@ impl Session {
         statement: &Statement,
         client: &mut dyn Client,
     ) -> Result<Option<&'static str>> {
-        Ok(Some(match statement {
+        let tag = match statement {
             Statement::Begin { tag, modes } => {
                 self.begin(modes, client)?;
-                tag
+                *tag
             }
             Statement::Commit { is_chained } => {
                 self.finish(Event::Commit, *is_chained, client).await?
@@ -167,13 +172,21 @@ impl Session {
             Statement::Rollback { is_chained } => {
                 self.finish(Event::Rollback, *is_chained, client).await?
             }
-            Statement::Savepoint(name) => self.savepoint(name, client).map(|()| "SAVEPOINT")?,
-            Statement::Release(name) => self.release(name, client).map(|()| "RELEASE")?,
+            Statement::Savepoint(name) => {
+                self.savepoint(name, client)?;
+                "SAVEPOINT"
+            }
+            Statement::Release(name) => {
+                self.release(name, client)?;
+                "RELEASE"
+            }
             Statement::RollbackTo(name) => {
-                self.roll_back_to(name, client).await.map(|()| "ROLLBACK")?
+                self.roll_back_to(name, client).await?;
+                "ROLLBACK"
             }
             _ => return Ok(None),
-        }))
+        };
+        Ok(Some(tag))
     }
 
     /// Runs `BEGIN`. Its modes are local to the transaction.
@@ -200,10 +213,15 @@ impl Session {
                 ));
             }
         };
-        let tag = match self.apply(event, client)? {
-            effect if effect == Effect::RollBack || event == Event::Rollback => "ROLLBACK",
-            Effect::RunDeferred => self.run_deferred(client).await.map(|()| "COMMIT")?,
-            _ => self.commit().await.map(|()| "COMMIT")?,
+        let effect = self.apply(event, client)?;
+        let tag = if effect == Effect::RollBack || event == Event::Rollback {
+            "ROLLBACK"
+        } else if effect == Effect::RunDeferred {
+            self.run_deferred(client).await?;
+            "COMMIT"
+        } else {
+            self.commit().await?;
+            "COMMIT"
         };
         if let Some(modes) = chained {
             self.start(Arrival::Alone, client)?;
@@ -220,10 +238,10 @@ impl Session {
     }
 
     fn assign(&self, assignments: &[Assignment], is_local: bool) -> Result {
-        let assign = |(name, value): &Assignment| {
-            self.shared.assign(name, value.as_deref(), is_local, self.state.has_queried)
-        };
-        assignments.iter().try_for_each(assign)
+        for (name, value) in assignments {
+            self.shared.assign(name, value.as_deref(), is_local, self.state.has_queried)?;
+        }
+        Ok(())
     }
 
     fn reset_all(&self) -> Result {
@@ -238,7 +256,7 @@ impl Session {
         analysis: &Analysis,
         client: &mut dyn Client,
     ) -> Result<Option<&'static str>> {
-        let (result, tag) = match (&analysis.statement, &analysis.subject) {
+        let tag = match (&analysis.statement, &analysis.subject) {
             (Statement::Set { tag, assignments, is_local }, _) => {
                 if *is_local && self.state.status == Status::Started {
                     let warning = SqlError::new(
@@ -247,36 +265,47 @@ impl Session {
                     );
                     self.notify("WARNING", &warning, client);
                 }
-                (self.assign(assignments, *is_local), *tag)
+                self.assign(assignments, *is_local)?;
+                *tag
             }
-            (Statement::ResetAll, _) => (self.reset_all(), "RESET"),
+            (Statement::ResetAll, _) => {
+                self.reset_all()?;
+                "RESET"
+            }
             (Statement::DiscardAll, _) => {
                 self.statements.clear();
-                (self.reset_all(), "DISCARD ALL")
+                self.reset_all()?;
+                "DISCARD ALL"
             }
-            (Statement::NoOp(tag), _) => (Ok(()), *tag),
+            (Statement::NoOp(tag), _) => *tag,
             (Statement::Prepare { name, .. }, Subject::Inner(inner)) => {
-                (self.store_statement(name, Arc::clone(inner)), "PREPARE")
+                self.store_statement(name, Arc::clone(inner))?;
+                "PREPARE"
             }
             (Statement::Deallocate(Some(name)), _) => {
-                (self.statement(name).map(|_| self.close_statement(name)), "DEALLOCATE")
+                // Unlike the protocol's Close message, `DEALLOCATE` fails for an unknown name.
+                self.statement(name)?;
+                self.close_statement(name);
+                "DEALLOCATE"
             }
             (Statement::Deallocate(None), _) => {
                 self.statements.retain(|name, _| name.is_empty());
-                (Ok(()), "DEALLOCATE ALL")
+                "DEALLOCATE ALL"
             }
             (Statement::Close(Some(name)), _) => {
-                (self.take_portal(name, "cursor").map(drop), "CLOSE CURSOR")
+                self.take_portal(name, "cursor")?;
+                "CLOSE CURSOR"
             }
             (Statement::Close(None), _) => {
                 self.portals.clear();
-                (Ok(()), "CLOSE CURSOR ALL")
+                "CLOSE CURSOR ALL"
             }
             _ => return Ok(None),
         };
-        result.map(|()| Some(tag))
+        Ok(Some(tag))
     }
 
+    /// Starts a query, a subscription or a `SHOW`, and returns the source of its rows.
     pub(super) async fn open_rows(
         &mut self,
         analysis: &Analysis,

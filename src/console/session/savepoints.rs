@@ -40,10 +40,14 @@ impl Session {
 
     pub(super) fn release(&mut self, name: &str, client: &mut dyn Client) -> Result {
         self.apply(Event::Savepoint, client)?;
-        self.savepoint_index(name).map(|index| self.savepoints.truncate(index))
+        let index = self.savepoint_index(name)?;
+        self.savepoints.truncate(index);
+        Ok(())
     }
 
     pub(super) async fn roll_back_to(&mut self, name: &str, client: &mut dyn Client) -> Result {
+        // This event checks that a transaction block is open. A failed transaction would refuse it,
+        // although it allows `ROLLBACK TO`.
         if self.state.status != Status::Failed {
             self.apply(Event::Savepoint, client)?;
         }

@@ -46,7 +46,10 @@ impl Session {
         let permitted = self.shared.require_role(needed, action);
         if permitted.is_err() {
             audit(Some(&self.shared.login.peer), "statement", action, &permitted);
-        } else if analysis.kind == Kind::Write
+            return permitted;
+        }
+
+        if analysis.kind == Kind::Write
             && self.shared.lock_settings().get("transaction_isolation").ends_with("serializable")
         {
             return Err(SqlError::new(
@@ -58,7 +61,7 @@ impl Session {
                  READ.",
             ));
         }
-        permitted
+        Ok(())
     }
 
     /// Defers or runs a [`Kind::Single`] statement, as the state machine has decided. Returns its
@@ -75,8 +78,8 @@ impl Session {
         let tag = analysis.fixed_tag();
         let portal = Portal::new(analysis, parameters, portal.formats.clone())?;
         if effect == Effect::Defer {
-            (self.deferred, self.may_create_early) =
-                (Some(portal), has_queried && tag == "CREATE TABLE");
+            self.deferred = Some(portal);
+            self.may_create_early = has_queried && tag == "CREATE TABLE";
         } else {
             self.run_single(portal, client).await?;
             self.end(client).await?;
@@ -98,12 +101,16 @@ impl Session {
         self.end(client).await
     }
 
+    /// Runs a deferred `CREATE TABLE` before `COMMIT`, if a query preceded it.
+    ///
     /// pandas and SQLAlchemy query the catalog, create a table and fill it, all in one transaction.
     /// That was no single-statement transaction to begin with, so the table is created when the
     /// next query arrives.
     pub(super) async fn create_early(&mut self, client: &mut dyn Client) -> Result {
-        let is_allowed = self.may_create_early && self.savepoints.is_empty();
-        let Some(portal) = self.deferred.take_if(|_| is_allowed) else { return Ok(()) };
+        if !self.may_create_early || !self.savepoints.is_empty() {
+            return Ok(());
+        }
+        let Some(portal) = self.deferred.take() else { return Ok(()) };
         self.run_single(portal, client).await?;
         let message = "the table was created now, and ROLLBACK will not drop it";
         self.notify("WARNING", &SqlError::new(SqlState::WARNING, message), client);
@@ -111,7 +118,7 @@ impl Session {
         self.apply(Event::RollbackTo(Operation::None), client).map(drop)
     }
 
-    /// This cannot be interrupted (rule "known outcome").
+    /// Runs an operator command or DDL. This cannot be interrupted (rule "known outcome").
     async fn run_single(&mut self, portal: Portal, client: &mut dyn Client) -> Result {
         let Portal { analysis, parameters, .. } = portal;
         let context = self.context();

@@ -42,17 +42,16 @@ pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>
 }
 
 pub fn fields(table: &Table, options: &Subscribe) -> Vec<Field> {
-    let progressed = options.with_progress.then(|| field("_progressed", &Type::BOOL));
-    let head = [
-        Some(field("_hybrid_time", &Type::NUMERIC)),
-        progressed,
-        Some(field("_change", &Type::TEXT)),
-    ];
-    let columns = table
-        .columns
-        .iter()
-        .map(|column| field(&column.name, &types::named(&column.type_name).unwrap_or(Type::TEXT)));
-    head.into_iter().flatten().chain(columns).collect()
+    let mut fields = vec![field("_hybrid_time", &Type::NUMERIC)];
+    if options.with_progress {
+        fields.push(field("_progressed", &Type::BOOL));
+    }
+    fields.push(field("_change", &Type::TEXT));
+    for column in &table.columns {
+        let ty = types::named(&column.type_name).unwrap_or(Type::TEXT);
+        fields.push(field(&column.name, &ty));
+    }
+    fields
 }
 
 pub async fn batches(
@@ -60,6 +59,7 @@ pub async fn batches(
     table: &Table,
     options: &Subscribe,
 ) -> Result<BoxStream<'static, Result<Batch>>> {
+    // The table may have changed since its columns were described to the client.
     if self::table(context, &options.table)?.columns != table.columns {
         return Err(SqlError::stale());
     }
@@ -99,13 +99,15 @@ impl RowLayout {
 
     fn row(self, time: &Bytes, change: Option<&'static str>, mut values: Values) -> Values {
         values.resize(self.columns, None);
-        let progressed =
-            self.with_progress.then(|| Some(if change.is_some() { "f" } else { "t" }.into()));
-        [Some(time.clone())]
-            .into_iter()
-            .chain(progressed)
-            .chain([change.map(Bytes::from)])
-            .chain(values)
-            .collect()
+        let mut row = Values::with_capacity(3 + self.columns);
+        row.push(Some(time.clone()));
+        if self.with_progress {
+            // A row without a change only reports progress.
+            let progressed = if change.is_some() { "f" } else { "t" };
+            row.push(Some(progressed.into()));
+        }
+        row.push(change.map(Bytes::from));
+        row.extend(values);
+        row
     }
 }

@@ -24,7 +24,11 @@ const MODES: [(&str, &str); 3] = [
 /// Values, keyed by the canonical names in [`SETTINGS`].
 type Layer = BTreeMap<String, String>;
 
-pub struct Changes([Layer; 2]);
+/// The settings that a transaction had changed when it set a savepoint.
+pub struct Changes {
+    uncommitted: Layer,
+    local: Layer,
+}
 
 /// A session's settings, in layers. Each layer overrides those declared before it.
 #[derive(Default)]
@@ -204,34 +208,37 @@ impl Settings {
     /// Returns what the transaction has changed so far.
     #[must_use]
     pub fn changes(&self) -> Changes {
-        Changes([self.uncommitted.clone(), self.local.clone()])
+        Changes { uncommitted: self.uncommitted.clone(), local: self.local.clone() }
     }
 
-    pub fn roll_back_to(&mut self, Changes(layers): &Changes) {
-        [self.uncommitted, self.local] = layers.clone();
+    pub fn roll_back_to(&mut self, changes: &Changes) {
+        self.uncommitted.clone_from(&changes.uncommitted);
+        self.local.clone_from(&changes.local);
         self.is_reported = false;
     }
 
     pub fn roll_back(&mut self) {
-        self.is_reported &= self.uncommitted.is_empty() && self.local.is_empty();
+        if !self.uncommitted.is_empty() || !self.local.is_empty() {
+            self.is_reported = false;
+        }
         self.uncommitted.clear();
         self.local.clear();
     }
 
     /// Returns the settings that must be reported to the client, and marks them as reported.
     pub fn take_unreported(&mut self) -> Vec<(String, String)> {
-        if std::mem::replace(&mut self.is_reported, true) {
+        if self.is_reported {
             return Vec::new();
         }
-        let values = SETTINGS
-            .iter()
-            .filter(|setting| setting.is_reported)
-            .map(|setting| (setting.name, self.get(setting.name)));
-        let unreported = values.filter(|(name, value)| {
-            self.reported.get(*name).is_none_or(|previous| previous != value)
-        });
-        let unreported: Vec<(String, String)> =
-            unreported.map(|(name, value)| (name.into(), value.into())).collect();
+        self.is_reported = true;
+
+        let mut unreported = Vec::new();
+        for setting in SETTINGS.iter().filter(|setting| setting.is_reported) {
+            let value = self.get(setting.name);
+            if self.reported.get(setting.name).is_none_or(|previous| previous != value) {
+                unreported.push((setting.name.to_owned(), value.to_owned()));
+            }
+        }
         self.reported.extend(unreported.iter().cloned());
         unreported
     }

@@ -101,8 +101,10 @@ impl<'a, S> TokenCursor<'a, S> {
 
     /// Consumes a token of one of these classes, and returns its value.
     pub fn take(&mut self, classes: &[Class]) -> Result<String> {
-        let class = self.class(0).filter(|class| classes.contains(class));
-        let value = class.and_then(|_| self.peek_value()).ok_or_else(|| self.unexpected())?;
+        if !self.class(0).is_some_and(|class| classes.contains(&class)) {
+            return Err(self.unexpected());
+        }
+        let value = self.peek_value().ok_or_else(|| self.unexpected())?;
         self.next += 1;
         Ok(value)
     }

@@ -78,6 +78,7 @@ pub fn truncated(name: &str) -> &str {
     &name[..name.floor_char_boundary(63)]
 }
 
+/// Decodes the body of an `E'…'` string.
 fn unescaped(text: &str) -> Option<String> {
     let mut rest = text.as_bytes();
     let mut value = Vec::new();
@@ -106,11 +107,15 @@ fn unescaped(text: &str) -> Option<String> {
 
 /// Consumes the digits of an escape sequence, and returns their value.
 pub fn digits(rest: &mut &[u8], radix: u32, count: RangeInclusive<usize>) -> Option<u32> {
-    let digits =
-        rest.iter().take(*count.end()).map_while(|digit| char::from(*digit).to_digit(radix));
-    let (length, number) =
-        digits.fold((0, 0), |(length, number), digit| (length + 1, number * radix + digit));
-    rest.split_off(..length).filter(|_| count.contains(&length)).map(|_| number)
+    let mut length = 0;
+    let mut number = 0;
+    for &byte in rest.iter().take(*count.end()) {
+        let Some(digit) = char::from(byte).to_digit(radix) else { break };
+        length += 1;
+        number = number * radix + digit;
+    }
+    *rest = rest.get(length..)?;
+    count.contains(&length).then_some(number)
 }
 
 pub fn syntax_error(text: &str, offset: usize, message: impl Into<String>) -> SqlError {
@@ -234,7 +239,8 @@ fn operator(bytes: &[u8]) -> Option<usize> {
     if length > OPERATOR_MAX {
         return None;
     }
-    // `a=-1` is `a = -1`.
+    // As in PostgreSQL, a longer operator can end in `+` or `-` only if it contains one of these
+    // characters, so that `a=-1` is read as `a = -1`.
     if !bytes[..length].iter().any(|byte| b"~!@#%^&|`?".contains(byte)) {
         while length > 1 && b"+-".contains(&bytes[length - 1]) {
             length -= 1;
@@ -261,11 +267,17 @@ fn comment(bytes: &[u8]) -> Option<usize> {
     let mut at = 2;
     let mut depth = 1_usize;
     while depth > 0 {
-        (at, depth) = match bytes.get(at..at + 2)? {
-            b"/*" => (at + 2, depth + 1),
-            b"*/" => (at + 2, depth - 1),
-            _ => (at + 1, depth),
-        };
+        match bytes.get(at..at + 2)? {
+            b"/*" => {
+                depth += 1;
+                at += 2;
+            }
+            b"*/" => {
+                depth -= 1;
+                at += 2;
+            }
+            _ => at += 1,
+        }
     }
     Some(at)
 }

@@ -215,12 +215,12 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
             }
         }
         check_limits(end - first.start, statements.len())?;
+        // Error positions are in characters. Counting on from the previous statement keeps this
+        // linear in the length of the string.
         offset += text[counted..first.start].chars().count();
         counted = first.start;
-        statements.push(statement(
-            first.raw,
-            Query { text: text[first.start..end].into(), offset: Some(offset) },
-        )?);
+        let query = Query { text: text[first.start..end].into(), offset: Some(offset) };
+        statements.push(statement(first.raw, query)?);
     }
     Ok(statements)
 }
@@ -273,6 +273,7 @@ const PARSERS: &[(&str, StatementParser)] = &[
     ("unlisten", |parser| parser.rest().map(|_| Statement::NoOp("UNLISTEN"))),
 ];
 
+/// Parses one statement, whose first token is `first`, or leaves it to the engine.
 fn statement(first: &str, query: Query) -> Result<Statement> {
     let begins =
         |words: &str| words.split(' ').next().is_some_and(|word| word.eq_ignore_ascii_case(first));

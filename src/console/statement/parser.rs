@@ -50,16 +50,29 @@ impl<'a> Parser<'a> {
     /// After an opening parenthesis: consumes the tokens up to and including the matching closing
     /// one, and returns the enclosed query.
     pub fn enclosed_query(&mut self) -> Result<Query> {
-        let mut depth = 1_usize;
-        let length = self.tokens[self.next..].iter().position(|token| {
-            depth = depth + usize::from(token.is("(")) - usize::from(token.is(")"));
-            depth == 0
-        });
-        let query = self.up_to(length.map_or(self.tokens.len(), |length| self.next + length))?;
+        let end = self.closing_parenthesis().unwrap_or(self.tokens.len());
+        let query = self.up_to(end)?;
         self.expect(")")?;
         Ok(query)
     }
 
+    /// Returns the index of the token that closes the parenthesis around the cursor.
+    fn closing_parenthesis(&self) -> Option<usize> {
+        let mut depth = 1_usize;
+        for (index, token) in self.tokens.iter().enumerate().skip(self.next) {
+            if token.is("(") {
+                depth += 1;
+            } else if token.is(")") {
+                depth -= 1;
+            }
+            if depth == 0 {
+                return Some(index);
+            }
+        }
+        None
+    }
+
+    /// Consumes the tokens before index `end`, and returns them as a query.
     fn up_to(&mut self, end: usize) -> Result<Query> {
         if end == self.next {
             return Err(self.unexpected());

@@ -42,9 +42,10 @@ pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
     parser.eat_any(&["from", "in"]);
     let mut fetch = Fetch { cursor: parser.label()?, count, is_move, timeout: None };
     for (name, value) in options(parser)? {
-        let timeout = read::duration(&value).filter(|_| name == "timeout");
-        fetch.timeout =
-            Some(timeout.ok_or_else(|| bad_option(&name, &value, "WITH (TIMEOUT = '1s')"))?);
+        match (name.as_str(), read::duration(&value)) {
+            ("timeout", Some(timeout)) => fetch.timeout = Some(timeout),
+            _ => return Err(bad_option(&name, &value, "WITH (TIMEOUT = '1s')")),
+        }
     }
     Ok(Statement::Fetch(fetch))
 }
@@ -95,7 +96,9 @@ pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
     if parser.eat("to stdout") {
         return Ok(Statement::Copy { inner: inner(query)?, format: copy_options(parser)? });
     }
-    if let Some(table) = table.filter(|_| parser.eat("from stdin")) {
+    if let Some(table) = table
+        && parser.eat("from stdin")
+    {
         return Ok(Statement::CopyFrom(CopyFrom {
             table,
             columns: query,
@@ -145,22 +148,34 @@ fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
         .iter()
         .rfind(|(name, _)| name == "format")
         .map(|(_, value)| value.to_ascii_lowercase());
-    let is_csv = format.as_deref() == Some("csv");
-    if format.as_deref() == Some("binary") {
-        let other = options.iter().find(|(name, value)| {
-            name != "format" && (name != "header" || read::flag(value) != Some(false))
-        });
-        return other.map_or(Ok(CopyFormat::Binary), |(name, value)| {
-            Err(bad_option(name, value, "FORMAT binary without other options"))
-        });
+    match format.as_deref() {
+        Some("binary") => binary_format(options),
+        format => line_format(format, options),
     }
-    let (mut has_header, mut delimiter, mut null) =
-        if is_csv { (false, b',', "") } else { (false, b'\t', "\\N") };
+}
+
+/// Validates the options of the binary format, which allows only `HEADER false`.
+fn binary_format(options: &[(String, String)]) -> Result<CopyFormat> {
+    for (name, value) in options {
+        let is_header_off = name == "header" && read::flag(value) == Some(false);
+        if name != "format" && !is_header_off {
+            return Err(bad_option(name, value, "FORMAT binary without other options"));
+        }
+    }
+    Ok(CopyFormat::Binary)
+}
+
+/// Builds the text or CSV format, and rejects options that would make the data ambiguous.
+fn line_format(format: Option<&str>, options: &[(String, String)]) -> Result<CopyFormat> {
+    let is_csv = format == Some("csv");
+    let mut has_header = false;
+    let mut delimiter = if is_csv { b',' } else { b'\t' };
+    let mut null = if is_csv { "" } else { "\\N" };
     let mut quote = Quoting::DEFAULT.quote;
     let mut escape = None;
     for (name, value) in options {
         match (&**name, value.as_bytes(), read::flag(value)) {
-            ("format", ..) if is_csv || format.as_deref() == Some("text") => {}
+            ("format", ..) if is_csv || format == Some("text") => {}
             ("header", _, Some(flag)) => has_header = flag,
             ("delimiter", [byte], _)
                 if !byte.is_ascii_alphanumeric() && !b"\r\n\\\".".contains(byte) =>

@@ -26,6 +26,7 @@ pub fn start(parser: &mut Parser<'_>) -> Result<Statement> {
     Ok(Statement::Begin { tag: "START TRANSACTION", modes: modes(parser, "")? })
 }
 
+/// Parses transaction modes as assignments to the settings `{prefix}transaction_*`.
 fn modes(parser: &mut Parser<'_>, prefix: &str) -> Result<Vec<Assignment>> {
     const LEVELS: [&str; 5] = [
         "serializable",
@@ -106,6 +107,7 @@ pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
         Some(_) => "search_path".into(),
         None => setting(parser)?,
     };
+    // These settings have a syntax without `TO` or `=`, such as `SET TIME ZONE 'UTC'`.
     let is_bare = ["client_encoding", "search_path", "timezone", "session_authorization", "role"]
         .contains(&&*name);
     if parser.eat_any(&["to", "="]).is_none() && !is_bare {
@@ -122,8 +124,10 @@ pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
 }
 
 fn setting(parser: &mut Parser<'_>) -> Result<String> {
-    if let Some((_, name)) = KEYWORD_SETTINGS.iter().find(|(words, _)| parser.eat(words)) {
-        return Ok((*name).to_owned());
+    for (words, name) in KEYWORD_SETTINGS {
+        if parser.eat(words) {
+            return Ok(name.to_owned());
+        }
     }
     let mut name = parser.label()?;
     while parser.eat(".") {

@@ -1,22 +1,32 @@
-//! The binary format of arrays.
+//! The binary format of arrays: the number of dimensions, a flag for NULLs, the element type's OID,
+//! the length and lower bound of each dimension, and each element with its length (-1 for NULL).
 
 use crate::limits::CONSOLE_MESSAGE_BYTES_MAX;
+use bytes::BufMut;
 use untorn_core::pg_text::array::{DIMENSIONS_MAX, TextArray};
 
 pub fn to_binary(text: &str, element: u32, write: fn(&str) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
     let TextArray { dimensions, elements } = TextArray::parse(text, usize::MAX).ok()?;
-    let head = [dimensions.len() as u32, elements.contains(&None).into(), element];
-    let dimensions =
-        dimensions.iter().flat_map(|(length, first)| [*length as u32, first.cast_unsigned()]);
-    let mut bytes: Vec<u8> =
-        head.into_iter().chain(dimensions).flat_map(u32::to_be_bytes).collect();
+    let has_nulls = elements.contains(&None);
+
+    let mut bytes = Vec::with_capacity(12 + 8 * dimensions.len());
+    bytes.put_u32(dimensions.len() as u32);
+    bytes.put_u32(has_nulls.into());
+    bytes.put_u32(element);
+    for (length, lower_bound) in dimensions {
+        bytes.put_u32(length as u32);
+        bytes.put_i32(lower_bound);
+    }
+
     for value in &elements {
-        let value = match value {
-            Some(text) => Some(write(text)?),
-            None => None,
-        };
-        bytes.extend(value.as_ref().map_or(-1, |value| value.len() as i32).to_be_bytes());
-        bytes.extend(value.unwrap_or_default());
+        match value {
+            Some(text) => {
+                let encoded = write(text)?;
+                bytes.put_i32(encoded.len() as i32);
+                bytes.put_slice(&encoded);
+            }
+            None => bytes.put_i32(-1),
+        }
     }
     Some(bytes)
 }
@@ -33,14 +43,15 @@ pub fn to_text(
     if depth > DIMENSIONS_MAX || element_oid.cast_unsigned() != element {
         return None;
     }
-    let dimensions =
-        (0..depth).map(|_| Some((usize::try_from(read_i32(bytes)?).ok()?, read_i32(bytes)?)));
-    let mut array =
-        TextArray { dimensions: dimensions.collect::<Option<_>>()?, elements: Vec::new() };
-    let count = array
-        .dimensions
-        .iter()
-        .try_fold(depth.min(1), |count, (length, _)| count.checked_mul(*length))?;
+    let mut array = TextArray { dimensions: Vec::new(), elements: Vec::new() };
+    // An array without dimensions is empty.
+    let mut count = depth.min(1);
+    for _ in 0..depth {
+        let length = usize::try_from(read_i32(bytes)?).ok()?;
+        let lower_bound = read_i32(bytes)?;
+        array.dimensions.push((length, lower_bound));
+        count = count.checked_mul(length)?;
+    }
     // Limit the output size: ten bytes of a `numeric` can expand to 100,000 digits.
     let mut remaining = CONSOLE_MESSAGE_BYTES_MAX;
     for _ in 0..count {

@@ -22,14 +22,7 @@ macro_rules! number {
 
 fn codec(ty: &Type) -> Option<Codec> {
     Some(match *ty {
-        Type::BOOL => (
-            |text| ["f", "t"].iter().position(|word| *word == text).map(|flag| vec![flag as u8]),
-            |bytes| {
-                <[u8; 1]>::try_from(bytes)
-                    .ok()
-                    .map(|[flag]| if flag == 0 { "f" } else { "t" }.into())
-            },
-        ),
+        Type::BOOL => (bool_to_binary, bool_to_text),
         Type::INT2 => number!(i16, |number: i16| number.to_string()),
         Type::INT4 => number!(i32, |number: i32| number.to_string()),
         Type::INT8 => number!(i64, |number: i64| number.to_string()),
@@ -49,6 +42,7 @@ fn codec(ty: &Type) -> Option<Codec> {
             |text| Some(vec![text.bytes().next().unwrap_or(0)]),
             |bytes| plain(bytes.strip_suffix(&[0]).unwrap_or(bytes)),
         ),
+        // The binary format of `jsonb` is a version number followed by the text.
         Type::JSONB => (
             |text| Some([&[1], text.as_bytes()].concat()),
             |bytes| plain(bytes.strip_prefix(&[1])?),
@@ -127,6 +121,22 @@ pub fn to_text(ty: &Type, bytes: &[u8]) -> Result<String> {
     })
 }
 
+fn bool_to_binary(text: &str) -> Option<Vec<u8>> {
+    match text {
+        "f" => Some(vec![0]),
+        "t" => Some(vec![1]),
+        _ => None,
+    }
+}
+
+fn bool_to_text(bytes: &[u8]) -> Option<String> {
+    match bytes {
+        [0] => Some("f".into()),
+        [_] => Some("t".into()),
+        _ => None,
+    }
+}
+
 fn plain(bytes: &[u8]) -> Option<String> {
     utf8(bytes).ok().map(str::to_owned)
 }
@@ -141,6 +151,7 @@ fn lsn(text: &str) -> Option<Vec<u8>> {
 fn address_to_binary(text: &str, is_network: bool) -> Option<Vec<u8>> {
     let (address, bits) =
         text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
+    // PostgreSQL numbers the address families 2 and 3 on every platform.
     let (family, octets) = match address.parse().ok()? {
         IpAddr::V4(address) => (2, address.octets().to_vec()),
         IpAddr::V6(address) => (3, address.octets().to_vec()),
@@ -157,7 +168,9 @@ fn address_to_text(bytes: &[u8]) -> Option<String> {
         (3, 16) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?),
         _ => return None,
     };
+    if bits > 8 * length {
+        return None;
+    }
     let is_host = bits == 8 * length && is_network == 0;
-    (bits <= 8 * length)
-        .then(|| if is_host { address.to_string() } else { format!("{address}/{bits}") })
+    Some(if is_host { address.to_string() } else { format!("{address}/{bits}") })
 }

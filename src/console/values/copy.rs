@@ -4,6 +4,7 @@ use crate::engine::Field;
 use crate::statement::{CopyFormat, Quoting};
 use bytes::{BufMut, Bytes};
 
+/// The header of the binary format: the signature proper, no flags, and an empty extension area.
 pub(super) const SIGNATURE: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
 
 /// Builds the messages of one `COPY`.
@@ -22,9 +23,11 @@ impl<'a> CopyWriter<'a> {
 
     /// Returns the header line, if the format has one.
     pub fn header(&mut self, fields: &[Field]) -> Option<Vec<u8>> {
-        let names = fields.iter().map(|field| Some(field.name.clone().into()));
-        matches!(self.format, CopyFormat::Lines { has_header: true, .. })
-            .then(|| self.row(&names.collect::<Vec<_>>()))
+        if !matches!(self.format, CopyFormat::Lines { has_header: true, .. }) {
+            return None;
+        }
+        let names: Vec<_> = fields.iter().map(|field| Some(field.name.clone().into())).collect();
+        Some(self.row(&names))
     }
 
     pub fn row(&mut self, values: &[Option<Bytes>]) -> Vec<u8> {
@@ -69,6 +72,7 @@ pub fn tuple(values: &[Option<Bytes>], out: &mut impl BufMut) {
 fn text(value: &[u8], delimiter: u8, line: &mut Vec<u8>) {
     for &byte in value {
         match byte {
+            // The control characters from backspace to carriage return have named escapes.
             0x08..=0x0d => line.extend([b'\\', b"btnvfr"[usize::from(byte - 0x08)]]),
             _ if byte == b'\\' || byte == delimiter => line.extend([b'\\', byte]),
             _ => line.push(byte),
@@ -78,12 +82,19 @@ fn text(value: &[u8], delimiter: u8, line: &mut Vec<u8>) {
 
 fn csv(value: &[u8], delimiter: u8, quoting: Quoting, null: &str, line: &mut Vec<u8>) {
     let is_special = |byte: &u8| [delimiter, quoting.quote, b'\r', b'\n'].contains(byte);
-    if value != null.as_bytes() && value != b"\\." && !value.iter().any(is_special) {
-        return line.extend(value);
+    // Without quotes, such a value would be read as NULL or as the end-of-data marker.
+    let is_ambiguous = value == null.as_bytes() || value == b"\\.";
+    if !is_ambiguous && !value.iter().any(is_special) {
+        line.extend(value);
+        return;
     }
+
     line.push(quoting.quote);
-    line.extend(value.iter().flat_map(|byte| {
-        quoting.escapes(*byte).then_some(quoting.escape).into_iter().chain([*byte])
-    }));
+    for &byte in value {
+        if quoting.escapes(byte) {
+            line.push(quoting.escape);
+        }
+        line.push(byte);
+    }
     line.push(quoting.quote);
 }

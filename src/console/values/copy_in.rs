@@ -47,7 +47,11 @@ impl<'a> CopyReader<'a> {
     /// Appends input. `None` marks the end of the input.
     pub fn feed(&mut self, data: Option<&[u8]>) {
         self.is_eof = data.is_none();
-        self.buffer.extend_from_slice(data.filter(|_| !self.has_end_marker).unwrap_or_default());
+        if !self.has_end_marker
+            && let Some(data) = data
+        {
+            self.buffer.extend_from_slice(data);
+        }
     }
 
     /// Returns the next row, if it has arrived completely.
@@ -55,8 +59,10 @@ impl<'a> CopyReader<'a> {
     /// # Errors
     /// Fails if the row is malformed, or has the wrong number of columns.
     pub fn row(&mut self) -> Result<Option<Values>> {
+        if self.has_end_marker {
+            return Ok(None);
+        }
         let row = match self.format {
-            _ if self.has_end_marker => return Ok(None),
             CopyFormat::Binary => self.tuple()?,
             CopyFormat::Lines { csv, has_header, delimiter, null } => {
                 let mut line = self.line(*csv)?;
@@ -88,6 +94,7 @@ impl<'a> CopyReader<'a> {
         }
     }
 
+    /// Returns an error for the line that is `ahead` lines after the last complete one.
     fn malformed(&self, ahead: usize, what: &str) -> SqlError {
         SqlError::new(
             SqlState::BAD_COPY_FILE_FORMAT,
@@ -95,32 +102,39 @@ impl<'a> CopyReader<'a> {
         )
     }
 
-    fn line(&mut self, csv: Option<Quoting>) -> Result<Option<Bytes>> {
-        let at = &mut self.searched;
-        let is_quoted = &mut self.is_quoted;
+    /// Advances `searched` to the end of the next line, and returns the length of its line ending.
+    /// Returns `None` if the buffer holds no complete line.
+    fn find_line_ending(&mut self, csv: Option<Quoting>) -> Option<usize> {
         let escape = csv.map_or(b'\\', |csv| csv.escape);
-        let ending = loop {
-            match self.buffer[*at..] {
+        loop {
+            let is_quoted = self.is_quoted;
+            let can_escape = |next| csv.is_none_or(|csv| is_quoted && csv.escapes(next));
+            match self.buffer[self.searched..] {
                 // The meaning of these bytes depends on the next byte.
-                [] | [b'\r'] if !self.is_eof => return Ok(None),
-                [byte] if byte == escape && !self.is_eof => return Ok(None),
-                [] if *at == 0 || *is_quoted => return Ok(None),
-                [] => break 0,
-                [b'\r', b'\n', ..] if !*is_quoted => break 2,
-                [b'\r' | b'\n', ..] if !*is_quoted => break 1,
-                [byte, next, ..]
-                    if byte == escape && csv.is_none_or(|csv| *is_quoted && csv.escapes(next)) =>
-                {
-                    *at += 2
-                }
+                [] | [b'\r'] if !self.is_eof => return None,
+                [byte] if byte == escape && !self.is_eof => return None,
+                [] if self.searched == 0 || is_quoted => return None,
+                // The last line of the input needs no line ending.
+                [] => return Some(0),
+                [b'\r', b'\n', ..] if !is_quoted => return Some(2),
+                [b'\r' | b'\n', ..] if !is_quoted => return Some(1),
+                [byte, next, ..] if byte == escape && can_escape(next) => self.searched += 2,
                 [byte, ..] => {
-                    (*at, *is_quoted) =
-                        (*at + 1, *is_quoted != csv.is_some_and(|csv| byte == csv.quote))
+                    self.searched += 1;
+                    if csv.is_some_and(|csv| byte == csv.quote) {
+                        self.is_quoted = !is_quoted;
+                    }
                 }
             }
-        };
-        let mut line = self.buffer.split_to(std::mem::take(at)).freeze();
-        let ending = self.buffer.split_to(ending).freeze();
+        }
+    }
+
+    /// Takes the next complete line from the buffer, and returns it without its line ending.
+    fn line(&mut self, csv: Option<Quoting>) -> Result<Option<Bytes>> {
+        let Some(ending_length) = self.find_line_ending(csv) else { return Ok(None) };
+        let mut line = self.buffer.split_to(self.searched).freeze();
+        let ending = self.buffer.split_to(ending_length).freeze();
+        self.searched = 0;
         if !ending.is_empty()
             && *self.line_ending.get_or_insert_with(|| ending[..].to_vec().into()) != ending
         {
@@ -132,11 +146,12 @@ impl<'a> CopyReader<'a> {
         if self.lines == 0 && line.starts_with(BYTE_ORDER_MARK) {
             line.advance(BYTE_ORDER_MARK.len());
         }
-        (self.lines, self.has_end_marker) =
-            (self.lines + 1, line == b"\\."[..] || line.is_empty() && ending.is_empty());
-        Ok(Some(line).filter(|_| !self.has_end_marker))
+        self.lines += 1;
+        self.has_end_marker = line == b"\\."[..] || (line.is_empty() && ending.is_empty());
+        if self.has_end_marker { Ok(None) } else { Ok(Some(line)) }
     }
 
+    /// Takes the next complete row of the binary format from the buffer.
     fn tuple(&mut self) -> Result<Option<Values>> {
         if self.lines == 0 {
             if self.buffer.len() < SIGNATURE.len() {
@@ -151,15 +166,23 @@ impl<'a> CopyReader<'a> {
         let mut rest = &self.buffer[..];
         let Ok(count) = rest.try_get_i16() else { return Ok(None) };
         self.has_end_marker = count == -1;
-        let value = |_| match rest.try_get_i32().ok()? {
-            -1 => Some(None),
-            length => rest.split_off(..length.cast_unsigned() as usize).map(Some),
-        };
-        let Some(row) =
-            (0..count).map(value).collect::<Option<Vec<_>>>().filter(|_| !self.has_end_marker)
-        else {
+        if self.has_end_marker {
             return Ok(None);
-        };
+        }
+
+        // Nothing is copied or consumed until the whole row has arrived.
+        let mut row = Vec::new();
+        for _ in 0..count {
+            let Ok(length) = rest.try_get_i32() else { return Ok(None) };
+            if length == -1 {
+                row.push(None);
+                continue;
+            }
+            let Some(value) = rest.split_off(..length.cast_unsigned() as usize) else {
+                return Ok(None);
+            };
+            row.push(Some(value));
+        }
         let row = row.into_iter().map(|value| value.map(Bytes::copy_from_slice)).collect();
         let remaining = rest.len();
         self.buffer.advance(self.buffer.len() - remaining);
@@ -176,7 +199,9 @@ fn fields(mut line: &[u8], csv: Option<Quoting>, delimiter: u8, null: &[u8]) -> 
             Some(quoting) => csv_field(&mut line, delimiter, quoting),
             None => text_field(&mut line, delimiter),
         };
-        values.push((start[..start.len() - line.len()] != *null).then(|| value.into()));
+        // The NULL string is compared before decoding, so a quoted or escaped one is a value.
+        let raw = &start[..start.len() - line.len()];
+        values.push(if raw == null { None } else { Some(value.into()) });
         if line.split_off_first().is_none() {
             return values;
         }

@@ -28,7 +28,10 @@ pub struct Formats(pub Vec<bool>);
 impl Formats {
     #[must_use]
     pub fn is_binary(&self, index: usize) -> bool {
-        self.0.get(if self.0.len() == 1 { 0 } else { index }) == Some(&true)
+        match self.0.as_slice() {
+            [for_all] => *for_all,
+            flags => flags.get(index) == Some(&true),
+        }
     }
 
     #[must_use]
@@ -63,7 +66,9 @@ impl Style {
                 let element = types::element(ty)?;
                 let mut array = TextArray::parse(text, usize::MAX).ok()?;
                 for value in array.elements.iter_mut().flatten() {
-                    *value = self.apply(element, value).unwrap_or_else(|| value.clone());
+                    if let Some(styled) = self.apply(element, value) {
+                        *value = styled;
+                    }
                 }
                 Some(array.print())
             }
@@ -137,9 +142,13 @@ impl RowEncoder {
 /// Returns the most bytes that a text takes as a JSON string or an array's element.
 #[must_use]
 pub fn escaped_bytes(text: &[u8]) -> usize {
-    let extra =
-        |byte: &u8| if *byte < b' ' { 5 } else { usize::from(matches!(byte, b'"' | b'\\')) };
-    text.len() + text.iter().map(extra).sum::<usize>() + 3
+    let escaped_length = |byte: &u8| match byte {
+        ..b' ' => r"\u0000".len(),
+        b'"' | b'\\' => 2,
+        _ => 1,
+    };
+    // Two quotes and a comma surround the text.
+    text.iter().map(escaped_length).sum::<usize>() + 3
 }
 
 /// # Errors

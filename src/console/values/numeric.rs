@@ -16,6 +16,7 @@ pub fn to_binary(text: &str) -> Option<Vec<u8>> {
     }
     let (sign, text) = text.strip_prefix('-').map_or((0, text), |text| (NEGATIVE, text));
     let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
+    // Each digit holds four decimal digits, aligned at the decimal point.
     let zeros = |part: &str| &"000"[..part.len().wrapping_neg() % 4];
     let padded = [zeros(integer), integer, fraction, zeros(fraction)].concat();
     let digit = |four: &[u8]| {
@@ -23,6 +24,7 @@ pub fn to_binary(text: &str) -> Option<Vec<u8>> {
     };
     let digits: Vec<u16> = padded.as_bytes().chunks(4).map(digit).collect::<Option<_>>()?;
     let scale = u16::try_from(fraction.len()).ok().filter(|scale| *scale <= SCALE_MAX)?;
+    // The format omits leading and trailing zeros, so the number zero has no digits.
     let Some(first) = digits.iter().position(|digit| *digit != 0) else {
         return Some(words([0, 0, 0, scale]));
     };
@@ -44,16 +46,22 @@ pub fn to_text(bytes: &[u8]) -> Option<String> {
         return None;
     }
     let weight = i32::from(weight.cast_signed());
-    let four = |at: i32| {
-        format!("{:04}", usize::try_from(at).ok().and_then(|at| digits.get(at)).unwrap_or(&0))
+    // A position outside `digits` is an omitted zero.
+    let digit_text = |position: i32| {
+        let digit = usize::try_from(position).ok().and_then(|index| digits.get(index));
+        format!("{:04}", digit.unwrap_or(&0))
     };
-    let integer: String = (0..=weight).map(four).collect();
-    let integer =
-        Some(integer.trim_start_matches('0')).filter(|digits| !digits.is_empty()).unwrap_or("0");
-    let fraction: String =
-        (1..=i32::from(scale.div_ceil(4))).map(|after| four(weight + after)).collect();
-    let text =
-        format!("{integer}{}{}", if scale > 0 { "." } else { "" }, &fraction[..scale.into()]);
+    let integer: String = (0..=weight).map(digit_text).collect();
+    let integer = match integer.trim_start_matches('0') {
+        "" => "0",
+        significant => significant,
+    };
+    let last_position = weight + i32::from(scale.div_ceil(4));
+    let fraction: String = (weight + 1..=last_position).map(digit_text).collect();
+    let point = if scale > 0 { "." } else { "" };
+    let text = format!("{integer}{point}{}", &fraction[..scale.into()]);
+
+    // `numeric` has no negative zero.
     let is_negative = sign == NEGATIVE && text.contains(|digit| !matches!(digit, '0' | '.'));
     Some(if is_negative { format!("-{text}") } else { text })
 }

@@ -10,11 +10,13 @@ pub fn date_to_binary(text: &str) -> Option<Vec<u8>> {
 }
 
 pub fn date_to_text(bytes: &[u8]) -> Option<String> {
-    Some(calendar::print_date(match i32::from_be_bytes(bytes.try_into().ok()?) {
+    // The extreme values stand for `infinity` and `-infinity`.
+    let days = match i32::from_be_bytes(bytes.try_into().ok()?) {
         i32::MAX => i64::MAX,
         i32::MIN => i64::MIN,
         days => calendar::checked_date(days.into())?,
-    }))
+    };
+    Some(calendar::print_date(days))
 }
 
 pub fn time_to_binary(text: &str) -> Option<Vec<u8>> {
@@ -28,13 +30,8 @@ pub fn time_to_text(bytes: &[u8]) -> Option<String> {
 
 pub fn timetz_to_binary(text: &str) -> Option<Vec<u8>> {
     let (micros, east) = calendar::time(text).ok()?;
-    Some(
-        [
-            &micros.to_be_bytes()[..],
-            &i32::try_from(-east.unwrap_or(0) / SECOND).ok()?.to_be_bytes(),
-        ]
-        .concat(),
-    )
+    let seconds_west = i32::try_from(-east.unwrap_or(0) / SECOND).ok()?;
+    Some([&micros.to_be_bytes()[..], &seconds_west.to_be_bytes()].concat())
 }
 
 pub fn timetz_to_text(bytes: &[u8]) -> Option<String> {
@@ -56,12 +53,12 @@ pub fn timestamp_to_text(bytes: &[u8], utc_offset: Option<i64>) -> Option<String
 
 /// Formats a `timestamptz` in this time zone.
 pub fn in_zone(text: &str, zone: Zone) -> Option<String> {
-    let utc =
-        Some(calendar::timestamp(text, true).ok()?.0).filter(|moment| !is_infinite(*moment))?;
-    Some(calendar::print_timestamp(
-        utc,
-        Some(i64::from(zone.utc_offset(utc.div_euclid(SECOND))) * SECOND),
-    ))
+    let (utc, _) = calendar::timestamp(text, true).ok()?;
+    if is_infinite(utc) {
+        return None;
+    }
+    let seconds_east = zone.utc_offset(utc.div_euclid(SECOND));
+    Some(calendar::print_timestamp(utc, Some(i64::from(seconds_east) * SECOND)))
 }
 
 pub fn interval_to_binary(text: &str) -> Option<Vec<u8>> {

@@ -64,13 +64,27 @@ impl Zone {
             Self::Named(tz) => tz,
         };
         let (year, ..) = civil_from_days(seconds.div_euclid(86_400) + DAYS_TO_2000);
-        let first_day = |year| days(year, 1, 1);
-        let calendar = |year| (first_day(year) % 7, first_day(year + 1) - first_day(year));
-        let equivalent = (year >= LAST_YEARS.end)
-            .then(|| LAST_YEARS.into_iter().find(|other| calendar(*other) == calendar(year)));
-        let seconds =
-            seconds + (first_day(equivalent.flatten().unwrap_or(year)) - first_day(year)) * 86_400;
+        let shift_days = first_day(listed_year(year)) - first_day(year);
+        let seconds = seconds + shift_days * 86_400;
         let time = DateTime::from_timestamp(seconds + EPOCH, 0).unwrap_or_default();
         tz.offset_from_utc_datetime(&time.naive_utc()).fix().local_minus_utc()
     }
+}
+
+fn first_day(year: i64) -> i64 {
+    days(year, 1, 1)
+}
+
+/// Returns the year whose transitions apply to `year`. Beyond the end of the time zone data, this
+/// is a year of the same length that starts on the same weekday.
+fn listed_year(year: i64) -> i64 {
+    if year < LAST_YEARS.end {
+        return year;
+    }
+    let weekday = |year| first_day(year) % 7;
+    let length = |year| first_day(year + 1) - first_day(year);
+    LAST_YEARS
+        .into_iter()
+        .find(|&other| weekday(other) == weekday(year) && length(other) == length(year))
+        .unwrap_or(year)
 }

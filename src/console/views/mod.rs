@@ -110,12 +110,17 @@ fn commands(daemon: &Daemon) -> Vec<Values> {
 
 /// Lists the keys that are set, then the default of each other key that is not inside an array.
 fn config(daemon: &Daemon) -> Vec<Values> {
-    let set = daemon.keys.iter().map(|(key, value)| vec![cell(key), cell(value), flag(false)]);
-    let others = untorn_daemon::config::keys::KEYS.iter().filter(|key| {
+    let mut rows = Vec::new();
+    for (path, value) in &daemon.keys {
+        rows.push(vec![cell(path), cell(value), flag(false)]);
+    }
+    for key in untorn_daemon::config::keys::KEYS.iter() {
         let is_daemon_key = !key.path.contains("[]") && !key.path.starts_with("tablet.");
-        is_daemon_key
-            && !key.default.starts_with("required")
-            && !daemon.keys.iter().any(|(set, _)| set == key.path)
-    });
-    set.chain(others.map(|key| vec![cell(key.path), cell(key.default), flag(true)])).collect()
+        let has_default = !key.default.starts_with("required");
+        let is_set = daemon.keys.iter().any(|(path, _)| path == key.path);
+        if is_daemon_key && has_default && !is_set {
+            rows.push(vec![cell(key.path), cell(key.default), flag(true)]);
+        }
+    }
+    rows
 }

@@ -69,14 +69,15 @@ pub async fn tablets(daemon: &Daemon) -> Result<Vec<Values>> {
             (None, None) => "silent",
             (None, Some(_)) => "running",
         };
-        let numbers = stats.map(|stats| {
-            [stats.provisional_records, stats.provisional_bytes, stats.disk_bytes].map(cell)
-        });
-        [
-            [cell(name), cell(state), failure.and_then(|failure| cell(&failure.cause))],
-            numbers.unwrap_or_default(),
+        let stats = stats.as_ref();
+        vec![
+            cell(name),
+            cell(state),
+            failure.and_then(|failure| cell(&failure.cause)),
+            stats.and_then(|stats| cell(stats.provisional_records)),
+            stats.and_then(|stats| cell(stats.provisional_bytes)),
+            stats.and_then(|stats| cell(stats.disk_bytes)),
         ]
-        .concat()
     });
     Ok(rows.collect())
 }

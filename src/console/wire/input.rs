@@ -1,5 +1,6 @@
 //! Decodes a client's bytes into messages.
 
+use super::message_type;
 use crate::error::{Result, SqlError, SqlState};
 use crate::limits::{CONSOLE_BUFFER_BYTES, CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_STALL_TIMEOUT};
 use crate::values::utf8;
@@ -67,12 +68,13 @@ impl<R: AsyncRead + Unpin> Input<R> {
         self.fill(HEADER_BYTES).await?;
         let kind = self.buffer[0];
         let length = (&self.buffer[1..]).get_u32() as usize;
-        if !b"BCDEFHPQSXcdfp".contains(&kind) {
+        if !message_type::ALL.contains(&kind) {
             return Err(protocol_violation(format!("invalid frontend message type {kind}")));
         }
         if !(4..=LENGTH_MAX).contains(&length) {
             return Err(protocol_violation(format!("invalid message length {length}")));
         }
+        // A message's length does not include its type byte.
         if length > max_bytes {
             self.skip(length + 1).await?;
             let error = SqlError::new(
@@ -90,8 +92,10 @@ impl<R: AsyncRead + Unpin> Input<R> {
         // claims.
         self.buffer
             .reserve(self.buffer.len().clamp(CONSOLE_IDLE_BUFFER_BYTES, CONSOLE_BUFFER_BYTES));
-        self.is_closed =
-            self.is_closed || !matches!(self.io.read_buf(&mut self.buffer).await, Ok(1..));
+        if !self.is_closed {
+            let received = self.io.read_buf(&mut self.buffer).await;
+            self.is_closed = matches!(received, Ok(0) | Err(_));
+        }
     }
 
     async fn fill(&mut self, length: usize) -> Result {
@@ -120,11 +124,11 @@ impl<R: AsyncRead + Unpin> Input<R> {
 fn decode(mut frame: BytesMut) -> Result<PgWireFrontendMessage> {
     // pgwire would silently repair a string that is not UTF-8, and treat an unterminated string as
     // empty.
-    let (before, strings) = match frame[0] {
-        b'Q' | b'E' => (0, 1),
-        b'P' | b'B' => (0, 2),
-        b'C' | b'D' => (1, 1),
-        b'F' => {
+    let (prefix_bytes, strings) = match frame[0] {
+        message_type::QUERY | message_type::EXECUTE => (0, 1),
+        message_type::PARSE | message_type::BIND => (0, 2),
+        message_type::CLOSE | message_type::DESCRIBE => (1, 1),
+        message_type::FUNCTION_CALL => {
             return Err(SqlError::new(
                 SqlState::FEATURE_NOT_SUPPORTED,
                 "function calls are not supported",
@@ -133,18 +137,19 @@ fn decode(mut frame: BytesMut) -> Result<PgWireFrontendMessage> {
         }
         _ => (0, 0),
     };
-    let mut rest = frame.get(HEADER_BYTES + before..).unwrap_or_default();
+    let mut rest = frame.get(HEADER_BYTES + prefix_bytes..).unwrap_or_default();
     for _ in 0..strings {
         let end = memchr::memchr(0, rest)
             .ok_or_else(|| protocol_violation("invalid string in message"))?;
         utf8(&rest[..end])?;
         rest = &rest[end + 1..];
     }
-    if frame[0] == b'Q' && !rest.is_empty() {
+    if frame[0] == message_type::QUERY && !rest.is_empty() {
         return Err(protocol_violation("invalid message format"));
     }
     let mut context = DecodeContext::default();
-    (context.awaiting_frontend_ssl, context.awaiting_frontend_startup) = (false, false);
+    context.awaiting_frontend_ssl = false;
+    context.awaiting_frontend_startup = false;
     let message = PgWireFrontendMessage::decode(&mut frame, &context)
         .map_err(|error| protocol_violation(error.to_string()))?;
     message.ok_or_else(|| protocol_violation("invalid message format"))

@@ -3,6 +3,7 @@
 //! Sync nor sends results that precede an error.
 
 mod input;
+mod message_type;
 mod output;
 mod startup;
 
@@ -33,12 +34,8 @@ pub(super) async fn serve(
     logged_in: LoggedIn,
 ) {
     // Boxed, so that a session's future does not retain the space that the handshake needed.
-    if let Ok(Some(accepted)) = timeout(
-        CONSOLE_LOGIN_TIMEOUT,
-        Box::pin(startup::accept(&console.authenticator, tcp, address)),
-    )
-    .await
-    {
+    let handshake = Box::pin(startup::accept(&console.authenticator, tcp, address));
+    if let Ok(Some(accepted)) = timeout(CONSOLE_LOGIN_TIMEOUT, handshake).await {
         serve_connection(&console, accepted, logged_in).await;
     }
 }
@@ -61,8 +58,8 @@ async fn serve_connection(
 ) {
     let Accepted { connection, peer, packet, is_encrypted } = accepted;
     // libpq before version 17 sends cancel requests without TLS.
-    if let Some((pid, secret)) =
-        packet.as_ref().ok().and_then(|packet| startup::cancel_request(packet))
+    if let Ok(packet) = &packet
+        && let Some((pid, secret)) = startup::cancel_request(packet)
     {
         return console.sessions.cancel(pid, secret);
     }
@@ -78,12 +75,8 @@ async fn serve_connection(
             )
             .with_hint("Connect with sslmode=verify-full."));
         }
-        let session = timeout(
-            CONSOLE_LOGIN_TIMEOUT,
-            Box::pin(startup::log_in(console, (peer, packet), &mut input, &mut output)),
-        )
-        .await;
-        let session = session.map_err(|_| {
+        let login = Box::pin(startup::log_in(console, peer, packet, &mut input, &mut output));
+        let session = timeout(CONSOLE_LOGIN_TIMEOUT, login).await.map_err(|_| {
             SqlError::new(SqlState::QUERY_CANCELED, "canceling authentication due to timeout")
         })??;
         logged_in.notify_one();
@@ -123,8 +116,12 @@ impl MessageLoop {
                 reason = self.session.expiry() => return Err(reason),
                 frame = input.next(CONSOLE_MESSAGE_BYTES_MAX) => frame?,
             };
-            let Some(frame) = frame.filter(|(kind, _)| *kind != b'X') else { return Ok(()) };
-            if std::mem::take(&mut self.is_ready) {
+            let frame = match frame {
+                None | Some((message_type::TERMINATE, _)) => return Ok(()),
+                Some(frame) => frame,
+            };
+            if self.is_ready {
+                self.is_ready = false;
                 cancel.reset();
                 self.session.check_still_leader()?;
             }
@@ -142,8 +139,11 @@ impl MessageLoop {
         (kind, message): Frame,
         output: &mut Output<impl Writer>,
     ) -> Result {
+        if self.is_skipping && kind != message_type::SYNC {
+            return Ok(());
+        }
         // COPY messages may still be in flight after the COPY has failed.
-        if (self.is_skipping && kind != b'S') || b"cdf".contains(&kind) {
+        if message_type::is_copy(kind) {
             return Ok(());
         }
         let result = match message {
@@ -153,12 +153,12 @@ impl MessageLoop {
         if let Err(error) = &result {
             self.session.fail(error, output);
         }
-        self.is_ready = b"QSF".contains(&kind);
+        self.is_ready = message_type::ends_request(kind);
         self.is_skipping = result.is_err() && !self.is_ready;
         if self.is_ready {
             self.session.ready(output);
         }
-        if self.is_ready || self.is_skipping || kind == b'H' || output.is_full() {
+        if self.is_ready || self.is_skipping || kind == message_type::FLUSH || output.is_full() {
             output.flush().await?;
             output.shrink_buffer();
         }
@@ -178,10 +178,11 @@ impl MessageLoop {
                 self::describe(session, describe.target_type, named(&describe.name), output)?
             }
             Message::Execute(execute) => {
-                let rows = u64::try_from(execute.max_rows)
-                    .ok()
-                    .filter(|rows| *rows > 0)
-                    .unwrap_or(u64::MAX);
+                // The protocol uses zero for "no limit".
+                let rows = match u64::try_from(execute.max_rows) {
+                    Ok(0) | Err(_) => u64::MAX,
+                    Ok(rows) => rows,
+                };
                 session
                     .execute(named(&execute.name), Demand { rows, with_fields: false }, output)
                     .await?;
@@ -228,7 +229,10 @@ async fn listen(
             continue;
         }
         match input.next(CONSOLE_MESSAGE_BYTES_MAX).await {
-            Ok(Some(frame)) => drop(reply.send(frame)),
+            Ok(Some(frame)) => {
+                // The `COPY` may have stopped waiting in the meantime.
+                let _ = reply.send(frame);
+            }
             Ok(None) => {}
             Err(error) => return error,
         }
@@ -240,9 +244,11 @@ fn named(name: &Option<String>) -> &str {
 }
 
 fn bind(session: &mut Session, bind: Bind, output: &mut Output<impl Writer>) -> Result {
-    let parameters = (bind.parameters, formats(&bind.parameter_format_codes)?);
-    let names = (named(&bind.portal_name), named(&bind.statement_name));
-    session.bind(names, parameters, formats(&bind.result_column_format_codes)?, output)?;
+    let parameter_formats = formats(&bind.parameter_format_codes)?;
+    let result_formats = formats(&bind.result_column_format_codes)?;
+    let portal = named(&bind.portal_name);
+    let statement = named(&bind.statement_name);
+    session.bind(portal, statement, bind.parameters, &parameter_formats, result_formats, output)?;
     output.put(&BindComplete::new());
     Ok(())
 }

@@ -82,14 +82,25 @@ impl<W: Writer> Output<W> {
         }
     }
 
+    /// Asks the message loop, which owns the input, for the client's next message.
+    async fn request_frame(&mut self) -> Option<Frame> {
+        let (reply, frame) = oneshot::channel();
+        self.frame_requests.as_ref()?.try_send(reply).ok()?;
+        timeout(CONSOLE_STALL_TIMEOUT, frame).await.ok()?.ok()
+    }
+
     /// Writes a DataRow directly into the buffer; pgwire's message type would copy each row a
     /// second time.
     fn row(&mut self, values: &[Option<Bytes>]) {
         let bytes: usize =
             values.iter().map(|value| 4 + value.as_ref().map_or(0, |value| value.len())).sum();
-        self.is_broken |= i32::try_from(6 + bytes).is_err();
+        // The message's length includes its own 4 bytes, and 2 for the number of columns.
+        let length = 4 + 2 + bytes;
+        if i32::try_from(length).is_err() {
+            self.is_broken = true;
+        }
         self.buffer.put_u8(MESSAGE_TYPE_BYTE_DATA_ROW);
-        self.buffer.put_u32(6_u32.wrapping_add(bytes as u32));
+        self.buffer.put_u32(length as u32);
         copy::tuple(values, &mut self.buffer);
     }
 }
@@ -145,13 +156,13 @@ impl<W: Writer> Client for Output<W> {
 
     async fn flush(&mut self) -> Result {
         while !self.is_broken && !self.buffer.is_empty() {
-            self.is_broken = !matches!(
-                timeout(CONSOLE_STALL_TIMEOUT, self.io.write_buf(&mut self.buffer)).await,
-                Ok(Ok(1..))
-            );
+            let written = timeout(CONSOLE_STALL_TIMEOUT, self.io.write_buf(&mut self.buffer)).await;
+            self.is_broken = !matches!(written, Ok(Ok(1..)));
         }
-        self.is_broken = self.is_broken
-            || !matches!(timeout(CONSOLE_STALL_TIMEOUT, self.io.flush()).await, Ok(Ok(())));
+        if !self.is_broken {
+            let flushed = timeout(CONSOLE_STALL_TIMEOUT, self.io.flush()).await;
+            self.is_broken = !matches!(flushed, Ok(Ok(())));
+        }
         if self.is_broken {
             Err(SqlError::new(SqlState::CONNECTION_FAILURE, "could not send data to client"))
         } else {
@@ -162,9 +173,7 @@ impl<W: Writer> Client for Output<W> {
     async fn copy_data(&mut self) -> Result<Option<Bytes>> {
         self.flush().await?;
         loop {
-            let (reply, next) = oneshot::channel();
-            drop(self.frame_requests.as_ref().map(|requests| requests.try_send(reply)));
-            let next = timeout(CONSOLE_STALL_TIMEOUT, next).await.ok().and_then(Result::ok);
+            let next = self.request_frame().await;
             let (_, message) = next.ok_or_else(|| {
                 SqlError::new(
                     SqlState::CONNECTION_FAILURE,

@@ -51,6 +51,7 @@ pub async fn packet(io: &mut (impl AsyncRead + Unpin)) -> Result<BytesMut> {
     Ok(packet)
 }
 
+/// Negotiates encryption. A client either requests TLS first, or starts the handshake directly.
 pub async fn accept(
     authenticator: &Authenticator,
     mut tcp: TcpStream,
@@ -62,14 +63,14 @@ pub async fn accept(
     let mut requests = 0;
     while !wants_tls {
         let packet = packet(&mut tcp).await;
-        let is = |request: fn(&[u8]) -> bool| {
-            requests < 2 && packet.as_ref().is_ok_and(|packet| request(packet))
-        };
-        if !is(SslRequest::is_ssl_request_packet) && !is(GssEncRequest::is_gss_enc_request_packet) {
+        let requests_tls = packet.as_deref().is_ok_and(SslRequest::is_ssl_request_packet);
+        let requests_gss = packet.as_deref().is_ok_and(GssEncRequest::is_gss_enc_request_packet);
+        let is_negotiating = requests < 2 && (requests_tls || requests_gss);
+        if !is_negotiating {
             let (connection, peer) = authenticator.accept_plain(tcp, address);
             return Some(Accepted { connection, peer, packet, is_encrypted: false });
         }
-        wants_tls = is(SslRequest::is_ssl_request_packet) && authenticator.has_tls();
+        wants_tls = requests_tls && authenticator.has_tls();
         tcp.write_all(if wants_tls { b"S" } else { b"N" }).await.ok()?;
         requests += 1;
     }
@@ -79,17 +80,26 @@ pub async fn accept(
 
 /// If the packet is a cancel request, returns the target session's process ID and secret key.
 pub fn cancel_request(mut packet: &[u8]) -> Option<(i32, i32)> {
-    (packet.len() == 16 && packet.get_i64() as i32 == CANCEL)
-        .then(|| (packet.get_i32(), packet.get_i32()))
+    if packet.len() != 16 {
+        return None;
+    }
+    let _length = packet.get_i32();
+    let code = packet.get_i32();
+    let pid = packet.get_i32();
+    let secret = packet.get_i32();
+    (code == CANCEL).then_some((pid, secret))
 }
 
+/// Handles the startup packet: authenticates the client, opens its session and sends ReadyForQuery.
 pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
     console: &Arc<Console>,
-    (mut peer, packet): (Peer, BytesMut),
+    mut peer: Peer,
+    packet: BytesMut,
     input: &mut Input<R>,
     output: &mut Output<W>,
 ) -> Result<Session> {
     let mut startup = startup(packet)?;
+    // The console speaks protocol 3.0 without extensions, and says so to a client that wants more.
     let extensions: Vec<_> = startup
         .parameters
         .extract_if(.., |name, _| name.starts_with("_pq_."))
@@ -122,12 +132,15 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
     output.put(&Authentication::Ok);
     let (mut session, warnings) =
         Session::open(console, Login { peer, user, database }, &settings)?;
-    warnings.iter().for_each(|warning| output.push(Reply::Notice("WARNING", warning)));
+    for warning in &warnings {
+        output.push(Reply::Notice("WARNING", warning));
+    }
     session.report_settings(output);
     let (pid, secret) = session.cancel_key();
     output.put(&BackendKeyData::new(pid, SecretKey::I32(secret)));
     session.ready(output);
-    output.flush().await.map(|()| session)
+    output.flush().await?;
+    Ok(session)
 }
 
 fn startup(mut packet: BytesMut) -> Result<Startup> {
@@ -138,12 +151,14 @@ fn startup(mut packet: BytesMut) -> Result<Startup> {
             format!("unsupported frontend protocol {major}: the server supports 3"),
         ));
     }
-    packet[8..].split(|byte| *byte == 0).try_for_each(|text| utf8(text).map(drop))?;
+    for text in packet[8..].split(|byte| *byte == 0) {
+        utf8(text)?;
+    }
     let is_terminated = packet.ends_with(&[0]);
-    let startup = Startup::decode(&mut packet, &DecodeContext::default()).ok().flatten();
-    startup
-        .filter(|_| is_terminated)
-        .ok_or_else(|| protocol_violation("invalid startup packet layout"))
+    match Startup::decode(&mut packet, &DecodeContext::default()) {
+        Ok(Some(startup)) if is_terminated => Ok(startup),
+        _ => Err(protocol_violation("invalid startup packet layout")),
+    }
 }
 
 /// Parses the settings in `-c name=value --name=value`. A backslash escapes a space.
@@ -159,20 +174,20 @@ fn options(text: &str) -> Result<Vec<(String, String)>> {
             _ => words.push(std::mem::take(&mut word)),
         }
     }
-    let setting = |word: &String| {
-        let assignment = word
-            .strip_prefix("-c")
-            .or_else(|| word.strip_prefix("--"))
-            .and_then(|rest| rest.split_once('='));
-        let invalid = || {
-            SqlError::new(SqlState::SYNTAX_ERROR, format!("invalid option {word}"))
-                .with_hint("Use -c name=value.")
-        };
-        assignment
-            .map(|(name, value)| (name.replace('-', "_"), value.to_owned()))
-            .ok_or_else(invalid)
+    if !word.is_empty() {
+        words.push(word);
+    }
+    words.iter().map(|word| parse_option(word)).collect()
+}
+
+/// Parses `-cname=value` or `--name=value`.
+fn parse_option(word: &str) -> Result<(String, String)> {
+    let assignment = word.strip_prefix("-c").or_else(|| word.strip_prefix("--"));
+    let Some((name, value)) = assignment.and_then(|text| text.split_once('=')) else {
+        return Err(SqlError::new(SqlState::SYNTAX_ERROR, format!("invalid option {word}"))
+            .with_hint("Use -c name=value."));
     };
-    words.iter().chain(Some(&word).filter(|word| !word.is_empty())).map(setting).collect()
+    Ok((name.replace('-', "_"), value.to_owned()))
 }
 
 /// Runs the SCRAM exchange, and returns whether the client knows the password.
@@ -202,8 +217,9 @@ async fn scram<R: AsyncRead + Unpin, W: Writer>(
     output.put(&Authentication::SASLContinue(challenge.into()));
     let proof =
         read_password_message(input, output).await?.into_sasl_response().map_err(malformed)?;
-    let signature = waiting.on_client_final_message(&proof.data);
-    Ok(signature.map(|signature| output.put(&Authentication::SASLFinal(signature.into()))).is_ok())
+    let Ok(signature) = waiting.on_client_final_message(&proof.data) else { return Ok(false) };
+    output.put(&Authentication::SASLFinal(signature.into()));
+    Ok(true)
 }
 
 async fn read_password_message<R: AsyncRead + Unpin, W: Writer>(

@@ -64,18 +64,12 @@ const MIXED: [[Merged; 8]; 5] = [
     [SINGLE,    NO_SECOND, NO_SECOND, NO_SECOND, NO_SECOND, NO_SECOND, NO_SECOND, NO_BLOCK],
 ];
 
-/// The combinations that [`Rule::Strict`] rejects in addition.
-const STRICT: [(Operation, Kind, Refusal); 2] = [
-    (Operation::Reads, Kind::Write, Refusal::WriteAfterRead),
-    (Operation::Writes, Kind::Read, Refusal::ReadAfterWrite),
-];
-
+/// Returns what a transaction will have done after a statement of this kind, or why the statement
+/// cannot join it.
 pub(super) fn merge(rule: Rule, operation: Operation, kind: Kind) -> Merged {
-    match STRICT
-        .iter()
-        .find(|(before, next, _)| rule == Rule::Strict && (*before, *next) == (operation, kind))
-    {
-        Some((.., refusal)) => Err(*refusal),
-        None => MIXED[operation as usize][kind as usize],
+    match (rule, operation, kind) {
+        (Rule::Strict, Operation::Reads, Kind::Write) => Err(Refusal::WriteAfterRead),
+        (Rule::Strict, Operation::Writes, Kind::Read) => Err(Refusal::ReadAfterWrite),
+        _ => MIXED[operation as usize][kind as usize],
     }
 }

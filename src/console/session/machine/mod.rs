@@ -107,6 +107,7 @@ pub struct Step {
     pub warning: Option<Warning>,
 }
 
+/// Returns the state after an event, and what the session must do about the event.
 #[must_use]
 pub fn step(state: State, event: Event) -> Step {
     use Status::{Default, Failed, InTransaction, InTransactionImplicit, Started};
@@ -125,6 +126,7 @@ pub fn step(state: State, event: Event) -> Step {
         (Default | InTransaction | Failed, Event::End) => stay(Effect::Nothing),
         (Default, _) => stay(Effect::Refuse(Refusal::NotStarted)),
 
+        // As in PostgreSQL, a failed transaction can only be rolled back, even by `COMMIT`.
         (Failed, Event::Commit | Event::Rollback) | (InTransaction, Event::Rollback) => {
             reset(Default, Effect::RollBack)
         }
@@ -181,8 +183,6 @@ fn statement(
     }
     let operation = merge::merge(rule, state.operation, kind)?;
     let has_queried = state.has_queried || !matches!(kind, Kind::Handle | Kind::Setting);
-    Ok((
-        State { operation, has_queried, ..state },
-        if kind == Kind::Single { Effect::Defer } else { Effect::Run },
-    ))
+    let effect = if kind == Kind::Single { Effect::Defer } else { Effect::Run };
+    Ok((State { operation, has_queried, ..state }, effect))
 }
