@@ -53,6 +53,7 @@ impl Engine for BasicEngine {
     }
 }
 
+/// Parses `SELECT * FROM untorn.view`, or a `SELECT` of constants.
 fn select(statement: &str, context: &dyn Context) -> Result<(Vec<Field>, Source)> {
     let mut parser = Parser::new(statement, 0)?;
     parser.expect("select")?;
@@ -69,29 +70,37 @@ fn select(statement: &str, context: &dyn Context) -> Result<(Vec<Field>, Source)
             parser.separated(",", |parser| constant(parser, context))?.into_iter().unzip();
         (fields, Source::Constants(values))
     };
-    parser.end().map(|()| selected)
+    parser.end()?;
+    Ok(selected)
 }
 
 fn constant(parser: &mut Parser<'_>, context: &dyn Context) -> Result<(Field, String)> {
     parser.eat("pg_catalog .");
-    let (name, ty, value) =
-        match parser.eat_any(&["version ( )", "current_database ( )", "current_user"]) {
-            Some("version ( )") => ("version", Type::TEXT, format!("PostgreSQL {SERVER_VERSION}")),
-            Some("current_database ( )") => {
-                ("current_database", Type::NAME, context.database_name())
-            }
-            Some(name) => (name, Type::NAME, context.user()),
-            None => match parser.take(&[Class::Text]) {
-                Ok(text) => ("?column?", Type::TEXT, text),
-                Err(error) => (
-                    "?column?",
-                    Type::INT4,
-                    parser.take(&[Class::Number])?.parse::<i32>().or(Err(error))?.to_string(),
-                ),
-            },
-        };
-    let name = if parser.eat("as") { parser.label()? } else { name.into() };
-    Ok((field(&name, &ty), value))
+    let (mut column, value) = if parser.eat("version ( )") {
+        (field("version", &Type::TEXT), format!("PostgreSQL {SERVER_VERSION}"))
+    } else if parser.eat("current_database ( )") {
+        (field("current_database", &Type::NAME), context.database_name())
+    } else if parser.eat("current_user") {
+        (field("current_user", &Type::NAME), context.user())
+    } else {
+        let (ty, value) = literal(parser)?;
+        (field("?column?", &ty), value)
+    };
+    if parser.eat("as") {
+        column.name = parser.label()?;
+    }
+    Ok((column, value))
+}
+
+/// Parses a string or an integer, and returns its type and value.
+fn literal(parser: &mut Parser<'_>) -> Result<(Type, String)> {
+    match parser.take(&[Class::Text]) {
+        Ok(text) => Ok((Type::TEXT, text)),
+        Err(error) => {
+            let number: i32 = parser.take(&[Class::Number])?.parse().map_err(|_| error)?;
+            Ok((Type::INT4, number.to_string()))
+        }
+    }
 }
 
 #[async_trait]

@@ -33,7 +33,8 @@ impl SqlError {
         Self { code, message, detail: None, hint: None, position: None, is_stale: false }
     }
 
-    /// `kind` is PostgreSQL's word for the object, such as `relation`.
+    /// Returns the error for an object that does not exist. `kind` is PostgreSQL's word for it,
+    /// such as `relation`.
     #[must_use]
     pub fn missing(code: SqlState, kind: &str, name: impl std::fmt::Display) -> Self {
         Self::new(code, format!("{kind} \"{name}\" does not exist"))

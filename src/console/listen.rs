@@ -73,6 +73,7 @@ impl Console {
                 },
             }
         }
+
         drop(listener);
         let all_closed = async { while connections.join_next().await.is_some() {} };
         let _ = timeout(CONSOLE_DRAIN_TIMEOUT, all_closed).await;

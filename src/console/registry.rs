@@ -41,11 +41,13 @@ impl Registry {
             return Err(SqlError::new(SqlState::TOO_MANY_CONNECTIONS, message)
                 .with_hint("Close unused sessions, or use a connection pool."));
         }
+
         // Process IDs are positive, and wrap around to 1.
         let mut pid = sessions.last_pid % i32::MAX + 1;
         while sessions.by_pid.contains_key(&pid) {
             pid = pid % i32::MAX + 1;
         }
+
         let registration = Registration {
             pid,
             secret: super::random(),

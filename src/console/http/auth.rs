@@ -55,6 +55,7 @@ impl Caller {
                 "cross-origin requests to the console are not allowed",
             ));
         }
+
         let is_localhost = |host: &str| {
             host.parse::<Authority>()
                 .is_ok_and(|host| is_loopback(host.host().trim_matches(['[', ']'])))

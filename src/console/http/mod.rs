@@ -1,4 +1,5 @@
-//! `POST /sql` and the WebSocket at `/ws`.
+//! The console's HTTP server, with the routes `POST /sql` and `/ws` (a WebSocket). Both run their
+//! statements in the same kind of session as the PostgreSQL wire protocol, and answer in JSON.
 
 mod auth;
 mod json;
@@ -36,6 +37,7 @@ pub(super) async fn serve(
         Some(authenticator.accept_plain(tcp, address))
     };
     let Some((connection, peer)) = accepted else { return };
+
     let (alive, mut all_finished) = mpsc::channel(1);
     let stopping = console.stopping.clone();
     let routes = Router::new()
@@ -43,6 +45,7 @@ pub(super) async fn serve(
         .route("/ws", get(socket::upgrade))
         .layer(DefaultBodyLimit::max(CONSOLE_MESSAGE_BYTES_MAX))
         .with_state(Caller { console, peer, is_loopback, logged_in, _alive: alive });
+
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(CONSOLE_LOGIN_TIMEOUT)
@@ -51,11 +54,14 @@ pub(super) async fn serve(
         http.serve_connection(TokioIo::new(connection), TowerToHyperService::new(routes))
             .with_upgrades(),
     );
+
+    // When the daemon stops, the request in progress still gets its response.
     if stopping.run_until_cancelled(served.as_mut()).await.is_none() {
         served.as_mut().graceful_shutdown();
         let _ = served.as_mut().await;
     }
     drop(served);
+
     // A WebSocket, or a commit whose client has disconnected, continues in a separate task, and
     // still counts as this connection.
     all_finished.recv().await;

@@ -42,6 +42,7 @@ async fn read(body: Body, reserved: &mut Reserved) -> Result<Vec<u8>> {
 async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<Bytes> {
     caller.reject_cross_site(&headers)?;
     let login = caller.log_in(auth::credentials(&headers)).await?;
+
     let mut reserved = Reserved::new(&caller.console.engine);
     let body = timeout(CONSOLE_STALL_TIMEOUT, read(body, &mut reserved))
         .await
@@ -50,6 +51,7 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<Bytes>
     if !request.has_statements() {
         return Err(malformed("\"query\" or \"queries\" is missing"));
     }
+
     let (mut session, warnings) = Session::open(&caller.console, login, &request.settings())?;
     if let Some(unknown_setting) = warnings.into_iter().next() {
         return Err(unknown_setting);
@@ -67,6 +69,7 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<Bytes>
             never = async { sender.closed().await; cancel.abandon().await } => match never {},
         }
         drop(session);
+
         results.close();
         let _ = sender.send(Bytes::from_owner(results));
     });

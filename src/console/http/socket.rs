@@ -69,6 +69,7 @@ async fn run_session(
         .await
         .map_err(|_| malformed("timed out waiting for the first message"))?;
     let Some(first) = first.transpose()? else { return Ok(()) };
+
     // A user in the first message takes precedence over the `Authorization` header.
     let credentials = match first.user.clone() {
         Some(user) => {
@@ -82,6 +83,7 @@ async fn run_session(
         return Err(unknown_setting);
     }
     session.report_settings(output);
+
     let cancel = session.cancel_handle();
     let mut request = Ok(first);
     loop {
@@ -95,6 +97,7 @@ async fn run_session(
         }
         session.ready(output);
         output.flush().await?;
+
         request = tokio::select! {
             biased;
             reason = session.expiry() => return Err(reason),
@@ -108,32 +111,39 @@ async fn run_session(
     }
 }
 
+struct Received {
+    /// The size of the WebSocket message.
+    bytes: usize,
+    request: Result<Request>,
+}
+
 struct Input {
     stream: SplitStream<WebSocket>,
-    /// Requests that arrived while another was running, each with its size in bytes. Anything
-    /// beyond one buffer's worth stays in the kernel's socket buffer.
-    queued: VecDeque<(usize, Result<Request>)>,
+    /// Requests that arrived while another was running. Anything beyond one buffer's worth stays
+    /// in the kernel's socket buffer.
+    queued: VecDeque<Received>,
     engine: Arc<dyn Engine>,
 }
 
 impl Input {
     /// Reads the next request from the socket. Returns `None` if the client has disconnected.
-    async fn read(&mut self) -> Option<(usize, Result<Request>)> {
+    async fn read(&mut self) -> Option<Received> {
         loop {
             let bytes = match self.stream.next().await? {
                 Ok(Message::Ping(_) | Message::Pong(_)) => continue,
                 Ok(Message::Close(_)) => return None,
                 Ok(message) => message.into_data(),
-                Err(error) => return Some((0, Err(malformed(error)))),
+                Err(error) => return Some(Received { bytes: 0, request: Err(malformed(error)) }),
             };
             let mut reserved = Reserved::new(&self.engine);
             let request = reserved.add_request(&bytes).and_then(|()| Request::parse(&bytes));
-            return Some((bytes.len(), request.map(|it| it.holding(reserved))));
+            let request = request.map(|request| request.holding(reserved));
+            return Some(Received { bytes: bytes.len(), request });
         }
     }
 
     async fn next(&mut self) -> Option<Result<Request>> {
-        let (_, request) = match self.queued.pop_front() {
+        let Received { request, .. } = match self.queued.pop_front() {
             Some(queued) => queued,
             None => self.read().await?,
         };
@@ -157,14 +167,14 @@ impl Input {
     }
 
     fn queued_bytes(&self) -> usize {
-        self.queued.iter().map(|entry @ (bytes, _)| bytes + size_of_val(entry)).sum()
+        self.queued.iter().map(|received| received.bytes + size_of::<Received>()).sum()
     }
 
     /// Reads ahead while a request runs, to notice a cancel request or a disconnect.
     async fn watch(&mut self, cancel: &Cancel) -> Infallible {
         while self.queued_bytes() < CONSOLE_BUFFER_BYTES {
             match self.read().await {
-                Some((_, Ok(request))) if request.cancel => cancel.request(),
+                Some(Received { request: Ok(request), .. }) if request.cancel => cancel.request(),
                 Some(queued) => self.queued.push_back(queued),
                 None => return cancel.abandon().await,
             }

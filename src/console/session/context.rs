@@ -4,7 +4,7 @@ use crate::Console;
 use crate::database::{Database, Transaction};
 use crate::engine::{Context, View};
 use crate::error::{Result, SqlError, SqlState};
-use crate::settings::{Changes, Settings};
+use crate::settings::{Changes, Scope, Settings};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -71,12 +71,13 @@ impl Shared {
         &self,
         name: &str,
         value: Option<&str>,
-        is_local: bool,
+        scope: Scope,
         has_queried: bool,
     ) -> Result {
         let has_read = self.has_transaction();
         let mut settings = self.settings.lock();
         let (name, value) = settings.validate(name, value)?;
+
         let too_late = match name.as_str() {
             "read_point" if has_read => Some((
                 SqlState::ACTIVE_SQL_TRANSACTION,
@@ -96,7 +97,8 @@ impl Shared {
         if is_change && let Some((code, message)) = too_late {
             return Err(SqlError::new(code, message).with_hint("End the transaction first."));
         }
-        settings.put((name, value), is_local);
+
+        settings.put(name, value, scope);
         Ok(())
     }
 
@@ -108,7 +110,7 @@ impl Shared {
         let read_point = settings.get("read_point").to_owned();
         settings.roll_back_to(changes);
         if has_read && settings.get("read_point") != read_point {
-            settings.put(("read_point".into(), read_point), true);
+            settings.put("read_point".into(), read_point, Scope::Local);
         }
     }
 
@@ -150,7 +152,10 @@ impl Context for Shared {
     }
 
     fn set(&self, name: &str, value: &str, is_local: bool) -> Result {
-        self.assign(name, Some(value), is_local, true)
+        let scope = if is_local { Scope::Local } else { Scope::Session };
+        // `set_config` is itself called by a query.
+        let has_queried = true;
+        self.assign(name, Some(value), scope, has_queried)
     }
 
     fn started_at_micros(&self) -> u64 {

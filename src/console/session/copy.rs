@@ -63,6 +63,7 @@ impl Session {
         let is_binary = *format == CopyFormat::Binary;
         let encoder = self.row_encoder(fields, &Formats(vec![is_binary]))?;
         let mut rows = self.open_rows(inner, parameters, client).await?;
+
         client.push(Reply::CopyOut { columns: fields.len(), is_binary });
         let mut writer = CopyWriter::new(format);
         if let Some(header) = writer.header(fields) {
@@ -92,11 +93,13 @@ impl Session {
         let is_binary = copy.format == CopyFormat::Binary;
         let head =
             format!("INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE", copy.table, columns.join(", "));
+
         // Insert zero rows first, so that a table that rejects writes fails before the client sends
         // data.
         let text = format!("{head} {} LIMIT 0", copy.columns.text);
         let empty_insert = self.prepare(&Query { text, offset: None }, &[]).await?;
         self.interrupts.run(empty_insert.execute(&[], &self.context())).await?;
+
         let formats = Formats(vec![is_binary]);
         let mut batch = Batch {
             head,
@@ -109,6 +112,7 @@ impl Session {
         };
         let mut reader = CopyReader::new(&copy.format, width);
         let mut has_ended = false;
+
         client.push(Reply::CopyIn { columns: width, is_binary });
         while !has_ended {
             let data = self.interrupts.run(client.copy_data()).await?;

@@ -53,6 +53,7 @@ impl Session {
             cursor.progress =
                 Progress::Open(self.open_rows(&cursor.analysis, &cursor.parameters, client).await?);
         }
+
         let (Progress::Open(rows), Some(fields)) = (&mut cursor.progress, &cursor.analysis.fields)
         else {
             return Err(SqlError::new(
@@ -67,10 +68,12 @@ impl Session {
             )
             .with_hint("FETCH 0 would fetch the current row again."));
         }
+
         let encoder = self.row_encoder(fields, formats)?;
         if demand.with_fields && !fetch.is_move {
             client.push(Reply::Fields(fields, formats));
         }
+
         let sink = if fetch.is_move { Sink::Discard } else { Sink::Rows(&encoder) };
         let wait = fetch
             .timeout
@@ -79,6 +82,7 @@ impl Session {
         let limit = SendLimit { count: max_rows.min(*remaining), wait };
         let sent = rows.send(limit, sink, &self.interrupts, client).await?;
         self.portals.insert(fetch.cursor.clone(), cursor);
+
         // If the client's row limit ended the `FETCH`, its next Execute message resumes it.
         if sent == max_rows {
             *remaining -= sent;

@@ -87,6 +87,7 @@ impl Session {
             let tag = self.run(&mut portal, demand, client).await?;
             client.push(tag.as_deref().map_or(Reply::Suspended, Reply::Complete));
         }
+
         // A portal ends with its transaction.
         if self.state.status != Status::Default {
             if !matches!(portal.progress, Progress::Bound) {
@@ -141,6 +142,7 @@ pub(super) fn to_text_format(
         );
         return Err(SqlError::new(SqlState::PROTOCOL_VIOLATION, message));
     }
+
     let mut bytes = 0;
     for (index, (value, oid)) in values.iter_mut().zip(types).enumerate() {
         let Some(value) = value else { continue };

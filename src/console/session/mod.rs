@@ -80,6 +80,7 @@ impl Session {
     ) -> Result<(Self, Vec<SqlError>)> {
         let registration = console.sessions.register()?;
         let shared = Arc::new(Shared::new(Arc::clone(console), login, registration.pid));
+
         let mut unknown = Vec::new();
         for (name, value) in settings {
             match shared.lock_settings().set_initial(name, value) {
@@ -89,6 +90,7 @@ impl Session {
                 result => result?,
             }
         }
+
         let interrupts = Interrupts {
             cancel: Arc::clone(&registration.cancel),
             stopping: console.stopping.child_token(),
@@ -139,6 +141,7 @@ impl Session {
                 "idle-in-transaction",
             )
         };
+
         let deadline = self.deadline(setting);
         let stopping = self.interrupts.stopping.clone();
         async move {
@@ -185,6 +188,7 @@ impl Session {
         if count > 1 {
             self.check_syntax(&statements).await?;
         }
+
         let arrival = if count == 1 { Arrival::Alone } else { Arrival::WithOthers };
         for (index, statement) in statements.into_iter().enumerate() {
             self.start(arrival, client)?;
@@ -274,6 +278,7 @@ impl Session {
         if let Some(warning) = step.warning {
             self.notify("WARNING", &warning.into(), client);
         }
+
         match step.effect {
             Effect::Refuse(refusal) => return Err(refusal.into()),
             Effect::Open => self.shared.record_start_time(),

@@ -35,12 +35,21 @@ pub(super) enum Progress {
 impl Portal {
     /// Creates a portal. For an `EXECUTE`, the portal runs the prepared statement that it names.
     pub fn new(analysis: Arc<Analysis>, parameters: Values, formats: Formats) -> Result<Self> {
-        let (Statement::Execute { name, arguments }, Subject::Inner(inner)) =
-            (&analysis.statement, &analysis.subject)
-        else {
-            let progress = Progress::Bound;
-            return Ok(Self { analysis, parameters, formats, progress, sequence: 0 });
-        };
+        if let Statement::Execute { name, arguments } = &analysis.statement
+            && let Subject::Inner(inner) = &analysis.subject
+        {
+            return Self::for_execute(name, inner, arguments, formats);
+        }
+        Ok(Self { analysis, parameters, formats, progress: Progress::Bound, sequence: 0 })
+    }
+
+    /// Binds the arguments of an `EXECUTE` to the prepared statement `inner`.
+    fn for_execute(
+        name: &str,
+        inner: &Arc<Analysis>,
+        arguments: &[Option<String>],
+        formats: Formats,
+    ) -> Result<Self> {
         if arguments.len() != inner.parameters.len() {
             let given = arguments.len();
             let needed = inner.parameters.len();
@@ -79,6 +88,7 @@ impl Session {
         self.statements.get(name).cloned().ok_or_else(missing)
     }
 
+    /// Stores a prepared statement. Only the unnamed one may be replaced.
     pub(super) fn store_statement(&mut self, name: &str, analysis: Arc<Analysis>) -> Result {
         if !name.is_empty() {
             if self.statements.contains_key(name) {
@@ -109,6 +119,7 @@ impl Session {
         })
     }
 
+    /// Stores a portal. Only the unnamed one may be replaced.
     pub(super) fn store_portal(&mut self, name: &str, portal: Portal) -> Result {
         if !name.is_empty() {
             if self.portals.contains_key(name) {

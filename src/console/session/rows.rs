@@ -100,6 +100,7 @@ impl Rows {
                 self.is_consistent = batch.is_consistent;
                 continue;
             };
+
             match &mut sink {
                 Sink::Rows(encoder) => {
                     encoder.encode(&mut row)?;
@@ -135,6 +136,7 @@ impl Rows {
         if !self.is_streaming {
             return interrupts.run(self.batches.try_next()).await;
         }
+
         let deadline = match wait {
             // A `FETCH` ends only between transactions, and never in the middle of the initial
             // snapshot.
@@ -142,6 +144,7 @@ impl Rows {
             Wait::UntilFirstRow if self.is_consistent && has_sent => Some(Instant::now()),
             _ => None,
         };
+
         // A batch that is already available is returned even after the deadline.
         let poll_once = async { Ok(self.batches.try_next().now_or_never()) };
         if let Some(batch) = interrupts.run(poll_once).await? {

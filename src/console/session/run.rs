@@ -9,6 +9,7 @@ use super::{Arrival, Client, Protocol, Reply, Session, subscribe};
 use crate::database::Values;
 use crate::engine::{Field, Prepared, QueryResult};
 use crate::error::{Result, SqlError, SqlState};
+use crate::settings::Scope;
 use crate::statement::{Assignment, Statement};
 use crate::values::{Formats, RowEncoder};
 use crate::{settings, views};
@@ -49,6 +50,7 @@ impl Session {
                 return Ok(Some(tag));
             }
         }
+
         if let Statement::Fetch(fetch) = &analysis.statement
             && let Progress::Fetching(remaining) = &mut portal.progress
         {
@@ -60,6 +62,7 @@ impl Session {
                 "portal has already completed and cannot be run again",
             ));
         };
+
         let encoder = self.row_encoder(fields.as_deref().unwrap_or_default(), &portal.formats)?;
         if demand.with_fields
             && let Some(fields) = &fields
@@ -71,6 +74,7 @@ impl Session {
         let sent = rows
             .send(SendLimit { count, ..SendLimit::ALL }, sink, &self.interrupts, client)
             .await?;
+
         let is_complete = sent < count;
         let tag = if is_complete {
             Some(rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}")))
@@ -100,6 +104,7 @@ impl Session {
         if let Some(tag) = self.control_transaction(&analysis.statement, client).await? {
             return Ok(Some(tag.into()));
         }
+
         self.authorize(&analysis)?;
         if analysis.kind == Kind::Subscribe
             && client.protocol() == Protocol::Http
@@ -111,12 +116,14 @@ impl Session {
             )
             .with_hint("Use /ws."));
         }
+
         let has_queried = self.state.has_queried;
         let effect = self.apply(self.statement_event(analysis.kind), client)?;
         if analysis.kind == Kind::Single {
             let tag = self.run_or_defer(portal, effect, has_queried, client).await?;
             return Ok(Some(tag.into()));
         }
+
         let tag = match (&analysis.statement, &analysis.subject) {
             (Statement::Declare { name, .. }, Subject::Inner(inner)) => {
                 self.declare(name, inner, &portal.parameters, client).await?
@@ -192,7 +199,7 @@ impl Session {
     /// Runs `BEGIN`. Its modes are local to the transaction.
     fn begin(&mut self, modes: &[Assignment], client: &mut dyn Client) -> Result {
         self.apply(Event::Begin, client)?;
-        self.assign(modes, true)
+        self.assign(modes, Scope::Local)
     }
 
     /// Runs `COMMIT` or `ROLLBACK`. `AND CHAIN` begins the next transaction with the same modes.
@@ -213,6 +220,7 @@ impl Session {
                 ));
             }
         };
+
         let effect = self.apply(event, client)?;
         let tag = if effect == Effect::RollBack || event == Event::Rollback {
             "ROLLBACK"
@@ -223,6 +231,7 @@ impl Session {
             self.commit().await?;
             "COMMIT"
         };
+
         if let Some(modes) = chained {
             self.start(Arrival::Alone, client)?;
             self.begin(&modes, client)?;
@@ -230,6 +239,7 @@ impl Session {
         Ok(tag)
     }
 
+    /// Returns the transaction's modes that `AND CHAIN` carries over.
     pub(super) fn modes(&self) -> Vec<Assignment> {
         let settings = self.shared.lock_settings();
         ["transaction_isolation", "transaction_read_only"]
@@ -237,16 +247,17 @@ impl Session {
             .into()
     }
 
-    fn assign(&self, assignments: &[Assignment], is_local: bool) -> Result {
+    fn assign(&self, assignments: &[Assignment], scope: Scope) -> Result {
         for (name, value) in assignments {
-            self.shared.assign(name, value.as_deref(), is_local, self.state.has_queried)?;
+            self.shared.assign(name, value.as_deref(), scope, self.state.has_queried)?;
         }
         Ok(())
     }
 
     fn reset_all(&self) -> Result {
         let names = self.shared.lock_settings().changed();
-        self.assign(&names.into_iter().map(|name| (name, None)).collect::<Vec<_>>(), false)
+        let resets: Vec<Assignment> = names.into_iter().map(|name| (name, None)).collect();
+        self.assign(&resets, Scope::Session)
     }
 
     /// Runs a statement that changes only the session, and returns its command tag. Returns `None`
@@ -265,7 +276,8 @@ impl Session {
                     );
                     self.notify("WARNING", &warning, client);
                 }
-                self.assign(assignments, *is_local)?;
+                let scope = if *is_local { Scope::Local } else { Scope::Session };
+                self.assign(assignments, scope)?;
                 *tag
             }
             (Statement::ResetAll, _) => {

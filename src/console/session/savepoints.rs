@@ -53,6 +53,7 @@ impl Session {
         }
         let index = self.savepoint_index(name)?;
         self.savepoints.truncate(index + 1);
+
         let Savepoint { operation, writes, ref settings, portals, .. } = self.savepoints[index];
         self.shared.roll_back_settings(settings);
         self.portals.retain(|_, portal| portal.sequence <= portals);

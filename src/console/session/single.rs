@@ -129,14 +129,11 @@ impl Session {
             }
             (_, Subject::Prepared(prepared)) => {
                 let execution = async {
-                    let result = prepared
-                        .execute(used_parameters(&**prepared, &parameters), &context)
-                        .await?;
-                    result
-                        .rows
-                        .try_for_each(|_| std::future::ready(Ok(())))
-                        .await
-                        .map(|()| result.notices)
+                    let parameters = used_parameters(&**prepared, &parameters);
+                    let mut result = prepared.execute(parameters, &context).await?;
+                    // The rows are discarded, but reading them may reveal an error.
+                    while result.rows.try_next().await?.is_some() {}
+                    Ok::<_, SqlError>(result.notices)
                 };
                 let outcome = execution.await;
                 audit(Some(peer), "statement", &analysis.audit_summary(), &outcome);

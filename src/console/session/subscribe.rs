@@ -19,15 +19,9 @@ pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>
     let schemas = match &table_name.schema {
         Some(schema) => vec![schema.clone()],
         None => {
-            let path = context.setting("search_path").unwrap_or_default();
-            let names = Lexer::new(&path)
-                .flatten()
-                .filter(|token| matches!(token.class, Class::Word | Class::Quoted));
-            let names = names.filter_map(|token| token.value());
-            names
-                .map(|name| if name == "$user" { context.user() } else { name })
-                .chain([database.local_schema()])
-                .collect()
+            let mut schemas = search_path(context);
+            schemas.push(database.local_schema());
+            schemas
         }
     };
     schemas.iter().find_map(|schema| database.table(schema, &table_name.name)).ok_or_else(|| {
@@ -41,6 +35,18 @@ pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>
     })
 }
 
+/// Returns the schemas that the setting `search_path` names.
+fn search_path(context: &dyn Context) -> Vec<String> {
+    let path = context.setting("search_path").unwrap_or_default();
+    Lexer::new(&path)
+        .flatten()
+        .filter(|token| matches!(token.class, Class::Word | Class::Quoted))
+        .filter_map(|token| token.value())
+        .map(|name| if name == "$user" { context.user() } else { name })
+        .collect()
+}
+
+/// Returns a subscription's columns: those that describe the change, then the table's own.
 pub fn fields(table: &Table, options: &Subscribe) -> Vec<Field> {
     let mut fields = vec![field("_hybrid_time", &Type::NUMERIC)];
     if options.with_progress {

@@ -182,6 +182,7 @@ fn float_digits(text: &str) -> Option<String> {
 }
 
 fn read_point(text: &str) -> Option<String> {
+    // `safe` and `latest` are case-insensitive, so the lowercase spelling is tried first.
     [text.to_ascii_lowercase(), text.to_owned()]
         .into_iter()
         .find(|text| text.parse::<ScanAt>().is_ok())

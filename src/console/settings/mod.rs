@@ -14,12 +14,31 @@ use known::{MESSAGE_LEVELS, SETTINGS};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The transaction modes, each with the setting that provides its default.
-const MODES: [(&str, &str); 3] = [
-    ("transaction_deferrable", "default_transaction_deferrable"),
-    ("transaction_isolation", "default_transaction_isolation"),
-    ("transaction_read_only", "default_transaction_read_only"),
+/// A transaction mode, which is always local to its transaction.
+struct Mode {
+    name: &'static str,
+    /// The setting that provides the mode's value at the start of a transaction.
+    default_from: &'static str,
+}
+
+const MODES: &[Mode] = &[
+    Mode { name: "transaction_deferrable", default_from: "default_transaction_deferrable" },
+    Mode { name: "transaction_isolation", default_from: "default_transaction_isolation" },
+    Mode { name: "transaction_read_only", default_from: "default_transaction_read_only" },
 ];
+
+fn find_mode(name: &str) -> Option<&'static Mode> {
+    MODES.iter().find(|mode| mode.name == name)
+}
+
+/// How long an assignment lasts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// `SET`: until the session ends, provided that the transaction commits.
+    Session,
+    /// `SET LOCAL`: until the transaction ends.
+    Local,
+}
 
 /// Values, keyed by the canonical names in [`SETTINGS`].
 type Layer = BTreeMap<String, String>;
@@ -76,10 +95,13 @@ impl Settings {
     /// Returns the value of a setting, given its canonical name.
     #[must_use]
     pub fn get(&self, name: &str) -> &str {
-        self.stored(name).unwrap_or_else(|| match MODES.iter().find(|(mode, _)| *mode == name) {
-            Some((_, default)) => self.get(default),
+        if let Some(value) = self.stored(name) {
+            return value;
+        }
+        match find_mode(name) {
+            Some(mode) => self.get(mode.default_from),
             None => known::find(name).map_or("", |setting| setting.default),
-        })
+        }
     }
 
     #[must_use]
@@ -151,13 +173,13 @@ impl Settings {
     }
 
     /// Stores a name and value that [`Self::validate`] returned.
-    pub fn put(&mut self, (name, value): (String, String), is_local: bool) {
+    pub fn put(&mut self, name: String, value: String, scope: Scope) {
         self.is_reported = false;
         // A new default applies only from the next transaction on.
-        if let Some((mode, _)) = MODES.iter().find(|(_, default)| *default == name) {
-            self.local.insert((*mode).into(), self.get(mode).into());
+        if let Some(mode) = MODES.iter().find(|mode| mode.default_from == name) {
+            self.local.insert(mode.name.into(), self.get(mode.name).into());
         }
-        if is_local || MODES.iter().any(|(mode, _)| *mode == name) {
+        if scope == Scope::Local || find_mode(&name).is_some() {
             self.local.insert(name, value);
         } else {
             self.local.remove(&name);
@@ -171,9 +193,12 @@ impl Settings {
     /// The same as for [`Self::validate`].
     pub fn set_initial(&mut self, name: &str, value: &str) -> Result {
         let (name, value) = self.validate(name, Some(value))?;
-        let default =
-            MODES.iter().find(|(mode, _)| *mode == name).map(|(_, default)| (*default).into());
-        self.initial.insert(default.unwrap_or(name), value);
+        // No transaction is open yet, so a mode becomes the default of all transactions.
+        let name = match find_mode(&name) {
+            Some(mode) => mode.default_from.into(),
+            None => name,
+        };
+        self.initial.insert(name, value);
         Ok(())
     }
 
@@ -191,17 +216,13 @@ impl Settings {
     pub fn changed(&self) -> Vec<String> {
         let names =
             [&self.committed, &self.uncommitted, &self.local].into_iter().flat_map(Layer::keys);
-        let is_mode = |name: &str| MODES.iter().any(|(mode, _)| *mode == name);
-        names
-            .filter(|name| {
-                !is_mode(name) && !known::find(name).is_some_and(known::Setting::is_fixed)
-            })
-            .cloned()
-            .collect()
+        let is_fixed = |name: &str| known::find(name).is_some_and(known::Setting::is_fixed);
+        names.filter(|name| find_mode(name).is_none() && !is_fixed(name)).cloned().collect()
     }
 
     pub fn commit(&mut self) {
         self.committed.append(&mut self.uncommitted);
+        // Only the local values remain to be discarded.
         self.roll_back();
     }
 
@@ -257,8 +278,9 @@ pub fn unknown(name: &str) -> SqlError {
 mod tests {
     use super::*;
 
-    fn set(settings: &mut Settings, name: &str, value: &str, is_local: bool) {
-        settings.put(settings.validate(name, Some(value)).unwrap(), is_local);
+    fn set(settings: &mut Settings, name: &str, value: &str, scope: Scope) {
+        let (name, value) = settings.validate(name, Some(value)).unwrap();
+        settings.put(name, value, scope);
     }
 
     #[test]
@@ -266,15 +288,15 @@ mod tests {
         let mut settings = Settings::new("ada", true);
         settings.set_initial("timezone", "asia/tokyo").unwrap();
         assert!(settings.take_unreported().contains(&("TimeZone".into(), "Asia/Tokyo".into())));
-        set(&mut settings, "statement_timeout", "60000", false);
-        set(&mut settings, "application_name", "a", true);
-        set(&mut settings, "default_transaction_read_only", "true", false);
+        set(&mut settings, "statement_timeout", "60000", Scope::Session);
+        set(&mut settings, "application_name", "a", Scope::Local);
+        set(&mut settings, "default_transaction_read_only", "true", Scope::Session);
         assert_eq!(settings.get("transaction_read_only"), "off");
         assert_eq!(settings.take_unreported().len(), 2);
         settings.commit();
         assert_eq!(settings.take_unreported(), [("application_name".into(), String::new())]);
         assert_eq!(settings.get("transaction_read_only"), "on");
-        set(&mut settings, "statement_timeout", "0", false);
+        set(&mut settings, "statement_timeout", "0", Scope::Session);
         settings.roll_back();
         assert_eq!(settings.get("statement_timeout"), "1min");
         assert_eq!(settings.validate("TIMEZONE", None).unwrap().1, "Asia/Tokyo");

@@ -205,6 +205,7 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
         if first.is(";") {
             continue;
         }
+
         let mut end = first.end();
         while let Some(token) =
             tokens.next_if(|token| !token.as_ref().is_ok_and(|token| token.is(";")))
@@ -215,6 +216,7 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
             }
         }
         check_limits(end - first.start, statements.len())?;
+
         // Error positions are in characters. Counting on from the previous statement keeps this
         // linear in the length of the string.
         offset += text[counted..first.start].chars().count();

@@ -32,6 +32,7 @@ pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
     if parser.remaining() > 1 {
         parser.eat_any(&["forward", "next"]);
     }
+
     let count = match parser.take(&[Class::Number]) {
         Ok(number) => number.parse().map_err(|_| {
             SqlError::new(SqlState::SYNTAX_ERROR, format!("invalid row count: {number}"))
@@ -39,6 +40,7 @@ pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
         Err(_) if parser.eat("all") => u64::MAX,
         Err(_) => 1,
     };
+
     parser.eat_any(&["from", "in"]);
     let mut fetch = Fetch { cursor: parser.label()?, count, is_move, timeout: None };
     for (name, value) in options(parser)? {
@@ -202,6 +204,7 @@ fn line_format(format: Option<&str>, options: &[(String, String)]) -> Result<Cop
             }
         }
     }
+
     if null.bytes().any(|byte| byte == delimiter || b"\r\n".contains(&byte)) {
         return Err(bad_option(
             "null",
@@ -216,6 +219,7 @@ fn line_format(format: Option<&str>, options: &[(String, String)]) -> Result<Cop
             "a quote character that appears in neither the delimiter nor the NULL string",
         ));
     }
+
     let csv = is_csv.then_some(Quoting { quote, escape: escape.unwrap_or(quote) });
     Ok(CopyFormat::Lines { csv, has_header, delimiter, null: null.into() })
 }

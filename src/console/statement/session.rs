@@ -102,6 +102,7 @@ pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
     if parser.eat("transaction") {
         return set(modes(parser, "")?, true);
     }
+
     let name = match parser.eat_any(&["names", "schema"]) {
         Some("names") => "client_encoding".into(),
         Some(_) => "search_path".into(),
@@ -113,6 +114,7 @@ pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
     if parser.eat_any(&["to", "="]).is_none() && !is_bare {
         return Err(parser.unexpected());
     }
+
     if parser.eat("default") || (name == "timezone" && parser.eat("local")) {
         return set(vec![(name, None)], is_local);
     }

@@ -43,6 +43,7 @@ pub fn to_text(
     if depth > DIMENSIONS_MAX || element_oid.cast_unsigned() != element {
         return None;
     }
+
     let mut array = TextArray { dimensions: Vec::new(), elements: Vec::new() };
     // An array without dimensions is empty.
     let mut count = depth.min(1);
@@ -52,6 +53,7 @@ pub fn to_text(
         array.dimensions.push((length, lower_bound));
         count = count.checked_mul(length)?;
     }
+
     // Limit the output size: ten bytes of a `numeric` can expand to 100,000 digits.
     let mut remaining = CONSOLE_MESSAGE_BYTES_MAX;
     for _ in 0..count {

@@ -9,27 +9,40 @@ use untorn_daemon::admin::status::Position;
 
 /// The conversions from text to binary, and back. They return `None` for a value that is not valid
 /// for the type.
-type Codec = (fn(&str) -> Option<Vec<u8>>, fn(&[u8]) -> Option<String>);
+struct Codec {
+    to_binary: ToBinary,
+    to_text: ToText,
+}
 
+type ToBinary = fn(&str) -> Option<Vec<u8>>;
+type ToText = fn(&[u8]) -> Option<String>;
+
+impl Codec {
+    const fn new(to_binary: ToBinary, to_text: ToText) -> Self {
+        Self { to_binary, to_text }
+    }
+}
+
+/// Builds the codec of a big-endian number, which `$print` formats as text.
 macro_rules! number {
-    ($of:ty, $text:expr) => {
-        (
-            |text| Some(text.parse::<$of>().ok()?.to_be_bytes().into()),
-            |bytes| Some($text(<$of>::from_be_bytes(bytes.try_into().ok()?))),
+    ($ty:ty, $print:expr) => {
+        Codec::new(
+            |text| Some(text.parse::<$ty>().ok()?.to_be_bytes().into()),
+            |bytes| Some($print(<$ty>::from_be_bytes(bytes.try_into().ok()?))),
         )
     };
 }
 
 fn codec(ty: &Type) -> Option<Codec> {
     Some(match *ty {
-        Type::BOOL => (bool_to_binary, bool_to_text),
+        Type::BOOL => Codec::new(bool_to_binary, bool_to_text),
         Type::INT2 => number!(i16, |number: i16| number.to_string()),
         Type::INT4 => number!(i32, |number: i32| number.to_string()),
         Type::INT8 => number!(i64, |number: i64| number.to_string()),
         Type::OID | Type::XID => number!(u32, |number: u32| number.to_string()),
         Type::FLOAT4 => number!(f32, |number: f32| float::print(number.into(), true)),
         Type::FLOAT8 => number!(f64, |number| float::print(number, false)),
-        Type::NUMERIC => (numeric::to_binary, numeric::to_text),
+        Type::NUMERIC => Codec::new(numeric::to_binary, numeric::to_text),
         Type::TEXT
         | Type::VARCHAR
         | Type::BPCHAR
@@ -37,36 +50,37 @@ fn codec(ty: &Type) -> Option<Codec> {
         | Type::JSON
         | Type::XML
         | Type::UNKNOWN
-        | Type::VOID => (|text| Some(text.into()), plain),
-        Type::CHAR => (
+        | Type::VOID => Codec::new(|text| Some(text.into()), plain),
+        // An empty `"char"` is a zero byte.
+        Type::CHAR => Codec::new(
             |text| Some(vec![text.bytes().next().unwrap_or(0)]),
             |bytes| plain(bytes.strip_suffix(&[0]).unwrap_or(bytes)),
         ),
         // The binary format of `jsonb` is a version number followed by the text.
-        Type::JSONB => (
+        Type::JSONB => Codec::new(
             |text| Some([&[1], text.as_bytes()].concat()),
             |bytes| plain(bytes.strip_prefix(&[1])?),
         ),
-        Type::BYTEA => (|text| scalar::bytea(text).ok(), |bytes| Some(scalar::print_bytea(bytes))),
-        Type::UUID => (
+        Type::BYTEA => {
+            Codec::new(|text| scalar::bytea(text).ok(), |bytes| Some(scalar::print_bytea(bytes)))
+        }
+        Type::UUID => Codec::new(
             |text| Some(scalar::uuid(text).ok()?.into()),
             |bytes| bytes.try_into().ok().map(scalar::print_uuid),
         ),
-        Type::DATE => (time::date_to_binary, time::date_to_text),
-        Type::TIME => (time::time_to_binary, time::time_to_text),
-        Type::TIMETZ => (time::timetz_to_binary, time::timetz_to_text),
+        Type::DATE => Codec::new(time::date_to_binary, time::date_to_text),
+        Type::TIME => Codec::new(time::time_to_binary, time::time_to_text),
+        Type::TIMETZ => Codec::new(time::timetz_to_binary, time::timetz_to_text),
         Type::TIMESTAMP => {
-            (time::timestamp_to_binary, |bytes| time::timestamp_to_text(bytes, None))
+            Codec::new(time::timestamp_to_binary, |bytes| time::timestamp_to_text(bytes, None))
         }
         Type::TIMESTAMPTZ => {
-            (time::timestamp_to_binary, |bytes| time::timestamp_to_text(bytes, Some(0)))
+            Codec::new(time::timestamp_to_binary, |bytes| time::timestamp_to_text(bytes, Some(0)))
         }
-        Type::INTERVAL => (time::interval_to_binary, time::interval_to_text),
-        Type::INET => (|text| address_to_binary(text, false), address_to_text),
-        Type::CIDR => (|text| address_to_binary(text, true), address_to_text),
-        Type::PG_LSN => (lsn, |bytes| {
-            Some(Position::Lsn(u64::from_be_bytes(bytes.try_into().ok()?)).to_string())
-        }),
+        Type::INTERVAL => Codec::new(time::interval_to_binary, time::interval_to_text),
+        Type::INET => Codec::new(|text| address_to_binary(text, false), address_to_text),
+        Type::CIDR => Codec::new(|text| address_to_binary(text, true), address_to_text),
+        Type::PG_LSN => Codec::new(lsn_to_binary, lsn_to_text),
         _ => return None,
     })
 }
@@ -92,9 +106,9 @@ pub fn supported_type(oid: u32) -> Result<Type> {
 pub fn from_text(ty: &Type, text: &str) -> Result<Vec<u8>> {
     let bytes = match types::element(ty) {
         Some(element) => {
-            codec(element).and_then(|(write, _)| array::to_binary(text, element.oid(), write))
+            codec(element).and_then(|codec| array::to_binary(text, element.oid(), codec.to_binary))
         }
-        None => codec(ty).and_then(|(write, _)| write(text)),
+        None => codec(ty).and_then(|codec| (codec.to_binary)(text)),
     };
     bytes.ok_or_else(|| {
         SqlError::new(
@@ -109,9 +123,9 @@ pub fn from_text(ty: &Type, text: &str) -> Result<Vec<u8>> {
 pub fn to_text(ty: &Type, bytes: &[u8]) -> Result<String> {
     let text = match types::element(ty) {
         Some(element) => {
-            codec(element).and_then(|(_, read)| array::to_text(bytes, element.oid(), read))
+            codec(element).and_then(|codec| array::to_text(bytes, element.oid(), codec.to_text))
         }
-        None => codec(ty).and_then(|(_, read)| read(bytes)),
+        None => codec(ty).and_then(|codec| (codec.to_text)(bytes)),
     };
     text.ok_or_else(|| {
         SqlError::new(
@@ -141,7 +155,12 @@ fn plain(bytes: &[u8]) -> Option<String> {
     utf8(bytes).ok().map(str::to_owned)
 }
 
-fn lsn(text: &str) -> Option<Vec<u8>> {
+fn lsn_to_text(bytes: &[u8]) -> Option<String> {
+    let lsn = u64::from_be_bytes(bytes.try_into().ok()?);
+    Some(Position::Lsn(lsn).to_string())
+}
+
+fn lsn_to_binary(text: &str) -> Option<Vec<u8>> {
     match text.parse().ok()? {
         Position::Lsn(lsn) => Some(lsn.to_be_bytes().into()),
         Position::OpId(_) => None,

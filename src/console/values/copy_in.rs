@@ -72,6 +72,7 @@ impl<'a> CopyReader<'a> {
                 line.map(|line| fields(&line, *csv, *delimiter, null.as_bytes()))
             }
         };
+
         match row {
             Some(row) if row.len() < self.width => {
                 Err(self.malformed(0, "missing data for a column"))
@@ -135,6 +136,7 @@ impl<'a> CopyReader<'a> {
         let mut line = self.buffer.split_to(self.searched).freeze();
         let ending = self.buffer.split_to(ending_length).freeze();
         self.searched = 0;
+
         if !ending.is_empty()
             && *self.line_ending.get_or_insert_with(|| ending[..].to_vec().into()) != ending
         {
@@ -146,6 +148,7 @@ impl<'a> CopyReader<'a> {
         if self.lines == 0 && line.starts_with(BYTE_ORDER_MARK) {
             line.advance(BYTE_ORDER_MARK.len());
         }
+
         self.lines += 1;
         self.has_end_marker = line == b"\\."[..] || (line.is_empty() && ending.is_empty());
         if self.has_end_marker { Ok(None) } else { Ok(Some(line)) }
@@ -163,6 +166,7 @@ impl<'a> CopyReader<'a> {
             self.buffer.advance(SIGNATURE.len());
             self.lines = 1;
         }
+
         let mut rest = &self.buffer[..];
         let Ok(count) = rest.try_get_i16() else { return Ok(None) };
         self.has_end_marker = count == -1;
@@ -183,6 +187,7 @@ impl<'a> CopyReader<'a> {
             };
             row.push(Some(value));
         }
+
         let row = row.into_iter().map(|value| value.map(Bytes::copy_from_slice)).collect();
         let remaining = rest.len();
         self.buffer.advance(self.buffer.len() - remaining);

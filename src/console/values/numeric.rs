@@ -14,6 +14,7 @@ pub fn to_binary(text: &str) -> Option<Vec<u8>> {
         // PostgreSQL sends one bit of the sign as the scale.
         return Some(words([0, 0, *sign, (sign & 0x1000) >> 7]));
     }
+
     let (sign, text) = text.strip_prefix('-').map_or((0, text), |text| (NEGATIVE, text));
     let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
     // Each digit holds four decimal digits, aligned at the decimal point.
@@ -24,6 +25,7 @@ pub fn to_binary(text: &str) -> Option<Vec<u8>> {
     };
     let digits: Vec<u16> = padded.as_bytes().chunks(4).map(digit).collect::<Option<_>>()?;
     let scale = u16::try_from(fraction.len()).ok().filter(|scale| *scale <= SCALE_MAX)?;
+
     // The format omits leading and trailing zeros, so the number zero has no digits.
     let Some(first) = digits.iter().position(|digit| *digit != 0) else {
         return Some(words([0, 0, 0, scale]));
@@ -45,6 +47,7 @@ pub fn to_text(bytes: &[u8]) -> Option<String> {
     if !is_valid || scale > SCALE_MAX || ![0, NEGATIVE].contains(&sign) {
         return None;
     }
+
     let weight = i32::from(weight.cast_signed());
     // A position outside `digits` is an omitted zero.
     let digit_text = |position: i32| {

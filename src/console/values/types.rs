@@ -34,11 +34,15 @@ static BY_NAME: LazyLock<FxHashMap<String, Type>> = LazyLock::new(|| {
 /// Looks up a type by its name: `int8`, `_text`, `integer[]`, `numeric(12,2)`.
 #[must_use]
 pub fn named(type_name: &str) -> Option<Type> {
-    let (name, array) = type_name.strip_suffix("[]").map_or((type_name, ""), |name| (name, "_"));
+    // The name of an array type is that of its element type with an underscore in front.
+    let (prefix, name) = match type_name.strip_suffix("[]") {
+        Some(element) => ("_", element),
+        None => ("", type_name),
+    };
     let name = name.split('(').next().unwrap_or(name);
     let name =
         SQL_NAMES.iter().find(|(sql_name, _)| *sql_name == name).map_or(name, |(_, name)| name);
-    BY_NAME.get(&format!("{array}{name}")).cloned()
+    BY_NAME.get(&format!("{prefix}{name}")).cloned()
 }
 
 /// Returns an array type's element type.

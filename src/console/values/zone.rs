@@ -33,18 +33,25 @@ impl Zone {
         if text.eq_ignore_ascii_case("UTC") {
             return Some((Self::default(), "UTC".into()));
         }
+
         let listed = || TZ_VARIANTS.iter().copied().find(|tz| tz.name().eq_ignore_ascii_case(text));
         if let Some(tz) = text.parse::<Tz>().ok().or_else(listed) {
             return Some((Self::Named(tz), tz.name().into()));
         }
+
         if let Ok(hours) = text.parse::<f64>() {
-            let east = Some(hours * 3600.0).filter(|east| east.abs() < OFFSET_LIMIT as f64)? as i32;
+            let east = hours * 3600.0;
+            if east.is_nan() || east.abs() >= OFFSET_LIMIT as f64 {
+                return None;
+            }
+            let east = east as i32;
             let micros = i64::from(east) * SECOND;
             return Some((
                 Self::Fixed(east),
                 format!("<{}>{}", print_offset(micros), print_offset(-micros)),
             ));
         }
+
         // In POSIX syntax, such as `GMT-02:00` or `<+02>-02`, positive offsets are west of UTC.
         let offset = match text.strip_prefix('<') {
             Some(rest) => rest.split_once('>')?.1,

@@ -94,8 +94,10 @@ fn timestamp_cell(micros: u64) -> Option<Bytes> {
 
 fn commands(daemon: &Daemon) -> Vec<Values> {
     let rows = daemon.journal.entries().into_iter().map(|entry| {
-        let (outcome, result) =
-            entry.outcome.map_or_else(|error| ("failed", error.message), |result| ("done", result));
+        let (outcome, result) = match entry.outcome {
+            Ok(summary) => ("done", summary),
+            Err(error) => ("failed", error.message),
+        };
         vec![
             timestamp_cell(entry.at_micros),
             cell(entry.caller),

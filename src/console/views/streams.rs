@@ -1,4 +1,4 @@
-//! `untorn.streams`.
+//! The view `untorn.streams`: the state, positions and copy progress of each source stream.
 
 use super::{Columns, cell, seconds};
 use crate::daemon::Daemon;

@@ -65,6 +65,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
         if self.buffer.is_empty() {
             return Ok(None);
         }
+
         self.fill(HEADER_BYTES).await?;
         let kind = self.buffer[0];
         let length = (&self.buffer[1..]).get_u32() as usize;
@@ -74,6 +75,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
         if !(4..=LENGTH_MAX).contains(&length) {
             return Err(protocol_violation(format!("invalid message length {length}")));
         }
+
         // A message's length does not include its type byte.
         if length > max_bytes {
             self.skip(length + 1).await?;
@@ -147,6 +149,7 @@ fn decode(mut frame: BytesMut) -> Result<PgWireFrontendMessage> {
     if frame[0] == message_type::QUERY && !rest.is_empty() {
         return Err(protocol_violation("invalid message format"));
     }
+
     let mut context = DecodeContext::default();
     context.awaiting_frontend_ssl = false;
     context.awaiting_frontend_startup = false;

@@ -63,6 +63,7 @@ async fn serve_connection(
     {
         return console.sessions.cancel(pid, secret);
     }
+
     let (reader, writer) = tokio::io::split(connection);
     let mut input = Input::new(reader);
     let mut output = Output::new(writer);
@@ -84,6 +85,7 @@ async fn serve_connection(
             .run(&mut input, &mut output)
             .await
     };
+
     let result = serving.await;
     output.close(result.as_ref().err()).await;
     if result.is_err() && !console.stopping.is_cancelled() {
@@ -146,6 +148,7 @@ impl MessageLoop {
         if message_type::is_copy(kind) {
             return Ok(());
         }
+
         let result = match message {
             Ok(message) => self.dispatch(message, output).await,
             Err(error) => Err(error),
@@ -153,6 +156,7 @@ impl MessageLoop {
         if let Err(error) = &result {
             self.session.fail(error, output);
         }
+
         self.is_ready = message_type::ends_request(kind);
         self.is_skipping = result.is_err() && !self.is_ready;
         if self.is_ready {

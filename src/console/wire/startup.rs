@@ -74,6 +74,7 @@ pub async fn accept(
         tcp.write_all(if wants_tls { b"S" } else { b"N" }).await.ok()?;
         requests += 1;
     }
+
     let (mut connection, peer) = authenticator.accept_tls(tcp, address, ALPN).await?;
     Some(Accepted { packet: packet(&mut connection).await, connection, peer, is_encrypted: true })
 }
@@ -108,6 +109,7 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
     if startup.protocol_number_minor > 0 || !extensions.is_empty() {
         output.put(&NegotiateProtocolVersion::new(3 << 16, extensions));
     }
+
     let mut take = |name: &str| startup.parameters.remove(name).filter(|value| !value.is_empty());
     let user = take("user").ok_or_else(|| {
         SqlError::new(
@@ -125,11 +127,13 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
     }
     let mut settings = options(&take("options").unwrap_or_default())?;
     settings.extend(startup.parameters);
+
     if console.authenticator.requires_password(&peer)? {
         let is_valid = scram(console.authenticator.verifier(&user).await, input, output).await?;
         peer = console.authenticator.finish_password_login(&peer, &user, is_valid).await?;
     }
     output.put(&Authentication::Ok);
+
     let (mut session, warnings) =
         Session::open(console, Login { peer, user, database }, &settings)?;
     for warning in &warnings {
@@ -203,6 +207,7 @@ async fn scram<R: AsyncRead + Unpin, W: Writer>(
         stored_key: stored_key.into(),
         server_key: server_key.into(),
     };
+
     output.put(&Authentication::SASL(vec![SCRAM.into()]));
     let first = read_password_message(input, output)
         .await?
@@ -211,10 +216,12 @@ async fn scram<R: AsyncRead + Unpin, W: Writer>(
     if first.auth_method != SCRAM {
         return Err(protocol_violation("client selected an invalid SASL authentication mechanism"));
     }
+
     let started = ScramServerAuth::new()
         .on_client_first_message_with_secret(&first.data.unwrap_or_default(), secret);
     let (challenge, waiting) = started.map_err(malformed)?;
     output.put(&Authentication::SASLContinue(challenge.into()));
+
     let proof =
         read_password_message(input, output).await?.into_sasl_response().map_err(malformed)?;
     let Ok(signature) = waiting.on_client_final_message(&proof.data) else { return Ok(false) };

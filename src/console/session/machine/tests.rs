@@ -79,11 +79,11 @@ fn explore(rule: Rule, check: impl Fn(State, Observed, Event, Step)) -> BTreeSet
                 (Event::RollbackTo(_), Effect::Nothing, Some((_, before))) => {
                     (step.state, before, saved)
                 }
-                _ => (
-                    step.state,
-                    done.after(event, step.effect),
-                    saved.filter(|_| step.state.status != Status::Default),
-                ),
+                _ => {
+                    // A savepoint ends with its transaction.
+                    let saved = if step.state.status == Status::Default { None } else { saved };
+                    (step.state, done.after(event, step.effect), saved)
+                }
             };
             if seen.insert(next) {
                 pending.push(next);
