@@ -58,8 +58,9 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// For PostgreSQL, etcd and directories. A leader can repeat one request before it counts as
-    /// dead, and outlasts an election among etcd's members. A takeover has the other half of 3 s.
+    /// The timing for PostgreSQL, etcd and directories. A leader can repeat one request before it
+    /// counts as dead, and outlasts an election among etcd's members. Of the 3 s that a failover
+    /// may take, noticing the failure takes one half, which leaves the other for the takeover.
     pub const FAST: Self = Self {
         heartbeat_interval: HEARTBEAT_EVERY,
         request_timeout: Duration::from_millis(750),
@@ -67,7 +68,7 @@ impl Timing {
         resign_after: Duration::from_secs(5),
         follow_every: 2,
     };
-    /// Kafka takes 9 s to notice a dead broker (`broker.session.timeout.ms`).
+    /// The timing for Kafka, which takes 9 s to notice a dead broker (`broker.session.timeout.ms`).
     const KAFKA: Self = Self {
         heartbeat_interval: Duration::from_millis(500),
         request_timeout: Duration::from_secs(2),
@@ -75,8 +76,8 @@ impl Timing {
         resign_after: Duration::from_secs(30),
         follow_every: 2,
     };
-    /// Requests cost money, some stores accept one write per second to a name, and Amazon advises
-    /// repeating a request after 2 s.
+    /// The timing for object stores. Their requests cost money, some accept one write per second to
+    /// a name, and Amazon advises repeating a request after 2 s.
     const BUCKET: Self = Self {
         heartbeat_interval: Duration::from_secs(4),
         request_timeout: Duration::from_secs(2),
@@ -170,19 +171,24 @@ pub struct Credentials {
     pub password_file: PathBuf,
 }
 
+/// The file that `log.password_file` names could not be read.
+#[derive(Debug, thiserror::Error)]
+#[error("log.password_file {}: {cause}", path.display())]
+pub struct PasswordFileError {
+    path: PathBuf,
+    cause: std::io::Error,
+}
+
 impl Credentials {
     /// Reads the current password from its file. Called for every connection, because the password
     /// may be rotated.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
-    pub fn password(&self) -> Result<String, String> {
-        match std::fs::read_to_string(&self.password_file) {
-            Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
-            Err(error) => {
-                Err(format!("log.password_file {}: {error}", self.password_file.display()))
-            }
-        }
+    pub fn password(&self) -> Result<String, PasswordFileError> {
+        let text = std::fs::read_to_string(&self.password_file)
+            .map_err(|cause| PasswordFileError { path: self.password_file.clone(), cause })?;
+        Ok(text.trim_end_matches(['\r', '\n']).to_owned())
     }
 }
 

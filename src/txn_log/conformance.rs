@@ -387,6 +387,20 @@ async fn everything_survives_a_reopen(suite: Suite<'_>) {
     }
 }
 
+/// Tries to append at positions 1 to 40, and returns for each whether this writer won it.
+async fn compete(client: &mut Client, writer_index: usize, epoch: Epoch) -> Vec<bool> {
+    let mut won = Vec::new();
+    for at in 1..=40 {
+        let entry = format!("{writer_index} at {at}");
+        match client.put(at, epoch, entry.as_bytes()).await {
+            Ok(_) => won.push(true),
+            Err(LogError::Conflict { next, .. }) if next.0 > at => won.push(false),
+            other => panic!("{other:?}"),
+        }
+    }
+    won
+}
+
 /// Two handles use the same epoch, as when a paused writer's request arrives concurrently with its
 /// successor's.
 async fn exactly_one_of_two_writers_wins(suite: Suite<'_>) {
@@ -405,24 +419,7 @@ async fn exactly_one_of_two_writers_wins(suite: Suite<'_>) {
             .iter_mut()
             .enumerate()
             .map(|(writer_index, client)| {
-                scope.spawn(move || {
-                    runtime.block_on(async {
-                        let mut won = Vec::new();
-                        for at in 1..=40 {
-                            match client
-                                .put(at, epoch, format!("{writer_index} at {at}").as_bytes())
-                                .await
-                            {
-                                Ok(_) => won.push(true),
-                                Err(LogError::Conflict { next, .. }) if next.0 > at => {
-                                    won.push(false)
-                                }
-                                other => panic!("{other:?}"),
-                            }
-                        }
-                        won
-                    })
-                })
+                scope.spawn(move || runtime.block_on(compete(client, writer_index, epoch)))
             })
             .collect();
         outcomes.extend(writers.into_iter().map(|writer| writer.join().unwrap()));
@@ -435,7 +432,7 @@ async fn exactly_one_of_two_writers_wins(suite: Suite<'_>) {
             "{} was won by both writers or by neither",
             record.position
         );
-        let winner = usize::from(outcomes[1][i]);
+        let winner = if outcomes[0][i] { 0 } else { 1 };
         assert_eq!(record.entry, format!("{winner} at {}", i + 1).as_bytes());
     }
 }

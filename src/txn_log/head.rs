@@ -52,7 +52,8 @@ impl Head {
         epoch: Epoch,
         position: LogPosition,
     ) -> Result<Self, LogError> {
-        if self.inspected().is_some() && (self.log_id != log_id || self.last != position) {
+        let is_repetition = self.log_id == log_id && self.last == position;
+        if self.inspected().is_some() && !is_repetition {
             return Err(LogError::Unusable(format!(
                 "log {} already exists there and ends at {}; specify an empty location",
                 self.log_id, self.last
@@ -88,8 +89,8 @@ impl Head {
         if from > self.trimmed { Ok(from) } else { Err(self.conflict(from)) }
     }
 
-    /// A snapshot must not be older than the previous one: the entries before that may have been
-    /// trimmed, so their state would be lost.
+    /// Validates a snapshot. It must not be older than the previous one: the entries before that
+    /// may have been trimmed, so their state would be lost.
     pub(super) fn check_snapshot(
         &self,
         epoch: Epoch,

@@ -29,8 +29,8 @@ mod unreliable;
 mod witness;
 
 pub use config::{
-    Credentials, EngineConfig, EtcdConfig, KafkaConfig, ObjectStoreConfig, PostgresLogConfig,
-    SaslMechanism, ServerConfig, SharedConfig, Timing,
+    Credentials, EngineConfig, EtcdConfig, KafkaConfig, ObjectStoreConfig, PasswordFileError,
+    PostgresLogConfig, SaslMechanism, ServerConfig, SharedConfig, Timing,
 };
 pub use engine::{KINDS, engine, hazards, watch};
 pub use hazard::Hazard;

@@ -11,7 +11,9 @@ use untorn_api::txn_log::LogError;
 /// How a warning about the log's server begins, in the daemon's log and in `untorn status`.
 pub const WARNING_PREFIX: &str = "transaction log: ";
 
-/// Clones share their state. It is not part of a configuration's value, so all are equal.
+/// The observations of one process. Clones share their state.
+///
+/// It travels inside a configuration but is not part of its value, so all instances compare equal.
 #[derive(Clone, Debug, Default)]
 pub struct Observed(Arc<State>);
 
@@ -23,7 +25,19 @@ struct State {
     survives_failover: AtomicBool,
     has_failed_over: AtomicBool,
     /// The last failure of each background task.
-    failures: Mutex<BTreeMap<String, (Instant, String)>>,
+    failures: Mutex<BTreeMap<String, Failure>>,
+}
+
+#[derive(Debug)]
+struct Failure {
+    at: Instant,
+    message: String,
+}
+
+impl Failure {
+    fn is_recent(&self) -> bool {
+        self.at.elapsed() < LOG_FAILURE_RETENTION
+    }
 }
 
 impl PartialEq for Observed {
@@ -45,21 +59,30 @@ impl Observed {
         self.0.address.store(index, Ordering::Relaxed);
     }
 
-    /// Records a PostgreSQL primary's timeline, and returns the one to use: the pinned one, or else the highest.
+    /// Records a PostgreSQL primary's timeline, and returns the one to use: the pinned one, or else
+    /// the highest.
     #[must_use]
     pub fn usable_timeline(&self, timeline: u32) -> u32 {
-        if self.is_pinned() {
-            let first =
-                self.0.timeline.compare_exchange(0, timeline, Ordering::SeqCst, Ordering::SeqCst);
-            let first = first.err().unwrap_or(timeline);
-            self.0.has_failed_over.fetch_or(timeline > first, Ordering::SeqCst);
-            return first;
+        let stored = &self.0.timeline;
+        if !self.is_pinned() {
+            return stored.fetch_max(timeline, Ordering::Relaxed).max(timeline);
         }
-        self.0.timeline.fetch_max(timeline, Ordering::Relaxed).max(timeline)
+
+        // Timelines start at 1, so 0 means that none has been seen yet.
+        let pinned = match stored.compare_exchange(0, timeline, Ordering::SeqCst, Ordering::SeqCst)
+        {
+            Ok(_) => timeline,
+            Err(earlier) => earlier,
+        };
+        if timeline > pinned {
+            self.0.has_failed_over.store(true, Ordering::SeqCst);
+        }
+        pinned
     }
 
-    /// Makes the process use only the first timeline that it sees. On a later one, the log and the replica beside
-    /// it may have lost their last commits together, and a new process can continue from what they have.
+    /// Makes the process use only the first timeline that it sees. On a later one, the log and the
+    /// replica beside it may have lost their last commits together, and a new process can continue
+    /// from what they have.
     pub fn pin_timeline(&self) {
         self.0.is_pinned.store(true, Ordering::SeqCst);
     }
@@ -69,7 +92,8 @@ impl Observed {
         self.0.is_pinned.load(Ordering::SeqCst)
     }
 
-    /// Records whether the sources retain what the server's standby lacks, so that it may be asynchronous.
+    /// Records whether the sources retain what the server's standby lacks, so that the standby may
+    /// be asynchronous.
     pub fn set_survives_failover(&self, survives: bool) {
         self.0.survives_failover.store(survives, Ordering::SeqCst);
     }
@@ -88,16 +112,18 @@ impl Observed {
     /// Records the result of a request that no caller depends on. `task` completes "could not".
     pub fn record(&self, task: &str, result: Result<(), LogError>) {
         match result {
-            Ok(()) => drop(self.0.failures.lock().remove(task)),
+            Ok(()) => {
+                self.0.failures.lock().remove(task);
+            }
             Err(error) => self.record_failure(task, format!("could not {task}: {error}")),
         }
     }
 
     /// Records a failure, and logs it unless the same task has failed recently.
     pub fn record_failure(&self, task: &str, message: String) {
-        let previous =
-            self.0.failures.lock().insert(task.into(), (Instant::now(), message.clone()));
-        if previous.is_none_or(|(at, _)| at.elapsed() >= LOG_FAILURE_RETENTION) {
+        let failure = Failure { at: Instant::now(), message: message.clone() };
+        let previous = self.0.failures.lock().insert(task.into(), failure);
+        if !previous.is_some_and(|failure| failure.is_recent()) {
             tracing::warn!("{WARNING_PREFIX}{message}");
         }
     }
@@ -106,7 +132,7 @@ impl Observed {
     #[must_use]
     pub fn failures(&self) -> Vec<String> {
         let failures = self.0.failures.lock();
-        let recent = failures.values().filter(|(at, _)| at.elapsed() < LOG_FAILURE_RETENTION);
-        recent.map(|(_, message)| message.clone()).collect()
+        let recent = failures.values().filter(|failure| failure.is_recent());
+        recent.map(|failure| failure.message.clone()).collect()
     }
 }

@@ -9,11 +9,17 @@ use untorn_api::txn_log::LogError;
 
 /// Creates a directory, and syncs its parent to make the creation durable.
 pub(super) fn create_durably(dir: &Path) -> std::io::Result<()> {
-    if !dir.as_os_str().is_empty() {
+    // The parent of a bare file name is the empty path, which stands for the working directory.
+    let dir = if dir.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
         std::fs::create_dir_all(dir)?;
+        dir
+    };
+    if let Some(parent) = std::fs::canonicalize(dir)?.parent() {
+        File::open(parent)?.sync_all()?;
     }
-    let dir = std::fs::canonicalize(if dir.as_os_str().is_empty() { Path::new(".") } else { dir })?;
-    dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    Ok(())
 }
 
 const FILE: &str = "owner";
@@ -48,6 +54,7 @@ impl DirLock {
     pub(super) fn acquire(dir: &Path, owner: &str) -> Result<Self, LogError> {
         let path = dir.join(FILE);
         let io = |e: std::io::Error| LogError::Poisoned(format!("{}: {e}", path.display()));
+        // The file is not truncated before it is locked, because it names the current owner.
         let mut file = OpenOptions::new()
             .create(true)
             .truncate(false)
@@ -64,6 +71,7 @@ impl DirLock {
                 current_owner.trim()
             )));
         }
+
         file.set_len(0).map_err(io)?;
         file.seek(SeekFrom::Start(0)).map_err(io)?;
         writeln!(file, "{owner} (process {})", std::process::id()).map_err(io)?;

@@ -6,24 +6,16 @@
 //! synced once at open. sled stores large pages in separate files that it never syncs, so values
 //! are limited to [`SLED_VALUE_BYTES`], and longer ones are split into parts.
 //!
-//! **Key layout.** All values carry a version byte and a checksum ([`codec`]).
-//!
-//! | key | value |
-//! |---|---|
-//! | `h` | the log's ID and the highest epoch |
-//! | `t` | the last trimmed position |
-//! | `p` | the newest snapshot: its number, position and part count |
-//! | `z` | a restore has started: without `h`, all data is discarded |
-//! | `e`, position, part | one part of an entry |
-//! | `s`, number, part | one part of a snapshot |
-//!
-//! sled recovers a prefix of the writes, in order. Parts are therefore written first, and the key
-//! that commits them last: part 0 for an entry, `p` for a snapshot. sled's batches are not used,
-//! because a batch larger than the segment size deadlocks.
+//! **Write order.** sled recovers a prefix of the writes, in order. Parts are therefore written
+//! first, and the key that commits them last: part 0 for an entry, `p` for a snapshot (the module
+//! `format` lists the keys). Batches are not used, because sled deadlocks on a batch that is larger
+//! than its segment size.
 //!
 //! **Deleting** costs as much as writing, so it is spread over the following appends and shares
 //! their syncs: removing everything at once would delay decisions by half a second. Anything left
 //! over at shutdown is removed at the next open.
+
+mod format;
 
 use super::handle::Handle;
 use super::head::{Head, Page};
@@ -33,8 +25,12 @@ use crate::limits::{SLED_CACHE_BYTES, SLED_UNSYNCED_BYTES, SLED_VALUE_BYTES};
 use ::sled::{Db, IVec};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
+use format::{
+    ENTRIES, EntryRecord, FORMAT_VERSION, HEAD, HeadRecord, RESTORING, SNAPSHOT, STATES,
+    SnapshotRecord, TRIMMED, key, key_number, part_count, split_into_parts,
+};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -44,37 +40,6 @@ use untorn_api::limits::OWNER_WAIT_MS;
 use untorn_api::txn_log::{LogError, LogRecord, Opened, Snapshot, TransactionLog};
 use untorn_core::record::codec::{self, CodecError};
 use untorn_core::record::{Epoch, LogPosition};
-
-/// The version byte of every value.
-const FORMAT_VERSION: u8 = 1;
-const HEAD: &[u8] = b"h";
-const TRIMMED: &[u8] = b"t";
-const SNAPSHOT: &[u8] = b"p";
-/// Sorts after all other keys, so that it is removed last.
-const RESTORING: &[u8] = b"z";
-const ENTRIES: u8 = b'e';
-const STATES: u8 = b's';
-
-#[derive(Serialize, Deserialize)]
-struct HeadRecord {
-    log_id: String,
-    epoch: Epoch,
-}
-
-#[derive(Clone, Serialize, Deserialize)]
-struct SnapshotRecord {
-    number: u64,
-    position: LogPosition,
-    parts: u32,
-}
-
-/// One part of an entry: the writer's epoch, the entry's part count, and this part's bytes.
-#[derive(Serialize, Deserialize)]
-struct EntryRecord {
-    epoch: Epoch,
-    parts: u32,
-    bytes: Bytes,
-}
 
 /// A log in a sled database.
 pub struct SledLog {
@@ -123,6 +88,7 @@ impl SledStore {
     fn open(dir: &Path, owner: &str) -> Result<Self, LogError> {
         create_durably(dir).map_err(|e| poisoned(dir, &e))?;
         let owner = DirLock::acquire(dir, owner)?;
+
         // sled mistakes its own unfinished snapshot file for a complete one, and then fails to
         // open.
         for entry in fs::read_dir(dir).map_err(|e| poisoned(dir, &e))? {
@@ -131,6 +97,7 @@ impl SledStore {
                 fs::remove_file(&path).map_err(|e| poisoned(dir, &e))?;
             }
         }
+
         let witness = WitnessFile::open(dir.join("witness"))?;
         let db = open_sled(dir)?;
         let file = File::open(dir.join("db")).map_err(|e| poisoned(dir, &e))?;
@@ -157,7 +124,11 @@ impl SledStore {
     /// incomplete is an error.
     fn load(&mut self) -> Result<(), LogError> {
         match self.get::<HeadRecord>(HEAD)? {
-            Some(stored) => (self.head.log_id, self.head.epoch) = (stored.log_id, stored.epoch),
+            Some(stored) => {
+                self.head.log_id = stored.log_id;
+                self.head.epoch = stored.epoch;
+            }
+            // A restore was interrupted before it wrote the head.
             None if self.get::<bool>(RESTORING)?.is_some() => self.remove_all()?,
             // The head is the first value written, so without it the database must be empty.
             None if !self.db.is_empty() => return Err(self.damaged("its head is missing")),
@@ -166,18 +137,16 @@ impl SledStore {
         self.head.trimmed = self.get(TRIMMED)?.unwrap_or(LogPosition(0));
         self.snapshot = self.get(SNAPSHOT)?;
         self.head.snapshot = self.snapshot.as_ref().map(|stored| stored.position);
+
         let torn = self.check_entries()?;
-        if let Some(reached) = self
-            .head
-            .snapshot
-            .max(Some(self.head.trimmed))
-            .filter(|reached| *reached > self.head.last)
-        {
+        let reached = self.head.snapshot.unwrap_or(LogPosition(0)).max(self.head.trimmed);
+        if reached > self.head.last {
             return Err(self.damaged(&format!(
                 "its last entry is {}, but it had reached {reached}",
                 self.head.last
             )));
         }
+        // Reading the snapshot verifies that all its parts are intact.
         self.read_state()?;
         self.witness.check(&self.head)?;
 
@@ -187,7 +156,7 @@ impl SledStore {
             self.remove_entries(torn, torn)?;
         }
         let number = self.snapshot.as_ref().map_or(0, |stored| stored.number);
-        self.remove_states(|state| state != number)
+        self.remove_snapshots_except(number)
     }
 
     /// Finds the last complete entry. Returns the position of a torn entry after it, if there is
@@ -199,7 +168,8 @@ impl SledStore {
         else {
             return Ok(None);
         };
-        let last = entry_position(&last).ok_or_else(|| self.damaged("invalid entry key"))?;
+        let last =
+            key_number(&last).map(LogPosition).ok_or_else(|| self.damaged("invalid entry key"))?;
         while self.head.last < last {
             let position = self.head.last.next();
             if self.get_entry(position)?.is_some() {
@@ -246,13 +216,16 @@ impl SledStore {
     ) -> Result<LogPosition, LogError> {
         self.head.check_append(expected, epoch)?;
         let parts = part_count(entry);
+        // Part 0 commits the entry, so it is written last.
         for (part, bytes) in split_into_parts(entry).rev() {
             self.put(&key(ENTRIES, expected.0, part), &EntryRecord { epoch, parts, bytes })?;
         }
+
         // A snapshot is no larger than the entries before it, and one snapshot becomes obsolete
         // with them. At this rate, both are removed before the next snapshot.
         self.remove_some(2 * parts as usize + 1)?;
         self.sync()?;
+
         self.head.last = expected;
         self.witness.record(&self.head)?;
         Ok(expected)
@@ -319,8 +292,13 @@ impl SledStore {
         {
             let found = self.db.range(&from[..]..=&to[..]).keys().take(left);
             let found: Vec<IVec> = found.collect::<Result<_, _>>().map_err(|e| self.failed(&e))?;
-            found.iter().try_for_each(|stored_key| self.remove(stored_key))?;
-            if let Some(last) = found.last().filter(|_| found.len() == left) {
+            for stored_key in &found {
+                self.remove(stored_key)?;
+            }
+            // If the limit ended the scan, the range may have more keys for the next call.
+            if found.len() == left
+                && let Some(last) = found.last()
+            {
                 self.obsolete.push_front((last.to_vec(), to));
             }
             left -= found.len();
@@ -363,10 +341,11 @@ impl SledStore {
     }
 
     fn remove_all(&mut self) -> Result<(), LogError> {
-        self.db
-            .iter()
-            .keys()
-            .try_for_each(|stored_key| self.remove(&stored_key.map_err(|e| self.failed(&e))?))
+        for stored_key in self.db.iter().keys() {
+            let stored_key = stored_key.map_err(|e| self.failed(&e))?;
+            self.remove(&stored_key)?;
+        }
+        Ok(())
     }
 
     fn remove_entries(&mut self, from: LogPosition, up_to: LogPosition) -> Result<(), LogError> {
@@ -378,12 +357,12 @@ impl SledStore {
         Ok(())
     }
 
-    fn remove_states(&mut self, is_obsolete: impl Fn(u64) -> bool) -> Result<(), LogError> {
+    fn remove_snapshots_except(&mut self, current: u64) -> Result<(), LogError> {
         for stored_key in self.db.scan_prefix([STATES]).keys() {
             let stored_key = stored_key.map_err(|e| self.failed(&e))?;
-            let state =
-                entry_position(&stored_key).ok_or_else(|| self.damaged("invalid snapshot key"))?;
-            if is_obsolete(state.0) {
+            let number =
+                key_number(&stored_key).ok_or_else(|| self.damaged("invalid snapshot key"))?;
+            if number != current {
                 self.remove(&stored_key)?;
             }
         }
@@ -480,30 +459,6 @@ fn sync_tree(dir: &Path) -> std::io::Result<()> {
         }
     }
     File::open(dir)?.sync_all()
-}
-
-fn key(kind: u8, number: u64, part: u32) -> Vec<u8> {
-    let mut key = vec![kind];
-    key.extend(number.to_be_bytes());
-    key.extend(part.to_be_bytes());
-    key
-}
-
-fn entry_position(key: &[u8]) -> Option<LogPosition> {
-    Some(LogPosition(u64::from_be_bytes(key.get(1..9)?.try_into().ok()?)))
-}
-
-/// Returns the number of parts. An empty entry also has one, because part 0 marks the entry as
-/// present.
-fn part_count(bytes: &Bytes) -> u32 {
-    u32::try_from(bytes.len().div_ceil(SLED_VALUE_BYTES).max(1)).unwrap_or(u32::MAX)
-}
-
-fn split_into_parts(bytes: &Bytes) -> impl DoubleEndedIterator<Item = (u32, Bytes)> {
-    (0..part_count(bytes)).map(|part| {
-        let from = part as usize * SLED_VALUE_BYTES;
-        (part, bytes.slice(from..bytes.len().min(from + SLED_VALUE_BYTES)))
-    })
 }
 
 /// Runs a call on sled and converts a panic to an error. sled panics when it cannot parse its own

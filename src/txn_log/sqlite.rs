@@ -6,6 +6,8 @@
 //! (`BEGIN IMMEDIATE`) and reads the epoch under it. All values carry a version byte and a checksum
 //! ([`codec`]), because SQLite's pages have none.
 
+mod error;
+
 use super::handle::Handle;
 use super::head::{Head, Page};
 use super::owner::create_durably;
@@ -13,9 +15,8 @@ use super::witness::WitnessFile;
 use crate::limits::{SQLITE_ROW_BYTES, SQLITE_WAL_BYTES};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use rusqlite::{
-    Connection, ErrorCode, OptionalExtension, Transaction, TransactionBehavior, params,
-};
+use error::{Failure, sqlite_error};
+use rusqlite::{Connection, OptionalExtension, Transaction, TransactionBehavior, params};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -90,12 +91,15 @@ enum FileKind {
 }
 
 impl FileKind {
-    fn of(c: &Connection) -> rusqlite::Result<Self> {
-        let pragma = |name| c.pragma_query_value(None, name, |row| row.get::<_, i32>(0));
+    fn of(connection: &Connection) -> rusqlite::Result<Self> {
+        let pragma =
+            |name: &str| connection.pragma_query_value(None, name, |row| row.get::<_, i32>(name));
         let application = pragma("application_id")?;
         let version = pragma("user_version")?;
         let objects: i64 =
-            c.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))?;
+            connection.query_row("SELECT count(*) AS objects FROM sqlite_schema", [], |row| {
+                row.get("objects")
+            })?;
         Ok(match application {
             APPLICATION_ID => Self::Log { version },
             0 if version == 0 && objects == 0 => Self::Empty,
@@ -139,18 +143,23 @@ impl SqliteStore {
     fn prepare(&mut self) -> Result<(), LogError> {
         let file = self.file.clone();
         let failed = |e: rusqlite::Error| sqlite_error(&file, &e);
-        let c = &mut self.connection;
-        if FileKind::of(c).map_err(failed)? == FileKind::Empty {
+        let connection = &mut self.connection;
+        if FileKind::of(connection).map_err(failed)? == FileKind::Empty {
             // This setting takes effect only before any table exists.
-            c.pragma_update(None, "auto_vacuum", "FULL").map_err(failed)?;
+            connection.pragma_update(None, "auto_vacuum", "FULL").map_err(failed)?;
         }
-        let t = c.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
-        match FileKind::of(&t).map_err(failed)? {
+
+        // Another process may be initializing the file too, so it is examined again under the lock.
+        let transaction =
+            connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
+        match FileKind::of(&transaction).map_err(failed)? {
             FileKind::Empty => {
-                t.execute_batch(SCHEMA).map_err(failed)?;
-                t.pragma_update(None, "application_id", APPLICATION_ID).map_err(failed)?;
-                t.pragma_update(None, "user_version", FORMAT_VERSION).map_err(failed)?;
-                put_head(&t, &Head::create()).map_err(|e| e.at(&file))?;
+                transaction.execute_batch(SCHEMA).map_err(failed)?;
+                transaction
+                    .pragma_update(None, "application_id", APPLICATION_ID)
+                    .map_err(failed)?;
+                transaction.pragma_update(None, "user_version", FORMAT_VERSION).map_err(failed)?;
+                put_head(&transaction, &Head::create()).map_err(|e| e.at(&file))?;
             }
             FileKind::Log { version } if version == i32::from(FORMAT_VERSION) => {}
             FileKind::Log { version } => {
@@ -167,10 +176,11 @@ impl SqliteStore {
                 )));
             }
         }
-        t.commit().map_err(failed)?;
-        c.pragma_update(None, "journal_mode", "WAL").map_err(failed)?;
-        c.pragma_update(None, "synchronous", "FULL").map_err(failed)?;
-        c.pragma_update(None, "journal_size_limit", SQLITE_WAL_BYTES).map_err(failed)
+        transaction.commit().map_err(failed)?;
+
+        connection.pragma_update(None, "journal_mode", "WAL").map_err(failed)?;
+        connection.pragma_update(None, "synchronous", "FULL").map_err(failed)?;
+        connection.pragma_update(None, "journal_size_limit", SQLITE_WAL_BYTES).map_err(failed)
     }
 
     /// Runs one call under the write lock. If it succeeds, commits its changes and records the
@@ -181,10 +191,11 @@ impl SqliteStore {
     ) -> Result<T, LogError> {
         let connection = &mut self.connection;
         let run = || -> Result<(T, Head), Failure> {
-            let t = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-            let mut head = get_head(&t)?;
-            let result = call(&t, &mut head)?;
-            t.commit()?;
+            let transaction =
+                connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+            let mut head = get_head(&transaction)?;
+            let result = call(&transaction, &mut head)?;
+            transaction.commit()?;
             Ok((result, head))
         };
         let (result, head) = run().map_err(|e| e.at(&self.file))?;
@@ -199,9 +210,9 @@ impl SqliteStore {
     ) -> Result<T, LogError> {
         let file = self.file.clone();
         let run = || -> Result<T, Failure> {
-            let t = self.connection.transaction()?;
-            let head = get_head(&t)?;
-            call(&t, head)
+            let transaction = self.connection.transaction()?;
+            let head = get_head(&transaction)?;
+            call(&transaction, head)
         };
         run().map_err(|e| e.at(&file))
     }
@@ -209,27 +220,32 @@ impl SqliteStore {
     /// Verifies every position and checksum, and that nothing is missing. Runs once each time the
     /// log is opened.
     fn check(&mut self) -> Result<(), LogError> {
-        let head = self.read(|t, head| {
+        let head = self.read(|transaction, head| {
             let mut next = head.trimmed.next();
-            let mut entries = t.prepare("SELECT position, value FROM entry ORDER BY position")?;
+            let mut entries =
+                transaction.prepare("SELECT position, value FROM entry ORDER BY position")?;
             let mut rows = entries.query([])?;
             while let Some(row) = rows.next()? {
-                let position = position_of(row.get(0)?)?;
+                let position = position_of(row.get("position")?)?;
                 if position != next {
                     return Err(Failure::Damaged(format!(
                         "entry {next} is missing, but entry {position} exists"
                     )));
                 }
-                decode::<EntryRecord>(row.get_ref(1)?.as_blob()?, &|| format!("entry {position}"))?;
+                decode::<EntryRecord>(row.get_ref("value")?.as_blob()?, &|| {
+                    format!("entry {position}")
+                })?;
                 next = position.next();
             }
+
             if head.snapshot.is_some_and(|snapshot_at| snapshot_at > head.last) {
                 return Err(Failure::Damaged(format!(
                     "its last entry {} is before its snapshot",
                     head.last
                 )));
             }
-            get_state(t, &head)?;
+            // Reading the snapshot verifies that all its parts are intact.
+            get_state(transaction, &head)?;
             Ok(head)
         })?;
         self.witness.check(&head)
@@ -241,10 +257,11 @@ impl SqliteStore {
         epoch: Epoch,
         bytes: Bytes,
     ) -> Result<LogPosition, LogError> {
-        self.write(|t, head| {
+        self.write(|transaction, head| {
             head.check_append(expected, epoch)?;
             let value = encode(&EntryRecord { epoch, bytes })?;
-            t.prepare_cached("INSERT INTO entry (position, value) VALUES (?1, ?2)")?
+            transaction
+                .prepare_cached("INSERT INTO entry (position, value) VALUES (?1, ?2)")?
                 .execute(params![row_id(expected)?, value])?;
             head.last = expected;
             Ok(expected)
@@ -256,17 +273,17 @@ impl SqliteStore {
         from: LogPosition,
         max_bytes: usize,
     ) -> Result<Vec<LogRecord>, LogError> {
-        self.read(|t, head| {
+        self.read(|transaction, head| {
             let from = head.check_read(from)?;
             let mut page = Page::new(max_bytes);
-            let mut entries = t.prepare_cached(
+            let mut entries = transaction.prepare_cached(
                 "SELECT position, value FROM entry WHERE position >= ?1 ORDER BY position",
             )?;
             let mut rows = entries.query([row_id(from)?])?;
             while let Some(row) = rows.next()? {
-                let position = position_of(row.get(0)?)?;
+                let position = position_of(row.get("position")?)?;
                 let stored: EntryRecord =
-                    decode(row.get_ref(1)?.as_blob()?, &|| format!("entry {position}"))?;
+                    decode(row.get_ref("value")?.as_blob()?, &|| format!("entry {position}"))?;
                 if !page.push(LogRecord { position, epoch: stored.epoch, entry: stored.bytes }) {
                     break;
                 }
@@ -276,22 +293,22 @@ impl SqliteStore {
     }
 
     fn write_snapshot(&mut self, epoch: Epoch, snapshot: &Snapshot) -> Result<(), LogError> {
-        self.write(|t, head| {
+        self.write(|transaction, head| {
             head.check_snapshot(epoch, snapshot.position)?;
-            put_state(t, &snapshot.state)?;
+            put_state(transaction, &snapshot.state)?;
             head.snapshot = Some(snapshot.position);
-            put_head(t, head)
+            put_head(transaction, head)
         })?;
         self.checkpoint()
     }
 
     fn trim(&mut self, epoch: Epoch, up_to: LogPosition) -> Result<(), LogError> {
-        let trimmed = self.write(|t, head| {
+        let trimmed = self.write(|transaction, head| {
             let trims = head.check_trim(epoch, up_to)?;
             if trims {
                 head.trimmed = up_to;
-                put_head(t, head)?;
-                t.execute("DELETE FROM entry WHERE position <= ?1", [row_id(up_to)?])?;
+                put_head(transaction, head)?;
+                transaction.execute("DELETE FROM entry WHERE position <= ?1", [row_id(up_to)?])?;
             }
             Ok(trims)
         })?;
@@ -303,68 +320,23 @@ impl SqliteStore {
     fn checkpoint(&mut self) -> Result<(), LogError> {
         let busy: i64 = self
             .connection
-            .query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))
+            .query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get("busy"))
             .map_err(|e| sqlite_error(&self.file, &e))?;
         tracing::debug!(busy, "checkpoint");
         Ok(())
     }
 }
 
-/// An error inside a SQLite transaction. The caller adds the file name.
-enum Failure {
-    Refused(LogError),
-    Damaged(String),
-    Sqlite(rusqlite::Error),
-}
-
-impl Failure {
-    fn at(self, file: &Path) -> LogError {
-        match self {
-            Self::Refused(error) => error,
-            Self::Damaged(message) => LogError::Damaged(format!("{}: {message}", file.display())),
-            Self::Sqlite(error) => sqlite_error(file, &error),
-        }
-    }
-}
-
-impl From<LogError> for Failure {
-    fn from(error: LogError) -> Self {
-        Self::Refused(error)
-    }
-}
-
-impl From<rusqlite::Error> for Failure {
-    fn from(error: rusqlite::Error) -> Self {
-        Self::Sqlite(error)
-    }
-}
-
-impl From<rusqlite::types::FromSqlError> for Failure {
-    fn from(error: rusqlite::types::FromSqlError) -> Self {
-        Self::Damaged(error.to_string())
-    }
-}
-
-/// Converts a SQLite error. It is never `Indeterminate`: only an I/O error leaves a commit in
-/// doubt, and that is fatal.
-fn sqlite_error(file: &Path, error: &rusqlite::Error) -> LogError {
-    let message = format!("{}: {error}", file.display());
-    match error.sqlite_error_code() {
-        Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => {
-            LogError::Unavailable(format!("{message}; another process holds the file's write lock"))
-        }
-        Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => LogError::Damaged(message),
-        _ => LogError::Poisoned(message),
-    }
-}
-
-fn get_head(t: &Transaction<'_>) -> Result<Head, Failure> {
-    let value: Option<Vec<u8>> =
-        t.prepare_cached("SELECT value FROM head")?.query_row([], |row| row.get(0)).optional()?;
+fn get_head(transaction: &Transaction<'_>) -> Result<Head, Failure> {
+    let value: Option<Vec<u8>> = transaction
+        .prepare_cached("SELECT value FROM head")?
+        .query_row([], |row| row.get("value"))
+        .optional()?;
     let value = value.ok_or_else(|| Failure::Damaged("its head is missing".into()))?;
     let stored: HeadRecord = decode(&value, &|| "its head".into())?;
-    let last: Option<i64> =
-        t.prepare_cached("SELECT max(position) FROM entry")?.query_row([], |row| row.get(0))?;
+    let last: Option<i64> = transaction
+        .prepare_cached("SELECT max(position) AS last_position FROM entry")?
+        .query_row([], |row| row.get("last_position"))?;
     let last = last.map_or(Ok(stored.trimmed), position_of)?;
     Ok(Head {
         log_id: stored.log_id,
@@ -375,20 +347,22 @@ fn get_head(t: &Transaction<'_>) -> Result<Head, Failure> {
     })
 }
 
-fn put_head(t: &Transaction<'_>, head: &Head) -> Result<(), Failure> {
+fn put_head(transaction: &Transaction<'_>, head: &Head) -> Result<(), Failure> {
     let record = HeadRecord {
         log_id: head.log_id.clone(),
         epoch: head.epoch,
         trimmed: head.trimmed,
         snapshot: head.snapshot,
     };
-    t.execute("INSERT OR REPLACE INTO head (id, value) VALUES (1, ?1)", [encode(&record)?])?;
+    transaction
+        .execute("INSERT OR REPLACE INTO head (id, value) VALUES (1, ?1)", [encode(&record)?])?;
     Ok(())
 }
 
-fn put_state(t: &Transaction<'_>, state: &Bytes) -> Result<(), Failure> {
-    t.execute("DELETE FROM state", [])?;
-    let mut insert = t.prepare_cached("INSERT INTO state (part, value) VALUES (?1, ?2)")?;
+fn put_state(transaction: &Transaction<'_>, state: &Bytes) -> Result<(), Failure> {
+    transaction.execute("DELETE FROM state", [])?;
+    let mut insert =
+        transaction.prepare_cached("INSERT INTO state (part, value) VALUES (?1, ?2)")?;
     // An empty state also has one part.
     let parts = u32::try_from(state.len().div_ceil(SQLITE_ROW_BYTES).max(1)).unwrap_or(u32::MAX);
     for part in 0..parts {
@@ -399,21 +373,22 @@ fn put_state(t: &Transaction<'_>, state: &Bytes) -> Result<(), Failure> {
     Ok(())
 }
 
-fn get_state(t: &Transaction<'_>, head: &Head) -> Result<Option<Snapshot>, Failure> {
+fn get_state(transaction: &Transaction<'_>, head: &Head) -> Result<Option<Snapshot>, Failure> {
     let Some(position) = head.snapshot else { return Ok(None) };
     let mut state = BytesMut::new();
-    let mut parts = t.prepare_cached("SELECT part, value FROM state ORDER BY part")?;
+    let mut parts = transaction.prepare_cached("SELECT part, value FROM state ORDER BY part")?;
     let mut rows = parts.query([])?;
     let mut next = 0;
     let mut declared_parts = 1;
     while let Some(row) = rows.next()? {
-        let part: u32 = row.get(0)?;
+        let part: u32 = row.get("part")?;
         let stored: StateRecord =
-            decode(row.get_ref(1)?.as_blob()?, &|| format!("part {part} of its snapshot"))?;
+            decode(row.get_ref("value")?.as_blob()?, &|| format!("part {part} of its snapshot"))?;
         if part != next {
             break;
         }
-        (next, declared_parts) = (part + 1, stored.parts);
+        next = part + 1;
+        declared_parts = stored.parts;
         state.extend_from_slice(&stored.bytes);
     }
     if next != declared_parts {
@@ -448,9 +423,9 @@ fn position_of(row_id: i64) -> Result<LogPosition, Failure> {
 impl TransactionLog for SqliteLog {
     async fn open(&mut self, _owner: &str) -> Result<Opened, LogError> {
         self.with_recovered(|store| {
-            store.write(|t, head| {
+            store.write(|transaction, head| {
                 head.epoch.0 += 1;
-                put_head(t, head)?;
+                put_head(transaction, head)?;
                 Ok(head.opened())
             })
         })
@@ -470,11 +445,11 @@ impl TransactionLog for SqliteLog {
         snapshot: Snapshot,
     ) -> Result<(), LogError> {
         self.with_recovered(|store| {
-            store.write(|t, head| {
+            store.write(|transaction, head| {
                 *head = head.restored(log_id, epoch, snapshot.position)?;
-                t.execute("DELETE FROM entry", [])?;
-                put_state(t, &snapshot.state)?;
-                put_head(t, head)
+                transaction.execute("DELETE FROM entry", [])?;
+                put_state(transaction, &snapshot.state)?;
+                put_head(transaction, head)
             })
         })
     }
@@ -501,7 +476,7 @@ impl TransactionLog for SqliteLog {
     }
 
     async fn read_snapshot(&mut self) -> Result<Option<Snapshot>, LogError> {
-        self.handle.call(|store| store.read(|t, head| get_state(t, &head)))
+        self.handle.call(|store| store.read(|transaction, head| get_state(transaction, &head)))
     }
 
     async fn trim(&mut self, epoch: Epoch, up_to: LogPosition) -> Result<(), LogError> {

@@ -166,7 +166,10 @@ impl<L: TransactionLog> TransactionLog for Unreliable<L> {
             Fault::Late => (Err(unknown()), Some(LogRecord { position: expected, epoch, entry })),
         };
         self.sometimes_deliver().await?;
-        self.late.extend(late);
+        // The append is queued only now, so that it cannot arrive during its own call.
+        if let Some(record) = late {
+            self.late.push_back(record);
+        }
         result
     }
 

@@ -54,6 +54,8 @@ impl WitnessFile {
             Ok((file, bytes))
         };
         let (file, bytes) = read().map_err(|e| poisoned(&path, &e))?;
+
+        // A sector of zeros has never been written.
         let marks: Vec<_> = bytes
             .chunks(SECTOR)
             .filter(|sector| sector.iter().any(|byte| *byte != 0))
@@ -65,6 +67,7 @@ impl WitnessFile {
                 path.display()
             )));
         }
+
         let mark = marks
             .into_iter()
             .flatten()
@@ -111,9 +114,8 @@ impl WitnessFile {
         let mut bytes = encode(&mark).map_err(|e| poisoned(&self.path, &e))?;
         bytes.resize(SECTOR, 0);
         self.writes += 1;
-        self.file
-            .write_all_at(&bytes, self.writes % 2 * SECTOR as u64)
-            .map_err(|e| poisoned(&self.path, &e))
+        let offset = (self.writes % 2) * SECTOR as u64;
+        self.file.write_all_at(&bytes, offset).map_err(|e| poisoned(&self.path, &e))
     }
 }
 
@@ -126,11 +128,10 @@ fn encode(mark: &HighWaterMark) -> Result<Vec<u8>, CodecError> {
 
 fn decode(sector: &[u8]) -> Result<HighWaterMark, CodecError> {
     let short = || CodecError::Damaged("too short".into());
-    let (length, mark) = sector.split_first_chunk::<2>().ok_or_else(short)?;
-    codec::decode(
-        FORMAT_VERSION,
-        mark.get(..usize::from(u16::from_le_bytes(*length))).ok_or_else(short)?,
-    )
+    let (length, padded) = sector.split_first_chunk::<2>().ok_or_else(short)?;
+    let length = usize::from(u16::from_le_bytes(*length));
+    let mark = padded.get(..length).ok_or_else(short)?;
+    codec::decode(FORMAT_VERSION, mark)
 }
 
 fn poisoned(path: &Path, error: &dyn std::fmt::Display) -> LogError {

@@ -48,8 +48,8 @@ pub(super) trait Connector: Send + Sync {
 pub(super) struct Connection<C: Connector> {
     connector: C,
     observed: Observed,
-    /// With its address's index. Taken out for each request, so a failed or cancelled request drops
-    /// it.
+    /// The idle session, and the index of its address. Each request takes it out, so a failed or
+    /// cancelled request drops it.
     session: Option<(usize, C::Session)>,
     /// The address that has not responded to the last request.
     suspect: Option<usize>,
@@ -91,27 +91,28 @@ impl<C: Connector> Connection<C> {
                     let sent_at = Instant::now();
                     let result = within(limit, send(&mut session, request)).await;
                     if result.is_ok() {
-                        (self.session, self.suspect) = (Some((index, session)), None);
+                        self.session = Some((index, session));
+                        self.suspect = None;
                         self.last_duration = sent_at.elapsed();
                     }
                     result
                 }
                 Err(failure) => Err(failure),
             };
-            attempts += 1;
-            match result {
+            let cause = match result {
                 Ok(response) => return Ok(response),
                 Err(AttemptError::Final(error)) => return Err(error),
-                Err(AttemptError::Transient(cause))
-                    if attempts == LOG_REQUEST_ATTEMPTS || started_at.elapsed() >= longest =>
-                {
-                    return Err(unavailable(cause));
-                }
-                Err(AttemptError::Transient(cause)) => {
-                    tracing::debug!(cause, "repeating a request")
-                }
+                Err(AttemptError::Transient(cause)) => cause,
+            };
+
+            attempts += 1;
+            if attempts == LOG_REQUEST_ATTEMPTS || started_at.elapsed() >= longest {
+                return Err(unavailable(cause));
             }
-            (self.repeats, limit) = (self.repeats + 1, longest);
+
+            tracing::debug!(cause, "repeating a request");
+            self.repeats += 1;
+            limit = longest;
             if attempts > 1 {
                 sleep(LOG_RETRY_PAUSE).await;
             }
@@ -130,11 +131,12 @@ impl<C: Connector> Connection<C> {
         if let Some(session) = self.session.take().filter(|(index, _)| *index == current) {
             return Ok(session);
         }
+
         let addresses = self.connector.addresses();
         let connector = &self.connector;
         let search = Search {
             count: addresses.len(),
-            first: current + usize::from(self.suspect == Some(current)),
+            first: if self.suspect == Some(current) { current + 1 } else { current },
             next_after: LOG_RETRY_PAUSE,
             repeat_for: LOG_REQUEST_MAX,
         };
@@ -170,10 +172,15 @@ fn combine(addresses: &[String], failures: BTreeMap<usize, AttemptError>) -> Att
             AttemptError::Final(_) => return failure,
         }
     }
+
     let message = match &causes[..] {
+        // A cause that all addresses have in common is reported only once.
         [(_, first), rest @ ..] if rest.iter().all(|(_, cause)| cause == first) => first.clone(),
-        _ => Vec::from_iter(causes.iter().map(|(address, cause)| format!("{address}: {cause}")))
-            .join(". "),
+        _ => {
+            let messages: Vec<_> =
+                causes.iter().map(|(address, cause)| format!("{address}: {cause}")).collect();
+            messages.join(". ")
+        }
     };
     if is_transient { AttemptError::Transient(message) } else { unavailable(message).into() }
 }

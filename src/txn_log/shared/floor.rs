@@ -21,7 +21,8 @@ impl Floor {
 
     /// Loads the current state, so that no timed request has to.
     pub async fn catch_up(&mut self) -> Result<(), LogError> {
-        self.manifest = self.store.load().await?.0.ok_or_else(contended)?;
+        let (manifest, _) = self.store.load().await?;
+        self.manifest = manifest.ok_or_else(contended)?;
         Ok(())
     }
 
@@ -31,11 +32,8 @@ impl Floor {
         position: LogPosition,
         bytes: Bytes,
     ) -> Result<(), LogError> {
-        self.store
-            .append(&self.manifest, position, bytes)
-            .await?
-            .then_some(())
-            .ok_or_else(contended)
+        let is_stored = self.store.append(&self.manifest, position, bytes).await?;
+        if is_stored { Ok(()) } else { Err(contended()) }
     }
 
     /// Performs one unconditional durable write, which the next trim removes.

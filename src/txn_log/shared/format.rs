@@ -84,6 +84,7 @@ impl BlobOwner {
     }
 
     fn name(self) -> String {
+        // The padding makes names sort in numeric order, on which `obsolete_parts` relies.
         match self {
             Self::Entry(position) => format!("entry-{position:020}"),
             Self::Snapshot(version) => format!("snapshot-{version:020}"),

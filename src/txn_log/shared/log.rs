@@ -18,8 +18,8 @@ use untorn_api::txn_log::{
 };
 use untorn_core::record::{Epoch, LogPosition};
 
-const RESTORE_REMEDY: &str = "restore the server's newest data, or reinitialize with an empty log and an empty replica \
-     (`untorn recopy --all` rebuilds a PostgreSQL replica in place)";
+const RESTORE_REMEDY: &str = "restore the server's newest data, or reinitialize with an empty log \
+    and an empty replica (`untorn recopy --all` rebuilds a PostgreSQL replica in place)";
 
 pub(crate) struct SharedLog {
     store: Box<dyn LogStore>,
@@ -76,6 +76,8 @@ impl SharedLog {
                 "log {theirs} has replaced log {ours}; {RESTORE_REMEDY}"
             )));
         }
+
+        // If every entry has been trimmed, only the manifest knows where the log ends.
         let last = last.max(found.trimmed);
         let reached = found.snapshot.map_or(self.last, |(position, _)| position.max(self.last));
         if found.version < self.manifest.version || last < reached {
@@ -84,7 +86,9 @@ impl SharedLog {
                  but had reached {reached}; {RESTORE_REMEDY}"
             )));
         }
-        (self.manifest, self.last) = (found, last);
+
+        self.manifest = found;
+        self.last = last;
         Ok(self.head())
     }
 
@@ -106,7 +110,11 @@ impl SharedLog {
                 self.nonce = self.nonce.wrapping_add(1);
                 return Ok(head.opened());
             }
-            head.check_epoch(after.unwrap_or(head.epoch))?;
+            if let Some(after) = after {
+                head.check_epoch(after)?;
+            }
+
+            // The result is ignored, because the nonce tells the next round whether this swap won.
             let epoch = Epoch(head.epoch.0 + 1);
             self.swap(Manifest {
                 epoch,
@@ -142,25 +150,32 @@ impl SharedLog {
         epoch: Epoch,
         entry: Bytes,
     ) -> Result<LogPosition, LogError> {
+        // The cached state may be stale, so a refusal counts only after a reload.
         if self.head().check_append(position, epoch).is_err() {
             self.load().await?.check_append(position, epoch)?;
         }
+
         let body = if entry.len() > self.store.part_bytes() {
             EntryBody::Parts(self.put_blob(BlobOwner::Entry(position.0), &entry).await?)
         } else {
             EntryBody::Inline(entry)
         };
         let value = encode(&StoredEntry { position, epoch, body })?;
+
         let repeats = self.store.repeats();
         for _ in 0..LOG_RACE_ATTEMPTS {
             if self.store.append(&self.manifest, position, value.clone()).await.map_err(in_doubt)? {
                 self.last = position;
                 return Ok(position);
             }
+
+            // A repeated request may have been rejected because its own first attempt succeeded.
             let is_repeated = self.store.repeats() != repeats;
-            if is_repeated && self.has_entry(position, &value).await.map_err(in_doubt)? {
-                return Ok(position);
-            } else if !is_repeated {
+            if is_repeated {
+                if self.has_entry(position, &value).await.map_err(in_doubt)? {
+                    return Ok(position);
+                }
+            } else {
                 self.load().await?;
             }
             self.head().check_append(position, epoch)?;
@@ -191,19 +206,20 @@ impl SharedLog {
         let mut largest = 1;
         while next <= self.last {
             let first = next;
-            for value in
-                self.store.entries(next.0..=self.last.0.min(next.0 + count as u64 - 1)).await?
-            {
-                let Some(record) =
-                    self.record(&value).await?.filter(|record| record.position == next)
-                else {
-                    break;
+            let last = self.last.0.min(first.0 + count as u64 - 1);
+            for value in self.store.entries(first.0..=last).await? {
+                // The store omits missing entries, so each position has to be checked.
+                let record = match self.record(&value).await? {
+                    Some(record) if record.position == next => record,
+                    _ => break,
                 };
                 if !page.push(record) {
                     return Ok(page.into_records());
                 }
-                (next, largest) = (next.next(), largest.max(value.len()));
+                next = next.next();
+                largest = largest.max(value.len());
             }
+
             if next == first {
                 // The owner may have trimmed the entry in the meantime.
                 self.load().await?.check_read(next)?;
@@ -248,25 +264,31 @@ impl SharedLog {
             let Some((position, blob)) = self.manifest.snapshot else { return Ok(None) };
             // The owner may replace the snapshot while it is being read. It is damaged only if the
             // same one is incomplete twice.
-            if incomplete.replace(blob) == Some(blob) {
+            if incomplete == Some(blob) {
                 return Err(self.missing("a part of its snapshot"));
             }
             if let Some(state) = self.blob(blob).await? {
                 return Ok(Some(Snapshot { position, state }));
             }
+            incomplete = Some(blob);
         }
         Err(contended())
     }
 
     async fn put_trimmed(&mut self, epoch: Epoch, trimmed: LogPosition) -> Result<(), LogError> {
         for _ in 0..LOG_RACE_ATTEMPTS {
-            let is_done = !self.load().await?.check_trim(epoch, trimmed)?;
-            if is_done || self.swap(Manifest { trimmed, ..self.manifest.successor() }).await? {
-                // Commits need not wait for space to be freed.
-                let swept = self.store.sweep(&self.manifest).await;
-                self.observed.record("delete trimmed entries", swept);
-                return Ok(());
+            let advances = self.load().await?.check_trim(epoch, trimmed)?;
+            if advances {
+                let new = Manifest { trimmed, ..self.manifest.successor() };
+                if !self.swap(new).await? {
+                    continue;
+                }
             }
+
+            // A failure to free the space is only recorded, because commits do not depend on it.
+            let swept = self.store.sweep(&self.manifest).await;
+            self.observed.record("delete trimmed entries", swept);
+            return Ok(());
         }
         Err(contended())
     }

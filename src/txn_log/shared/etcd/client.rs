@@ -25,11 +25,13 @@ const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 pub(super) const GRANT_REMEDY: &str = "grant the user read and write access to the prefix: etcdctl \
     role grant-permission ROLE --prefix readwrite PREFIX/";
 
-pub(super) struct EtcdClient(Connection<EtcdConfig>);
+pub(super) struct EtcdClient {
+    connection: Connection<EtcdConfig>,
+}
 
 impl EtcdClient {
     pub(super) fn new(etcd: &EtcdConfig, config: &SharedConfig) -> Self {
-        Self(Connection::new(etcd.clone(), config))
+        Self { connection: Connection::new(etcd.clone(), config) }
     }
 
     pub(super) async fn call<A: Message + Default + 'static>(
@@ -37,7 +39,7 @@ impl EtcdClient {
         method: &'static str,
         message: impl Message + Clone + 'static,
     ) -> Result<A, LogError> {
-        self.0
+        self.connection
             .request(&message, |session, message| session.call(method, message.clone()).boxed())
             .await
     }
@@ -49,7 +51,7 @@ impl EtcdClient {
         method: &'static str,
         message: impl Message + Clone + 'static,
     ) -> Result<Code, LogError> {
-        let response = self.0.request(&message, |session, message| {
+        let response = self.connection.request(&message, |session, message| {
             let response = session.send::<()>(method, message.clone());
             let code = response.map(move |result| match result {
                 Ok(()) => Ok(Code::Ok),
@@ -66,7 +68,7 @@ impl EtcdClient {
     }
 
     pub(super) fn repeats(&self) -> u64 {
-        self.0.repeats
+        self.connection.repeats
     }
 }
 
@@ -107,17 +109,21 @@ impl Connector for EtcdConfig {
 
     async fn connect(&self, index: usize) -> Result<EtcdSession, AttemptError> {
         let Self { members, tls, credentials, prefix, .. } = self;
-        let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, members[index]);
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let url = format!("{scheme}://{}", members[index]);
         let endpoint = Endpoint::from_shared(url)
             .map_err(unavailable)?
             .initial_stream_window_size(GRPC_WINDOW_BYTES);
-        let channel = endpoint.connect_with_connector(connector(tls.as_ref(), "h2")?).await;
-        let grpc = Grpc::new(channel.map_err(|error| unavailable(connection_error(&error)))?)
-            .max_decoding_message_size(usize::MAX);
+        let channel = endpoint
+            .connect_with_connector(connector(tls.as_ref(), "h2")?)
+            .await
+            .map_err(|error| unavailable(connection_error(&error)))?;
+        let grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
         let mut session = EtcdSession { grpc, metadata: MetadataMap::new() };
         // With this header, a member that is partitioned from its cluster rejects requests
         // immediately.
         session.metadata.insert("hasleader", "true".parse().map_err(unavailable)?);
+
         if let Some(credentials) = credentials {
             let login = AuthenticateRequest {
                 name: credentials.user.clone(),
@@ -132,6 +138,7 @@ impl Connector for EtcdConfig {
                 Err(status) => return Err(classify(AUTHENTICATE, &status)),
             }
         }
+
         if members.len() > 1 {
             // A linearizable read succeeds only on a member that is part of a quorum.
             session.call::<()>(RANGE, KeySpan::from(format!("{prefix}/"))).await?;
@@ -140,27 +147,30 @@ impl Connector for EtcdConfig {
     }
 }
 
+/// Decides whether a failed request is worth repeating, and adds the remedy to its message.
 fn classify(method: &str, status: &Status) -> AttemptError {
     // Only a status that the client has made itself has a source.
     if let Some(error) = status.source() {
         return AttemptError::Transient(connection_error(error));
     }
-    let with = |remedy: &str| format!("{}; {remedy}", describe(status));
+    let with_remedy = |remedy: &str| format!("{}; {remedy}", describe(status));
     match status.code() {
         Code::InvalidArgument | Code::FailedPrecondition if method == AUTHENTICATE => {
-            unavailable(with("check log.user and log.password_file")).into()
+            unavailable(with_remedy("check log.user and log.password_file")).into()
         }
-        Code::PermissionDenied => unavailable(with(GRANT_REMEDY)).into(),
+        Code::PermissionDenied => unavailable(with_remedy(GRANT_REMEDY)).into(),
         Code::OutOfRange | Code::NotFound => unavailable(describe(status)).into(),
         // A new session logs in again, which replaces an expired or outdated token.
-        Code::Unauthenticated | Code::InvalidArgument => AttemptError::Transient(with(
+        Code::Unauthenticated | Code::InvalidArgument => AttemptError::Transient(with_remedy(
             "check log.user, and that etcd's --max-request-bytes is at least 1 MiB",
         )),
         // Also the code of an overloaded member, which soon recovers.
-        Code::ResourceExhausted => AttemptError::Transient(with(
+        Code::ResourceExhausted => AttemptError::Transient(with_remedy(
             "if etcd has raised NOSPACE, run etcdctl compact, defrag and alarm disarm, or raise \
              --quota-backend-bytes",
         )),
-        _ => AttemptError::Transient(with("check that a majority of etcd's members is online")),
+        _ => AttemptError::Transient(with_remedy(
+            "check that a majority of etcd's members is online",
+        )),
     }
 }

@@ -45,9 +45,14 @@ pub(super) struct EtcdStore {
     compacts: bool,
     /// The cluster's revision in the last response.
     revision: i64,
-    /// The lease for heartbeats, and when it was granted.
-    lease: Option<(i64, Instant)>,
+    lease: Option<Lease>,
     heartbeats_sent: i64,
+}
+
+/// The lease with which heartbeats are stored.
+struct Lease {
+    id: i64,
+    granted_at: Instant,
 }
 
 impl EtcdStore {
@@ -103,27 +108,35 @@ impl EtcdStore {
         &mut self,
         operations: Vec<RequestOp>,
     ) -> Result<BTreeMap<String, Bytes>, LogError> {
-        let ranges = self
-            .transaction(Vec::new(), operations)
-            .await?
-            .responses
-            .into_iter()
-            .filter_map(|op| op.range);
+        let response = self.transaction(Vec::new(), operations).await?;
+        let ranges = response.responses.into_iter().filter_map(|op| op.range);
         Ok(ranges.flat_map(|range| range.kvs).map(|pair| (pair.key, pair.value)).collect())
     }
 
     /// Frees the space of old values, if that is untorn's job.
     async fn free_history(&mut self) {
-        if self.compacts {
-            let denied = || unavailable(format!("permission denied; {COMPACT_REMEDY}"));
-            let is_allowed = self.compact(self.revision).await;
-            let result =
-                is_allowed.and_then(|is_allowed| is_allowed.then_some(()).ok_or_else(denied));
-            self.observed.record("compact etcd's history", result);
+        if !self.compacts {
+            return;
         }
+        let result = match self.compact(self.revision).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(unavailable(format!("permission denied; {COMPACT_REMEDY}"))),
+            Err(error) => Err(error),
+        };
+        self.observed.record("compact etcd's history", result);
     }
 
-    /// Returns whether the user may compact. The revision may have been compacted already.
+    async fn grant_lease(&mut self) -> Result<Lease, LogError> {
+        // A lease is replaced instead of renewed, and must outlive the last heartbeat that uses it.
+        let seconds = 3 * HEARTBEAT_EXPIRES_AFTER.as_secs().cast_signed();
+        let request = LeaseGrantRequest { seconds };
+        let LeaseGrantResponse { id } =
+            self.client.call("/etcdserverpb.Lease/LeaseGrant", request).await?;
+        Ok(Lease { id, granted_at: Instant::now() })
+    }
+
+    /// Compacts the history up to a revision, and returns whether the user was allowed to.
+    /// The revision may have been compacted already.
     async fn compact(&mut self, revision: i64) -> Result<bool, LogError> {
         let request = CompactionRequest { revision };
         Ok(self.client.attempt("/etcdserverpb.KV/Compact", request).await?
@@ -134,25 +147,29 @@ impl EtcdStore {
     async fn history_hazard(&mut self) -> Result<Option<Hazard>, LogError> {
         if self.compacts {
             // Every cluster counts as compacted up to revision -1, so this only tests access.
-            return Ok((!self.compact(-1).await?).then(|| {
-                Hazard::warning(
-                    "the user may not compact etcd's history, which heartbeats will fill",
-                    COMPACT_REMEDY,
-                )
-            }));
+            let may_compact = self.compact(-1).await?;
+            if may_compact {
+                return Ok(None);
+            }
+            return Ok(Some(Hazard::warning(
+                "the user may not compact etcd's history, which heartbeats will fill",
+                COMPACT_REMEDY,
+            )));
         }
+
         // This updates `revision`.
         self.load().await?;
         let revision = (self.revision - LOG_ETCD_RETAINED_MAX).max(1);
         let oldest = KeySpan { revision, ..self.key(MANIFEST).into() };
         let is_compacted = self.client.attempt(RANGE, oldest).await? == Code::OutOfRange;
-        Ok((!is_compacted && self.revision > LOG_ETCD_REVISIONS_MAX).then(|| {
-            Hazard::warning(
-                "etcd's history has never been compacted, or not for a long time, and heartbeats \
+        if is_compacted || self.revision <= LOG_ETCD_REVISIONS_MAX {
+            return Ok(None);
+        }
+        Ok(Some(Hazard::warning(
+            "etcd's history has never been compacted, or not for a long time, and heartbeats \
                  will fill it",
-                "run etcd with --auto-compaction-retention=1h, or set log.compact = true",
-            )
-        }))
+            "run etcd with --auto-compaction-retention=1h, or set log.compact = true",
+        )))
     }
 }
 
@@ -163,10 +180,9 @@ impl LogStore for EtcdStore {
             .run(vec![RequestOp::get(self.key(MANIFEST)), RequestOp::get(self.key(LAST))])
             .await?;
         let value = |name| found.get(&self.key(name)).map(|value| &value[..]);
-        Ok((
-            value(MANIFEST).map(decode).transpose()?,
-            value(LAST).map(decode).transpose()?.unwrap_or_default(),
-        ))
+        let manifest = value(MANIFEST).map(decode).transpose()?;
+        let last = value(LAST).map(decode).transpose()?.unwrap_or_default();
+        Ok((manifest, last))
     }
 
     async fn swap(&mut self, old: &Manifest, new: &Manifest) -> Result<bool, LogError> {
@@ -248,23 +264,15 @@ impl LogWatch for EtcdStore {
     }
 
     async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
-        let lease = match self
-            .lease
-            .take()
-            .filter(|(_, granted)| granted.elapsed() < HEARTBEAT_EXPIRES_AFTER)
-        {
-            Some(lease) => lease,
-            None => {
-                let request = LeaseGrantRequest {
-                    seconds: 3 * HEARTBEAT_EXPIRES_AFTER.as_secs().cast_signed(),
-                };
-                let LeaseGrantResponse { id } =
-                    self.client.call("/etcdserverpb.Lease/LeaseGrant", request).await?;
-                (id, Instant::now())
-            }
+        // The lease is put back only after a success, so one that etcd has lost is not used again.
+        let lease = match self.lease.take() {
+            Some(lease) if lease.granted_at.elapsed() < HEARTBEAT_EXPIRES_AFTER => lease,
+            _ => self.grant_lease().await?,
         };
-        self.run(vec![RequestOp::put(self.heartbeat_key(daemon), heartbeat, lease.0)]).await?;
-        (self.lease, self.heartbeats_sent) = (Some(lease), self.heartbeats_sent + 1);
+        self.run(vec![RequestOp::put(self.heartbeat_key(daemon), heartbeat, lease.id)]).await?;
+        self.lease = Some(lease);
+        self.heartbeats_sent += 1;
+
         // An idle log is never trimmed, so compact here too.
         if self.heartbeats_sent % LOG_HEARTBEATS_KEPT == 0 {
             self.free_history().await;

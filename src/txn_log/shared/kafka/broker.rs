@@ -4,6 +4,10 @@
 //! rskafka does not allow, and librdkafka would add a C build and a second TLS library. It uses
 //! request versions that Kafka 2.0 and 4 both support.
 
+use super::error_code::{
+    BROKERS_REMEDY, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC, UNSUPPORTED_VERSION, check,
+};
+use super::metadata::{self, Partition, TopicMetadata};
 use super::wire::{Reader, Writer, malformed};
 use crate::limits::LOG_KAFKA_RESPONSE_BYTES;
 use crate::shared::connection::{AttemptError, Connector};
@@ -31,18 +35,7 @@ const API_VERSIONS: i16 = 18;
 const SASL_HANDSHAKE: Api = (17, 1);
 const SASL_AUTHENTICATE: Api = (36, 0);
 
-/// The bit of an ACL operation.
-const MAY_WRITE: i32 = 1 << 4;
-
-pub(super) const OFFSET_OUT_OF_RANGE: i16 = 1;
-const UNKNOWN_TOPIC: i16 = 3;
-pub(super) const REQUEST_TIMED_OUT: i16 = 7;
-const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
-const UNSUPPORTED_VERSION: i16 = 35;
-
-pub(super) const GRANT_REMEDY: &str =
-    "grant the user Describe, DescribeConfigs, Read, Write and Delete on both topics";
-
+/// Connects to a topic's leader by way of one of the bootstrap brokers.
 pub(super) struct Brokers {
     pub(super) config: KafkaConfig,
     pub(super) topic: String,
@@ -62,6 +55,7 @@ impl Connector for Brokers {
         let address = &self.config.brokers[index];
         let mut broker = Broker::open(&self.config, address).await?;
         let (leader, topic) = broker.find_leader(&self.topic).await?;
+
         // On a deposed leader, the log would appear to have gone backward.
         let highest = self.leader_epoch.fetch_max(topic.leader_epoch, Ordering::Relaxed);
         if (0..highest).contains(&topic.leader_epoch) {
@@ -71,6 +65,7 @@ impl Connector for Brokers {
                     .into(),
             ));
         }
+
         if leader != *address {
             // The cluster needs some seconds to notice that a leader has died.
             broker =
@@ -114,6 +109,7 @@ impl Broker {
                 Box::new(connector.connect(name.map_err(unavailable)?, tcp).await.map_err(refused)?)
             }
         };
+
         let mut broker = Self { socket, versions: BTreeMap::new(), topic: Description::default() };
         broker.read_versions().await?;
         if let Some(credentials) = &config.credentials {
@@ -136,6 +132,7 @@ impl Broker {
             let message = format!("the broker does not support version {version} of request {key}");
             return Err(unavailable(message).into());
         }
+
         // A session has one request in flight and ends if that fails, so the correlation ID is 0.
         let header = Writer::default().i16(key).i16(version).i32(0).string("untorn").0;
         let frame =
@@ -143,6 +140,7 @@ impl Broker {
         let lost = |error: std::io::Error| AttemptError::Transient(connection_error(&error));
         self.socket.write_all(&frame.0).await.map_err(lost)?;
         self.socket.flush().await.map_err(lost)?;
+
         let length = self.socket.read_u32().await.map_err(lost)? as usize;
         if !(4..=LOG_KAFKA_RESPONSE_BYTES).contains(&length) {
             return Err(malformed());
@@ -165,9 +163,12 @@ impl Broker {
             let count = prost::encoding::decode_varint(&mut response).map_err(|_| malformed())?;
             (count.saturating_sub(1), 1)
         };
+
         for _ in 0..count {
             let key = response.try_get_i16()?;
-            self.versions.insert(key, response.try_get_i16()?..=response.try_get_i16()?);
+            let oldest = response.try_get_i16()?;
+            let newest = response.try_get_i16()?;
+            self.versions.insert(key, oldest..=newest);
             response.bytes_of(tag_bytes)?;
         }
         Ok(())
@@ -190,11 +191,13 @@ impl Broker {
         if response.try_get_i16()? != 0 {
             return Err(failed(format!("the broker does not offer {name}")).into());
         }
+
         let password = login.password().map_err(unavailable)?;
         let config = SASLConfig::with_credentials(None, login.user.clone(), password);
         let mut session = SASLClient::new(config.map_err(failed)?)
             .start_suggested(&[Mechname::parse(name.as_bytes()).map_err(failed)?])
             .map_err(failed)?;
+
         let mut challenge: Option<Bytes> = None;
         loop {
             let mut message = Vec::new();
@@ -218,62 +221,35 @@ impl Broker {
     /// Returns the address of the leader of the topic's only partition.
     async fn find_leader(&mut self, topic: &str) -> Result<(String, Description), AttemptError> {
         let version = [8, 4].into_iter().find(|version| self.supports((METADATA, *version)));
-        let request = match version {
-            // Do not create the topic, which would get the default retention.
-            Some(8) => Writer::default().i32(1).string(topic).i8(0).i8(0).i8(1),
-            Some(_) => Writer::default().i32(1).string(topic).i8(0),
-            // Version 1 would create a topic that it names, so ask for all.
-            None => Writer::default().i32(-1),
-        };
         let version = version.unwrap_or(1);
+        let request = metadata::request(version, topic);
         let mut response = self.call((METADATA, version), &request.0).await?;
-        let since = |first: i16, bytes: i64| if version >= first { bytes } else { 0 };
-        let _throttle_time = response.bytes_of(since(3, 4))?;
-        let mut addresses = BTreeMap::new();
-        for _ in 0..response.try_get_i32()? {
-            let id = response.try_get_i32()?;
-            let host = response.string()?;
-            let port = response.try_get_i32()?;
-            let _rack = response.string()?;
-            let host = if host.contains(':') { format!("[{host}]") } else { host };
-            addresses.insert(id, format!("{host}:{port}"));
-        }
-        let _cluster = (version >= 2).then(|| response.string()).transpose()?;
-        let _controller = response.try_get_i32()?;
+        let mut addresses = metadata::read_brokers(&mut response, version)?;
+
         let create = format!(
             "kafka-topics.sh --create --topic {topic} --partitions 1 --config retention.ms=-1, \
              with the settings in docs/reference/transaction-log.md"
         );
-        for _ in 0..response.try_get_i32()? {
-            let code = response.try_get_i16()?;
-            let name = response.string()?;
-            let _is_internal = response.try_get_i8()?;
-            let mut leaders = Vec::new();
-            for _ in 0..response.try_get_i32()? {
-                let _code_and_index = response.bytes_of(6)?;
-                let leader = response.try_get_i32()?;
-                let epoch = if version >= 7 { response.try_get_i32()? } else { -1 };
-                leaders.push((leader, epoch, response.clone().try_get_i32()?));
-                // All replicas, those in sync, and those offline.
-                (0..2 + since(5, 1)).try_for_each(|_| response.skip_array(4))?;
-            }
-            let operations = (version >= 8).then(|| response.try_get_i32()).transpose()?;
+        let topic_count = response.try_get_i32()?;
+        for _ in 0..topic_count {
+            let TopicMetadata { code, name, partitions, is_read_only } =
+                metadata::read_topic(&mut response, version)?;
             if name != topic || matches!(code, UNKNOWN_TOPIC | TOPIC_AUTHORIZATION_FAILED) {
                 continue;
             }
             check(code)?;
-            let [(leader, leader_epoch, replicas)] = leaders[..] else {
+
+            let [Partition { leader, leader_epoch, replicas }] = partitions[..] else {
                 return Err(LogError::Unusable(format!(
                     "topic {topic} has {} partitions, but a total order requires exactly one; \
                      recreate it: {create}",
-                    leaders.len()
+                    partitions.len()
                 ))
                 .into());
             };
             let leader = addresses.remove(&leader).ok_or_else(|| {
                 AttemptError::Transient(format!("topic {topic} has no leader; {BROKERS_REMEDY}"))
             })?;
-            let is_read_only = operations.is_some_and(|bits| bits > 0 && bits & MAY_WRITE == 0);
             return Ok((leader, Description { replicas, leader_epoch, is_read_only }));
         }
         Err(unavailable(format!(
@@ -281,28 +257,4 @@ impl Broker {
         ))
         .into())
     }
-}
-
-const BROKERS_REMEDY: &str = "bring the topic's brokers back online";
-
-/// Turns one of Kafka's error codes into a failure.
-pub(super) fn check(code: i16) -> Result<(), AttemptError> {
-    let transient = |what| Err(AttemptError::Transient(format!("{what}; {BROKERS_REMEDY}")));
-    let message = match code {
-        0 => return Ok(()),
-        UNKNOWN_TOPIC | 5 | 6 | 9 | 74 | 75 | 78 => {
-            return transient("the topic's leader is changing");
-        }
-        2 | REQUEST_TIMED_OUT | 8 | 13 | 56 => {
-            return transient("the broker could not complete the request");
-        }
-        19 | 20 => return transient("fewer replicas than min.insync.replicas are in sync"),
-        18 => "the record is too large; raise the topic's segment.bytes".into(),
-        10 => "the record is too large; raise the topic's max.message.bytes to 1 MB".into(),
-        TOPIC_AUTHORIZATION_FAILED | 31 => format!("authorization failed; {GRANT_REMEDY}"),
-        32 => "the record's timestamp is out of range; synchronize the clocks".into(),
-        44 | 87 => "the topic's policy forbids the request; set cleanup.policy=delete".into(),
-        _ => format!("the broker returned error code {code}"),
-    };
-    Err(unavailable(message).into())
 }

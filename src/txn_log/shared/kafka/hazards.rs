@@ -1,13 +1,20 @@
 //! Checks a topic's settings and the user's ACLs.
 
-use super::broker::GRANT_REMEDY;
+use super::error_code::GRANT_REMEDY;
 use super::topic::Topic;
 use crate::Hazard;
 use crate::limits::{LOG_ENTRY_OVERHEAD_BYTES, LOG_PART_BYTES};
 use untorn_api::txn_log::LogError;
 
-/// Checks one topic. Heartbeats may be lost, so most settings matter only if it `holds_log`.
-pub(super) async fn find(topic: &mut Topic, holds_log: bool) -> Result<Vec<Hazard>, LogError> {
+/// What a topic stores. Heartbeats may be lost, so most settings matter only for the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Contents {
+    Log,
+    Heartbeats,
+}
+
+/// Returns the hazards of one topic.
+pub(super) async fn find(topic: &mut Topic, contents: Contents) -> Result<Vec<Hazard>, LogError> {
     let name = topic.name.clone();
     let mut found = Vec::new();
     let description = topic.description().await?;
@@ -15,12 +22,13 @@ pub(super) async fn find(topic: &mut Topic, holds_log: bool) -> Result<Vec<Hazar
         found.push(Hazard::error(format!("the user cannot write to topic {name}"), GRANT_REMEDY));
     }
     // Recent brokers lower min.insync.replicas to the number of replicas, without an error.
-    if holds_log && description.replicas == 1 {
+    if contents == Contents::Log && description.replicas == 1 {
         found.push(Hazard::warning(
             format!("topic {name} has one replica, so its broker's failure can lose the log"),
             "add replicas with kafka-reassign-partitions.sh",
         ));
     }
+
     // No record precedes offset 0, so this deletes nothing.
     if let Err(error) = topic.delete_before(0).await {
         found.push(Hazard::warning(
@@ -28,9 +36,15 @@ pub(super) async fn find(topic: &mut Topic, holds_log: bool) -> Result<Vec<Hazar
             "allow untorn to delete its records",
         ));
     }
+
     match topic.settings().await {
-        Ok(settings) => found
-            .extend(settings.iter().filter_map(|(key, value)| judge(&name, key, value, holds_log))),
+        Ok(settings) => {
+            for (key, value) in &settings {
+                if let Some(hazard) = setting_hazard(&name, key, value, contents) {
+                    found.push(hazard);
+                }
+            }
+        }
         Err(error) => found.push(Hazard::warning(
             format!("could not read the settings of topic {name} ({error})"),
             "compare them with docs/reference/transaction-log.md yourself",
@@ -39,14 +53,14 @@ pub(super) async fn find(topic: &mut Topic, holds_log: bool) -> Result<Vec<Hazar
     Ok(found)
 }
 
-fn judge(topic: &str, key: &str, value: &str, holds_log: bool) -> Option<Hazard> {
+fn setting_hazard(topic: &str, key: &str, value: &str, contents: Contents) -> Option<Hazard> {
     let number = value.parse::<i64>().unwrap_or(0);
     let (effect, wanted) = match key {
         "cleanup.policy" if value.contains("compact") => ("compaction removes records", "delete"),
         "compression.type" if !matches!(value, "producer" | "uncompressed") => {
             ("untorn cannot read its records", "producer")
         }
-        _ if !holds_log => return None,
+        _ if contents == Contents::Heartbeats => return None,
         "retention.ms" | "retention.bytes" if number >= 0 => ("retention deletes the log", "-1"),
         "unclean.leader.election.enable" if value == "true" => {
             ("a change of leader can lose the log", "false")

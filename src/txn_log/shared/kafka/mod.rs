@@ -5,7 +5,9 @@
 //! idempotent producers are not needed. Heartbeats use a separate topic.
 
 mod broker;
+mod error_code;
 mod hazards;
+mod metadata;
 mod replay;
 mod topic;
 mod wire;
@@ -16,6 +18,7 @@ use crate::limits::{LOG_HEARTBEATS_KEPT, LOG_KAFKA_RETENTION_EVERY};
 use crate::{Hazard, KafkaConfig, Observed, SharedConfig};
 use async_trait::async_trait;
 use bytes::Bytes;
+use hazards::Contents;
 use replay::{Proposal, TopicState};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -39,8 +42,8 @@ pub(super) struct KafkaStore {
 
 impl KafkaStore {
     pub(super) fn new(kafka: &KafkaConfig, config: &SharedConfig) -> Self {
-        let [log, heartbeat_topic] = ["", "_heartbeats"]
-            .map(|suffix| Topic::new(kafka, format!("{}{suffix}", kafka.topic), config));
+        let log = Topic::new(kafka, kafka.topic.clone(), config);
+        let heartbeat_topic = Topic::new(kafka, format!("{}_heartbeats", kafka.topic), config);
         Self {
             log,
             state: TopicState::default(),
@@ -87,11 +90,10 @@ impl KafkaStore {
         if let Some(anchor) = fetched.start {
             self.state = TopicState { anchor, ..TopicState::default() };
         }
-        for found in fetched.records {
-            on_record(
-                found.offset,
-                self.apply(found.offset, decode(&found.value.unwrap_or_default())?)?,
-            );
+        for record in fetched.records {
+            let proposal = decode(&record.value.unwrap_or_default())?;
+            let accepted = self.apply(record.offset, proposal)?;
+            on_record(record.offset, accepted);
         }
         Ok(fetched.end)
     }
@@ -115,15 +117,19 @@ impl KafkaStore {
             return self.apply(own_offset, proposal);
         }
         // If the topic has been truncated, read it again from the start.
-        self.log.next.take_if(|next| *next > own_offset);
+        if self.log.next.is_some_and(|next| next > own_offset) {
+            self.log.next = None;
+        }
+
         let mut outcome = None;
         let mut at_end = false;
         while outcome.is_none() && !at_end {
-            let end = self
-                .replay_next(|offset, accepted| {
-                    outcome = outcome.or((offset == own_offset).then_some(accepted))
-                })
-                .await?;
+            let note_outcome = |offset, accepted| {
+                if offset == own_offset && outcome.is_none() {
+                    outcome = Some(accepted);
+                }
+            };
+            let end = self.replay_next(note_outcome).await?;
             at_end = !self.log.is_before(end);
         }
         outcome.ok_or_else(contended)
@@ -154,7 +160,7 @@ impl LogStore for KafkaStore {
     }
 
     async fn entries(&mut self, positions: RangeInclusive<u64>) -> Result<Vec<Bytes>, LogError> {
-        Ok(self.state.entries.range(positions).map(|(_, (_, value))| value.clone()).collect())
+        Ok(self.state.entries.range(positions).map(|(_, entry)| entry.value.clone()).collect())
     }
 
     async fn put_part(&mut self, name: &str, value: Bytes) -> Result<(), LogError> {
@@ -162,7 +168,7 @@ impl LogStore for KafkaStore {
     }
 
     async fn part(&mut self, name: &str) -> Result<Option<Bytes>, LogError> {
-        Ok(self.state.parts.get(name).map(|(_, value)| value.clone()))
+        Ok(self.state.parts.get(name).map(|part| part.value.clone()))
     }
 
     async fn sweep(&mut self, _: &Manifest) -> Result<(), LogError> {
@@ -170,8 +176,8 @@ impl LogStore for KafkaStore {
     }
 
     async fn hazards(&mut self) -> Result<Vec<Hazard>, LogError> {
-        let mut found = hazards::find(&mut self.log, true).await?;
-        found.extend(hazards::find(&mut self.heartbeat_topic, false).await?);
+        let mut found = hazards::find(&mut self.log, Contents::Log).await?;
+        found.extend(hazards::find(&mut self.heartbeat_topic, Contents::Heartbeats).await?);
         Ok(found)
     }
 
@@ -204,6 +210,7 @@ impl LogWatch for KafkaStore {
             let fetched = self.heartbeat_topic.fetch().await?;
             for found in fetched.records {
                 let daemon = String::from_utf8_lossy(&found.key.unwrap_or_default()).into_owned();
+                // `remove_heartbeat` writes a record without a value.
                 match found.value {
                     Some(heartbeat) => self.heartbeats.insert(daemon, heartbeat),
                     None => self.heartbeats.remove(&daemon),

@@ -25,13 +25,20 @@ pub(super) enum Proposal {
     },
 }
 
-/// The replayed state: everything that is not trimmed, each value with its offset.
+/// An entry or a part, with the offset of the record that stores it.
+#[derive(PartialEq, Debug)]
+pub(super) struct Stored {
+    offset: i64,
+    pub(super) value: Bytes,
+}
+
+/// The replayed state: everything that is not trimmed.
 #[derive(Default)]
 pub(super) struct TopicState {
     pub(super) manifest: Option<Manifest>,
     pub(super) last: LogPosition,
-    pub(super) entries: BTreeMap<u64, (i64, Bytes)>,
-    pub(super) parts: BTreeMap<String, (i64, Bytes)>,
+    pub(super) entries: BTreeMap<u64, Stored>,
+    pub(super) parts: BTreeMap<String, Stored>,
     /// The offset of an accepted entry that precedes everything retained here. Earlier records may
     /// be deleted.
     pub(super) anchor: i64,
@@ -43,13 +50,14 @@ impl TopicState {
         let version = self.manifest.as_ref().map_or(0, |manifest| manifest.version);
         match proposal {
             Proposal::Part { name, value } => {
-                self.parts.entry(name).or_insert((offset, value));
+                self.parts.entry(name).or_insert(Stored { offset, value });
             }
             Proposal::Manifest(new) if new.version <= version => return Ok(false),
             Proposal::Manifest(new) if new.version == version + 1 => self.replace(new),
             Proposal::Manifest(_) => return Err(records_lost(offset)),
             Proposal::Entry { manifest, position, value } => {
                 if self.manifest.is_none() {
+                    // The replay starts at an anchor, which is an accepted entry.
                     self.manifest = Some(manifest);
                 } else if manifest.version > version || position > self.last.next() {
                     return Err(records_lost(offset));
@@ -57,7 +65,7 @@ impl TopicState {
                     return Ok(false);
                 }
                 self.last = position;
-                self.entries.insert(position.0, (offset, value));
+                self.entries.insert(position.0, Stored { offset, value });
             }
         }
         Ok(true)
@@ -66,11 +74,15 @@ impl TopicState {
     fn replace(&mut self, manifest: Manifest) {
         let obsolete = manifest.obsolete_parts();
         self.parts.retain(|name, _| !obsolete.iter().any(|names| names.contains(name)));
-        let first_part = self.parts.values().map(|(offset, _)| *offset).min().unwrap_or(i64::MAX);
         let retained = self.entries.split_off(&manifest.trimmed.next().0);
-        let mut trimmed =
-            std::mem::replace(&mut self.entries, retained).into_values().map(|(offset, _)| offset);
-        self.anchor = trimmed.rfind(|offset| *offset < first_part).unwrap_or(self.anchor);
+        let trimmed = std::mem::replace(&mut self.entries, retained);
+
+        // A replay from the anchor must still find every part that is in use.
+        let first_part = self.parts.values().map(|part| part.offset).min().unwrap_or(i64::MAX);
+        if let Some(entry) = trimmed.values().rfind(|entry| entry.offset < first_part) {
+            self.anchor = entry.offset;
+        }
+
         self.last = self.last.max(manifest.trimmed);
         self.manifest = Some(manifest);
     }

@@ -1,6 +1,7 @@
 //! A single-partition topic, and the read position in it.
 
-use super::broker::{Api, Brokers, Description, OFFSET_OUT_OF_RANGE, REQUEST_TIMED_OUT, check};
+use super::broker::{Api, Brokers, Description};
+use super::error_code::{OFFSET_OUT_OF_RANGE, REQUEST_TIMED_OUT, check};
 use super::wire::{Reader, Record, Writer, decode_batches, encode_batch, malformed};
 use crate::limits::{LOG_KAFKA_THROTTLE_MAX, LOG_PART_BYTES, LOG_RACE_ATTEMPTS, LOG_REQUEST_MAX};
 use crate::shared::connection::{AttemptError, Connection};
@@ -18,6 +19,10 @@ const FETCH: Api = (1, 4);
 const LIST_OFFSETS: Api = (2, 2);
 const DELETE_RECORDS: Api = (21, 1);
 const DESCRIBE_CONFIGS: Api = (32, 1);
+
+/// The replica ID of a client that is not a broker.
+const CONSUMER: i32 = -1;
+const READ_UNCOMMITTED: i8 = 0;
 
 const FETCH_BYTES: i32 = 4 * LOG_PART_BYTES as i32;
 const BROKER_TIMEOUT_MS: i32 = LOG_REQUEST_MAX.as_millis() as i32;
@@ -42,7 +47,7 @@ pub(super) struct Fetched {
 }
 
 enum FetchResponse {
-    /// With the topic's end offset.
+    /// The records, and the topic's end offset.
     Records(Vec<Record>, i64),
     OutOfRange,
     /// The broker returns nothing to a consumer that exceeds its quota.
@@ -69,19 +74,37 @@ impl Topic {
         key: Option<&str>,
         value: Option<&[u8]>,
     ) -> Result<i64, LogError> {
-        // No transactional ID, and acks=all.
-        let request = Writer::default().i16(-1).i16(-1).i32(BROKER_TIMEOUT_MS);
+        const NO_TRANSACTIONAL_ID: i16 = -1;
+        const ACKS_ALL: i16 = -1;
+        let request =
+            Writer::default().i16(NO_TRANSACTIONAL_ID).i16(ACKS_ALL).i32(BROKER_TIMEOUT_MS);
         let request =
             request.partition(&self.name).bytes(&encode_batch(key.map(str::as_bytes), value));
         self.request(PRODUCE, request, |response| {
             partition_result(response)?;
             let offset = response.try_get_i64()?;
             let _append_time = response.try_get_i64()?;
-            Ok((response.try_get_i32()?, offset))
+            let throttle_ms = response.try_get_i32()?;
+            Ok((throttle_ms, offset))
         })
         .await
     }
 
+    fn fetch_request(&self, from: i64, max_bytes: i32) -> Writer {
+        const MAX_WAIT_MS: i32 = 0;
+        const MIN_BYTES: i32 = 1;
+        Writer::default()
+            .i32(CONSUMER)
+            .i32(MAX_WAIT_MS)
+            .i32(MIN_BYTES)
+            .i32(max_bytes)
+            .i8(READ_UNCOMMITTED)
+            .partition(&self.name)
+            .i64(from)
+            .i32(max_bytes)
+    }
+
+    /// Reads records from the offset `next`, or from the start if the topic no longer has it.
     pub(super) async fn fetch(&mut self) -> Result<Fetched, LogError> {
         let mut next = self.next;
         let mut bytes = FETCH_BYTES;
@@ -90,14 +113,13 @@ impl Topic {
                 Some(next) => next,
                 None => self.first_offset().await?,
             };
-            // A consumer that does not wait, and reads uncommitted records.
-            let request = Writer::default().i32(-1).i32(0).i32(1).i32(bytes).i8(0);
-            let request = request.partition(&self.name).i64(from).i32(bytes);
+            let request = self.fetch_request(from, bytes);
             match self.request(FETCH, request, parse_fetch).await? {
                 // A response that exceeds the quota is never sent.
                 FetchResponse::Throttled => bytes /= 2,
                 FetchResponse::OutOfRange => next = None,
                 FetchResponse::Records(mut records, end) => {
+                    // The broker sends whole batches, so the first may begin before `from`.
                     records.retain(|record| record.offset >= from);
                     if records.is_empty() && from < end {
                         return Err(unavailable(format!(
@@ -105,7 +127,8 @@ impl Topic {
                             self.name
                         )));
                     }
-                    let start = (self.next.replace(from) != Some(from)).then_some(from);
+                    let start = if self.next == Some(from) { None } else { Some(from) };
+                    self.next = Some(from);
                     return Ok(Fetched { records, start, end });
                 }
             }
@@ -130,7 +153,8 @@ impl Topic {
     }
 
     async fn offset(&mut self, time: i64) -> Result<i64, LogError> {
-        let request = Writer::default().i32(-1).i8(0).partition(&self.name).i64(time);
+        let request =
+            Writer::default().i32(CONSUMER).i8(READ_UNCOMMITTED).partition(&self.name).i64(time);
         self.request(LIST_OFFSETS, request, |response| {
             let throttle_ms = response.try_get_i32()?;
             partition_result(response)?;
@@ -140,16 +164,20 @@ impl Topic {
         .await
     }
 
-    /// Does not wait for the followers, because even one that is out of sync would delay commits.
+    /// Deletes the records before an offset. It does not wait for the followers, because even one
+    /// that is out of sync would delay commits.
     pub(super) async fn delete_before(&mut self, offset: i64) -> Result<(), LogError> {
         let request = Writer::default().partition(&self.name).i64(offset).i32(0);
         self.request(DELETE_RECORDS, request, |response| {
-            let (throttle_ms, _) = (response.try_get_i32()?, response.partition()?);
+            let throttle_ms = response.try_get_i32()?;
+            response.partition()?;
             let _first_offset = response.try_get_i64()?;
-            match response.try_get_i16()? {
-                REQUEST_TIMED_OUT => Ok((throttle_ms, ())),
-                code => check(code).map(|()| (throttle_ms, ())),
+            let code = response.try_get_i16()?;
+            // The request has a timeout of zero, so timing out is expected.
+            if code != REQUEST_TIMED_OUT {
+                check(code)?;
             }
+            Ok((throttle_ms, ()))
         })
         .await
     }
@@ -163,14 +191,18 @@ impl Topic {
             let throttle_ms = response.try_get_i32()?;
             let _count = response.try_get_i32()?;
             check(response.try_get_i16()?)?;
-            let _message_and_resource =
-                (response.string()?, response.try_get_i8()?, response.string()?);
+            let _error_message = response.string()?;
+            let _resource_type = response.try_get_i8()?;
+            let _resource_name = response.string()?;
+
             let mut settings = BTreeMap::new();
             for _ in 0..response.try_get_i32()? {
                 settings.insert(response.string()?, response.string()?);
                 let _flags_and_source = response.bytes_of(3)?;
                 for _ in 0..response.try_get_i32()? {
-                    let _synonym = (response.string()?, response.string()?, response.try_get_i8()?);
+                    let _synonym_name = response.string()?;
+                    let _synonym_value = response.string()?;
+                    let _synonym_source = response.try_get_i8()?;
                 }
             }
             Ok((throttle_ms, settings))
@@ -200,10 +232,11 @@ impl Topic {
             async move { parse(&mut broker.call(api, body).await?) }.boxed()
         });
         let (throttle_ms, result) = response.await?;
-        let throttle = Duration::from_millis(throttle_ms.try_into().unwrap_or(0));
-        self.throttled_until =
-            (throttle_ms > 0).then(|| Instant::now() + throttle.min(LOG_KAFKA_THROTTLE_MAX));
+
+        self.throttled_until = None;
         if throttle_ms > 0 {
+            let throttle = Duration::from_millis(throttle_ms.unsigned_abs().into());
+            self.throttled_until = Some(Instant::now() + throttle.min(LOG_KAFKA_THROTTLE_MAX));
             let message = "the broker throttles untorn, which delays commits; raise its quota";
             self.observed.record_failure("quota", message.into());
         }
@@ -227,7 +260,7 @@ fn parse_fetch(response: &mut Bytes) -> Result<(i32, FetchResponse), AttemptErro
     }
     let end = response.try_get_i64()?;
     let _last_stable = response.try_get_i64()?;
-    // Aborted transactions.
+    // Each aborted transaction is listed with a producer ID and an offset.
     response.skip_array(16)?;
     Ok((throttle_ms, FetchResponse::Records(decode_batches(response.sized()?)?, end)))
 }

@@ -46,7 +46,8 @@ impl Writer {
     }
 
     fn varint(mut self, value: i64) -> Self {
-        encode_varint(((value << 1) ^ (value >> 63)).cast_unsigned(), &mut self.0);
+        let zigzag = (value << 1) ^ (value >> 63);
+        encode_varint(zigzag.cast_unsigned(), &mut self.0);
         self
     }
 
@@ -57,12 +58,13 @@ impl Writer {
 
 /// Reads the types that [`Buf`] does not.
 pub(super) trait Reader {
+    /// Reads this many bytes, or none if the length is negative.
     fn bytes_of(&mut self, length: i64) -> Result<Bytes, AttemptError>;
 
-    /// A null string is empty.
+    /// Reads a string with a 16-bit length. A null string is empty.
     fn string(&mut self) -> Result<String, AttemptError>;
 
-    /// Null bytes are empty.
+    /// Reads bytes with a 32-bit length. Null bytes are empty.
     fn sized(&mut self) -> Result<Bytes, AttemptError>;
 
     /// Skips an array of items of this size.
@@ -97,8 +99,10 @@ impl Reader for Bytes {
         if self.try_get_i32()? < 1 {
             return Ok(false);
         }
-        self.string()?;
-        self.bytes_of(8).map(|_| true)
+        let _topic = self.string()?;
+        let _partition_count = self.try_get_i32()?;
+        let _partition_index = self.try_get_i32()?;
+        Ok(true)
     }
 }
 
@@ -127,21 +131,40 @@ const CONTROL_BIT: i16 = 1 << 5;
 
 /// Encodes a batch of one record.
 pub(super) fn encode_batch(key: Option<&[u8]>, value: Option<&[u8]>) -> Vec<u8> {
-    let new = Writer::default;
-    // Attributes, time and offset within the batch, key, value, and the number of headers.
-    let record = new().i8(0).varint(0).varint(0).varbytes(key).varbytes(value).varint(0);
+    let record = Writer::default()
+        .i8(0) // attributes
+        .varint(0) // time, relative to the batch
+        .varint(0) // offset, relative to the batch
+        .varbytes(key)
+        .varbytes(value)
+        .varint(0); // number of headers
+
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64;
-    // Attributes, the last offset, the first and last time, and no producer ID, epoch or sequence.
-    let header = new().i16(0).i32(0).i64(now).i64(now).i64(-1).i16(-1).i32(-1);
-    let checked = header.i32(1).varbytes(Some(&record.0)).0;
-    let batch = new().i32(-1).i8(MAGIC).i32(crc32c::crc32c(&checked).cast_signed()).raw(&checked);
-    new().i64(0).bytes(&batch.0).0
+    let Writer(checksummed) = Writer::default()
+        .i16(0) // attributes
+        .i32(0) // last offset, relative to the batch
+        .i64(now) // first time
+        .i64(now) // last time
+        .i64(-1) // producer ID
+        .i16(-1) // producer epoch
+        .i32(-1) // sequence number
+        .i32(1) // number of records
+        .varbytes(Some(&record.0));
+
+    // The broker fills in these two fields.
+    let first_offset = 0;
+    let leader_epoch = -1;
+    let checksum = crc32c::crc32c(&checksummed).cast_signed();
+    let batch = Writer::default().i32(leader_epoch).i8(MAGIC).i32(checksum).raw(&checksummed);
+    Writer::default().i64(first_offset).bytes(&batch.0).0
 }
 
 /// Decodes the records of a fetch. The broker may cut its last batch short.
 pub(super) fn decode_batches(mut bytes: Bytes) -> Result<Vec<Record>, AttemptError> {
     let mut records = Vec::new();
-    while let (Ok(first), Ok(mut batch)) = (bytes.try_get_i64(), bytes.sized()) {
+    while let Ok(first) = bytes.try_get_i64()
+        && let Ok(mut batch) = bytes.sized()
+    {
         let _leader_epoch = batch.try_get_i32()?;
         let magic = batch.try_get_i8()?;
         if magic != MAGIC || batch.try_get_u32()? != crc32c::crc32c(&batch) {
@@ -154,9 +177,14 @@ pub(super) fn decode_batches(mut bytes: Bytes) -> Result<Vec<Record>, AttemptErr
             let message = "the broker has compressed a record; set compression.type=producer";
             return Err(unavailable(message).into());
         }
-        // The rest of the header that `encode_batch` describes, and the number of records.
+        // This skips the fields from the last offset to the number of records; see `encode_batch`.
         batch.bytes_of(38)?;
-        while attributes & CONTROL_BIT == 0 && batch.has_remaining() {
+        // A control batch contains only Kafka's transaction markers.
+        if attributes & CONTROL_BIT != 0 {
+            continue;
+        }
+
+        while batch.has_remaining() {
             let mut record = varbytes(&mut batch)?.ok_or_else(malformed)?;
             let _attributes = record.try_get_i8()?;
             let _time = varint(&mut record)?;
@@ -176,7 +204,10 @@ fn varint(bytes: &mut Bytes) -> Result<i64, AttemptError> {
 
 fn varbytes(bytes: &mut Bytes) -> Result<Option<Bytes>, AttemptError> {
     let length = varint(bytes)?;
-    (length >= 0).then(|| bytes.bytes_of(length)).transpose()
+    if length < 0 {
+        return Ok(None);
+    }
+    bytes.bytes_of(length).map(Some)
 }
 
 #[cfg(test)]

@@ -66,6 +66,7 @@ impl Bucket {
         let Some(PutResult { version, .. }) = put.await? else {
             return Ok(vec![Hazard::error("the key cannot write objects", ALLOW_REMEDY)]);
         };
+
         let mut found = Vec::new();
         // Google numbers every write, even if it keeps only the last.
         if version.is_some_and(|id| id != "null") && !self.store.url.starts_with("gs:") {
@@ -74,8 +75,10 @@ impl Bucket {
                 "suspend versioning, or expire noncurrent versions with a lifecycle rule",
             ));
         }
-        if self.request(|client| delete(client, vec![NAME.into()]).map(if_allowed)).await?.is_none()
-        {
+
+        let deleted =
+            self.request(|client| delete(client, vec![NAME.into()]).map(if_allowed)).await?;
+        if deleted.is_none() {
             found.push(Hazard::warning(
                 "the key cannot delete objects, so the log will grow without limit",
                 ALLOW_REMEDY,
@@ -117,18 +120,21 @@ impl Bucket {
 
     /// Fails if the store ignores put-if-absent.
     pub(super) async fn require_conditional_put(&mut self) -> Result<(), LogError> {
-        for _ in 0..2 {
-            self.has_conditional_put = self.has_conditional_put
-                || !self.put_as(PutMode::Create, "probe".into(), "probe".into()).await?;
-        }
         if self.has_conditional_put {
-            Ok(())
-        } else {
-            Err(LogError::Unusable(NO_CONDITIONAL_PUT.into()))
+            return Ok(());
         }
+        // The first put may create the probe object, but then the second must be rejected.
+        for _ in 0..2 {
+            let is_stored = self.put_as(PutMode::Create, "probe".into(), "probe".into()).await?;
+            if !is_stored {
+                self.has_conditional_put = true;
+                return Ok(());
+            }
+        }
+        Err(LogError::Unusable(NO_CONDITIONAL_PUT.into()))
     }
 
-    /// Put-if-absent. Returns whether the object was created.
+    /// Creates an object unless it exists, and returns whether it was created.
     pub(super) async fn create(&mut self, name: String, bytes: Bytes) -> Result<bool, LogError> {
         self.require_conditional_put().await?;
         self.put_as(PutMode::Create, name, bytes).await
@@ -168,8 +174,13 @@ impl Bucket {
 async fn delete(client: Arc<dyn ObjectStore>, names: Vec<String>) -> Result<(), Error> {
     let paths = Vec::from_iter(names.into_iter().map(|name| Ok(Path::from(name))));
     let results: Vec<_> = client.delete_stream(stream::iter(paths).boxed()).collect().await;
-    let mut errors = results.into_iter().filter_map(Result::err);
-    errors.find(|error| !matches!(error, Error::NotFound { .. })).map_or(Ok(()), Err)
+    for result in results {
+        match result {
+            Ok(_) | Err(Error::NotFound { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 async fn get(client: Arc<dyn ObjectStore>, name: String) -> Result<Option<Bytes>, Error> {

@@ -39,17 +39,17 @@ impl HttpService for Hyper {
         // The library falls back to an older protocol if EC2 refuses this request for a token.
         let is_exempt = request.headers().contains_key("x-aws-ec2-metadata-token-ttl-seconds");
         let response = self.0.request(request).await.map_err(|error| {
-            HttpError::new(
-                if error.is_connect() {
-                    HttpErrorKind::Connect
-                } else {
-                    HttpErrorKind::Interrupted
-                },
-                error,
-            )
+            let kind = if error.is_connect() {
+                HttpErrorKind::Connect
+            } else {
+                HttpErrorKind::Interrupted
+            };
+            HttpError::new(kind, error)
         })?;
+
         let (head, body) = response.into_parts();
         let body = body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error));
+        // A batch of deletions is a POST, which reports errors in the body of a success response.
         if is_exempt || (head.status.is_success() && !is_post) {
             return Ok(HttpResponse::from_parts(head, HttpResponseBody::new(body)));
         }
@@ -75,6 +75,7 @@ pub(super) fn connect(
     );
     // The log repeats requests itself, because it must know that it has.
     let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+
     let store: Box<dyn ObjectStore> = match scheme {
         "s3" => Box::new(
             s3(config, endpoint)?

@@ -27,6 +27,8 @@ use std::ops::RangeInclusive;
 use untorn_api::txn_log::{LogError, LogWatch, WatchState};
 use untorn_core::record::{Epoch, LogPosition};
 
+/// The number of roots that a sweep retains.
+///
 /// A listing is not atomic: it may miss a root that is being created, so it must not also miss all
 /// older ones because they were deleted.
 const ROOTS_KEPT: u64 = 4;
@@ -44,7 +46,23 @@ impl Root {
         self.starts.range(..=position).next_back().map(|(_, epoch)| *epoch)
     }
 
+    fn newest_started_epoch(&self) -> Option<Epoch> {
+        self.starts.values().next_back().copied()
+    }
+
+    /// Returns the log's last position, given the stored entries in position order.
+    fn last_position(&self, stored: &[(Epoch, u64)]) -> LogPosition {
+        // Without a manifest every entry counts, so that the caller notices the manifest's loss.
+        let last_valid = stored.iter().rfind(|(epoch, position)| {
+            self.manifest.is_none() || self.epoch_at(*position) == Some(*epoch)
+        });
+        let last_stored = last_valid.map_or(0, |(_, position)| *position);
+        let newest_start = self.starts.keys().next_back().copied().unwrap_or(0);
+        LogPosition(last_stored.max(newest_start.saturating_sub(1)))
+    }
+
     fn successor(&self, manifest: &Manifest) -> Self {
+        // Epochs whose entries have all been trimmed are dropped.
         let first = self
             .starts
             .range(..=manifest.trimmed.next().0)
@@ -101,8 +119,12 @@ impl BucketStore {
     }
 
     async fn write_root(&mut self, root: Root) -> Result<bool, LogError> {
-        let is_current = self.bucket.create(root_name(root.number), encode(&root)?).await?
-            && self.is_highest(root.number).await?;
+        let is_created = self.bucket.create(root_name(root.number), encode(&root)?).await?;
+        if !is_created {
+            return Ok(false);
+        }
+        // Creating the root proves nothing by itself, because a sweep may have freed its name.
+        let is_current = self.is_highest(root.number).await?;
         if is_current {
             self.root = root;
         }
@@ -130,21 +152,19 @@ impl LogStore for BucketStore {
         for _ in 0..LOG_RACE_ATTEMPTS {
             let manifest = self.read_root().await?;
             let stored = self.stored_entries().await?;
-            let last = stored
-                .iter()
-                .rfind(|(epoch, at)| manifest.is_none() || self.root.epoch_at(*at) == Some(*epoch));
-            let start =
-                self.root.starts.keys().next_back().map_or(0, |first| first.saturating_sub(1));
-            let last = LogPosition(last.map_or(0, |(_, position)| *position).max(start));
-            if let Some(raised) =
-                manifest.as_ref().filter(|new| self.root.epoch_at(u64::MAX) != Some(new.epoch))
-            {
-                let mut second = self.root.successor(raised);
-                second.starts.insert(last.max(raised.trimmed).next().0, raised.epoch);
-                if self.write_root(second).await? {
-                    return Ok((manifest, last));
+            let last = self.root.last_position(&stored);
+
+            let is_current = match &manifest {
+                // A takeover has done only its first step, so this process performs the second.
+                Some(manifest) if self.root.newest_started_epoch() != Some(manifest.epoch) => {
+                    let start = last.max(manifest.trimmed).next();
+                    let mut second = self.root.successor(manifest);
+                    second.starts.insert(start.0, manifest.epoch);
+                    self.write_root(second).await?
                 }
-            } else if self.is_highest(self.root.number).await? {
+                _ => self.is_highest(self.root.number).await?,
+            };
+            if is_current {
                 return Ok((manifest, last));
             }
         }
@@ -163,20 +183,22 @@ impl LogStore for BucketStore {
     ) -> Result<bool, LogError> {
         let is_settled = self.root.manifest.as_ref() == Some(manifest)
             && self.root.epoch_at(position.0) == Some(manifest.epoch);
-        if !is_settled || !self.bucket.create(entry_name(manifest.epoch, position.0), value).await?
-        {
+        if !is_settled {
+            return Ok(false);
+        }
+
+        if !self.bucket.create(entry_name(manifest.epoch, position.0), value).await? {
             return Ok(false);
         }
         if self.is_highest(self.root.number).await? {
             return Ok(true);
         }
+
         // A newer root exists, but the entry may have been stored before the fence.
-        let now = self
-            .load()
-            .await?
-            .0
-            .filter(|now| now.log_id == manifest.log_id && now.version >= manifest.version);
-        Ok(now.is_some_and(|now| now.trimmed < position)
+        let (Some(current), _) = self.load().await? else { return Ok(false) };
+        let is_same_log = current.log_id == manifest.log_id && current.version >= manifest.version;
+        Ok(is_same_log
+            && current.trimmed < position
             && self.root.epoch_at(position.0) == Some(manifest.epoch))
     }
 
@@ -200,24 +222,23 @@ impl LogStore for BucketStore {
         let entries = self.stored_entries().await?;
         let parts = self.bucket.list("part").await?;
         let obsolete = manifest.obsolete_parts();
-        let mut names = Vec::from_iter(
-            roots
-                .into_iter()
-                .filter(|number| number + ROOTS_KEPT <= self.root.number)
-                .map(root_name),
-        );
-        names.extend(
-            entries
-                .into_iter()
-                .filter(|(_, at)| *at <= manifest.trimmed.0)
-                .map(|(epoch, at)| entry_name(epoch, at)),
-        );
-        names.extend(
-            parts
-                .iter()
-                .filter(|name| obsolete.iter().any(|names| names.contains(*name)))
-                .map(|name| format!("part/{name}")),
-        );
+
+        let mut names = Vec::new();
+        for number in roots {
+            if number + ROOTS_KEPT <= self.root.number {
+                names.push(root_name(number));
+            }
+        }
+        for (epoch, position) in entries {
+            if position <= manifest.trimmed.0 {
+                names.push(entry_name(epoch, position));
+            }
+        }
+        for part in parts {
+            if obsolete.iter().any(|range| range.contains(&part)) {
+                names.push(format!("part/{part}"));
+            }
+        }
         self.bucket.delete(names).await
     }
 

@@ -14,8 +14,8 @@ pub(super) const NO_CONDITIONAL_PUT: &str = "the store does not support conditio
 pub(super) const ALLOW_REMEDY: &str =
     "allow untorn to list, read, write and delete in that directory";
 
-/// S3, Google and Azure all describe an error in XML with these two elements. The rest of it may
-/// include the request's signature.
+/// An error response. S3, Google and Azure all describe an error in XML with a code and a message.
+/// Only these are kept, because the rest may include the request's signature.
 #[derive(Debug)]
 pub(super) struct Refusal {
     status: u16,
@@ -40,11 +40,12 @@ impl Refusal {
     /// Returns `None` for a success, and for a missing or existing object.
     pub(super) fn of(status: u16, body: &[u8]) -> Option<Self> {
         let body = String::from_utf8_lossy(body);
-        let element = |tag| Some(body.split_once(tag)?.1.split_once("</")?.0.to_owned());
-        let [code, message] = ["<Code>", "<Message>"].map(|tag| element(tag).unwrap_or_default());
+        let code = element_text(&body, "<Code>").unwrap_or_default().to_owned();
+        let message = element_text(&body, "<Message>").unwrap_or_default().to_owned();
         let refusal = Self { status, code, message };
-        (!matches!(status, ..400 | 404 | 409 | 412) || refusal.cause() != Cause::Other)
-            .then_some(refusal)
+
+        let is_expected_status = matches!(status, ..400 | 404 | 409 | 412);
+        if is_expected_status && refusal.cause() == Cause::Other { None } else { Some(refusal) }
     }
 
     fn cause(&self) -> Cause {
@@ -65,12 +66,23 @@ impl Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "HTTP status {}", self.status)?;
-        let mut parts = [&self.code, &self.message].into_iter().filter(|part| !part.is_empty());
-        parts.try_for_each(|part| write!(f, ": {part}"))
+        for part in [&self.code, &self.message] {
+            if !part.is_empty() {
+                write!(f, ": {part}")?;
+            }
+        }
+        Ok(())
     }
 }
 
 impl std::error::Error for Refusal {}
+
+/// Returns the text of the first XML element with this opening tag.
+fn element_text<'a>(xml: &'a str, tag: &str) -> Option<&'a str> {
+    let (_, rest) = xml.split_once(tag)?;
+    let (text, _) = rest.split_once("</")?;
+    Some(text)
+}
 
 fn cause(error: &Error) -> Cause {
     use io::ErrorKind::{PermissionDenied, QuotaExceeded, StorageFull};
@@ -84,24 +96,26 @@ fn cause(error: &Error) -> Cause {
 
 /// Turns a lack of permission into `None`.
 pub(super) fn if_allowed<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
-    result
-        .map(Some)
-        .or_else(|error| if cause(&error) == Cause::Denied { Ok(None) } else { Err(error) })
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if cause(&error) == Cause::Denied => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 pub(super) fn classify(error: &Error) -> AttemptError {
     let refusal = find_cause::<Refusal>(error).map(Refusal::to_string);
-    let with = |remedy| {
+    let with_remedy = |remedy| {
         let full_text = || with_causes(error.to_string(), std::error::Error::source(error));
         format!("{}; {remedy}", refusal.clone().unwrap_or_else(full_text))
     };
     match cause(error) {
         Cause::Unsupported => LogError::Unusable(NO_CONDITIONAL_PUT.into()).into(),
-        Cause::NoBucket => unavailable(with("create the bucket, or correct log.url")).into(),
-        Cause::WrongKey => unavailable(with("check log.user and log.password_file")).into(),
-        Cause::Denied => unavailable(with(ALLOW_REMEDY)).into(),
-        Cause::Full => unavailable(with("free some space in the store")).into(),
-        Cause::RateLimit => AttemptError::Transient(with("raise log.heartbeat_interval")),
+        Cause::NoBucket => unavailable(with_remedy("create the bucket, or correct log.url")).into(),
+        Cause::WrongKey => unavailable(with_remedy("check log.user and log.password_file")).into(),
+        Cause::Denied => unavailable(with_remedy(ALLOW_REMEDY)).into(),
+        Cause::Full => unavailable(with_remedy("free some space in the store")).into(),
+        Cause::RateLimit => AttemptError::Transient(with_remedy("raise log.heartbeat_interval")),
         Cause::Conflict | Cause::Other => {
             AttemptError::Transient(refusal.unwrap_or_else(|| connection_error(error)))
         }

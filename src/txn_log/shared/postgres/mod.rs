@@ -23,32 +23,43 @@ use untorn_api::txn_log::{LogError, LogWatch, WatchState};
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Target, literal, quote, row_security};
 
-/// `epoch` and `owner` duplicate the manifest's fields in human-readable form. Values live only for
-/// minutes, so compression is not worthwhile.
+/// Creates the tables. `epoch` and `owner` duplicate the manifest's fields in human-readable form.
+/// Values live only for minutes, so compression is not worthwhile.
 const TABLES: &str = r#"
-    CREATE TABLE head (id int PRIMARY KEY CHECK (id = 1), epoch bigint NOT NULL, owner text NOT NULL, manifest bytea NOT NULL);
+    CREATE TABLE head (id int PRIMARY KEY CHECK (id = 1), epoch bigint NOT NULL,
+                       owner text NOT NULL, manifest bytea NOT NULL);
     CREATE TABLE entry (position bigint PRIMARY KEY, value bytea NOT NULL);
     CREATE TABLE part (name text COLLATE "C" PRIMARY KEY, value bytea NOT NULL);
     CREATE UNLOGGED TABLE heartbeat (daemon text PRIMARY KEY, value bytea NOT NULL);
     ALTER TABLE entry ALTER value SET STORAGE EXTERNAL;
     ALTER TABLE part ALTER value SET STORAGE EXTERNAL"#;
 
-/// Returns no row if the schema does not exist.
+/// Counts the log's tables in a schema. Returns no row if the schema does not exist.
 const FIND_TABLES: &str = "
-    SELECT has_schema_privilege(n.oid, 'USAGE'),
-           (SELECT count(*) FROM pg_class WHERE relnamespace = n.oid AND relname IN ('head', 'entry', 'part', 'heartbeat'))
+    SELECT has_schema_privilege(n.oid, 'USAGE') AS may_use_schema,
+           (SELECT count(*) FROM pg_class
+            WHERE relnamespace = n.oid
+              AND relname IN ('head', 'entry', 'part', 'heartbeat')) AS table_count
     FROM pg_namespace n WHERE nspname = $1";
 
-/// Requires the preceding entry to exist, because the server may have lost it in a failover.
+const LOAD: &str = "
+    SELECT (SELECT manifest FROM head WHERE id = 1) AS manifest,
+           coalesce((SELECT max(position) FROM entry), 0) AS last_position";
+
+/// Stores the value `$2` at position `$1`, if `$3` is the current manifest. The preceding entry
+/// must exist or be the last trimmed one (`$4`), because the server may have lost it in a failover.
 const APPEND: &str = "
-    INSERT INTO entry SELECT $1::bigint, $2 FROM (SELECT FROM head WHERE id = 1 AND manifest = $3 FOR SHARE) AS owned
+    INSERT INTO entry SELECT $1::bigint, $2
+    FROM (SELECT FROM head WHERE id = 1 AND manifest = $3 FOR SHARE) AS owned
     WHERE $1 - 1 = $4::bigint OR EXISTS (SELECT FROM entry WHERE position = $1 - 1)
     ON CONFLICT DO NOTHING RETURNING true";
 
-/// A row lock is logged, so its commit waits until the synchronous standby has every earlier one.
+/// Waits until the synchronous standby has every earlier commit. A row lock is written to the WAL,
+/// so this statement's commit waits for the standby as a write does.
 const AWAIT_STANDBY: &str = "SELECT FROM head FOR SHARE";
 
-/// Entries contain keys, and those of a staging journal whole rows.
+/// Returns the SQL that enables row security. It is needed because entries contain the keys of
+/// replicated rows, and those of a staging journal contain whole rows.
 fn hide_rows_sql() -> String {
     row_security::enable_sql(&["entry", "part"])
 }
@@ -58,6 +69,7 @@ pub(super) struct PostgresStore {
     schema: String,
     has_several_hosts: bool,
     survives_failover: bool,
+    /// Whether the tables are known to exist. After a failed request they are looked up again.
     has_tables: bool,
     /// Whether the last write was not confirmed. An attempt of it may then be visible on the
     /// primary before the standby has it.
@@ -92,7 +104,9 @@ impl PostgresStore {
             .connection
             .request(parameters, |session, parameters| session.query(text, parameters).boxed())
             .await;
-        self.has_tables &= result.is_ok();
+        if result.is_err() {
+            self.has_tables = false;
+        }
         result
     }
 
@@ -102,14 +116,18 @@ impl PostgresStore {
         text: &'static str,
         parameters: Arguments<'_>,
     ) -> Result<bool, LogError> {
+        // The flag is set first, so that it stays set if the request fails or is cancelled.
         self.is_in_doubt = true;
         let result = self
             .connection
             .request(parameters, |session, parameters| session.write(text, parameters).boxed())
             .await;
-        self.has_tables &= result.is_ok();
-        self.is_in_doubt = result?.is_empty();
-        Ok(!self.is_in_doubt)
+        if result.is_err() {
+            self.has_tables = false;
+        }
+        let took_effect = !result?.is_empty();
+        self.is_in_doubt = !took_effect;
+        Ok(took_effect)
     }
 
     async fn query_row(
@@ -121,26 +139,29 @@ impl PostgresStore {
     }
 
     async fn has_tables(&mut self) -> Result<bool, LogError> {
-        let schema = self.schema.clone();
-        if !self.has_tables
-            && let Some(row) = self.query(FIND_TABLES, &[&schema]).await?.first()
-        {
-            match (column::<bool>(row, 0)?, column::<i64>(row, 1)?) {
-                (false, _) => {
-                    return Err(unavailable(format!(
-                        "permission denied for the schema; {PRIVILEGES_REMEDY}"
-                    )));
-                }
-                (_, 0) => {}
-                (_, 4) => self.has_tables = true,
-                _ => return Err(not_a_log()),
-            }
+        if self.has_tables {
+            return Ok(true);
         }
+
+        let schema = self.schema.clone();
+        let rows = self.query(FIND_TABLES, &[&schema]).await?;
+        let Some(row) = rows.first() else { return Ok(false) };
+        if !column::<bool>(row, "may_use_schema")? {
+            return Err(unavailable(format!(
+                "permission denied for the schema; {PRIVILEGES_REMEDY}"
+            )));
+        }
+        // The four tables are created in one transaction, so a log has all of them.
+        self.has_tables = match column::<i64>(row, "table_count")? {
+            0 => false,
+            4 => true,
+            _ => return Err(not_a_log()),
+        };
         Ok(self.has_tables)
     }
 
-    /// Updates the tables of version 0.2.0. A backup's lock must not delay a takeover, so the next one may
-    /// have to do it.
+    /// Enables row security on tables that version 0.2.0 created without it. A backup's lock must
+    /// not delay a takeover, so locked tables are left to the next takeover.
     async fn hide_rows(&mut self) -> Result<(), LogError> {
         let block =
             format!("BEGIN {}; EXCEPTION WHEN lock_not_available THEN NULL; END", hide_rows_sql());
@@ -173,16 +194,15 @@ impl LogStore for PostgresStore {
         if !self.has_tables().await? {
             return Ok((None, LogPosition(0)));
         }
-        let load = "SELECT (SELECT manifest FROM head WHERE id = 1), \
-                    coalesce((SELECT max(position) FROM entry), 0)";
-        let row = self.query_row(load, &[]).await?;
+        let row = self.query_row(LOAD, &[]).await?;
         if self.is_in_doubt {
             self.write(AWAIT_STANDBY, &[]).await?;
             // An abandoned attempt may still arrive.
             self.is_in_doubt = true;
         }
-        let manifest = column::<Option<&[u8]>>(&row, 0)?.map(decode).transpose()?;
-        Ok((manifest, LogPosition(column::<i64>(&row, 1)?.cast_unsigned())))
+        let manifest = column::<Option<&[u8]>>(&row, "manifest")?.map(decode).transpose()?;
+        let last: i64 = column(&row, "last_position")?;
+        Ok((manifest, LogPosition(last.cast_unsigned())))
     }
 
     async fn swap(&mut self, old: &Manifest, new: &Manifest) -> Result<bool, LogError> {
@@ -271,8 +291,11 @@ impl LogWatch for PostgresStore {
             let both =
                 "SELECT value, daemon FROM heartbeat UNION ALL SELECT manifest, NULL FROM head";
             for row in self.query(both, &[]).await? {
-                match column(&row, 1)? {
-                    Some(daemon) => drop(state.heartbeats.insert(daemon, value(&row)?)),
+                // The row without a daemon is the manifest.
+                match column(&row, "daemon")? {
+                    Some(daemon) => {
+                        state.heartbeats.insert(daemon, value(&row)?);
+                    }
                     None => state.owner = Some(decode::<Manifest>(&value(&row)?)?.into_owner()),
                 }
             }
@@ -295,10 +318,10 @@ impl LogWatch for PostgresStore {
     }
 }
 
-fn column<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T, LogError> {
-    row.try_get(index).map_err(|_| not_a_log())
+fn column<'a, T: FromSql<'a>>(row: &'a Row, name: &str) -> Result<T, LogError> {
+    row.try_get(name).map_err(|_| not_a_log())
 }
 
 fn value(row: &Row) -> Result<Bytes, LogError> {
-    column(row, 0).map(Bytes::copy_from_slice)
+    column(row, "value").map(Bytes::copy_from_slice)
 }

@@ -18,8 +18,10 @@ use untorn_pg_client::{Failure, Sql, Target, quote};
 /// arrive, which never happens if the owner is disconnected.
 const TERMINATE_STALLED: &str = "
     SELECT pg_terminate_backend(pid) FROM pg_locks l JOIN pg_stat_activity a USING (pid)
-    WHERE l.relation = ANY ('{head,entry,part,heartbeat}'::regclass[]) AND l.mode <> 'AccessShareLock'
-      AND a.datname = current_database() AND a.application_name = 'untorn' AND a.wait_event_type = 'Client'";
+    WHERE l.relation = ANY ('{head,entry,part,heartbeat}'::regclass[])
+      AND l.mode <> 'AccessShareLock'
+      AND a.datname = current_database() AND a.application_name = 'untorn'
+      AND a.wait_event_type = 'Client'";
 
 pub(super) const PRIVILEGES_REMEDY: &str =
     "make the user the owner of the schema: CREATE SCHEMA … AUTHORIZATION …";
@@ -55,13 +57,16 @@ impl Connector for Hosts {
             // Otherwise the inflated cost of an unavoidable scan starts workers.
             ("max_parallel_workers_per_gather", "0"),
         ];
-        let opened = self.targets[index].1.sql_with(&settings).await;
-        let mut sql =
-            opened.map_err(|failure| match (is_not_ready(&failure), classify(failure)) {
-                (false, AttemptError::Transient(cause)) => unavailable(cause).into(),
-                (_, error) => error,
-            })?;
-        // On a standby or a former primary, the log would appear to have gone backward.
+        let (_, target) = &self.targets[index];
+        let mut sql = target.sql_with(&settings).await.map_err(classify_connect)?;
+        self.require_current_primary(&mut sql).await?;
+        Ok(LogSession { sql, prepared: BTreeMap::new() })
+    }
+}
+
+impl Hosts {
+    /// Rejects a standby or a former primary, on which the log would appear to have gone backward.
+    async fn require_current_primary(&self, sql: &mut Sql) -> Result<(), AttemptError> {
         if self.targets.len() == 1
             && sql.text("SELECT 1 WHERE pg_is_in_recovery()").await.map_err(classify)?.is_some()
         {
@@ -69,6 +74,7 @@ impl Connector for Hosts {
                 "the server is a standby; specify the primary, or all servers, in log.url";
             return Err(unavailable(message).into());
         }
+
         if self.targets.len() > 1 || self.observed.is_pinned() {
             let timeline = sql.text(TIMELINE).await.map_err(classify)?.unwrap_or_default();
             let timeline = u32::from_str_radix(&timeline, 16).map_err(unavailable)?;
@@ -86,7 +92,7 @@ impl Connector for Hosts {
                 );
             }
         }
-        Ok(LogSession { sql, prepared: BTreeMap::new() })
+        Ok(())
     }
 }
 
@@ -114,8 +120,8 @@ impl LogSession {
         self.query_once(text, parameters).await.map_err(classify)
     }
 
-    /// Like [`Self::query`], for a write that must survive a failover. If its wait for a synchronous
-    /// standby is cancelled, the server reports success, with only a warning.
+    /// Like [`Self::query`], for a write that must survive a failover. If its wait for a
+    /// synchronous standby is cancelled, the server reports success, with only a warning.
     pub(super) async fn write(
         &mut self,
         text: &'static str,
@@ -148,6 +154,16 @@ impl LogSession {
     }
 }
 
+/// Classifies a failure to connect, which is worth repeating only if the server is not ready yet.
+fn classify_connect(failure: Failure) -> AttemptError {
+    let may_become_ready = is_not_ready(&failure);
+    match classify(failure) {
+        AttemptError::Transient(cause) if !may_become_ready => unavailable(cause).into(),
+        error => error,
+    }
+}
+
+/// Decides whether a failed request is worth repeating, and adds the remedy to its message.
 fn classify(Failure { code, message, .. }: Failure) -> AttemptError {
     let remedy = match SqlState::from_code(&code) {
         _ if code.is_empty() => {
