@@ -96,9 +96,11 @@ impl Rows {
                 let Some(batch) = self.next(limit.wait, sent > 0, interrupts, client).await? else {
                     break;
                 };
-                (self.buffered, self.is_consistent) = (batch.rows.into_iter(), batch.is_consistent);
+                self.buffered = batch.rows.into_iter();
+                self.is_consistent = batch.is_consistent;
                 continue;
             };
+
             match &mut sink {
                 Sink::Rows(encoder) => {
                     encoder.encode(&mut row)?;
@@ -134,6 +136,7 @@ impl Rows {
         if !self.is_streaming {
             return interrupts.run(self.batches.try_next()).await;
         }
+
         let deadline = match wait {
             // A `FETCH` ends only between transactions, and never in the middle of the initial
             // snapshot.
@@ -141,14 +144,16 @@ impl Rows {
             Wait::UntilFirstRow if self.is_consistent && has_sent => Some(Instant::now()),
             _ => None,
         };
-        if let Some(batch) =
-            interrupts.run(async { Ok(self.batches.try_next().now_or_never()) }).await?
-        {
+
+        // A batch that is already available is returned even after the deadline.
+        let poll_once = async { Ok(self.batches.try_next().now_or_never()) };
+        if let Some(batch) = interrupts.run(poll_once).await? {
             return batch;
         }
         if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Ok(None);
         }
+        // The wait may be long, so the client gets the buffered rows first.
         client.flush().await?;
         tokio::select! {
             batch = interrupts.run(self.batches.try_next()) => batch,

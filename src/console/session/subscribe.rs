@@ -19,15 +19,9 @@ pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>
     let schemas = match &table_name.schema {
         Some(schema) => vec![schema.clone()],
         None => {
-            let path = context.setting("search_path").unwrap_or_default();
-            let names = Lexer::new(&path)
-                .flatten()
-                .filter(|token| matches!(token.class, Class::Word | Class::Quoted));
-            let names = names.filter_map(|token| token.value());
-            names
-                .map(|name| if name == "$user" { context.user() } else { name })
-                .chain([database.local_schema()])
-                .collect()
+            let mut schemas = search_path(context);
+            schemas.push(database.local_schema());
+            schemas
         }
     };
     schemas.iter().find_map(|schema| database.table(schema, &table_name.name)).ok_or_else(|| {
@@ -41,18 +35,29 @@ pub fn table(context: &dyn Context, table_name: &TableName) -> Result<Arc<Table>
     })
 }
 
+/// Returns the schemas that the setting `search_path` names.
+fn search_path(context: &dyn Context) -> Vec<String> {
+    let path = context.setting("search_path").unwrap_or_default();
+    Lexer::new(&path)
+        .flatten()
+        .filter(|token| matches!(token.class, Class::Word | Class::Quoted))
+        .filter_map(|token| token.value())
+        .map(|name| if name == "$user" { context.user() } else { name })
+        .collect()
+}
+
+/// Returns a subscription's columns: those that describe the change, then the table's own.
 pub fn fields(table: &Table, options: &Subscribe) -> Vec<Field> {
-    let progressed = options.with_progress.then(|| field("_progressed", &Type::BOOL));
-    let head = [
-        Some(field("_hybrid_time", &Type::NUMERIC)),
-        progressed,
-        Some(field("_change", &Type::TEXT)),
-    ];
-    let columns = table
-        .columns
-        .iter()
-        .map(|column| field(&column.name, &types::named(&column.type_name).unwrap_or(Type::TEXT)));
-    head.into_iter().flatten().chain(columns).collect()
+    let mut fields = vec![field("_hybrid_time", &Type::NUMERIC)];
+    if options.with_progress {
+        fields.push(field("_progressed", &Type::BOOL));
+    }
+    fields.push(field("_change", &Type::TEXT));
+    for column in &table.columns {
+        let ty = types::named(&column.type_name).unwrap_or(Type::TEXT);
+        fields.push(field(&column.name, &ty));
+    }
+    fields
 }
 
 pub async fn batches(
@@ -60,6 +65,7 @@ pub async fn batches(
     table: &Table,
     options: &Subscribe,
 ) -> Result<BoxStream<'static, Result<Batch>>> {
+    // The table may have changed since its columns were described to the client.
     if self::table(context, &options.table)?.columns != table.columns {
         return Err(SqlError::stale());
     }
@@ -99,13 +105,15 @@ impl RowLayout {
 
     fn row(self, time: &Bytes, change: Option<&'static str>, mut values: Values) -> Values {
         values.resize(self.columns, None);
-        let progressed =
-            self.with_progress.then(|| Some(if change.is_some() { "f" } else { "t" }.into()));
-        [Some(time.clone())]
-            .into_iter()
-            .chain(progressed)
-            .chain([change.map(Bytes::from)])
-            .chain(values)
-            .collect()
+        let mut row = Values::with_capacity(3 + self.columns);
+        row.push(Some(time.clone()));
+        if self.with_progress {
+            // A row without a change only reports progress.
+            let progressed = if change.is_some() { "f" } else { "t" };
+            row.push(Some(progressed.into()));
+        }
+        row.push(change.map(Bytes::from));
+        row.extend(values);
+        row
     }
 }
