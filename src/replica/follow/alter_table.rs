@@ -1,4 +1,11 @@
 //! Runs the statements for changes that touch no rows.
+//!
+//! These are renames and added columns. Each runs under a savepoint, so that a refused step fails
+//! only its own table, which `alterations` then has copied.
+//!
+//! The transaction log has a step for each replicated table, but partitions share their columns. If
+//! `orders_1` and `orders_2` both rename a column, for example, one `ALTER TABLE orders` takes both
+//! steps. It is refused if it would also change a replicated partition that lacks the step.
 
 use super::labels::rename_label;
 use crate::error::{ReplicaError, is_transient};
@@ -20,23 +27,15 @@ use untorn_schema::{
 use untorn_store::staging::TableBindings;
 
 /// A table and its ancestors, each with whether it is a partition and has the column $2.
-const ANCESTORS: &str = "
-    WITH RECURSIVE above (relation, height) AS (
-        SELECT pg_catalog.to_regclass($1)::oid, 0
-        UNION ALL SELECT inhparent, height + 1
-        FROM above, LATERAL (
-            SELECT inhparent FROM pg_catalog.pg_inherits WHERE inhrelid = relation ORDER BY inhseqno LIMIT 1) first)
-    SELECT nspname::text, relname::text, relispartition, EXISTS (
-        SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attname = $2::text) AS has_column
-    FROM above JOIN pg_catalog.pg_class c ON c.oid = relation
-    JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace ORDER BY height";
+const ANCESTORS: &str = include_str!("ancestors.sql");
 
 /// A table and its descendants.
 const DESCENDANTS: &str = "
     WITH RECURSIVE below (relation) AS (
         SELECT pg_catalog.to_regclass($1)::oid
         UNION SELECT inhrelid FROM below JOIN pg_catalog.pg_inherits ON inhparent = relation)
-    SELECT nspname::text, relname::text FROM below JOIN pg_catalog.pg_class c ON c.oid = relation
+    SELECT nspname::text AS schema, relname::text AS name
+    FROM below JOIN pg_catalog.pg_class c ON c.oid = relation
     JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace";
 
 /// The relation of a name, with the replicated tables that were written to it.
@@ -48,9 +47,29 @@ const OCCUPANT: &str = "
 /// The first step that failed for each table: its position, and the cause.
 pub(super) type Failures = BTreeMap<TableId, (LogPosition, String)>;
 
-/// The cause, if the server refused.
-pub(super) type Attempt = Result<(), String>;
+/// The result of a step. After an error, the transaction is still usable.
+pub(super) type Attempt = Result<(), StepError>;
 
+/// Why a table could not be altered in place.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StepError {
+    #[error("{message}")]
+    Refused { message: String },
+    #[error("another replicated table is still called {name}")]
+    NameTaken { name: String },
+    #[error("could not rename table {from} to {to}: {cause}")]
+    Rename { from: String, to: String, cause: Box<StepError> },
+    #[error("the table does not exist")]
+    TableMissing,
+    #[error("that would also change {table}, which no source has changed so")]
+    AffectsOther { table: String },
+    #[error("several servers have rows with the same key")]
+    DisplacedRows,
+    #[error("column {column} has another type here")]
+    OtherType { column: String },
+}
+
+/// Takes the steps of one transaction's alterations on a server.
 pub(super) struct TableAlterer {
     /// The tables whose rows stay, with their final names.
     pub(super) kept: BTreeMap<TableId, String>,
@@ -86,18 +105,21 @@ impl TableAlterer {
                     | Step::RenameLabel { .. }
             )
         };
-        let renaming = match steps.any(is_rename) {
-            true => Some(Renaming::begin(&mut session.sql, self.describer_for(alterations)).await?),
-            false => None,
+        let renaming = if steps.any(is_rename) {
+            Some(Renaming::begin(&mut session.sql, self.describer_for(alterations)).await?)
+        } else {
+            None
         };
         let mut failures = Failures::new();
         let entries = || alterations.chunk_by(|(one, _), (next, _)| one == next);
+
         // The tables come first, so that their columns are found under the final names.
         if let Some(renaming) = &renaming {
             for entry in entries() {
                 self.rename_tables(session, renaming, entry, &mut failures).await?;
             }
         }
+
         for entry in entries() {
             self.alter_columns(&mut session.sql, entry, &mut failures).await?;
         }
@@ -108,7 +130,8 @@ impl TableAlterer {
         Ok(failures)
     }
 
-    /// Returns a describer that looks only at the altered tables, unless a schema or a type may change too.
+    /// Returns a describer that looks only at the altered tables, unless a schema or a type may
+    /// change too.
     fn describer_for(&self, alterations: &[(LogPosition, Alteration)]) -> Describer {
         let mut describer = self.describer.clone();
         let mut names = BTreeSet::new();
@@ -128,6 +151,7 @@ impl TableAlterer {
         describer
     }
 
+    /// Takes the renames of tables in one log entry, and adds the refused ones to `failures`.
     async fn rename_tables(
         &self,
         session: &mut ReplicaSession,
@@ -160,7 +184,8 @@ impl TableAlterer {
                 && renaming.is_own(&mut session.sql, &quoted(to)).await?
             {
                 let message = format!(
-                    "the source renamed table {} to {}, but the replica has its own object of that name",
+                    "the source renamed table {} to {}, but the replica has its own object of \
+                     that name",
                     quoted(from),
                     quoted(to)
                 );
@@ -172,7 +197,9 @@ impl TableAlterer {
             }
             match self.rename_table(&mut session.sql, &current, to).await? {
                 Ok(()) => rename_in_records(session, *table, from, to).await?,
-                Err(cause) => _ = failures.insert(*table, (*position, cause)),
+                Err(cause) => {
+                    failures.insert(*table, (*position, cause.to_string()));
+                }
             }
         }
         Ok(())
@@ -208,8 +235,9 @@ impl TableAlterer {
         }
         let (old_schema, old_name) = parts(from);
         let (new_schema, new_name) = parts(to);
-        // A renamed partition is often detached too, which locks its parent. Readers lock from the top
-        // down, and with any other order they would make every attempt fail.
+
+        // A renamed partition is often detached too, which locks its parent. Readers lock from the
+        // top down, and with any other order they would make every attempt fail.
         let mut statements = Vec::new();
         for ancestor in ancestors(sql, from, "").await?.iter().skip(1).rev() {
             statements.push(format!("LOCK ONLY {}", quoted(&ancestor.name)));
@@ -217,17 +245,18 @@ impl TableAlterer {
         if let Some(occupant) = sql.query(OCCUPANT, &[&quoted(to)]).await?.first() {
             let written_as: Vec<i64> = occupant.get("tables");
             if self.kept.keys().any(|table| written_as.contains(&i64::from(table.0))) {
-                return Ok(Err(format!("another replicated table is still called {to}")));
+                return Ok(Err(StepError::NameTaken { name: to.to_owned() }));
             }
             // The source may only have renamed a partitioned table. The next migration finds out.
-            statements.push(match occupant.get("is_partitioned") {
-                true => {
-                    let oid: u32 = occupant.get("oid");
-                    format!("ALTER TABLE {} RENAME TO {PROVISIONAL_PREFIX}{oid}", quoted(to))
-                }
-                false => format!("DROP TABLE {}", quoted(to)),
-            });
+            if occupant.get("is_partitioned") {
+                let oid: u32 = occupant.get("oid");
+                let table = quoted(to);
+                statements.push(format!("ALTER TABLE {table} RENAME TO {PROVISIONAL_PREFIX}{oid}"));
+            } else {
+                statements.push(format!("DROP TABLE {}", quoted(to)));
+            }
         }
+
         let schema = quote(&new_schema);
         let mut name = quote(old_name);
         if old_schema != new_schema {
@@ -242,11 +271,18 @@ impl TableAlterer {
             statements
                 .push(format!("ALTER TABLE {}.{name} SET SCHEMA {schema}", quote(&old_schema)));
         }
+
         statements.push(format!("ALTER TABLE {schema}.{name} RENAME TO {}", quote(new_name)));
         let result = attempt(sql, &statements.join("; ")).await?;
-        Ok(result.map_err(|cause| format!("could not rename table {from} to {to}: {cause}")))
+        Ok(result.map_err(|cause| StepError::Rename {
+            from: from.to_owned(),
+            to: to.to_owned(),
+            cause: Box::new(cause),
+        }))
     }
 
+    /// Takes the steps of one log entry that change columns or enum labels, and adds the refused
+    /// ones to `failures`.
     async fn alter_columns(
         &self,
         sql: &mut Sql,
@@ -258,6 +294,7 @@ impl TableAlterer {
         for (_, Alteration { table, steps, .. }) in entry {
             pending.extend(steps.iter().map(|step| (name_of(table), step)));
         }
+
         for (position, Alteration { table, steps, bindings }) in entry {
             let name = name_of(table);
             for step in steps {
@@ -302,41 +339,55 @@ impl TableAlterer {
             | Step::AddNullColumn { name, .. } => name,
         };
         let ancestors = ancestors(sql, table, column).await?;
+
+        // An inherited column can be changed only at the highest ancestor that shares it. Each pair
+        // is a table and its parent.
         let is_shared = |pair: &&[Ancestor]| match step {
             Step::RenameColumn { .. } | Step::SetColumnAside { .. } => pair[1].has_column,
             _ => pair[0].is_partition || pending.contains(&(&*pair[1].name, step)),
         };
-        let Some(top) = ancestors.get(ancestors.windows(2).take_while(is_shared).count()) else {
-            return Ok(Err("the table does not exist".into()));
+        let height = ancestors.windows(2).take_while(is_shared).count();
+        let Some(top) = ancestors.get(height) else {
+            return Ok(Err(StepError::TableMissing));
         };
         let rows = sql.query(DESCENDANTS, &[&quoted(&top.name)]).await?;
         let affected: BTreeSet<String> =
-            rows.iter().map(|row| table_name(row.get(0), row.get(1))).collect();
+            rows.iter().map(|row| table_name(row.get("schema"), row.get("name"))).collect();
         forget_layouts(sql, &Vec::from_iter(&affected)).await?;
-        // A row or a migration may have added or dropped the column already.
-        let early = match step {
-            Step::AddNullColumn { .. } if top.has_column => Some(Ok(())),
-            Step::SetColumnAside { .. } if !top.has_column => Some(Ok(())),
+        let result = match step {
+            // A row or a migration may have added or dropped the column already.
+            Step::AddNullColumn { .. } if top.has_column => Ok(()),
+            Step::SetColumnAside { .. } if !top.has_column => Ok(()),
             Step::AddNullColumn { sql_type, .. } => {
-                Some(attempt(sql, &add_column_sql(&top.name, column, sql_type, None)).await?)
+                attempt(sql, &add_column_sql(&top.name, column, sql_type, None)).await?
             }
-            _ => None,
+            _ => {
+                for name in self.kept.values() {
+                    if affected.contains(name) && !pending.contains(&(name.as_str(), step)) {
+                        return Ok(Err(StepError::AffectsOther { table: name.clone() }));
+                    }
+                }
+                Self::fill_or_rename_column(sql, top, column, step, &affected).await?
+            }
         };
-        if let Some(result) = early {
-            if result.is_ok() {
-                pending.retain(|(name, other)| *other != step || !affected.contains(*name));
-            }
-            return Ok(result);
+        if result.is_ok() {
+            pending.retain(|(name, other)| *other != step || !affected.contains(*name));
         }
-        let mut kept = self.kept.values().filter(|name| affected.contains(*name));
-        if let Some(other) = kept.find(|name| !pending.contains(&(&***name, step))) {
-            return Ok(Err(format!(
-                "that would also change {other}, which no source has changed so"
-            )));
-        }
-        let shown = "SELECT FROM untorn.displaced_rows WHERE table_name = ANY ($1) LIMIT 1";
-        if !sql.query(shown, &[&Vec::from_iter(&affected)]).await?.is_empty() {
-            return Ok(Err("several servers have rows with the same key".into()));
+        Ok(result)
+    }
+
+    /// Adds a column with a value for the existing rows, or renames one. `affected` contains `top`
+    /// and its descendants.
+    async fn fill_or_rename_column(
+        sql: &mut Sql,
+        top: &Ancestor,
+        column: &str,
+        step: &Step,
+        affected: &BTreeSet<String>,
+    ) -> Result<Attempt, Failure> {
+        let displaced = "SELECT FROM untorn.displaced_rows WHERE table_name = ANY ($1) LIMIT 1";
+        if !sql.query(displaced, &[&Vec::from_iter(affected)]).await?.is_empty() {
+            return Ok(Err(StepError::DisplacedRows));
         }
         let statement = match step {
             Step::AddColumn { fill: Fill { sql_type, value, .. }, .. } => {
@@ -366,13 +417,13 @@ impl TableAlterer {
                 affected.iter().map(|table| forbid_own_views_sql(&quoted(table), Some(column))),
             );
         }
+
         statements.push(statement);
         let result = attempt(sql, &statements.join("; ")).await?;
-        if result.is_ok() {
-            if let Step::RenameColumn { to, .. } | Step::SetColumnAside { to, .. } = step {
-                shared_keys::rename_column(sql, &Vec::from_iter(&affected), (column, to)).await?;
-            }
-            pending.retain(|(name, other)| *other != step || !affected.contains(*name));
+        if result.is_ok()
+            && let Step::RenameColumn { to, .. } | Step::SetColumnAside { to, .. } = step
+        {
+            shared_keys::rename_column(sql, &Vec::from_iter(affected), (column, to)).await?;
         }
         Ok(result)
     }
@@ -387,8 +438,9 @@ async fn ancestors(sql: &mut Sql, table: &str, column: &str) -> Result<Vec<Ances
     Ok(sql.query(ANCESTORS, &[&quoted(table), &column]).await?.iter().map(ancestor).collect())
 }
 
-/// The server keeps the value for the existing rows in its catalog. The source's own default, which
-/// may be another one by now, arrives with its other definitions.
+/// Returns the statements that add a column, with `value` in the existing rows. The server keeps
+/// the value for the existing rows in its catalog. The source's own default, which may be another
+/// one by now, arrives with its other definitions.
 fn add_column_sql(table: &str, column: &str, sql_type: &str, value: Option<&str>) -> String {
     let table = quoted(table);
     let column = quote(column);
@@ -396,7 +448,8 @@ fn add_column_sql(table: &str, column: &str, sql_type: &str, value: Option<&str>
         Some(value) => {
             format!("{}; ALTER TABLE {table} ALTER {column} DROP DEFAULT", literal(value))
         }
-        // This overrides the default of a domain, also for the older rows that are yet to be inserted.
+        // This overrides the default of a domain, also for the older rows that are yet to be
+        // inserted.
         None => "NULL".to_owned(),
     };
     format!(
@@ -410,7 +463,7 @@ async fn exists(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
     Ok(sql.text(&query).await?.is_some())
 }
 
-/// Updates untorn's own tables.
+/// Records a table's new name in untorn's own tables.
 async fn rename_in_records(
     session: &mut ReplicaSession,
     table: TableId,
@@ -435,7 +488,7 @@ pub(super) async fn attempt(sql: &mut Sql, statements: &str) -> Result<Attempt, 
         Ok(_) => Ok(Ok(())),
         Err(failure) if !is_transient(&failure) => {
             sql.text("ROLLBACK TO altered; RELEASE altered").await?;
-            Ok(Err(failure.message))
+            Ok(Err(StepError::Refused { message: failure.message }))
         }
         Err(failure) => Err(failure),
     }

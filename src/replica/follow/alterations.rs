@@ -53,9 +53,11 @@ impl Alterations {
         is_retry: bool,
     ) -> Result<(), ReplicaError> {
         let alterations = self.history.alterations_with_steps(span);
-        let Some(follower) = self.follower.as_ref().filter(|_| is_retry) else {
-            return self.take_steps(session, span, &alterations, is_retry).await;
+        let follower = match &self.follower {
+            Some(follower) if is_retry => follower,
+            _ => return self.take_steps(session, span, &alterations, is_retry).await,
         };
+
         // The first attempt does without these two migrations, because they are rarely needed.
         let exact = follower.state.lock().noted.clone();
         if !alterations.is_empty()
@@ -63,8 +65,10 @@ impl Alterations {
         {
             follower.migrate(session, exact, &Stage::Detach).await?;
         }
+
         self.take_steps(session, span, &alterations, is_retry).await?;
-        // The rows may need the wider types of the same migration, or violate constraints that it has dropped.
+        // The rows may need the wider types of the same migration, or violate constraints that it
+        // has dropped.
         if !alterations.is_empty() || exact.is_some() {
             let sources = follower.schemas_for(&[]).await;
             follower.migrate(session, &sources, &Stage::Rejected).await?;
@@ -72,6 +76,8 @@ impl Alterations {
         Ok(())
     }
 
+    /// Alters the tables on every server. If a step is refused, it fails, and on a retry also asks
+    /// for a copy of that table.
     async fn take_steps(
         &self,
         session: &mut Sessions,
@@ -100,24 +106,25 @@ impl Alterations {
             }
             session.at(server).forget_statements();
             failures = alterer.run(session.at(server), alterations).await?;
+            // A failure does not matter for a table whose rows this transaction replaces anyway.
             failures.retain(|table, _| alterer.kept.contains_key(table));
             if !failures.is_empty() {
                 break;
             }
         }
+
         self.tables.clear_cache();
         if let Some((table, (_, cause))) = failures.first_key_value() {
             let name = &alterer.kept[table];
             let problem = Problem::new(Kind::TableDefinition, cause).with_table(name);
             let prepared =
                 self.follower.as_ref().map(|follower| follower.state.lock().prerequisites_through);
-            let is_final = |position: LogPosition| {
-                is_retry && prepared.is_none_or(|through| position <= through)
-            };
-            for (table, (position, cause)) in
-                failures.iter().filter(|(_, (position, _))| is_final(*position))
-            {
-                self.unaltered.copy_instead((*table, *position), &alterer.kept[table], cause);
+            for (table, (position, cause)) in &failures {
+                // A step may only lack a type, which is created before the next attempt.
+                let had_prerequisites = prepared.is_none_or(|through| *position <= through);
+                if is_retry && had_prerequisites {
+                    self.unaltered.copy_instead((*table, *position), &alterer.kept[table], cause);
+                }
             }
             return Err(TabletError::Refused(problem.at(session.label())).into());
         }
@@ -133,7 +140,12 @@ pub(crate) fn log_alterations(history: &TableHistory, span: Span) {
             continue;
         }
         for step in steps.iter().filter(|step| !matches!(step, Step::Upsert { .. })) {
-            info!(parent: None, table = bindings.name, change = %step, "altered a table without a copy");
+            info!(
+                parent: None,
+                table = bindings.name,
+                change = %step,
+                "altered a table without a copy"
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Builds the indexes and constraints of large tables in a session of its own.
 //!
-//! A concurrent build waits for every older snapshot at the replica, and so may take any time. Migrations
-//! continue meanwhile. One that needs the build's table cancels it, and the next one starts it again.
+//! A concurrent build waits for every older snapshot at the replica, and so may take any time.
+//! Migrations continue meanwhile. One that needs the build's table cancels it, and the next one
+//! starts it again.
 
 use super::FollowedServer;
 use super::Follower;
@@ -13,9 +14,10 @@ use untorn_pg_client::Failure;
 use untorn_pg_client::login::Session;
 use untorn_schema::{Build, compare_changed};
 
+/// The queue of one server's background builds.
 #[derive(Default)]
 pub(super) struct Builds {
-    /// Emptied when they are finished.
+    /// The builds that are running. The list is emptied when they have all ended.
     requested: watch::Sender<Vec<Build>>,
     /// The backend that runs them.
     process: Mutex<Option<i32>>,
@@ -29,6 +31,8 @@ impl Builds {
         self.requested.borrow().clone()
     }
 
+    /// Starts these builds, unless others are running. In that case a later migration requests them
+    /// again.
     pub(super) fn start(&self, builds: Vec<Build>) {
         let mut has_more = self.has_more.lock();
         if self.requested.borrow().is_empty() {
@@ -38,7 +42,7 @@ impl Builds {
         }
     }
 
-    /// Returns whether others are due.
+    /// Marks the running builds as ended. Returns whether others were requested meanwhile.
     fn finish(&self) -> bool {
         let mut has_more = self.has_more.lock();
         *self.process.lock() = None;
@@ -58,22 +62,33 @@ impl Follower {
         }
     }
 
+    /// Runs a server's requested builds, for as long as it is polled.
     pub(super) async fn run_builds(&self, server: &FollowedServer) {
         let mut requests = server.builds.requested.subscribe();
         while requests.wait_for(|builds| !builds.is_empty()).await.is_ok() {
             let result = tokio::select! {
                 result = self.build(server) => result,
-                () = server.builds.canceled.notified() => Err(Failure::connection("a migration needs its table")),
+                () = server.builds.canceled.notified() => {
+                    Err(Failure::connection("a migration needs its table"))
+                }
             };
             if let Err(failure) = &result {
-                info!(parent: None, cause = failure.message, "a build was interrupted, and will start again");
+                info!(
+                    parent: None,
+                    cause = failure.message,
+                    "a build was interrupted, and will start again"
+                );
             }
-            if server.builds.finish() || result.is_err() {
+            let has_more = server.builds.finish();
+            if has_more || result.is_err() {
+                // The next poll then runs a migration, which requests the remaining builds.
                 self.state.lock().settled = None;
             }
         }
     }
 
+    /// Runs the requested builds in a new session, and then compares the server with the sources
+    /// again.
     async fn build(&self, server: &FollowedServer) -> Result<(), Failure> {
         // Otherwise the build would continue after its session is closed, or untorn is killed.
         let mut sql = server.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;

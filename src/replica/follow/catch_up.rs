@@ -1,4 +1,8 @@
 //! What the applier calls to let the schema catch up with the rows.
+//!
+//! The applier polls `version`. Once the rows of a version of the sources' schemas are applied, it
+//! calls `catch_up`, which migrates in a transaction of its own. `catch_up_with_notes` and
+//! `catch_up_with_rows` only schedule a migration for the transaction that ends a hold.
 
 use super::guard::AccessGuard;
 use super::migrator::Migrator;
@@ -99,7 +103,8 @@ impl SchemaFollower for CatchUp {
     }
 
     async fn resume_notes(&self, server: &str, are_reliable: bool) -> Result<(), TabletError> {
-        // Notes may arrive before the first reading of the catalog, and must not continue the known schema then.
+        // Notes may arrive before the first reading of the catalog, and must not continue the known
+        // schema then.
         let is_known =
             self.follower.notes.lock().timeline(server).is_some_and(|timeline| timeline.is_known());
         if is_known && !are_reliable {
@@ -140,7 +145,7 @@ impl SchemaFollower for CatchUp {
         let copying = decided.copying.iter().map(|table| quoted(table)).collect();
         let published = published.map(|tables| self.follower.state.lock().published_in(tables));
         let readiness = self.follower.notes.lock().make_due(decided, &copying, published);
-        // A failed store ends the process.
+        // The error needs no report, because a failure of the staging store ends the process.
         if readiness == Readiness::Due && self.follower.save_notes().await.is_err() {
             return Readiness::Unknown;
         }
@@ -174,7 +179,7 @@ impl SchemaFollower for CatchUp {
     }
 
     async fn version(&self, freshness: Freshness) -> Result<(u64, bool), Problem> {
-        // A failed store ends the process.
+        // The error needs no report, because a failure of the staging store ends the process.
         Box::pin(self.follower.sync_description(&*self.staging, &self.catalogs)).await.ok();
         self.follower.notes.lock().begin_reading();
         let replica = self.follower.read_replica(&self.catalogs).await;
@@ -202,6 +207,7 @@ impl SchemaFollower for CatchUp {
         if server.is_held() || !self.follower.is_unchanged(version).await? {
             return Ok(());
         }
+
         let published = self.follower.state.lock().published_in(tables);
         self.follower.state.lock().catch_up(published);
         let sources = Schemas::read(self.follower.state.lock().sources.clone());
@@ -219,9 +225,11 @@ impl SchemaFollower for CatchUp {
         let outcomes =
             migrated.map_err(|error| error.problem(self.follower.first().target.name()))?;
         if outcomes.has_changed() {
-            // That causes another migration, which finds what remains.
+            // The changed catalog causes another migration, which handles any remaining
+            // differences.
             info!(parent: None, "migrated the replica's schema");
         }
+
         if std::mem::take(&mut self.follower.state.lock().are_sequences_changed) {
             self.follower.sequences_changed.notify_one();
         }
@@ -234,7 +242,7 @@ impl SchemaFollower for CatchUp {
             if let Some(baseline) = baseline {
                 server.schema.lock().baseline = Some(Arc::new(baseline));
             }
-            // Those may have finished since the migration saw them.
+            // Builds that were already running may have finished since the migration saw them.
             builds.retain(|build| !building[server.index].contains(build));
             server.builds.start(builds);
         }

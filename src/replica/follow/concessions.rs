@@ -1,15 +1,16 @@
 //! What a table gives up so that it accepts rows whose definition untorn has never seen.
 //!
-//! Definitions in the stream cannot replace this. Polling misses a definition that is replaced between two
-//! readings, and so do the triggers for the transactions that they only mark. A type may also need an
-//! extension that only an administrator can create. Such rows fit neither the replica's table nor the
-//! sources' current one, and would stop replication.
+//! Definitions in the stream cannot replace this. Polling misses a definition that is replaced
+//! between two readings, and so do the triggers for the transactions that they only mark. A type
+//! may also need an extension that only an administrator can create. Such rows fit neither the
+//! replica's table nor the sources' current one, and would stop replication.
 
 use crate::tables::names::quoted;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::quote;
 use untorn_schema::Stage;
 
+/// Returns the migration that changes these columns to `text`.
 pub(super) fn as_text_stage(table: &str, columns: &BTreeSet<String>) -> Stage {
     Stage::AsText {
         table: quoted(table),
@@ -17,12 +18,14 @@ pub(super) fn as_text_stage(table: &str, columns: &BTreeSet<String>) -> Stage {
     }
 }
 
-/// They last until the rows have caught up with the sources' definitions. All names are unquoted.
+/// The concessions of all tables. They last until the rows have caught up with the sources'
+/// definitions. All names are unquoted.
 #[derive(Default)]
 pub(super) struct Concessions {
     /// The columns that must accept any value, by table.
     text_columns: BTreeMap<String, BTreeSet<String>>,
-    /// The tables whose copies have the sources' current columns, but violate a later key or constraint.
+    /// The tables whose copies have the sources' current columns, but violate a later key or
+    /// constraint.
     older_copies: BTreeSet<String>,
     /// The statements that detach a table or drop one of its constraints, by table.
     remedies: BTreeMap<String, Vec<String>>,
@@ -47,7 +50,8 @@ impl Concessions {
         self.older_copies.contains(table)
     }
 
-    /// Returns whether that is new, so that the copy is worth another try.
+    /// Records that a table's copy is older than its definition. Returns whether that is new, so
+    /// that the copy is worth another try.
     pub(super) fn expect_older_copy(&mut self, table: &str) -> bool {
         self.older_copies.insert(table.to_owned())
     }
@@ -59,7 +63,8 @@ impl Concessions {
         as_text.into_iter().chain(remedies).collect()
     }
 
-    /// Returns whether it is new, so that the rows are worth another try.
+    /// Records a statement that must precede a table's rows. Returns whether it is new, so that the
+    /// rows are worth another try.
     pub(super) fn add_remedy(&mut self, table: &str, sql: &str) -> bool {
         let remedies = self.remedies.entry(table.to_owned()).or_default();
         let is_new = remedies.iter().all(|known| known != sql);

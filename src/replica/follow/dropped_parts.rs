@@ -1,5 +1,6 @@
-//! Removes the rows of a table that a server has dropped, together with its transaction's other changes.
-//! That transaction may have moved them to another table, and the table's last changes are never applied.
+//! Removes the rows of a table that a server has dropped, together with its transaction's other
+//! changes. That transaction may have moved them to another table, and the table's last changes are
+//! never applied.
 
 use super::Follower;
 use super::alter_table::attempt;
@@ -24,7 +25,8 @@ use untorn_store::staging::Staging;
 
 /// Those of the tables $1 whose rows are still in the relations named $2.
 const REMAINING: &str = "
-    SELECT quoted FROM ROWS FROM (pg_catalog.unnest($1::int8[]), pg_catalog.unnest($2::text[])) AS t (id, quoted)
+    SELECT quoted
+    FROM ROWS FROM (pg_catalog.unnest($1::int8[]), pg_catalog.unnest($2::text[])) AS t (id, quoted)
     JOIN untorn.relations ON table_id = id AND relation = pg_catalog.to_regclass(quoted)";
 
 impl Follower {
@@ -38,40 +40,43 @@ impl Follower {
     }
 }
 
-/// Deletes a table's rows. Only a large one is locked.
+/// Deletes a table's rows. Only a large table is truncated, because that locks out its readers.
 async fn empty(sql: &mut Sql, table: &str) -> Result<(), Failure> {
     let large = format!(
         "SELECT true WHERE pg_catalog.pg_table_size({}) > {DELETED_TABLE_BYTES_MAX}",
         literal(table)
     );
     // A foreign key forbids TRUNCATE, and with Citus it would need a trigger.
-    if sql.has_citus()
-        || sql.text(&large).await?.is_none()
-        || attempt(sql, &format!("TRUNCATE ONLY {table}")).await?.is_err()
-    {
-        sql.text(&format!("DELETE FROM ONLY {table}")).await?;
+    if !sql.has_citus() && sql.text(&large).await?.is_some() {
+        let truncated = attempt(sql, &format!("TRUNCATE ONLY {table}")).await?;
+        if truncated.is_ok() {
+            return Ok(());
+        }
     }
+    sql.text(&format!("DELETE FROM ONLY {table}")).await?;
     Ok(())
 }
 
 /// A table that has left the publications of all servers whose rows it has.
 struct Departed {
-    /// Quoted.
+    /// The table's quoted name.
     name: String,
+    /// The source servers that have written to it.
     servers: BTreeSet<String>,
 }
 
+/// The tables whose rows must be gone when the open transaction commits.
 #[derive(Default)]
 pub(crate) struct DroppedTables {
-    /// Quoted.
+    /// The quoted name of each table.
     names: BTreeMap<TableId, String>,
     /// Those that stay, because another server has an unpublished table of that name.
     staying: BTreeSet<String>,
 }
 
 impl DroppedTables {
-    /// Empties those that the migration has not dropped. It may have been postponed because of a reader's
-    /// lock or a later change, or have altered one into a table that is not published.
+    /// Empties those that the migration has not dropped. It may have been postponed because of a
+    /// reader's lock or a later change, or have altered one into a table that is not published.
     pub(crate) async fn empty_remaining(&self, sql: &mut Sql) -> Result<(), Failure> {
         if self.names.is_empty() {
             return Ok(());
@@ -114,8 +119,8 @@ impl DroppedParts {
         }
     }
 
-    /// Returns the tables that their last writer has dropped within a span. Call it before the migration,
-    /// which forgets whether a table of the same name is another one.
+    /// Returns the tables that their last writer has dropped within a span. Call it before the
+    /// migration, which forgets whether a table of the same name is another one.
     pub(crate) async fn dropped_tables(
         &self,
         session: &mut Sessions,
@@ -127,6 +132,7 @@ impl DroppedParts {
         if tables.is_empty() {
             return Ok(dropped);
         }
+
         let Some(catalogs) = follower.schemas_after_rows().await else { return Ok(dropped) };
         let names = tables.values().map(|table| &*table.name).collect();
         let vanished = vanished_tables(&mut session.first().sql, &catalogs, &names).await?;
@@ -136,14 +142,15 @@ impl DroppedParts {
                 bindings.get(&table).into_iter().flat_map(|bound| bound.source_names.values());
             let names: Vec<String> =
                 renamed.map(|other| quoted(other)).chain([name.clone()]).collect();
-            let mut owners = catalogs
-                .iter()
-                .filter(|(_, catalog)| names.iter().any(|name| catalog.has_named(name)))
-                .map(|(server, _)| server)
-                .peekable();
-            if !vanished.contains(&name) && owners.peek().is_some() {
+            let mut owners = Vec::new();
+            for (server, catalog) in &catalogs {
+                if names.iter().any(|name| catalog.has_named(name)) {
+                    owners.push(server);
+                }
+            }
+            if !vanished.contains(&name) && !owners.is_empty() {
                 // A table that is merely unpublished keeps its rows.
-                if servers.is_empty() || owners.any(|server| servers.contains(server)) {
+                if servers.is_empty() || owners.iter().any(|server| servers.contains(*server)) {
                     continue;
                 }
                 dropped.staying.insert(name.clone());
@@ -168,6 +175,7 @@ impl DroppedParts {
         if tables.is_empty() {
             return Ok(BTreeMap::new());
         }
+
         let schemas = self.staging.known_schemas().await?;
         let names: BTreeMap<TableId, &String> =
             schemas.iter().map(|schema| (schema.table, &schema.name)).collect();
@@ -198,8 +206,9 @@ impl DroppedParts {
         Ok(departed)
     }
 
-    /// Takes the `Step::DeleteRows` within a span, for the tables that other servers still publish. Its
-    /// rows must have been applied, because they include the server's last changes to the table.
+    /// Takes the `Step::DeleteRows` within a span, for the tables that other servers still publish.
+    /// Its rows must have been applied, because they include the server's last changes to the
+    /// table.
     pub(crate) async fn delete_dropped_parts(
         &self,
         session: &mut Sessions,

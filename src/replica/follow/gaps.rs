@@ -1,5 +1,8 @@
-//! Answers whether an application would work on the replica, from the last known state of the sources. It asks
-//! no source anything, because one may be gone.
+//! Answers whether an application would work on the replica, from the last known state of the
+//! sources. It asks no source anything, because one may be gone.
+//!
+//! Each reason why it would not is a gap, such as a missing role or a difference in the schema.
+//! `update_gaps` keeps a list for the status, and `find_gaps` makes a new one for a promotion.
 
 use super::roles::RoleReadings;
 use super::{FollowedServer, Follower};
@@ -23,6 +26,7 @@ pub(super) struct FoundGaps {
     inputs: Inputs,
 }
 
+/// What a server's gaps depend on. They are collected again when any of this changes.
 #[derive(PartialEq)]
 struct Inputs {
     version: u64,
@@ -36,7 +40,7 @@ fn gap(description: String, remedy: &str, sql: Option<String>) -> Gap {
     Gap { description, remedy: remedy.to_owned(), sql: sql.unwrap_or_default(), has_step: false }
 }
 
-fn of_difference(difference: &Difference) -> Gap {
+fn gap_for_difference(difference: &Difference) -> Gap {
     let remedy = match difference.sql {
         Some(_) => "unless a migration is under way, run this at the replica",
         None => "wait until a migration has ended on all servers, or see `untorn verify --schema`",
@@ -44,11 +48,11 @@ fn of_difference(difference: &Difference) -> Gap {
     gap(difference.to_string(), remedy, difference.sql.clone())
 }
 
-fn of_obstacle(Obstacle { description, remedy, sql }: Obstacle) -> Gap {
+fn gap_for_obstacle(Obstacle { description, remedy, sql }: Obstacle) -> Gap {
     gap(description, remedy, sql)
 }
 
-fn of_step(step: Step) -> Option<Gap> {
+fn gap_for_step(step: Step) -> Option<Gap> {
     let remedy = "promote with --administrator, or run this afterward";
     Some(Gap { has_step: true, ..gap(step.consequence?, remedy, Some(step.sql)) })
 }
@@ -64,6 +68,7 @@ impl FollowedServer {
 }
 
 impl Follower {
+    /// Returns the newest known schema of every source, or fails if one is unknown.
     fn last_catalogs(&self) -> Result<SourceCatalogs, Failure> {
         let noted = self.notes.lock().latest();
         let catalogs = noted.unwrap_or_else(|| self.state.lock().sources.clone());
@@ -75,7 +80,8 @@ impl Follower {
         }
     }
 
-    /// Stores the roles that have been read, and returns them with those that an earlier process has stored.
+    /// Stores the roles that have been read, and returns them with those that an earlier process
+    /// has stored.
     async fn last_roles(&self, staging: &dyn Staging) -> Result<Vec<Arc<Roles>>, Failure> {
         let read = self.state.lock().role_readings.sources.clone();
         let is_stored = *self.stored_roles.lock() == read;
@@ -94,17 +100,19 @@ impl Follower {
             let records =
                 staging.load_records(name, RecordKind::Roles).await.map_err(Failure::connection)?;
             let stored = records.get(&ROLES_ID).and_then(|json| serde_json::from_slice(json).ok());
-            all.push(Arc::new(
-                stored.ok_or_else(|| {
-                    Failure::connection(format!("the roles of {name} are unknown"))
-                })?,
-            ));
+            let Some(roles) = stored else {
+                return Err(Failure::connection(format!("the roles of {name} are unknown")));
+            };
+            all.push(Arc::new(roles));
         }
+
         staging.save_records(changes).await.map_err(Failure::connection)?;
         *self.stored_roles.lock() = read;
         Ok(all)
     }
 
+    /// Lists a server's gaps in roles, jobs, schema and views, and the steps that a promotion must
+    /// take.
     async fn collect_gaps(
         &self,
         server: &FollowedServer,
@@ -118,29 +126,30 @@ impl Follower {
             .ok_or_else(|| Failure::connection("its roles are unknown"))?;
         let mut found = obstacles(&sources, roles, &LockOut::default(), writer);
         if !found.is_empty() {
-            found = obstacles(
-                &sources,
-                roles,
-                &LockOut::read(&mut server.session().await?).await?,
-                writer,
-            );
+            // A lock-out may explain the obstacles. Reading it takes a session, so it comes second.
+            let lock_out = LockOut::read(&mut server.session().await?).await?;
+            found = obstacles(&sources, roles, &lock_out, writer);
         }
+
         if inputs.replica.has_extension(jobs::EXTENSION) {
             found.extend(jobs::obstacles(&mut server.session().await?).await?);
         }
-        let mut gaps: Vec<Gap> = found.into_iter().map(of_obstacle).collect();
-        gaps.extend(inputs.differences.iter().filter(|found| !found.harmless).map(of_difference));
+        let mut gaps: Vec<Gap> = found.into_iter().map(gap_for_obstacle).collect();
+        gaps.extend(
+            inputs.differences.iter().filter(|found| !found.harmless).map(gap_for_difference),
+        );
         let remedy = "fix the cause; untorn tries again every minute";
         gaps.extend(inputs.failed_views.iter().map(|failure| gap(failure.clone(), remedy, None)));
         let steps =
             failover::essential_steps(&as_list(&self.last_catalogs()?), &inputs.replica, writer);
-        gaps.extend(steps.into_iter().filter_map(of_step));
+        gaps.extend(steps.into_iter().filter_map(gap_for_step));
         for gap in &mut gaps {
             gap.description = self.attribute(server, std::mem::take(&mut gap.description));
         }
         Ok(gaps)
     }
 
+    /// Returns the last gaps of all servers, or `None` until each has been examined.
     pub(crate) fn known_gaps(&self) -> Option<Arc<[Gap]>> {
         let mut gaps = Vec::new();
         for server in &self.servers {
@@ -149,7 +158,7 @@ impl Follower {
         Some(gaps.into())
     }
 
-    /// Uses the comparison that every migration ends with.
+    /// Updates a server's gaps from the comparison that its last migration ended with.
     pub(crate) async fn update_gaps(
         &self,
         server: &FollowedServer,
@@ -169,6 +178,7 @@ impl Follower {
             }
         };
         let is_current = server.gaps.lock().as_ref().is_some_and(|last| last.inputs == inputs);
+
         // Jobs are rows, and so change without a trace in the catalog.
         if !is_current || inputs.replica.has_extension(jobs::EXTENSION) {
             let gaps = self.collect_gaps(server, staging, &inputs).await?;
@@ -177,7 +187,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Compares the replica as it is now.
+    /// Compares a server's current schema and roles with the sources', and adds the gaps to
+    /// `report`.
     pub(crate) async fn find_gaps(
         &self,
         server: &FollowedServer,

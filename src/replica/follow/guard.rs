@@ -1,6 +1,10 @@
-//! Decides when access is compared with the sources', and lets no newer row become visible while a role
-//! could read more than at a source. Every migration ends with that comparison. This file adds it where
-//! rows are committed without one.
+//! Decides when access is compared with the sources', and lets no newer row become visible while a
+//! role could read more than at a source. Every migration ends with that comparison. This file adds
+//! it where rows are committed without one.
+//!
+//! For example, a source revokes `SELECT` on a table and then inserts a row. If the replica's
+//! migration is postponed, the row's transaction still revokes the privilege. If untorn may not
+//! revoke it, the row waits.
 
 use super::migrator::Migrator;
 use super::{Follower, Schemas};
@@ -24,14 +28,15 @@ use untorn_schema::{Access, Outcome, Stage};
 /// How many statements a problem shows.
 const STATEMENTS_MAX: usize = 50;
 
+/// The result of the last comparison of access, and when the next one is due.
 #[derive(Default)]
 pub(super) struct Guard {
     /// The result of the last comparison.
     access: Access,
     /// The index of the server that its exposure, or else its first denied object, is on.
     server: usize,
-    /// The objects to compare next time, whether or not they change. The transaction of a comparison may
-    /// be rolled back, so they are forgotten only when another one has committed.
+    /// The objects to compare next time, whether or not they change. The transaction of a
+    /// comparison may be rolled back, so they are forgotten only when another one has committed.
     pub(super) suspects: BTreeSet<String>,
     /// Whether the next rows must be preceded by a comparison.
     pub(super) is_due: bool,
@@ -48,6 +53,7 @@ pub(super) struct Guard {
 }
 
 impl Guard {
+    /// Keeps the worst result of a migration's comparisons, and the suspects of all servers.
     pub(super) fn record(&mut self, outcomes: &[Outcome]) {
         self.suspects.extend(outcomes.iter().flat_map(|outcome| &outcome.unguarded).cloned());
         let compared: Vec<&Access> =
@@ -66,7 +72,8 @@ impl Guard {
         self.suspects.extend(self.access.suspects.iter().cloned());
     }
 
-    /// Call it when the transaction of the last comparison has committed.
+    /// Forgets the cleared suspects, and logs to which objects access has changed. Call it when the
+    /// transaction of the last comparison has committed.
     pub(super) fn commit(&mut self) {
         let Access { suspects, denied, .. } = &self.access;
         self.suspects.clone_from(suspects);
@@ -79,12 +86,15 @@ impl Guard {
         self.logged = denied.keys().cloned().collect();
     }
 
-    /// Records the result of a poll. Without event triggers, nothing else tells that a source has changed.
+    /// Records the result of a poll. Without event triggers, nothing else tells that a source has
+    /// changed.
     fn poll(&mut self, version: u64, is_behind: bool) {
         if !is_behind || self.compared_version == version {
             self.behind_since = None;
-        } else if self.behind_since.get_or_insert_with(Instant::now).elapsed() >= ACCESS_POLL_GRACE
-        {
+            return;
+        }
+        let behind_since = self.behind_since.get_or_insert_with(Instant::now);
+        if behind_since.elapsed() >= ACCESS_POLL_GRACE {
             self.compared_version = version;
             self.is_due = true;
         }
@@ -124,10 +134,12 @@ impl Follower {
             .any(|roles| roles.as_ref().is_none_or(|roles| roles.has_ordinary()))
     }
 
+    /// Whether rows have to wait while access cannot be restricted.
     fn must_wait(&self) -> bool {
         self.has_readers() && !self.guard.lock().is_waived()
     }
 
+    /// Describes the excess access, or else the denied access, that the last comparison has found.
     pub(super) fn access_problem(&self) -> Option<Problem> {
         if !self.has_readers() {
             return None;
@@ -145,13 +157,16 @@ impl Follower {
                 server.problem(Kind::AccessExceeded, message).with_sql(statements.join("\n")),
             );
         }
+
         let (object, cause) = guard.access.denied.first_key_value()?;
         let mut message = format!("access to {object} is denied, because {cause}");
-        if let count @ 2.. = guard.access.denied.len() {
+        let count = guard.access.denied.len();
+        if count > 1 {
             message += &format!(" (objects in all: {count})");
         }
-        let remedy = "wait for the migration, or fix the differences that `untorn verify --schema` lists; \
-            for a new owner or role, run `untorn init` again";
+
+        let remedy = "wait for the migration, or fix the differences that \
+            `untorn verify --schema` lists; for a new owner or role, run `untorn init` again";
         Some(server.problem(Kind::AccessDenied, message).with_remedy(remedy))
     }
 
@@ -199,6 +214,8 @@ impl Follower {
         self.guard_with(session, Some(BTreeSet::new())).await
     }
 
+    /// Restricts access to the suspects and the named objects, or for `None` to all that may have
+    /// changed.
     async fn guard_with(
         &self,
         session: &mut Sessions,
@@ -234,7 +251,8 @@ impl AccessGuard {
         }
     }
 
-    /// Restricts access even if no rows arrive. If the server is busy or that fails, the next rows do it.
+    /// Restricts access even if no rows arrive. If the server is busy or that fails, the next rows
+    /// do it.
     pub(super) async fn guard_after_poll(&self, follower: &Follower, is_settled: bool) {
         let is_behind = !is_settled && follower.notes.lock().relies_on_polling();
         let version = follower.state.lock().version;
@@ -245,7 +263,8 @@ impl AccessGuard {
         }
     }
 
-    /// Lets what was revoked while untorn was stopped precede the backlog.
+    /// Follows the roles once after a start, so that what was revoked while untorn was stopped
+    /// takes effect before the backlog becomes visible.
     async fn start_guard(
         &self,
         follower: &Follower,
@@ -266,8 +285,8 @@ impl AccessGuard {
         Ok(())
     }
 
-    /// Restricts access in a transaction of its own, if polling has called for that or the last attempt
-    /// has not been enough.
+    /// Restricts access in a transaction of its own, if polling has called for that or the last
+    /// attempt has not been enough.
     pub(crate) async fn guard_if_due(&self, server: &mut ServerState) -> Result<(), TabletError> {
         let Some(follower) = &self.follower else { return Ok(()) };
         // The transaction that makes the first rows visible compares anyway.
@@ -277,6 +296,7 @@ impl AccessGuard {
         if !follower.guard.lock().has_started {
             Box::pin(self.start_guard(follower, server)).await?;
         }
+
         // The transaction that ends a hold compares anyway.
         if server.is_held() {
             return Ok(());
@@ -288,11 +308,16 @@ impl AccessGuard {
         if !is_due || !follower.must_wait() {
             return Ok(());
         }
-        // An announced change is compared at the end of its hold, so this need not wait for a source.
+
+        // An announced change is compared at the end of its hold, so this need not wait for a
+        // source.
         let schemas = Schemas::read(follower.state.lock().sources.clone());
         let restricted =
             Box::pin(self.migrator.migrate(follower, server, &schemas, &Stage::Access));
-        restricted.await.inspect_err(|_| follower.guard.lock().is_due = true)?;
+        if let Err(error) = restricted.await {
+            follower.guard.lock().is_due = true;
+            return Err(error);
+        }
         follower.check_exposure()
     }
 }

@@ -1,8 +1,12 @@
 //! Changes a table's key among its rows.
 //!
-//! A run keeps only the last write of each key, and a key's index may reject the rows of another. So the
-//! transaction first applies the writes with each earlier key, in turn, and drops each key that the source has
-//! given up. The writes with the new key follow with those of all other tables.
+//! A run keeps only the last write of each key, and a key's index may reject the rows of another.
+//! So the transaction first applies the writes with each earlier key, in turn, and drops each key
+//! that the source has given up. The writes with the new key follow with those of all other tables.
+//!
+//! For example, a source updates the row with `id` 1, changes the key to `(tenant, id)`, and
+//! inserts a second row with `id` 1. The update must find its row by `id` alone, and the insert
+//! succeeds only once the unique index on `id` is gone.
 
 use super::Follower;
 use super::rekeyed::{Rekeyed, rekeyed_tables};
@@ -79,8 +83,10 @@ impl KeyChanges {
         if tables.is_empty() {
             return Ok(());
         }
+
         let schemas = self.staging.known_schemas().await?;
-        // A table that is then copied has its earlier writes hidden. One that is dropped needs none either.
+        // A table that is then copied has its earlier writes hidden. One that is dropped needs none
+        // either.
         let switches = self.staging.switches().into_iter();
         let copied: BTreeSet<TableId> = switches
             .filter(|(.., switch)| {
@@ -99,15 +105,17 @@ impl KeyChanges {
             self.written_versions(span, tables.keys().copied().collect()).await?
         {
             let Some(rekeyed) = tables.get_mut(&table) else { continue };
-            if let Err(cause) = rekeyed.add_earlier_keys(table, &written, &schemas) {
-                self.unaltered.copy_instead((table, rekeyed.position), &rekeyed.name, cause);
-                return Err(refusal(session, &rekeyed.name, cause));
+            if let Err(error) = rekeyed.add_earlier_keys(table, &written, &schemas) {
+                let cause = error.to_string();
+                self.unaltered.copy_instead((table, rekeyed.position), &rekeyed.name, &cause);
+                return Err(refusal(session, &rekeyed.name, &cause));
             }
         }
 
+        // Each round drops the keys that are no longer needed, and applies the writes of the next.
         loop {
             for Rekeyed { name, keys, .. } in tables.values() {
-                follower.use_only_keys(name, keys.iter().map(|(columns, _)| columns));
+                follower.use_only_keys(name, keys.iter().map(|key| &key.columns));
             }
             let sources = follower.schemas_for(&[]).await;
             follower.migrate(session, &sources, &Stage::Rejected).await?;
@@ -115,9 +123,13 @@ impl KeyChanges {
                 break;
             }
             // One pass over the held writes serves the earliest key of every table.
-            let changing = tables.values_mut().filter(|rekeyed| rekeyed.keys.len() > 1);
-            let earliest: Vec<_> =
-                changing.map(|rekeyed| (&rekeyed.name, rekeyed.keys.remove(0).1)).collect();
+            let mut earliest = Vec::new();
+            for rekeyed in tables.values_mut() {
+                if rekeyed.keys.len() > 1 {
+                    let key = rekeyed.keys.remove(0);
+                    earliest.push((&rekeyed.name, key.versions));
+                }
+            }
             let selected: Versions =
                 earliest.iter().flat_map(|(_, versions)| versions).copied().collect();
             done.extend(&selected);
@@ -129,14 +141,16 @@ impl KeyChanges {
             }
             self.apply_selected(session, span, to_skip).await?;
         }
+
         self.tables.select(Selection::Except(done));
-        for (_, versions) in tables.values().flat_map(|rekeyed| &rekeyed.keys) {
-            self.create_key(session, versions).await?;
+        for key in tables.values().flat_map(|rekeyed| &rekeyed.keys) {
+            self.create_key(session, &key.versions).await?;
         }
         Ok(())
     }
 
-    /// Creates the index for the key of these versions. A delete would not, because runs ignore its version.
+    /// Creates the index for the key of these versions. A delete would not, because runs ignore its
+    /// version.
     async fn create_key(
         &self,
         session: &mut Sessions,
@@ -146,7 +160,8 @@ impl KeyChanges {
         self.tables.look_up(session, versions.first().copied().as_slice(), policy).await
     }
 
-    /// Returns the versions with which these tables are written, in order and without repetitions in a row.
+    /// Returns the versions with which these tables are written, in order and without repetitions
+    /// in a row.
     async fn written_versions(
         &self,
         (mut from, to): Span,
@@ -176,6 +191,7 @@ impl KeyChanges {
         Ok(written)
     }
 
+    /// Applies those of a span's held writes that the current selection includes.
     async fn apply_selected(
         &self,
         session: &mut Sessions,
@@ -191,7 +207,8 @@ impl KeyChanges {
                     .prepare_run(session, &work, at, work.len(), KeyWriters::default(), None)
                     .await?;
                 for (name, changes) in by_table(run.changes) {
-                    // Unique values may have moved between rows, and these runs have no second attempt.
+                    // Unique values may have moved between rows, and these runs have no second
+                    // attempt.
                     let applied = session.apply_changes(changes, PutMode::Replace).await;
                     applied.map_err(|error| blame(session, &name, error.into()))?;
                 }

@@ -1,29 +1,20 @@
 //! Renames an enum's label. `unaltered` and `rejections` find the cases in which that cannot give
 //! the source's rows, and have the table copied instead.
 
-use super::alter_table::{Attempt, attempt};
+use super::alter_table::{Attempt, StepError, attempt};
 use crate::tables::names::quoted;
 use untorn_core::coordinator::{Alteration, Bindings, Step};
 use untorn_pg_client::{Failure, Sql, literal};
 
 /// One of the columns $2 of table $1 whose type does not contain the enum $3.
-const UNRELATED_COLUMN: &str = "
-    WITH RECURSIVE contained_types (name, part) AS (
-        SELECT attname::text, atttypid FROM pg_catalog.pg_attribute
-        WHERE attrelid = pg_catalog.to_regclass($1) AND attname = ANY ($2::text[])
-        UNION SELECT name, inner_type FROM contained_types
-        JOIN pg_catalog.pg_type t ON t.oid = part, LATERAL (
-            SELECT typelem UNION ALL SELECT typbasetype
-            UNION ALL SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = typrelid
-            UNION ALL SELECT rngsubtype FROM pg_catalog.pg_range WHERE t.oid IN (rngtypid, rngmultitypid)) p (inner_type))
-    SELECT name FROM contained_types GROUP BY name
-    HAVING pg_catalog.bool_or(part = pg_catalog.to_regtype($3)) IS NOT TRUE LIMIT 1";
+const UNRELATED_COLUMN: &str = include_str!("unrelated_column.sql");
 
 /// The enum $1's labels among $2.
-const LABELS: &str = "SELECT enumlabel::text FROM pg_catalog.pg_enum
+const LABELS: &str = "SELECT enumlabel::text AS label FROM pg_catalog.pg_enum
     WHERE enumtypid = pg_catalog.to_regtype($1) AND enumlabel = ANY ($2::text[])";
 
-/// Takes a [`Step::RenameLabel`] for the table that will have this name. `bindings` are those of the step.
+/// Takes a [`Step::RenameLabel`] for the table that will have this name. `bindings` are those of
+/// the step.
 pub(super) async fn rename_label(
     sql: &mut Sql,
     table: &str,
@@ -37,13 +28,15 @@ pub(super) async fn rename_label(
     // A column that is text for a while would keep the old name.
     let unrelated = sql.query(UNRELATED_COLUMN, &[&quoted(table), &columns, type_name]).await?;
     if let Some(row) = unrelated.first() {
-        return Ok(Err(format!("column {} has another type here", row.get::<_, &str>(0))));
+        return Ok(Err(StepError::OtherType { column: row.get("name") }));
     }
+
     let found = sql.query(LABELS, &[type_name, &[from, to].as_slice()]).await?;
-    // Each table that uses the enum has this step.
-    if matches!(&found[..], [only] if only.get::<_, &str>(0) == to) {
+    // Each table that uses the enum has this step, so the label may be renamed already.
+    if matches!(&found[..], [only] if only.get::<_, &str>("label") == to) {
         return Ok(Ok(()));
     }
+
     let rename =
         format!("ALTER TYPE {type_name} RENAME VALUE {} TO {}", literal(from), literal(to));
     attempt(sql, &rename).await

@@ -68,6 +68,7 @@ impl Migrator {
         let owner = server.owner()?;
         let known = self.known_tables(server);
         let mut session = self.connection.take_sessions(server).await?;
+        // The lock on the progress row keeps another process from taking over before the commit.
         let begin = format!(
             "BEGIN; SET LOCAL synchronous_commit = on;
              SELECT true FROM untorn.progress WHERE log_id = {} AND epoch = {} FOR UPDATE",
@@ -96,6 +97,8 @@ impl Migrator {
             }
         });
         self.tables.clear_cache();
+
+        // A session that cannot roll back is closed, and the next call opens a new one.
         if result.is_ok() || session.roll_back().await.is_ok() {
             server.session = Some(session);
         }
@@ -112,14 +115,15 @@ impl Migrator {
         result
     }
 
-    /// Returns `None` if nothing may be kept.
+    /// Takes a snapshot of the cache for [`Self::keep_untouched`]. Returns `None` if no cached
+    /// table may outlive a migration.
     pub(crate) fn known_tables(&self, server: &mut ServerState) -> Option<KnownTables> {
         let follower = self.follower.as_ref()?;
-        if follower.state.lock().concessions.tables().next().is_some()
-            || !self.incomplete.emptied().is_empty()
-        {
+        let has_concessions = follower.state.lock().concessions.tables().next().is_some();
+        if has_concessions || !self.incomplete.emptied().is_empty() {
             return None;
         }
+
         let catalogs = follower
             .servers
             .iter()
@@ -138,7 +142,8 @@ impl Migrator {
         })
     }
 
-    /// Caches the tables again that the committed transaction of this span has neither changed nor copied.
+    /// Caches the tables again that the committed transaction of this span has neither changed nor
+    /// copied.
     pub(crate) fn keep_untouched(
         &self,
         server: &mut ServerState,
@@ -157,6 +162,7 @@ impl Migrator {
             }
             changed.extend(old.changed_names(new));
         }
+
         let switches =
             self.staging.switches().into_iter().filter(|(.., switch)| switch.position > from);
         let mut touched: BTreeSet<TableId> = switches.map(|(table, ..)| table).collect();
@@ -165,7 +171,8 @@ impl Migrator {
         );
         let mut kept = (*before.cache).clone();
         kept.retain(|(table, _), info| {
-            // The others also depend on the definitions of partitions and functions.
+            // The information about other tables also depends on the definitions of partitions and
+            // functions.
             let is_plain = !info.partitioned && !info.has_check_functions && !info.awaits_copy;
             is_plain && !touched.contains(table) && !changed.contains(&info.quoted)
         });

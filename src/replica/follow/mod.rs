@@ -1,8 +1,15 @@
 //! `replica.follow_schema`: runs the migrations of [`untorn_schema`] between the rows.
 //!
-//! `rows` and `rejections` change only what the rows at hand need. Everything else changes with the rows that end a hold
-//! (`with_rows`), or else once they have caught up with the sources' catalogs (`catch_up`). `alterations`
-//! makes the changes that would otherwise need a copy.
+//! `rows` and `rejections` change only what the rows at hand need. Everything else changes with the
+//! rows that end a hold (`with_rows`), or else once they have caught up with the sources' catalogs
+//! (`catch_up`). `alterations` makes the changes that would otherwise need a copy.
+//!
+//! For example, a source transaction adds a column and an index, and then updates some rows:
+//!
+//! 1. The stream announces the new definitions (`notes`), and the transaction leader starts a hold.
+//! 2. The replica's transaction that ends the hold adds the column (`alterations`).
+//! 3. The same transaction writes the rows, and migrates the rest of the schema (`with_rows`).
+//! 4. If the table is large, its index is built afterward in another session (`builds`).
 
 mod alter_table;
 mod alterations;
@@ -49,8 +56,10 @@ use crate::locks::LockWait;
 use crate::promotion::sequences::{self, Readings};
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
+use crate::state::followed_schema::FollowedSchema;
 use crate::tables::layout::forget_layouts_of;
 use crate::tables::names::quoted;
+use async_trait::async_trait;
 use concessions::Concessions;
 use futures::future::join_all;
 use guard::Guard;
@@ -68,7 +77,7 @@ use tokio_postgres::error::SqlState;
 use tracing::debug;
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
 use untorn_core::problem::{Kind, Problem};
-use untorn_core::record::LogPosition;
+use untorn_core::record::{LogPosition, TableSchema};
 use untorn_pg_client::{Failure, Target, quote};
 use untorn_schema::roles::Roles;
 use untorn_schema::{
@@ -77,13 +86,16 @@ use untorn_schema::{
 };
 use with_rows::Due;
 
-/// The SQLSTATE of a migration that only some servers accept. Rows wait, as they do for a server that is down.
+/// The SQLSTATE of a migration that only some servers accept. Rows wait, as they do for a server
+/// that is down.
 const SERVERS_DISAGREE: SqlState = SqlState::OBJECT_IN_USE;
 
+/// Keeps the schemas and roles of the replica's servers equal to those of the sources.
 pub(crate) struct Follower {
-    /// There is at least one.
+    /// The replica's servers, of which there is at least one.
     pub(crate) servers: Vec<FollowedServer>,
     source_targets: Vec<Target>,
+    /// The readers of the sources' catalogs, in the order of `source_targets`.
     sources: tokio::sync::Mutex<Vec<Watch>>,
     state: Mutex<State>,
     notes: Mutex<Notes>,
@@ -96,17 +108,21 @@ pub(crate) struct Follower {
     stored_roles: Mutex<Vec<Option<Arc<Roles>>>>,
     pub(crate) migration_locks: LockWait,
 
+    /// Wakes the task that keeps the sequences ahead of the sources'.
     pub(crate) sequences_changed: Notify,
 }
 
+/// What the follower knows about the sources, and about the migration that is under way.
 #[derive(Default)]
 struct State {
     /// The last reading of each source, and how often any of them has changed.
     sources: SourceCatalogs,
     version: u64,
     published: Arc<Published>,
-    /// The last argument and result of [`Self::published_in`].
-    last_published: (Vec<Arc<[TableDefinition]>>, Arc<Published>),
+    /// The last argument of [`Self::published_in`].
+    last_publications: Vec<Arc<[TableDefinition]>>,
+    /// The last result of [`Self::published_in`].
+    last_published: Arc<Published>,
     /// The columns of each published table, from the source that reported it last.
     columns: BTreeMap<String, Vec<ColumnDefinition>>,
     settled: Option<Settled>,
@@ -136,6 +152,7 @@ pub(crate) struct Schemas {
     origin: Origin,
 }
 
+/// Where the sources' schemas were taken from.
 #[derive(Clone, Copy, PartialEq)]
 enum Origin {
     /// The notes in the streams, up to the last of the rows at hand.
@@ -161,6 +178,20 @@ impl Schemas {
 struct Outcomes(Vec<Outcome>);
 
 impl Outcomes {
+    /// Returns a result for each server: an error if it has rejected what another has accepted.
+    fn check_agreement(&self) -> Vec<Result<(), Failure>> {
+        let check = |own: &Outcome| {
+            let Some(cause) = self.0.iter().find_map(|other| own.lags_behind(other)) else {
+                return Ok(());
+            };
+            let message =
+                format!("all servers wait, because this one rejects a migration: {cause}");
+            Err(Failure::new(SERVERS_DISAGREE.code(), message))
+        };
+        self.0.iter().map(check).collect()
+    }
+
+    /// Whether the migration has changed any server.
     fn has_changed(&self) -> bool {
         self.0.iter().any(|outcome| outcome.has_changed)
     }
@@ -177,6 +208,7 @@ struct Settled {
     at: Instant,
 }
 
+/// Adds a table's columns and key to those that are already known to be published.
 fn add_published(published: &mut Published, table: &TableDefinition) {
     let entry = published.entry(quoted(&table.name)).or_default();
     entry.columns.extend(table.logged_columns().map(|column| quote(&column.name)));
@@ -185,23 +217,28 @@ fn add_published(published: &mut Published, table: &TableDefinition) {
         .filter(|column| column.key)
         .map(|column| quote(&column.name))
         .collect();
-    entry.keys.extend(Some(key).filter(|key| !key.is_empty()));
+    if !key.is_empty() {
+        entry.keys.insert(key);
+    }
 }
 
 impl State {
-    /// Returns the same `Arc` for the same readings of the publications.
+    /// Merges these readings of the sources' publications. Returns the same `Arc` for the same
+    /// readings.
     fn published_in(&mut self, tables: &[Arc<[TableDefinition]>]) -> Arc<Published> {
-        if self.last_published.0.iter().map(Arc::as_ptr).ne(tables.iter().map(Arc::as_ptr)) {
+        let known = self.last_publications.iter().map(Arc::as_ptr);
+        if known.ne(tables.iter().map(Arc::as_ptr)) {
             let mut published = Published::new();
             for table in tables.iter().flat_map(|tables| tables.iter()) {
                 add_published(&mut published, table);
             }
-            self.last_published = (tables.to_vec(), Arc::new(published));
+            self.last_publications = tables.to_vec();
+            self.last_published = Arc::new(published);
         }
-        Arc::clone(&self.last_published.1)
+        Arc::clone(&self.last_published)
     }
 
-    /// Forgets what only older rows needed.
+    /// Forgets the concessions and the published columns that only older rows needed.
     fn catch_up(&mut self, published: Arc<Published>) {
         self.concessions = Concessions::default();
         if !Arc::ptr_eq(&self.published, &published) {
@@ -245,17 +282,13 @@ impl Follower {
         }
     }
 
+    /// Adds these definitions to the published tables.
     pub(crate) fn define(&self, tables: &[TableDefinition]) {
         let mut state = self.state.lock();
         for table in tables {
             add_published(Arc::make_mut(&mut state.published), table);
             state.columns.insert(table.name.clone(), table.columns.clone());
         }
-    }
-
-    /// Records under which names the sources' schemas have the replica's tables.
-    pub(crate) fn set_other_names(&self, names: Arc<[OtherNames]>) {
-        self.state.lock().other_names = names;
     }
 
     pub(crate) fn first(&self) -> &FollowedServer {
@@ -294,11 +327,11 @@ impl Follower {
     fn is_settled(&self, replica: &[Arc<Catalog>]) -> bool {
         let has_warning = self.servers.iter().any(|server| server.schema.lock().warning.is_some());
         let state = self.state.lock();
-        state.settled.as_ref().is_some_and(|settled| {
-            settled.version == state.version
-                && settled.replica.iter().map(Arc::as_ptr).eq(replica.iter().map(Arc::as_ptr))
-                && (!has_warning || settled.at.elapsed() < SCHEMA_RETRY_AFTER)
-        })
+        let Some(settled) = &state.settled else { return false };
+        let is_same_replica =
+            settled.replica.iter().map(Arc::as_ptr).eq(replica.iter().map(Arc::as_ptr));
+        let is_retry_due = has_warning && settled.at.elapsed() >= SCHEMA_RETRY_AFTER;
+        settled.version == state.version && is_same_replica && !is_retry_due
     }
 
     /// Migrates every server in its open transaction.
@@ -315,27 +348,21 @@ impl Follower {
             .map(|(server, session)| self.migrate_server(server, session, schemas, stage));
         let results = join_all(Vec::from_iter(migrations)).await;
         let outcomes = Outcomes(sessions.first_error(results)?);
-        let agreement = outcomes.0.iter().map(|own| {
-            match outcomes.0.iter().find_map(|other| own.lags_behind(other)) {
-                None => Ok(()),
-                Some(cause) => Err(Failure::new(
-                    SERVERS_DISAGREE.code(),
-                    format!("all servers wait, because this one rejects a migration: {cause}"),
-                )),
-            }
-        });
-        sessions.first_error(agreement.collect())?;
+        sessions.first_error(outcomes.check_agreement())?;
 
         self.guard.lock().record(&outcomes.0);
+        // A reading may be ahead of the streams, whose older notes must not undo these changes.
         if schemas.origin != Origin::Stream && outcomes.has_changed() {
             self.notes.lock().mark_readings_used();
             self.save_notes().await.map_err(Failure::connection)?;
         }
+
         self.state.lock().are_sequences_changed |=
             outcomes.0.iter().any(|done| done.affects_sequences);
         Ok(outcomes)
     }
 
+    /// Migrates one server in its open transaction, and keeps the resulting description.
     async fn migrate_server(
         &self,
         server: &FollowedServer,
@@ -407,5 +434,24 @@ impl Follower {
             }
             tokio::time::sleep(SEQUENCES_ADVANCE_EVERY).await;
         }
+    }
+}
+
+#[async_trait]
+impl FollowedSchema for Follower {
+    fn column_types(&self, schema: &TableSchema) -> BTreeMap<String, String> {
+        self.exact_column_types(schema)
+    }
+
+    async fn relax(&self, session: &mut Sessions, table: &str) -> Result<bool, Failure> {
+        self.make_concessions(session, table).await
+    }
+
+    fn set_other_names(&self, names: Arc<[OtherNames]>) {
+        self.state.lock().other_names = names;
+    }
+
+    fn lock_timeout_ms(&self) -> u64 {
+        self.migration_locks.timeout_ms()
     }
 }

@@ -1,7 +1,8 @@
-//! Says whether rows must wait for their definitions, because those [move rows](untorn_schema::moved_rows) too.
+//! Says whether rows must wait for their definitions, because those [move
+//! rows](untorn_schema::moved_rows) too.
 //!
-//! That helps only if the event triggers hold readers before the transaction. Otherwise its rows are
-//! visible before a reading shows the change.
+//! That helps only if the event triggers hold readers before the transaction. Otherwise its rows
+//! are visible before a reading shows the change.
 
 use super::{Follower, Schemas};
 use crate::sessions::all_servers::Sessions;
@@ -10,6 +11,7 @@ use untorn_pg_client::{Failure, Sql};
 use untorn_schema::{Catalog, Extent, MovedRows, moved_rows};
 
 impl Follower {
+    /// Finds out whether a migration to these schemas would change which rows a table shows.
     async fn moved_rows(
         &self,
         sql: &mut Sql,
@@ -36,20 +38,23 @@ impl Follower {
         if !self.may_wait_for_migration() {
             return Ok(false);
         }
-        // The servers migrate together, so one stands for all. This leaves the failed one as the current session.
+        // The servers migrate together, so one stands for all. This leaves the failed one as the
+        // current session.
         let Some(session) = session.iter_mut().next() else { return Ok(false) };
         let replica = self.first().describer().describe(&mut session.sql).await?;
         Ok(self.moved_rows(&mut session.sql, &replica, schemas).await?.alters_table)
     }
 
-    /// Whether a hold must not end without a migration. It asks no source, because one may be the cause.
+    /// Whether a hold must not end without a migration. It asks no source, because one may be the
+    /// cause.
     pub(super) async fn has_moved_rows(&self) -> Result<bool, Problem> {
         if !self.may_wait_for_migration() {
             return Ok(false);
         }
         let latest = self.notes.lock().latest();
         let schemas = Schemas::read(latest.unwrap_or_else(|| self.state.lock().sources.clone()));
-        // The watcher must not read the tables while their check is under way, so this has a session of its own.
+        // The watcher must not read the tables while their check is under way, so this has a
+        // session of its own.
         let describe = async {
             let mut sql = self.first().target.sql_with(&[("lock_timeout", "300ms")]).await?;
             sql.text("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;

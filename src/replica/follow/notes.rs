@@ -6,6 +6,10 @@
 //! schemas are due at that position of the log. They are valid until the next announcement.
 //!
 //! `stored` makes all of this durable.
+//!
+//! For example, a change is decided at position 12, and the next one is announced at 20. A
+//! transaction that takes the replica from 10 to 15 migrates to the schemas of position 12. One
+//! that goes from 10 to 21 must not, because its last rows may need the next change.
 
 use super::{Origin, Schemas};
 use crate::limits::NOTED_SCHEMAS_MAX;
@@ -22,11 +26,16 @@ use untorn_schema::{Effect, Published, SourceCatalogs, Timeline};
 pub(super) type Names = Option<BTreeSet<String>>;
 
 fn union(one: Names, other: Names) -> Names {
-    one.zip(other).map(|(one, other)| one.into_iter().chain(other).collect())
+    let mut names = one?;
+    names.extend(other?);
+    Some(names)
 }
 
 fn has_any(names: &Names, of: &BTreeSet<String>) -> bool {
-    names.as_ref().map_or(!of.is_empty(), |names| !names.is_disjoint(of))
+    match names {
+        Some(names) => !names.is_disjoint(of),
+        None => !of.is_empty(),
+    }
 }
 
 /// The sources' schemas after some transactions.
@@ -45,6 +54,12 @@ pub(crate) struct Noted {
 }
 
 impl Noted {
+    /// Whether no further change was announced up to this position.
+    fn is_valid_at(&self, position: LogPosition) -> bool {
+        self.until.is_none_or(|until| position < until)
+    }
+
+    /// Returns these schemas as the goal of a migration.
     pub(super) fn schemas(&self) -> Schemas {
         Schemas {
             catalogs: self.catalogs.clone(),
@@ -64,15 +79,17 @@ pub(super) enum Pending {
     Tables,
 }
 
+/// What one source server's stream has said about its schema.
 #[derive(Default)]
 pub(super) struct Server {
     pub(super) timeline: Timeline,
     pub(super) pending: Pending,
 }
 
+/// The schemas that the streams have announced, until the replica has migrated to them.
 #[derive(Default)]
 pub(super) struct Notes {
-    /// The key is the name of the source server.
+    /// The state of each source server, by its name.
     pub(super) servers: BTreeMap<String, Server>,
     /// What has changed since the last of `due`.
     pub(super) names: Names,
@@ -81,11 +98,12 @@ pub(super) struct Notes {
     pub(super) published: Option<Arc<Published>>,
     /// Whether this process has received an announcement.
     has_announced: bool,
-    /// By ascending numbers, which are never used again.
+    /// The schemas that wait for the replica, keyed by ascending numbers that are never reused.
     pub(super) due: BTreeMap<u64, Noted>,
     pub(super) last_number: u64,
-    /// The readings of the catalogs for which holds have ended, oldest first. They serve if the sources
-    /// have changed again, or cannot be read, by the time that the replica applies the rows.
+    /// The readings of the catalogs for which holds have ended, oldest first. They serve if the
+    /// sources have changed again, or cannot be read, by the time that the replica applies the
+    /// rows.
     read: Vec<Noted>,
     /// Whether no change has been announced since the last such reading began.
     is_reading_current: bool,
@@ -119,7 +137,8 @@ impl Notes {
         self.servers.get_mut(server).map(|server| &mut server.timeline)
     }
 
-    /// See [`untorn_api::tablet::schema::SchemaFollower::restart_notes`].
+    /// Continues a server's timeline from its stream's checkpoint, and returns the change that is
+    /// still pending. See [`untorn_api::tablet::schema::SchemaFollower::restart_notes`].
     pub(super) fn restart(&mut self, server: &str, after: u64) -> Option<NotedChange> {
         let Server { timeline, pending } = self.servers.get_mut(server)?;
         self.restarts += 1;
@@ -158,7 +177,8 @@ impl Notes {
         was_known
     }
 
-    /// See [`untorn_api::tablet::schema::SchemaFollower::advance_notes`].
+    /// Moves each server's timeline to the position that its stream has reached. See
+    /// [`untorn_api::tablet::schema::SchemaFollower::advance_notes`].
     pub(super) fn advance(&mut self, reached: &SourcePositions) {
         for (name, &position) in reached {
             let Some(Server { timeline, pending }) = self.servers.get_mut(name) else { continue };
@@ -179,9 +199,14 @@ impl Notes {
         self.servers.iter().map(latest).collect()
     }
 
-    /// See [`Timeline::is_read`].
+    /// Whether the last readings have seen all announced changes, or `None` if the notes cannot
+    /// tell. See [`Timeline::is_read`].
     pub(super) fn are_read(&self) -> Option<bool> {
-        self.servers.values().try_fold(true, |all, server| Some(server.timeline.is_read()? && all))
+        let mut are_read = true;
+        for server in self.servers.values() {
+            are_read &= server.timeline.is_read()?;
+        }
+        Some(are_read)
     }
 
     /// Whether a source may change its schema without announcing it.
@@ -191,11 +216,13 @@ impl Notes {
 
     /// Records that the replica has been changed according to the catalogs.
     pub(super) fn mark_readings_used(&mut self) {
-        self.servers.values_mut().for_each(|server| server.timeline.mark_used());
+        for server in self.servers.values_mut() {
+            server.timeline.mark_used();
+        }
     }
 
-    /// Whether migrating to these schemas could undo what the replica has taken from the catalogs. If
-    /// so, their changes are left to the next ones.
+    /// Whether migrating to these schemas could undo what the replica has taken from the catalogs.
+    /// If so, their changes are left to the next ones.
     pub(super) fn postpone_if_overtaken(&mut self, noted: &Noted) -> bool {
         let mut overtaken = Some(BTreeSet::new());
         for (name, Server { timeline, .. }) in &self.servers {
@@ -211,6 +238,8 @@ impl Notes {
         true
     }
 
+    /// Adds a server's schema changes to its timeline, which ends the validity of all earlier
+    /// schemas at `position`. Returns what kind of change the transaction leader must expect.
     pub(super) fn announce(
         &mut self,
         server: &str,
@@ -223,13 +252,17 @@ impl Notes {
         for due in self.due.values_mut().chain(&mut self.read) {
             due.until.get_or_insert(position);
         }
+
         let Some(Server { timeline, pending }) = self.servers.get_mut(server) else {
             return NotedChange::Undescribed;
         };
         let mut result = NotedChange::Definitions;
         for SchemaChange { xid, end, definitions } in changes {
             match timeline.add_transaction((*xid, *end), definitions.as_deref()) {
-                Effect::Unknown => (result, self.names) = (NotedChange::Undescribed, None),
+                Effect::Unknown => {
+                    result = NotedChange::Undescribed;
+                    self.names = None;
+                }
                 Effect::Known { names, affects_rows } => {
                     self.names = union(self.names.take(), names);
                     if affects_rows {
@@ -238,6 +271,7 @@ impl Notes {
                 }
             }
         }
+
         if result == NotedChange::Definitions {
             *pending = Pending::Definitions.max(*pending);
             self.published = Some(published);
@@ -289,8 +323,8 @@ impl Notes {
         self.is_reading_current = true;
     }
 
-    /// Keeps the catalogs that were read since [`Self::begin_reading`], whose rows are decided at a position.
-    /// Like the schemas from the streams, they are valid until the next announcement.
+    /// Keeps the catalogs that were read since [`Self::begin_reading`], whose rows are decided at a
+    /// position. Like the schemas from the streams, they are valid until the next announcement.
     pub(super) fn keep_reading(
         &mut self,
         position: LogPosition,
@@ -312,15 +346,15 @@ impl Notes {
     pub(super) fn read_between(&mut self, from: LogPosition, to: LogPosition) -> Option<Noted> {
         self.read.retain(|read| read.position > from);
         let last = self.read.iter().rfind(|read| read.position <= to)?;
-        last.until.is_none_or(|until| to < until).then(|| last.clone())
+        last.is_valid_at(to).then(|| last.clone())
     }
 
-    /// Returns the schemas for the transaction that advances the replica from one position to another.
+    /// Returns the schemas for the transaction that advances the replica from one position to
+    /// another.
     pub(super) fn due_between(&mut self, from: LogPosition, to: LogPosition) -> Option<Noted> {
         self.due.retain(|_, due| due.position > from);
         let reached = || self.due.values().filter(|due| due.position <= to);
-        let last =
-            reached().next_back().filter(|last| last.until.is_none_or(|until| to < until))?;
+        let last = reached().next_back().filter(|last| last.is_valid_at(to))?;
         let names = reached().map(|due| due.names.clone()).reduce(union).flatten();
         Some(Noted { names, ..last.clone() })
     }

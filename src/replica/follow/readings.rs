@@ -11,17 +11,19 @@ use untorn_pg_client::Failure;
 use untorn_schema::{Catalog, Watch};
 
 impl Follower {
-    /// Returns the version of the sources' schemas. After an error, the others are still updated.
+    /// Reads all sources now, and returns the version of their schemas. If one fails, the others
+    /// are still updated.
     pub(super) async fn read_sources(&self) -> Result<u64, Problem> {
         self.poll_sources(Freshness::Now).await
     }
 
-    /// Like [`Self::read_sources`].
+    /// Reads the sources as freshly as requested, and follows their roles. Returns the version of
+    /// their schemas.
     pub(super) async fn poll_sources(&self, freshness: Freshness) -> Result<u64, Problem> {
         let known_version = self.state.lock().version;
         let mut version = self.read_catalogs(freshness).await;
-        // The last polls are seconds apart. A change that has just been made on all servers would seem to be
-        // missing on some, and the replica would lose it.
+        // The last polls are seconds apart. A change that has just been made on all servers would
+        // seem to be missing on some, and the replica would lose it.
         if freshness == Freshness::LastPoll
             && let Ok(found) = version
             && (found != known_version || self.has_new_roles().await)
@@ -30,11 +32,13 @@ impl Follower {
         }
         // A new policy or privilege may rely on a new membership.
         let followed = self.follow_roles().await;
-        version.and_then(|version| followed.map(|()| version))
+        let version = version?;
+        followed?;
+        Ok(version)
     }
 
-    /// Whether no row that has arrived is newer than this version. Rows may be waiting, so the sources are asked
-    /// only if their notes cannot tell.
+    /// Whether no row that has arrived is newer than this version. Rows may be waiting, so the
+    /// sources are asked only if their notes cannot tell.
     pub(super) async fn is_unchanged(&self, version: u64) -> Result<bool, Problem> {
         let are_read = self.notes.lock().are_read();
         match are_read {
@@ -43,8 +47,11 @@ impl Follower {
         }
     }
 
+    /// Reads the sources' catalogs in parallel, and adds the readings to their timelines. Returns
+    /// the version, which grows whenever a schema has changed.
     pub(super) async fn read_catalogs(&self, freshness: Freshness) -> Result<u64, Problem> {
         let mut watches = self.sources.lock().await;
+        // A stored reading saves describing a catalog that has not changed since.
         for watch in watches.iter_mut() {
             if let Some(timeline) = self.notes.lock().timeline(watch.target.name())
                 && let Some((catalog, total)) = timeline.past().last_read()
@@ -52,9 +59,11 @@ impl Follower {
                 watch.offer(catalog, total);
             }
         }
+
         let restarts = self.notes.lock().restarts;
         let generation = Some(self.notes.lock().generation());
-        // An observation from before a stream was opened may be of another server, or older than its slot.
+        // An observation from before a stream was opened may be of another server, or older than
+        // its slot.
         let may_reuse =
             freshness == Freshness::LastPoll && self.state.lock().read_generation == generation;
         let results = join_all(watches.iter_mut().map(|watch| {
@@ -69,9 +78,11 @@ impl Follower {
         .await;
         for (watch, result) in watches.iter().zip(&results) {
             let mut notes = self.notes.lock();
-            // A stream that was opened meanwhile may have passed a transaction that this has not seen.
+            // A stream that was opened meanwhile may have passed a transaction that this has not
+            // seen.
             let is_early = notes.restarts != restarts;
-            if let (Ok(Ok(_)), Some(reading)) = (result, &watch.reading())
+            if matches!(result, Ok(Ok(_)))
+                && let Some(reading) = &watch.reading()
                 && let Some(timeline) = notes.timeline(watch.target.name())
             {
                 if is_early {
@@ -81,20 +92,23 @@ impl Follower {
                 }
             }
         }
+
         let mut state = self.state.lock();
         state.read_generation = generation;
         state.role_readings.sources = watches.iter().map(Watch::roles).collect();
         for server in &self.servers {
             server.views.observe(&watches);
         }
+
         let mut error = None;
         for (Watch { target, .. }, result) in watches.iter().zip(results) {
             match result.unwrap_or_else(|_| Err(Failure::connection("timed out"))) {
                 Ok(schema) => {
                     let before =
                         state.sources.insert(target.name().to_owned(), Arc::clone(&schema));
-                    state.version +=
-                        u64::from(before.is_none_or(|before| !Arc::ptr_eq(&before, &schema)));
+                    if before.is_none_or(|before| !Arc::ptr_eq(&before, &schema)) {
+                        state.version += 1;
+                    }
                 }
                 Err(Failure { message, .. }) => {
                     error = Some(target.label().problem(
@@ -127,7 +141,8 @@ impl Follower {
             if let Some(failure) = failure {
                 return Err(server.problem(failure));
             }
-            // Only the watcher reads in one snapshot, so its description replaces the migrations' own.
+            // Only the watcher reads in one snapshot, so its description replaces the migrations'
+            // own.
             let mut schema = server.schema.lock();
             if !Arc::ptr_eq(&schema.watched, describer.catalog()) {
                 schema.watched = Arc::clone(describer.catalog());

@@ -1,4 +1,14 @@
-//! Adapts the schema after the server has rejected rows, which were written under other definitions.
+//! Adapts the schema after the server has rejected rows, which were written under other
+//! definitions.
+//!
+//! For example, a source widens `varchar(10)` to `varchar(20)`, and a longer value arrives before
+//! the replica has migrated. These remedies are tried in order, and the rows are written again
+//! after the first one that changes anything:
+//!
+//! 1. If the transaction alters tables, create the types that it needs, or copy the table.
+//! 2. Migrate toward the noted schemas, and then toward the sources' current ones.
+//! 3. If the value may be a former enum label, copy the table.
+//! 4. Make a concession, such as storing the column as text (see `concessions`).
 
 use super::concessions::as_text_stage;
 use super::labels::renames_label;
@@ -25,10 +35,13 @@ use untorn_pg_client::Failure;
 use untorn_schema::{PROVISIONAL_PREFIX, Stage};
 use untorn_store::staging::Staging;
 
+/// The types whose modifier limits the size of a value.
 const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"];
+/// The types whose modifier limits the digits of a second.
 const TIME_TYPES: [&str; 5] = ["time", "timetz", "timestamp", "timestamptz", "interval"];
 
 impl Follower {
+    /// Records the server's error for the rejected rows, from which the remedy is chosen.
     pub(crate) fn note_rejection(&self, failure: Option<Failure>) {
         self.state.lock().rejection = failure;
     }
@@ -64,21 +77,28 @@ impl Follower {
         routine == Some("ExecPartitionCheckEmitError")
     }
 
-    /// Lets the transaction that ends a hold run a rejection's remedy itself. Returns whether that is new.
+    /// Lets the transaction that ends a hold run a rejection's remedy itself. Returns whether that
+    /// is new.
     fn relax_in_next_attempt(&self, server: &ServerState, problem: &Problem) -> bool {
-        let (Some(table), Some(sql)) = (&problem.table, &problem.sql) else { return false };
-        let is_new = server.is_held()
-            && problem.kind == Kind::RowRefused
-            && self.state.lock().concessions.add_remedy(table, sql);
+        let Some(table) = &problem.table else { return false };
+        let Some(sql) = &problem.sql else { return false };
+        if !server.is_held() || problem.kind != Kind::RowRefused {
+            return false;
+        }
+        let is_new = self.state.lock().concessions.add_remedy(table, sql);
         if is_new {
             info!(parent: None, table, sql, "relaxing a table within the transaction of its rows");
         }
         is_new
     }
 
-    /// Makes a table's concessions in the transaction that ends a hold, whose migration undoes them before
-    /// a reader can see them. Returns whether that has changed anything.
-    pub(crate) async fn relax(&self, session: &mut Sessions, table: &str) -> Result<bool, Failure> {
+    /// Makes a table's concessions in the transaction that ends a hold, whose migration undoes them
+    /// before a reader can see them. Returns whether that has changed anything.
+    pub(super) async fn make_concessions(
+        &self,
+        session: &mut Sessions,
+        table: &str,
+    ) -> Result<bool, Failure> {
         let stages = self.state.lock().concessions.stages(table);
         if stages.is_empty() || !session.current_session().is_nested() {
             return Ok(false);
@@ -98,7 +118,8 @@ fn next_span(server: &ServerState) -> Span {
     (server.progress.position, server.hold.consistent_through(server.hold.queued_through))
 }
 
-/// Returns the columns whose types may have caused a rejection: the likely ones, then all possible ones.
+/// Returns the columns whose types may have caused a rejection: the likely ones, then all possible
+/// ones.
 fn suspected_columns(
     problem: &Problem,
     failure: Option<&Failure>,
@@ -127,20 +148,30 @@ fn suspected_columns(
     );
     let built_in: Vec<Type> = (0..10_000).filter_map(Type::from_oid).collect();
     let all = || versions.iter().flat_map(|schema| &schema.columns);
-    // The error for a field or a bound does not name its composite or range type.
-    [is_from_custom_type, is_invalid].map(|suspects_custom| {
-        let is_suspected = |Column { name, type_name, .. }: &&Column| {
-            let is_built_in = built_in.iter().any(|known| known.name() == type_name);
-            let element = type_name.trim_start_matches('_');
-            suspects_custom && !is_built_in
-                || lacks_object && is_built_in && element.starts_with("reg")
-                || has_wrong_size && SIZED_TYPES.contains(&element)
-                || is_too_precise && TIME_TYPES.contains(&element)
-                || (problem.kind == Kind::ColumnType || is_invalid)
-                    && all().any(|other| other.name == *name && other.type_name != *type_name)
-        };
-        all().filter(is_suspected).map(|column| column.name.clone()).collect()
-    })
+    let suspects_changed_type = problem.kind == Kind::ColumnType || is_invalid;
+
+    let mut likely = BTreeSet::new();
+    let mut possible = BTreeSet::new();
+    for Column { name, type_name, .. } in all() {
+        let is_built_in = built_in.iter().any(|known| known.name() == type_name);
+        // The name of an array type is that of its element after an underscore.
+        let element = type_name.trim_start_matches('_');
+        let has_changed_type =
+            || all().any(|other| other.name == *name && other.type_name != *type_name);
+        let explains_error = (lacks_object && is_built_in && element.starts_with("reg"))
+            || (has_wrong_size && SIZED_TYPES.contains(&element))
+            || (is_too_precise && TIME_TYPES.contains(&element))
+            || (suspects_changed_type && has_changed_type());
+
+        if explains_error || (is_from_custom_type && !is_built_in) {
+            likely.insert(name.clone());
+        }
+        // The error for a field or a bound does not name its composite or range type.
+        if explains_error || (is_invalid && !is_built_in) {
+            possible.insert(name.clone());
+        }
+    }
+    [likely, possible]
 }
 
 /// Changes the schema, or asks for a copy, so that the server accepts rows that it has rejected.
@@ -168,19 +199,25 @@ impl RejectionAdapter {
         &self,
         follower: &Follower,
         server: &mut ServerState,
-        (schemas, stages): (&Schemas, &[Stage]),
+        schemas: &Schemas,
+        stages: &[Stage],
         problem: &Problem,
     ) -> Result<bool, TabletError> {
         for stage in stages {
             if self.migrator.migrate(follower, server, schemas, stage).await?.has_changed() {
-                info!(parent: None, cause = problem.message, "adapted the replica's schema to its rows");
+                info!(
+                    parent: None,
+                    cause = problem.message,
+                    "adapted the replica's schema to its rows"
+                );
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Changes the schema so that rejected rows may fit. Returns whether they are worth another try.
+    /// Changes the schema so that rejected rows may fit. Returns whether they are worth another
+    /// try.
     pub(crate) async fn migrate_for_rejected(
         &self,
         server: &mut ServerState,
@@ -195,37 +232,50 @@ impl RejectionAdapter {
             server.adaptations = 0;
             return Ok(false);
         }
-        // Readers would miss the rows of a partition that a separate transaction detaches. This does not count
-        // as an attempt, because it happens once for each partition.
+
+        // Readers would miss the rows of a partition that a separate transaction detaches. This
+        // does not count as an attempt, because it happens once for each partition.
         if follower.is_out_of_bounds() && follower.relax_in_next_attempt(server, &problem) {
             return Ok(true);
         }
+
         server.adaptations += 1;
         if self.adapt_for_alterations(server, &problem).await? {
             // Each further failure gives up on one table, so they need no limit.
             server.adaptations = 1;
             return Ok(true);
         }
-        // These remedies change no rows.
-        let is_safe =
-            matches!(problem.kind, Kind::RowRefused | Kind::KeyMissing | Kind::TableDefinition);
+
         let mut stages = vec![Stage::Rejected];
-        if is_safe {
+        if has_safe_remedy(&problem) {
             stages.extend(problem.sql.clone().map(Stage::Remedy));
         }
         let noted = follower.state.lock().noted.clone();
         if let Some(noted) = noted
-            && self.adapt(follower, server, (&noted, &stages), &problem).await?
+            && self.adapt(follower, server, &noted, &stages, &problem).await?
         {
             return Ok(true);
         }
+
         let sources = follower.recent_sources().await;
-        if self.adapt(follower, server, (&sources, &stages), &problem).await? {
+        if self.adapt(follower, server, &sources, &stages, &problem).await? {
             return Ok(true);
         }
         if self.copy_for_former_label(server, &problem).await {
             return Ok(true);
         }
+        self.add_concession(follower, server, &sources, &problem).await
+    }
+
+    /// Gives up a part of a table's definition, because no known schema accepts its rows. Returns
+    /// whether they are worth another try.
+    async fn add_concession(
+        &self,
+        follower: &Follower,
+        server: &mut ServerState,
+        sources: &Schemas,
+        problem: &Problem,
+    ) -> Result<bool, TabletError> {
         let Some(table) = &problem.table else { return Ok(false) };
         let schemas = self.staging.known_schemas().await?;
         // The problem uses the names of the rejected transaction, whose renames were rolled back.
@@ -240,26 +290,40 @@ impl RejectionAdapter {
             columns.iter().chain(columns.iter().filter_map(new_name)).cloned().collect()
         };
         let suspected =
-            suspected_columns(&problem, follower.state.lock().rejection.as_ref(), &versions)
+            suspected_columns(problem, follower.state.lock().rejection.as_ref(), &versions)
                 .map(with_new_names);
         let as_text = follower.state.lock().concessions.text_columns(table);
         let Some(columns) = suspected.into_iter().find(|columns| !columns.is_subset(&as_text))
         else {
             // The rejected transaction may itself have created the definition that is in the way.
-            let is_older = is_safe && follower.state.lock().concessions.expect_older_copy(table);
-            return Ok(is_older || follower.relax_in_next_attempt(server, &problem));
+            if has_safe_remedy(problem) {
+                let is_new = follower.state.lock().concessions.expect_older_copy(table);
+                if is_new {
+                    return Ok(true);
+                }
+            }
+            return Ok(follower.relax_in_next_attempt(server, problem));
         };
+
+        // The transaction that ends a hold changes the columns itself (rule "concessions").
         if !server.is_held() {
             let stage = as_text_stage(table, &columns);
-            if self.migrator.migrate(follower, server, &sources, &stage).await?.is_refused() {
+            if self.migrator.migrate(follower, server, sources, &stage).await?.is_refused() {
                 return Ok(false);
             }
         }
-        info!(parent: None, table, ?columns, "storing columns as text until the schema has caught up");
+
+        info!(
+            parent: None,
+            table,
+            ?columns,
+            "storing columns as text until the schema has caught up"
+        );
         follower.state.lock().concessions.store_as_text(table, columns);
         Ok(true)
     }
 
+    /// Whether the last rejected value was an unknown enum label.
     fn is_label_rejected(&self) -> bool {
         self.follower.as_ref().is_some_and(|follower| {
             let state = follower.state.lock();
@@ -267,8 +331,8 @@ impl RejectionAdapter {
         })
     }
 
-    /// Whether a table has rejected a label in the transaction that renames one of its labels. Adding the
-    /// sources' newest labels could then give a row the wrong one.
+    /// Whether a table has rejected a label in the transaction that renames one of its labels.
+    /// Adding the sources' newest labels could then give a row the wrong one.
     fn rejects_renamed_label(&self, span: Span, problem: &Problem) -> bool {
         let alterations = self.staging.alterations(span.0, span.1);
         let is_own = |one: &Alteration| problem.table.as_ref() == Some(&one.bindings.name);
@@ -276,9 +340,9 @@ impl RejectionAdapter {
             && alterations.iter().any(|(_, one)| is_own(one) && renames_label(one))
     }
 
-    /// Asks for a copy of a table whose rows have a label that no source has, if that may be a former
-    /// name. A transaction that was open during a rename may send one at any later time. Returns whether
-    /// it has asked.
+    /// Asks for a copy of a table whose rows have a label that no source has, if that may be a
+    /// former name. A transaction that was open during a rename may send one at any later time.
+    /// Returns whether it has asked.
     async fn copy_for_former_label(&self, server: &mut ServerState, problem: &Problem) -> bool {
         let has_renames = self.staging.bindings().values().any(|found| found.labels.is_some());
         if !has_renames || !server.progress.started || !self.is_label_rejected() {
@@ -299,8 +363,8 @@ impl RejectionAdapter {
         true
     }
 
-    /// Reacts to a problem with a transaction that changes the schema. Returns whether that transaction
-    /// is worth another try, which is otherwise up to the ordinary adaptations.
+    /// Reacts to a problem with a transaction that changes the schema. Returns whether that
+    /// transaction is worth another try, which is otherwise up to the ordinary adaptations.
     async fn adapt_for_alterations(
         &self,
         server: &mut ServerState,
@@ -308,9 +372,11 @@ impl RejectionAdapter {
     ) -> Result<bool, TabletError> {
         let span = next_span(server);
         let alterations = self.history.alterations_with_steps(span);
-        let Some(follower) = self.follower.as_ref().filter(|_| server.progress.started) else {
+        let Some(follower) = &self.follower else { return Ok(false) };
+        if !server.progress.started {
             return Ok(false);
-        };
+        }
+
         let has_migration = server.is_held() && follower.state.lock().noted.is_some();
         if alterations.is_empty() && !has_migration {
             return Ok(false);
@@ -321,8 +387,9 @@ impl RejectionAdapter {
             self.migrator.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
             return Ok(true);
         }
-        // An alteration comes from a reading of the catalog, which may be ahead of the notes. The span may
-        // also have grown since the first attempt.
+
+        // An alteration comes from a reading of the catalog, which may be ahead of the notes. The
+        // span may also have grown since the first attempt.
         let prepared = follower.state.lock().prerequisites_through;
         if problem.kind == Kind::TableDefinition
             && alterations.iter().any(|(position, _)| *position > prepared)
@@ -332,6 +399,7 @@ impl RejectionAdapter {
             follower.state.lock().prerequisites_through = span.1;
             return Ok(true);
         }
+
         let last = problem.table.as_ref().and_then(|name| self.pending_alteration(server, name));
         let first =
             last.and_then(|last| alterations.iter().find(|(_, one)| one.table == last.table));
@@ -349,4 +417,9 @@ impl RejectionAdapter {
         let all = self.staging.alterations(from, to).into_iter();
         all.map(|(_, alteration)| alteration).rfind(|one| one.bindings.name == name)
     }
+}
+
+/// Whether the SQL that remedies a problem changes no rows, so that untorn may run it itself.
+fn has_safe_remedy(problem: &Problem) -> bool {
+    matches!(problem.kind, Kind::RowRefused | Kind::KeyMissing | Kind::TableDefinition)
 }

@@ -13,38 +13,61 @@ pub(super) struct Rekeyed {
     pub(super) name: String,
     /// The entry of its last change.
     pub(super) position: LogPosition,
-    /// Its keys in the order of their use, each with the versions that are written. The last is the new one.
-    pub(super) keys: Vec<(Vec<String>, Versions)>,
+    /// Its keys in the order of their use, each with the versions that are written. The last is the
+    /// new one.
+    pub(super) keys: Vec<UsedKey>,
+}
+
+/// A key, and the schema versions of the writes that use it.
+pub(super) struct UsedKey {
+    pub(super) columns: Vec<String>,
+    pub(super) versions: Versions,
+}
+
+/// Why a table's writes cannot be applied one key at a time.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum KeyOrderError {
+    #[error("it was truncated while its key changed")]
+    Truncated,
+    #[error("its key changed back and forth")]
+    KeyReturned,
 }
 
 impl Rekeyed {
-    /// Inserts the keys before the new one, given the versions of the table's writes in their order.
+    /// Inserts the keys before the new one, given the versions of the table's writes in their
+    /// order.
     pub(super) fn add_earlier_keys(
         &mut self,
         table: TableId,
         written: &[Option<u32>],
         schemas: &[TableSchema],
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), KeyOrderError> {
         let mut keys = Vec::new();
         for version in written {
             let schema = schemas
                 .iter()
                 .find(|schema| schema.table == table && Some(schema.version) == *version);
-            let key = StreamKey::of(schema.ok_or("it was truncated while its key changed")?);
-            keys.push((key.columns, Versions::from([(table, key.version)])));
+            let key = StreamKey::of(schema.ok_or(KeyOrderError::Truncated)?);
+            let versions = Versions::from([(table, key.version)]);
+            keys.push(UsedKey { columns: key.columns, versions });
         }
         keys.append(&mut self.keys);
-        for (columns, versions) in keys {
-            match self.keys.iter().position(|(known, _)| *known == columns) {
-                None => self.keys.push((columns, versions)),
-                Some(index) if index + 1 == self.keys.len() => self.keys[index].1.extend(versions),
-                Some(_) => return Err("its key changed back and forth"),
+
+        // Neighbors with the same columns are one key.
+        for key in keys {
+            match self.keys.iter().position(|known| known.columns == key.columns) {
+                None => self.keys.push(key),
+                Some(index) if index + 1 == self.keys.len() => {
+                    self.keys[index].versions.extend(key.versions)
+                }
+                Some(_) => return Err(KeyOrderError::KeyReturned),
             }
         }
         Ok(())
     }
 }
 
+/// Returns the tables whose keys change within a span, each with only its new key.
 pub(super) fn rekeyed_tables(
     staging: &dyn Staging,
     (from, to): Span,
@@ -52,9 +75,13 @@ pub(super) fn rekeyed_tables(
     let mut tables = BTreeMap::new();
     for (position, alteration) in staging.alterations(from, to) {
         let known = tables.get(&alteration.table).map(|known: &Rekeyed| known.position);
-        let changed_at = alteration.steps.contains(&Step::ChangeKey).then_some(position).or(known);
-        if let Some((position, key)) = changed_at.zip(alteration.bindings.key) {
-            let keys = vec![(key.columns, Versions::new())];
+        // A later alteration may rename the table or the columns of its new key.
+        let changed_at =
+            if alteration.steps.contains(&Step::ChangeKey) { Some(position) } else { known };
+        if let Some(position) = changed_at
+            && let Some(key) = alteration.bindings.key
+        {
+            let keys = vec![UsedKey { columns: key.columns, versions: Versions::new() }];
             tables.insert(
                 alteration.table,
                 Rekeyed { name: alteration.bindings.name, position, keys },

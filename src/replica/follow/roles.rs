@@ -1,5 +1,5 @@
-//! Follows the sources' roles in a session of its own, so that a revoked membership waits neither for
-//! rows nor for a copy.
+//! Follows the sources' roles in a session of its own, so that a revoked membership waits neither
+//! for rows nor for a copy.
 
 use super::FollowedServer;
 use super::Follower;
@@ -28,7 +28,8 @@ impl Follower {
         followed.as_ref().is_none_or(|(last, _)| *last != self.state.lock().role_readings)
     }
 
-    /// Does nothing unless the roles of a server have changed.
+    /// Gives every server the sources' roles. Does nothing unless any roles have changed, or a
+    /// retry is due.
     pub(super) async fn follow_roles(&self) -> Result<(), Problem> {
         let mut followed = self.followed_roles.lock().await;
         let readings = self.state.lock().role_readings.clone();
@@ -41,6 +42,7 @@ impl Follower {
         if is_current || sources.iter().all(Option::is_none) {
             return Ok(());
         }
+
         // A server that is down must not keep a membership alive on the others.
         let mut result = Ok(());
         for server in &self.servers {
@@ -50,11 +52,13 @@ impl Follower {
                 Err(failure) => result = Err(server.problem(&failure)),
             }
         }
+
         result?;
         *followed = Some((readings, Instant::now()));
         Ok(())
     }
 
+    /// Stores the state of a server's roles. If it has changed, another migration becomes due.
     fn set_roles(&self, server: &FollowedServer, roles: RoleState) {
         let has_gaps = roles.has_gaps();
         {
@@ -71,7 +75,8 @@ impl Follower {
 }
 
 impl FollowedServer {
-    /// Returns `None` if the replica has been promoted.
+    /// Changes this server's roles to match the sources', and returns their new state. Returns
+    /// `None` if the replica has been promoted.
     async fn change_roles(
         &self,
         sources: &[Option<Arc<Roles>>],

@@ -1,4 +1,5 @@
-//! The migrations that give tables their definitions before their copies and first rows are written.
+//! The migrations that give tables their definitions before their copies and first rows are
+//! written.
 
 use super::{Follower, Schemas};
 use crate::error::ReplicaError;
@@ -27,6 +28,22 @@ pub(crate) enum Copies<'a> {
     Parts(&'a BTreeMap<TableId, Vec<Option<SourceTabletId>>>),
 }
 
+impl Copies<'_> {
+    /// Returns the streams whose parts of a table are copied, or `None` if it has no copy. The set
+    /// is empty in a first cut.
+    fn streams_of(&self, table: TableId) -> Option<BTreeSet<u32>> {
+        match self {
+            Self::First(all) | Self::Replacements(all) | Self::Rebuild(all) => {
+                all.contains(&table).then(BTreeSet::new)
+            }
+            Self::Parts(parts) => {
+                let streams = parts.get(&table)?;
+                Some(streams.iter().flatten().map(|stream| stream.0).collect())
+            }
+        }
+    }
+}
+
 impl Follower {
     /// Returns the sources' schemas. Rows do not wait long for one that is locked or unreachable.
     pub(super) async fn recent_sources(&self) -> Schemas {
@@ -43,17 +60,18 @@ impl Follower {
     }
 
     /// Returns the SQL types for those of a table's columns whose types are known exactly.
-    pub(crate) fn column_types(&self, schema: &TableSchema) -> BTreeMap<String, String> {
+    pub(super) fn exact_column_types(&self, schema: &TableSchema) -> BTreeMap<String, String> {
         let state = self.state.lock();
-        let defined = state.columns.get(&schema.name).into_iter().flatten();
-        let exact = defined.filter(|defined| {
-            schema.columns.contains(&defined.column) && !defined.exact.sql.is_empty()
-        });
-        let as_text = state.concessions.text_columns(&schema.name).into_iter();
-        exact
-            .map(|defined| (defined.column.name.clone(), defined.exact.sql.clone()))
-            .chain(as_text.map(|name| (name, "text".to_owned())))
-            .collect()
+        let mut types = BTreeMap::new();
+        for defined in state.columns.get(&schema.name).into_iter().flatten() {
+            if schema.columns.contains(&defined.column) && !defined.exact.sql.is_empty() {
+                types.insert(defined.column.name.clone(), defined.exact.sql.clone());
+            }
+        }
+        for name in state.concessions.text_columns(&schema.name) {
+            types.insert(name, "text".to_owned());
+        }
+        types
     }
 }
 
@@ -91,21 +109,9 @@ impl CopyMigrations {
         let hidden = self.incomplete.hidden();
         let mut discarded = BTreeSet::new();
         for TableSchema { table, name, columns, .. } in self.staging.known_schemas().await? {
-            let written: BTreeSet<u32> = session
-                .first()
-                .all_writers_of(table)
-                .await?
-                .iter()
-                .map(|stream| stream.0)
-                .collect();
-            let streams: Option<BTreeSet<u32>> = match copies {
-                Copies::First(all) | Copies::Replacements(all) | Copies::Rebuild(all) => {
-                    all.contains(&table).then(BTreeSet::new)
-                }
-                Copies::Parts(parts) => parts
-                    .get(&table)
-                    .map(|streams| streams.iter().flatten().map(|stream| stream.0).collect()),
-            };
+            let table_writers = session.first().all_writers_of(table).await?;
+            let written: BTreeSet<u32> = table_writers.iter().map(|stream| stream.0).collect();
+            let streams = copies.streams_of(table);
             let is_discarded = |stream: &u32| {
                 hidden.contains(&(table, SourceTabletId(*stream)))
                     || streams.as_ref().is_some_and(|copied| copied.contains(stream))
@@ -119,7 +125,9 @@ impl CopyMigrations {
             if let Some(streams) = streams
                 && !follower.state.lock().concessions.has_text_columns(&name)
             {
-                replaced.extend(written.is_subset(&streams).then(|| name.clone()));
+                if written.is_subset(&streams) {
+                    replaced.push(name.clone());
+                }
                 let copy = tables
                     .entry(quoted(&name))
                     .or_insert(CopiedTable { versions: Vec::new(), streams });
@@ -134,6 +142,7 @@ impl CopyMigrations {
                 );
             }
         }
+
         let sources = follower.schemas_for(&Vec::from_iter(tables.keys())).await;
         let stage = Stage::Copies {
             tables,
@@ -150,8 +159,8 @@ impl CopyMigrations {
         Ok(())
     }
 
-    /// Accepts the rewrites of the tables whose rows a span has replaced, at the end of its transaction.
-    /// The migration for a table's parent, or the final one, may have caused them.
+    /// Accepts the rewrites of the tables whose rows a span has replaced, at the end of its
+    /// transaction. The migration for a table's parent, or the final one, may have caused them.
     pub(crate) async fn accept_rewrites(
         &self,
         session: &mut Sessions,
@@ -164,6 +173,7 @@ impl CopyMigrations {
         if self.follower.is_none() || switches.is_empty() {
             return Ok(());
         }
+
         let copied: BTreeSet<TableId> = switches.iter().map(|(table, ..)| *table).collect();
         let replaced = &copied & &self.history.replaced_tables(span);
         let schemas = self.staging.known_schemas().await?;
@@ -175,8 +185,8 @@ impl CopyMigrations {
         Ok(())
     }
 
-    /// Creates the tables that get their first rows within a span, in the open transaction. Otherwise
-    /// each would take a migration of its own.
+    /// Creates the tables that get their first rows within a span, in the open transaction.
+    /// Otherwise each would take a migration of its own.
     pub(crate) async fn create_new_tables(
         &self,
         session: &mut Sessions,
@@ -185,10 +195,9 @@ impl CopyMigrations {
     ) -> Result<(), ReplicaError> {
         let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (table, stream, switch) in self.history.row_switches(from) {
-            if switch.position <= from
-                || to < switch.position
-                || switch.base.is_some() && transient.contains(&(table, switch.position))
-            {
+            let is_within = from < switch.position && switch.position <= to;
+            let is_omitted = switch.base.is_some() && transient.contains(&(table, switch.position));
+            if !is_within || is_omitted {
                 continue;
             }
             let has_rows = !session.first().all_writers_of(table).await?.is_empty();
@@ -199,6 +208,7 @@ impl CopyMigrations {
                 (None, false) | (Some(_), true) => {}
             }
         }
+
         if parts.len() > 1 {
             self.migrate_for_copies(session, Copies::Parts(&parts)).await?;
         }

@@ -1,4 +1,5 @@
-//! What the follower knows about one of the replica's servers. Each has all of the sources' objects.
+//! What the follower knows about one of the replica's servers. Each has all of the sources'
+//! objects.
 
 use super::builds::Builds;
 use super::gaps::FoundGaps;
@@ -14,6 +15,7 @@ use untorn_pg_client::{Failure, Target};
 use untorn_schema::roles::RoleState;
 use untorn_schema::{Baseline, Catalog, Comparison, Describer, Difference};
 
+/// One of the replica's servers, with its schema and its background work.
 pub(crate) struct FollowedServer {
     /// Its place among the replica's servers.
     pub(super) index: usize,
@@ -26,6 +28,7 @@ pub(crate) struct FollowedServer {
     pub(super) gaps: Mutex<Option<FoundGaps>>,
 }
 
+/// The last descriptions of a server, and the results of comparing it with the sources.
 #[derive(Default)]
 pub(super) struct ServerSchema {
     /// The newest description, which may include uncommitted changes.
@@ -36,7 +39,7 @@ pub(super) struct ServerSchema {
     pub(super) migrated: Arc<Catalog>,
     pub(super) baseline: Option<Arc<Baseline>>,
     pub(super) roles: Arc<RoleState>,
-    /// Whether that is the result of a comparison.
+    /// Whether `roles` is the result of a comparison.
     pub(super) has_roles: bool,
     pub(super) warning: Option<String>,
     /// What the last comparison has found, apart from the harmless.
@@ -66,7 +69,8 @@ impl FollowedServer {
         problem(failure, &self.target.label(), self.target.user())
     }
 
-    /// Saves the next migration from describing again what has changed outside of one.
+    /// Keeps a newer description of the server, so that the next migration need not read those
+    /// changes again.
     pub(crate) fn keep_describer(&self, describer: Describer) {
         self.schema.lock().describer = Some(describer);
     }
@@ -75,12 +79,15 @@ impl FollowedServer {
         self.schema.lock().describer.clone().unwrap_or_else(Describer::of_replica)
     }
 
+    /// Returns one warning for the status: about the schema, or else the roles, or else a view.
     pub(super) fn warning(&self) -> Option<String> {
         let failed_view = self.views.failures().pop();
         let schema = self.schema.lock();
         schema.warning.clone().or_else(|| schema.roles.warning().map(str::to_owned)).or(failed_view)
     }
 
+    /// Stores the result of a comparison with the sources. `refusal` is the cause if the migration
+    /// was refused.
     pub(super) fn summarize(&self, comparison: Comparison, refusal: Option<String>) {
         let Comparison { differences: mut found, other_names, .. } = comparison;
         found.retain(|difference| !difference.harmless);
@@ -90,6 +97,7 @@ impl FollowedServer {
                 generated.entry(table).or_default().insert(column, difference.to_string());
             }
         }
+
         let mut schema = self.schema.lock();
         schema.has_generated_changed |= schema.generated != generated;
         schema.generated = generated;

@@ -63,11 +63,17 @@ impl UnalteredTables {
         cause: &str,
     ) {
         if self.positions.lock().insert(table, position).is_none() {
-            warn!(parent: None, table = name, cause, "could not alter a table in place; copying it again");
+            warn!(
+                parent: None,
+                table = name,
+                cause,
+                "could not alter a table in place; copying it again"
+            );
         }
     }
 
-    /// Asks for copies of the tables whose rows would get other values in the distribution column, and stay where they are.
+    /// Asks for copies of the tables whose rows would get other values in the distribution column,
+    /// and stay where they are.
     fn check_distribution(&self, span: Span) {
         let Some(Distribution { column, .. }) = self.servers.distribution() else { return };
         for (position, Alteration { table, steps, bindings }) in
@@ -94,8 +100,8 @@ impl UnalteredTables {
         }
     }
 
-    /// Asks for another copy of the tables whose key changes after a copy within the same span. Their writes
-    /// cannot be applied ahead of that.
+    /// Asks for another copy of the tables whose key changes after a copy within the same span.
+    /// Their writes cannot be applied ahead of that.
     fn check_changed_keys(&self, span: Span) {
         let tables = rekeyed_tables(&*self.staging, span);
         if tables.is_empty() {

@@ -1,7 +1,7 @@
 //! Refreshes the materialized views that a source has refreshed, in a session of its own.
 //!
-//! No stream carries their rows, so they are computed from the replica's tables. Rows and migrations continue
-//! meanwhile, and one that needs a lock of the refresh cancels it.
+//! No stream carries their rows, so they are computed from the replica's tables. Rows and
+//! migrations continue meanwhile, and one that needs a lock of the refresh cancels it.
 
 use super::FollowedServer;
 use super::Follower;
@@ -21,13 +21,19 @@ use untorn_pg_client::login::Session;
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::{Catalog, ViewVersions, Watch};
 
-const CREATE: &str = "CREATE TABLE IF NOT EXISTS untorn.refreshed_views (relation oid PRIMARY KEY, version bigint[] NOT NULL)";
+const CREATE: &str = "CREATE TABLE IF NOT EXISTS untorn.refreshed_views
+    (relation oid PRIMARY KEY, version bigint[] NOT NULL)";
 
+/// Records the version $2 of view $1, and forgets the views that no longer exist.
 const RECORD: &str = "
-    WITH dropped AS (DELETE FROM untorn.refreshed_views WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = relation))
-    INSERT INTO untorn.refreshed_views VALUES ($1, $2) ON CONFLICT (relation) DO UPDATE SET version = excluded.version";
+    WITH dropped AS (
+        DELETE FROM untorn.refreshed_views
+        WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = relation))
+    INSERT INTO untorn.refreshed_views VALUES ($1, $2)
+    ON CONFLICT (relation) DO UPDATE SET version = excluded.version";
 
-/// A function in a view's query may write. The source has sent those rows already.
+/// Finds a user's table that the open transaction has written to. A function in a view's query may
+/// write. The source has sent those rows already.
 const WRITTEN_TABLE: &str = "
     SELECT c.oid::regclass FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class c ON c.oid = relation
     WHERE pid = pg_catalog.pg_backend_pid() AND mode = 'RowExclusiveLock' AND c.oid >= 16384
@@ -36,6 +42,7 @@ const WRITTEN_TABLE: &str = "
 /// Each view's versions at the sources at which it is populated.
 type Wanted = BTreeMap<String, Vec<i64>>;
 
+/// Why the views are refreshed.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Occasion {
     Replication,
@@ -45,6 +52,7 @@ pub(crate) enum Occasion {
     FirstUse,
 }
 
+/// The state of the refreshes on one of the replica's servers.
 #[derive(Default)]
 pub(super) struct Views {
     state: Mutex<State>,
@@ -55,7 +63,7 @@ pub(super) struct Views {
 
 #[derive(Default)]
 struct State {
-    /// By server name.
+    /// The versions of each source's views, by the source's name.
     sources: BTreeMap<String, Arc<ViewVersions>>,
     /// What the last complete round began with. Another would find nothing to do.
     done: Option<(Wanted, Arc<Catalog>)>,
@@ -86,6 +94,7 @@ impl Views {
         self.state.lock().sources.extend(read);
     }
 
+    /// Cancels the current refresh if `work` waits for one of its locks.
     pub(super) fn give_way_to(&self, work: &LockWait) {
         if self.state.lock().process.is_some_and(|process| work.waits_for(process)) {
             self.canceled.notify_waiters();
@@ -102,7 +111,8 @@ impl Views {
 }
 
 impl Follower {
-    /// Returns `None` until every source has been read.
+    /// Returns the views that are populated at a source, or `None` until every source has been
+    /// read.
     fn wanted_views(&self) -> Option<Wanted> {
         let state = self.first().views.state.lock();
         let mut wanted = Wanted::new();
@@ -118,7 +128,8 @@ impl Follower {
         }
     }
 
-    /// See [`untorn_api::promotion::Promotable::refresh_views`].
+    /// Refreshes the outdated views on all servers, once `caught_up` has completed. See
+    /// [`untorn_api::promotion::Promotable::refresh_views`].
     pub(crate) async fn follow_views(&self, caught_up: impl Future<Output = ()>) {
         let Some(wanted) = self.wanted_views() else { return };
         let caught_up = caught_up.shared();
@@ -166,6 +177,7 @@ impl FollowedServer {
                 return;
             }
         }
+
         caught_up.await;
         let result = tokio::select! {
             result = self.refresh_round(Some(&wanted), Occasion::Replication) => result,
@@ -179,7 +191,8 @@ impl FollowedServer {
         }
     }
 
-    /// Without `wanted`, it populates every view that cannot be read.
+    /// Refreshes the outdated views in a new session, and records those that fail. Without
+    /// `wanted`, it populates every view that cannot be read.
     async fn refresh_round(
         &self,
         wanted: Option<&Wanted>,
@@ -196,10 +209,15 @@ impl FollowedServer {
         if occasion == Occasion::Replication && sql.text(&is_replica).await?.is_none() {
             return Ok(());
         }
-        // A query's result may depend on these, so they have the values that the database's users get.
+
+        // A query's result may depend on these, so they have the values that the database's users
+        // get.
         let defaults = "RESET timezone; RESET datestyle; RESET intervalstyle; RESET lc_monetary";
         sql.text(&format!("{DETECT_DEADLOCKS_FIRST}; {defaults}; {CREATE}")).await?;
         let mut pending = outdated_views(&mut sql, wanted, occasion).await?;
+
+        // A view that has just failed is left alone until its source refreshes it again, or the
+        // retry is due.
         let mut failures = self.views.state.lock().failures.clone();
         failures.retain(|name, failed| {
             let is_unchanged =
@@ -215,7 +233,12 @@ impl FollowedServer {
                 result = Err(failure);
                 continue;
             }
-            warn!(parent: None, view = view.name, cause = failure.message, "could not refresh a materialized view");
+            warn!(
+                parent: None,
+                view = view.name,
+                cause = failure.message,
+                "could not refresh a materialized view"
+            );
             failures.insert(
                 view.name,
                 FailedRefresh {
@@ -230,7 +253,8 @@ impl FollowedServer {
     }
 }
 
-/// Returns them in the order in which the sources have refreshed them, because one may read another.
+/// Returns the views that need a refresh. They are in the order in which the sources have refreshed
+/// them, because one may read another.
 async fn outdated_views(
     sql: &mut Sql,
     wanted: Option<&Wanted>,
@@ -258,7 +282,8 @@ async fn outdated_views(
     Ok(views)
 }
 
-/// Returns those that have failed. A view fails while it reads one that is not populated yet.
+/// Refreshes these views, and returns those that have failed. A view fails while it reads one that
+/// is not populated yet, so failures are retried for as long as any other view succeeds.
 async fn refresh_all(
     sql: &mut Sql,
     mut pending: Vec<View>,
@@ -279,6 +304,8 @@ async fn refresh_all(
     }
 }
 
+/// Refreshes a view and records its version, in one transaction. The caller rolls back after an
+/// error.
 async fn refresh(
     sql: &mut Sql,
     View { oid, name, version, has_key }: &View,

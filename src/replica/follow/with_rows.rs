@@ -26,8 +26,10 @@ pub(crate) struct Due {
 
 /// Where a migration's definitions come from.
 pub(crate) enum Definitions {
+    /// The notes in the streams.
     Stream(Noted),
-    /// With what serves instead if the sources change before the migration.
+    /// A reading of the catalogs, with the schemas to use instead if the sources change before the
+    /// migration.
     Catalog(Due, Option<Noted>),
 }
 
@@ -70,6 +72,7 @@ impl Follower {
         }
     }
 
+    /// Migrates after the savepoint `migrated`, and retries a few times after a lock conflict.
     /// Returns whether the schema has caught up. Otherwise nothing has changed since the savepoint.
     async fn try_migration(
         &self,
@@ -101,13 +104,18 @@ impl Follower {
                 if self.alters_rows(session, schemas).await? {
                     return Err(failure);
                 }
-                info!(parent: None, cause = failure.message, "the schema will be migrated after its rows");
+                info!(
+                    parent: None,
+                    cause = failure.message,
+                    "the schema will be migrated after its rows"
+                );
                 return Ok(false);
             }
         }
     }
 
-    /// Call it when the transaction of [`Self::due_migration`] has committed at this position.
+    /// Forgets the migration that was due. Call it when the transaction of [`Self::due_migration`]
+    /// has committed at this position.
     pub(crate) fn end_migration(&self, position: LogPosition) {
         {
             let mut state = self.state.lock();
@@ -124,6 +132,7 @@ impl Follower {
         if let Some(noted) = noted {
             return Some(Definitions::Stream(noted));
         }
+
         let kept = self.notes.lock().read_between(from, to);
         let due = self.state.lock().due.clone().filter(|due| due.position <= to);
         if let Some(due) = due {
@@ -141,7 +150,9 @@ impl Follower {
         kept.map(Definitions::Stream)
     }
 
-    /// The next migration finds what remains, and starts any builds.
+    /// Migrates to `definitions` in the open transaction, after its rows. If there are none or the
+    /// migration is postponed, it only restricts access. Background builds are not started here,
+    /// but by the separate migration that follows the next poll.
     pub(crate) async fn migrate_with_rows(
         &self,
         session: &mut Sessions,
@@ -150,10 +161,10 @@ impl Follower {
     ) -> Result<(), ReplicaError> {
         let Some((mut schemas, published)) = definitions.and_then(|due| self.take_schemas(due))
         else {
-            return match may_end_hold {
-                true => self.guard_rows(session).await,
-                false => self.guard_copies(session).await,
-            };
+            if may_end_hold {
+                return self.guard_rows(session).await;
+            }
+            return self.guard_copies(session).await;
         };
         session.run_on_all("SAVEPOINT migrated").await?;
         {
@@ -164,6 +175,8 @@ impl Follower {
             state.settled = None;
             state.catch_up(published);
         }
+
+        // Rows must not become visible under the old privileges (rule "fail closed").
         if !self.try_migration(session, &schemas).await? {
             self.migrate(session, &schemas, &Stage::Access).await?;
         }

@@ -2,11 +2,11 @@
 //! out what they have committed or lost since the last ones.
 
 use super::ServerState;
+use super::followed_schema::FollowedSchema;
 use super::incomplete::IncompleteTables;
 use super::large_transactions::LargeTransactions;
 use super::sources::KnownSources;
 use super::tables::ReplicaTables;
-use crate::follow::Follower;
 use crate::locks::LockWait;
 use crate::options::ReplicaOptions;
 use crate::servers::Servers;
@@ -41,7 +41,7 @@ pub(crate) struct Connection {
     servers: Arc<Servers>,
     options: ReplicaOptions,
     sources: Arc<KnownSources>,
-    follower: Option<Arc<Follower>>,
+    follower: Option<Arc<dyn FollowedSchema>>,
     incomplete: Arc<IncompleteTables>,
     large_transactions: Arc<LargeTransactions>,
     tables: Arc<ReplicaTables>,
@@ -61,7 +61,7 @@ impl Connection {
             servers: Arc::clone(&shared.servers),
             options: shared.options,
             sources: Arc::clone(&shared.sources),
-            follower: shared.follower.clone(),
+            follower: shared.follower.clone().map(|follower| follower as Arc<dyn FollowedSchema>),
             incomplete: Arc::clone(&shared.incomplete),
             large_transactions: Arc::clone(&shared.large_transactions),
             tables: Arc::clone(&shared.tables),
@@ -104,7 +104,10 @@ impl Connection {
             let server = self.server.lock().await;
             // After the server has lost commits, `visible` is too high until the next announcement.
             let is_current = server.visible_position() >= *self.visible.borrow();
-            Some((server.owner.clone().filter(|_| is_current)?, server.progress.position))
+            if !is_current {
+                return None;
+            }
+            Some((server.owner.clone()?, server.progress.position))
         };
         let opened =
             PositionSessions::open(self.servers.targets().collect(), applied, visible).await;
@@ -139,9 +142,9 @@ impl Connection {
             Some(sessions) => sessions,
             None => Box::pin(self.open_sessions(server)).await?,
         };
-        let of_migration =
-            self.follower.as_ref().map_or(0, |follower| follower.migration_locks.timeout_ms());
-        let timeout = self.locks.timeout_ms().max(of_migration);
+        let migration_timeout =
+            self.follower.as_ref().map_or(0, |follower| follower.lock_timeout_ms());
+        let timeout = self.locks.timeout_ms().max(migration_timeout);
         for index in 0..sessions.count() {
             let result = sessions.at(index).set_ddl_lock_timeout(timeout).await;
             result.map_err(|failure| sessions.tablet_error(&failure))?;
@@ -149,6 +152,8 @@ impl Connection {
         Ok(sessions)
     }
 
+    /// Takes the servers over, and updates `server` with the progress that they have recorded.
+    /// Fails if they have lost commits since the last sessions.
     async fn open_sessions(&self, server: &mut ServerState) -> Result<Sessions, TabletError> {
         let owner = Owner { resets: server.hold.needs_reset, ..server.owner()? };
         let opened = Sessions::open(
@@ -158,11 +163,17 @@ impl Connection {
             self.commit_log()?,
         )
         .await;
-        // A rebuild that finds another untorn connected must not take over when that one disconnects.
-        let is_foreign = matches!(&opened, Err(TabletError::Refused(problem)) if problem.kind == Kind::ReplicaForeign);
+
+        // A rebuild that finds another untorn connected must not take over when that one
+        // disconnects.
+        let is_foreign = matches!(
+            &opened,
+            Err(TabletError::Refused(problem)) if problem.kind == Kind::ReplicaForeign
+        );
         if owner.resets && (opened.is_ok() || is_foreign) {
             server.hold = self.staging.record_reset().await?;
         }
+
         let (mut session, progress) = opened?;
         // Opening the sessions has terminated any early session, and the assistants.
         server.assistants.close();
@@ -184,11 +195,13 @@ impl Connection {
                 session.label().problem(Kind::ReplicaUnavailable, lost),
             ));
         }
+
         server.progress = progress;
         if progress.started {
             let result = self.incomplete.refresh_emptied(&*self.staging, &mut session).await?;
             result.map_err(|failure| session.tablet_error(&failure))?;
         }
+
         let result = self.incomplete.refresh_overlaps(&mut session, &self.sources.current()).await;
         result.map_err(|failure| session.tablet_error(&failure))?;
         Ok(session)
@@ -221,8 +234,11 @@ impl Connection {
             server.assistants.close_if_unused();
             if let Some(mut session) = server.session.take() {
                 is_lost = !session.are_alive();
-                server.session = Some(session).filter(|_| !is_lost);
+                if !is_lost {
+                    server.session = Some(session);
+                }
             }
+            // Opening new sessions looks for the emptied tables.
             if is_lost
                 && server.progress.started
                 && let Ok(session) = self.take_sessions(&mut server).await

@@ -92,6 +92,7 @@ mod tests {
         for _ in 0..9 {
             size.learn(300, 600);
         }
+
         assert!((4_000..=4_096).contains(&end(size, 0)));
         size.learn(1, 1);
         assert!((4_000..5_000).contains(&end(size, 0)), "one small group has little weight");

@@ -1,4 +1,7 @@
 //! Queries over the switches and alterations that the staging store has recorded.
+//!
+//! A switch makes a stream's part of a table visible, if it has the base of a copy, or else hides
+//! it. An alteration changes a table without a copy.
 
 use super::sources::KnownSources;
 use super::table_parts::PartSwitch;
@@ -55,13 +58,14 @@ impl TableHistory {
         switches
     }
 
-    /// Returns the tables whose rows are all written by copies, or that have none afterward.
+    /// Returns the tables that keep none of their rows through a span, because each part of a live
+    /// stream is copied again or hidden.
     pub(crate) fn replaced_tables(&self, (from, to): Span) -> BTreeSet<TableId> {
         let mut keeps_rows = BTreeMap::new();
         for (table, stream, switch) in self.row_switches(from) {
             if switch.position <= to {
-                keeps_rows
-                    .insert((table, stream), switch.base.is_some() && switch.position <= from);
+                let is_earlier_copy = switch.base.is_some() && switch.position <= from;
+                keeps_rows.insert((table, stream), is_earlier_copy);
             }
         }
         let live = &self.sources.current().live;
@@ -97,7 +101,8 @@ impl TableHistory {
         parts
     }
 
-    /// Whether the first cut will rename an enum label. A value that is loaded before then could get another meaning.
+    /// Whether the first cut will rename an enum label. A value that is loaded before then could
+    /// get another meaning.
     pub(crate) fn will_rename_labels(&self) -> bool {
         let alterations = self.staging.alterations(LogPosition(0), LogPosition(u64::MAX));
         let mut steps = alterations.iter().flat_map(|(_, alteration)| &alteration.steps);

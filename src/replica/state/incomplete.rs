@@ -14,6 +14,7 @@ use untorn_core::record::{TableId, TableSchema};
 use untorn_pg_client::Failure;
 use untorn_store::staging::Staging;
 
+/// The tables that differ from their sources for a known reason, by that reason.
 #[derive(Default)]
 pub(crate) struct IncompleteTables {
     /// The table parts that are hidden, so that writes to them are not applied.
@@ -107,14 +108,12 @@ impl IncompleteTables {
     ) -> Result<Result<(), Failure>, TabletError> {
         let visible = visible_tables(staging);
         let mut newest = BTreeMap::new();
-        for schema in staging
-            .known_schemas()
-            .await?
-            .into_iter()
-            .filter(|schema| visible.contains(&schema.table))
-        {
-            newest.insert(schema.table, schema);
+        for schema in staging.known_schemas().await? {
+            if visible.contains(&schema.table) {
+                newest.insert(schema.table, schema);
+            }
         }
+
         let tables: Vec<TableSchema> = newest.into_values().collect();
         let mut emptied = EmptiedTables::new();
         for server in 0..session.count() {
@@ -123,6 +122,7 @@ impl IncompleteTables {
                 Err(failure) => return Ok(Err(failure)),
             }
         }
+
         self.emptied.send_if_modified(|known| {
             let has_changed = *known != emptied;
             *known = emptied;

@@ -1,4 +1,8 @@
 //! Tracks the large transactions that are in progress, and how much of each has been written early.
+//!
+//! A source sends a large transaction in chunks before it ends. `apply::large_transactions` writes
+//! those chunks in a separate, early session, so that little is left to do once the transaction is
+//! decided.
 
 use crate::error::ReplicaError;
 use crate::limits::REPLICA_GROUP_ROWS;
@@ -157,6 +161,7 @@ impl LargeTransactions {
             known.follows = follows;
             known.writes += writes;
         }
+
         if pending.get(&streamed).is_some_and(LargeTransaction::is_large) {
             self.wake.notify_one();
         }
@@ -166,9 +171,10 @@ impl LargeTransactions {
     pub(crate) fn on_chunks_dropped(&self, DropChunks { stream, dropped, .. }: &DropChunks) {
         let streamed = (*stream, dropped.connection, dropped.xid);
         let mut pending = self.pending();
-        if dropped.sub_xid.is_none()
-            || pending.get(&streamed).is_some_and(|large| large.has_started)
-        {
+        let is_whole_transaction = dropped.sub_xid.is_none();
+        // The early session may already have written the rows of a subtransaction.
+        let has_started = pending.get(&streamed).is_some_and(|large| large.has_started);
+        if is_whole_transaction || has_started {
             pending.remove(&streamed);
         }
     }
@@ -193,6 +199,7 @@ impl LargeTransactions {
         self.pending().clear();
     }
 
+    /// Stops writing a transaction early. It is then written in the usual way once it is decided.
     pub(crate) fn abandon(&self, streamed: StreamedTransaction, why: &AbandonReason) {
         let (stream, _, xid) = streamed;
         if self.pending().remove(&streamed).is_some() {
@@ -215,7 +222,8 @@ impl LargeTransactions {
             && let Some(state) = pending.get(&streamed)
         {
             // Only one at a time: the early session already contains this one's writes.
-            return (!state.is_due && state.newest > written.through).then_some((streamed, *state));
+            let has_more = !state.is_due && state.newest > written.through;
+            return has_more.then_some((streamed, *state));
         }
         let is_candidate = |(_, state): &(&StreamedTransaction, &LargeTransaction)| {
             !state.is_due && state.is_large()
@@ -231,8 +239,13 @@ impl LargeTransactions {
     /// Marks a transaction as partly written, and returns whether to continue writing it.
     pub(crate) fn start_writing(&self, streamed: StreamedTransaction) -> bool {
         let mut pending = self.pending();
-        let large = pending.get_mut(&streamed).filter(|large| !large.is_due);
-        large.map(|large| large.has_started = true).is_some()
+        match pending.get_mut(&streamed) {
+            Some(large) if !large.is_due => {
+                large.has_started = true;
+                true
+            }
+            _ => false,
+        }
     }
 
     /// Finds the transaction that is being written early among these decisions.

@@ -1,7 +1,12 @@
 //! The in-memory state about the servers and the data that is staged for them.
+//!
+//! `connection` guards the `ServerState`, to which only one call at a time has access. `tables`,
+//! `incomplete`, `large_transactions` and `sources` have locks of their own, because other tasks
+//! use them while decisions are being applied.
 
 pub mod applied;
 pub mod connection;
+pub mod followed_schema;
 pub mod group_size;
 pub mod history;
 pub mod incomplete;
@@ -69,9 +74,10 @@ pub struct ServerState {
     pub(crate) hold: HoldState,
     /// While held decisions are applied: the position at which their transaction commits.
     pub(crate) releasing_to: LogPosition,
-    /// The copies that this transaction omits, together with the changes on top of them.
+    /// The copies that the transaction of the held decisions omits, together with the changes on
+    /// top of them.
     pub(crate) transient: BTreeSet<(TableId, LogPosition)>,
-    /// The tables whose copies it has written before everything else.
+    /// The tables whose copies that transaction has written before everything else.
     pub(crate) copied_ahead: BTreeSet<TableId>,
     /// Whether an attempt has failed after such copies. The next ones take the alterations' locks
     /// first, because a reader could otherwise make them write the copies again and again.
@@ -140,6 +146,7 @@ impl ServerState {
         }
     }
 
+    /// Fails unless `owner` is the epoch that has announced itself last.
     pub(crate) fn check_epoch(&self, owner: Epoch) -> Result<(), TabletError> {
         let epoch = self.owner()?.epoch;
         match owner {
@@ -151,10 +158,12 @@ impl ServerState {
 
     /// The position up to which readers of the server see everything.
     pub(crate) fn visible_position(&self) -> LogPosition {
-        match self.progress.started {
-            false => LogPosition::default(),
-            true if self.is_held() => self.progress.position,
-            true => self.received,
+        if !self.progress.started {
+            LogPosition::default()
+        } else if self.is_held() {
+            self.progress.position
+        } else {
+            self.received
         }
     }
 

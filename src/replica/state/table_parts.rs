@@ -1,6 +1,6 @@
 //! Streams' parts of tables, and the log positions at which their visibility changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use untorn_core::coordinator::{Decided, TableSwitch, Work};
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
 use untorn_store::staging::Staging;
@@ -48,10 +48,14 @@ pub(crate) fn part_switches(work: &[Decided]) -> Vec<PartSwitch> {
 
 /// Returns the tables that are or will be visible, but not those that only used to be.
 pub(crate) fn visible_tables(staging: &dyn Staging) -> BTreeSet<TableId> {
-    let last: BTreeMap<_, _> = staging
-        .switches()
-        .into_iter()
-        .map(|(table, stream, switch)| ((table, stream), switch.base))
-        .collect();
-    last.into_iter().filter(|(_, base)| base.is_some()).map(|((table, _), _)| table).collect()
+    // The last switch of each part decides.
+    let mut visible_parts = TableParts::new();
+    for (table, stream, switch) in staging.switches() {
+        if switch.base.is_some() {
+            visible_parts.insert((table, stream));
+        } else {
+            visible_parts.remove(&(table, stream));
+        }
+    }
+    visible_parts.into_iter().map(|(table, _)| table).collect()
 }

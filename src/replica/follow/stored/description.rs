@@ -1,6 +1,8 @@
-//! Keeps the description of the replica's schema, so that a start need not describe an unchanged one.
+//! Keeps the description of the replica's schema, so that a start need not describe an unchanged
+//! one.
 //!
-//! It is used only if the catalog still has the same fingerprints, so it does not matter who has kept it.
+//! It is used only if the catalog still has the same fingerprints, so it does not matter who has
+//! kept it.
 
 use super::format::{ALL, Format, decode, encode};
 use crate::follow::Follower;
@@ -14,7 +16,7 @@ use untorn_api::tablet::schema::RecordKind;
 use untorn_schema::Catalog;
 use untorn_store::staging::{RecordChanges, Staging};
 
-/// The other records have the OIDs of their units.
+/// The ID of the header record. The other records have the OIDs of their units.
 const HEADER_ID: u64 = u64::MAX;
 
 #[derive(Serialize, Deserialize)]
@@ -47,7 +49,8 @@ impl StoredDescription {
 }
 
 impl Follower {
-    /// Offers the stored description to the replica's watcher at first, and later stores what that has found.
+    /// Offers the stored description to the replica's watcher at first, and later stores what that
+    /// has found.
     pub(crate) async fn sync_description(
         &self,
         staging: &dyn Staging,
@@ -69,6 +72,7 @@ impl Follower {
             }
             described = schema.describer.complete();
         }
+
         if let Some((catalog, total)) = described
             && stored.total != Some(total)
         {
@@ -86,6 +90,8 @@ impl Follower {
     }
 }
 
+/// Loads the stored description. If it cannot be used, deletes its records and returns an empty
+/// one.
 async fn load_description(
     staging: &dyn Staging,
     role: &str,

@@ -11,8 +11,8 @@ use untorn_core::record::{Epoch, LogPosition};
 use untorn_schema::roles::RoleState;
 use untorn_schema::{Past, describe_query};
 
-/// Increase it when a record changes, or the meaning of an object that `describe.sql` returns. Records
-/// of another format are discarded.
+/// The version of the records' format. Increase it when a record changes, or the meaning of an
+/// object that `describe.sql` returns. Records of another format are discarded.
 const FORMAT: u32 = 1;
 const CHECKSUM_BYTES: usize = 8;
 
@@ -31,7 +31,8 @@ impl Format {
     }
 }
 
-/// It changes with every other record. Catalogs and publications are referred to by their versions.
+/// The root record, which is written together with any other. It refers to catalogs and
+/// publications by their versions.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Header {
     #[serde(flatten)]
@@ -47,6 +48,7 @@ pub(super) struct Header {
     pub(super) due_count: usize,
 }
 
+/// The stored form of a source server's timeline.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct StoredServer {
     pub(super) past: Past<u64>,
@@ -54,7 +56,7 @@ pub(super) struct StoredServer {
     pub(super) units: Extent,
 }
 
-/// See [`crate::follow::notes::Noted`].
+/// The stored form of schemas that are due. See [`crate::follow::notes::Noted`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredDue {
     pub(super) position: LogPosition,
@@ -71,7 +73,7 @@ pub(super) fn encode(record: &impl Serialize) -> Vec<u8> {
     [&Sha256::digest(&json)[..CHECKSUM_BYTES], &json].concat()
 }
 
-/// Returns `None` if the record is damaged.
+/// Verifies a record's checksum and parses it. Returns `None` if the record is damaged.
 pub(super) fn decode<T: DeserializeOwned>(record: &[u8]) -> Option<T> {
     let (checksum, json) = record.split_at_checked(CHECKSUM_BYTES)?;
     if *checksum != Sha256::digest(json)[..CHECKSUM_BYTES] {

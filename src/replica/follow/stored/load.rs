@@ -13,17 +13,31 @@ use untorn_schema::Catalog;
 use untorn_schema::roles::RoleState;
 use untorn_store::staging::{RecordChanges, Staging};
 
-const DAMAGED: &str = "a record is damaged or missing";
+/// Why the stored definitions cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RestoreError {
+    #[error("the previous process has stored none")]
+    Absent,
+    #[error("a record is damaged or missing")]
+    Damaged,
+    #[error("another version of untorn has stored them")]
+    OtherFormat,
+    #[error("another process has read the streams since they were stored")]
+    Outdated,
+    #[error("the roles had not been compared for this user of the replica")]
+    RolesUnknown,
+}
 
 type RecordMap = BTreeMap<u64, Bytes>;
 
+/// The undecoded records of the notes.
 pub(super) struct Records {
     /// The last owner of the staging store, unless that is new.
     pub(super) owner: Option<Epoch>,
     header: RecordMap,
     due: RecordMap,
     published_tables: RecordMap,
-    /// For each server that is followed.
+    /// The records of each followed server's catalog.
     units: BTreeMap<String, RecordMap>,
 }
 
@@ -51,6 +65,7 @@ impl Records {
         })
     }
 
+    /// Returns the changes that delete all of these records.
     pub(super) fn deletions(&self) -> RecordChanges {
         let shared = [
             (ALL, RecordKind::Header, &self.header),
@@ -60,28 +75,32 @@ impl Records {
         let units = self.units.iter().map(|(name, units)| (name.as_str(), RecordKind::Unit, units));
         let mut changes = RecordChanges::default();
         for (server, kind, records) in units.chain(shared) {
-            records.keys().for_each(|id| changes.set(server, kind, *id, None));
+            for id in records.keys() {
+                changes.set(server, kind, *id, None);
+            }
         }
         changes
     }
 
-    /// `writer` is untorn's role at the replica. The error says why nothing can be restored.
-    pub(super) fn restore(&self, writer: &str) -> Result<Restored, &'static str> {
-        let record = self.header.get(&HEADER_ID).ok_or("the previous process has stored none")?;
-        if decode::<Format>(record).ok_or(DAMAGED)? != Format::current() {
-            return Err("another version of untorn has stored them");
+    /// Checks and decodes the records. `writer` is untorn's role at the replica.
+    pub(super) fn restore(&self, writer: &str) -> Result<Restored, RestoreError> {
+        let record = self.header.get(&HEADER_ID).ok_or(RestoreError::Absent)?;
+        if decode::<Format>(record).ok_or(RestoreError::Damaged)? != Format::current() {
+            return Err(RestoreError::OtherFormat);
         }
-        let mut header: Header = decode(record).ok_or(DAMAGED)?;
+        let mut header: Header = decode(record).ok_or(RestoreError::Damaged)?;
         if self.owner > Some(header.owner) {
-            return Err("another process has read the streams since they were stored");
+            return Err(RestoreError::Outdated);
         }
         let roles = header.roles.take().filter(|roles| roles.is_for(writer));
-        let roles = roles.ok_or("the roles had not been compared for this user of the replica")?;
-        let (mut contents, notes) = self.decode(header).ok_or(DAMAGED)?;
+        let roles = roles.ok_or(RestoreError::RolesUnknown)?;
+        let (mut contents, notes) = self.decode(header).ok_or(RestoreError::Damaged)?;
         contents.header = record.to_vec();
         Ok(Restored { contents, notes, roles })
     }
 
+    /// Rebuilds the notes that a header refers to. Returns `None` if a record is damaged or
+    /// missing.
     fn decode(&self, mut header: Header) -> Option<(Contents, Notes)> {
         if self.due.len() != header.due_count {
             return None;
@@ -98,6 +117,7 @@ impl Records {
                 due.insert(*number, stored);
             }
         }
+
         if header.servers.keys().eq(self.units.keys()) {
             notes.names = header.names;
         }

@@ -1,8 +1,10 @@
-//! Keeps the [`Notes`] in the staging store, so that a source's definitions are as durable as its rows.
+//! Keeps the [`Notes`] in the staging store, so that a source's definitions are as durable as its
+//! rows.
 //!
 //! Each save is one atomic batch with what has changed since the last, and none if nothing has. The
 //! records are valid only if every owner of the store since has kept them. An outdated copy of the
-//! store is rejected as a whole, because a schema change advances its stream's watermark like a row.
+//! store is rejected as a whole, because a schema change advances its stream's watermark like a
+//! row.
 
 pub(super) mod description;
 mod format;
@@ -33,6 +35,7 @@ const HEADER_ID: u64 = 0;
 
 type Write = BoxFuture<'static, Result<(), TabletError>>;
 
+/// The stored notes, and the writes that are under way.
 pub(super) struct Stored {
     contents: Contents,
     owner: Epoch,
@@ -68,6 +71,7 @@ impl Contents {
         for (number, _) in self.due.extract_if(.., |number, _| !notes.due.contains_key(number)) {
             changes.set(ALL, RecordKind::DueSchemas, number, None);
         }
+
         for (number, noted) in &notes.due {
             self.add_due(*number, noted, &mut changes);
         }
@@ -78,6 +82,7 @@ impl Contents {
             let units = versions.finish(&mut changes);
             servers.insert(name.clone(), StoredServer { past, pending: *pending, units });
         }
+
         let published = notes.published.as_ref().map(|map| self.published.add(map, &mut changes));
         let header = encode(&Header {
             format: Format::current(),
@@ -96,6 +101,8 @@ impl Contents {
         changes
     }
 
+    /// Keeps the versions that due schemas refer to, and writes their record if it is new or has
+    /// changed.
     fn add_due(&mut self, number: u64, noted: &Noted, changes: &mut RecordChanges) {
         let mut catalogs = BTreeMap::new();
         for (server, catalog) in &noted.catalogs {
@@ -146,6 +153,8 @@ impl Follower {
         written.await
     }
 
+    /// Restores the previous process's notes. If they cannot be trusted, deletes them and starts
+    /// without any.
     async fn load_notes(
         &self,
         staging: &Arc<dyn Staging>,
@@ -159,14 +168,16 @@ impl Follower {
                 let roles = Arc::new(roles);
                 for server in &self.servers {
                     let mut schema = server.schema.lock();
-                    if !std::mem::replace(&mut schema.has_roles, true) {
+                    if !schema.has_roles {
+                        schema.has_roles = true;
                         schema.roles = Arc::clone(&roles);
                     }
                 }
                 contents
             }
-            Err(cause) => {
+            Err(error) => {
                 if records.owner.is_some() {
+                    let cause = error.to_string();
                     info!(parent: None, cause, "starting without stored definitions");
                 }
                 staging.save_records(records.deletions()).await?;
@@ -183,7 +194,8 @@ impl Follower {
     }
 }
 
-/// Loads the notes, and records who keeps them. Call it before the staging store learns of that owner.
+/// Loads the notes, and records who keeps them. Call it before the staging store learns of that
+/// owner.
 pub(crate) async fn take_over_notes(
     staging: &Arc<dyn Staging>,
     follower: Option<&Follower>,

@@ -65,11 +65,11 @@ impl Process {
         self.records().iter().filter(|(key, record)| before.get(key) != Some(record)).count()
     }
 
-    fn restore_for(&self, servers: &[String]) -> Result<Restored, &'static str> {
+    fn restore_for(&self, servers: &[String]) -> Result<Restored, load::RestoreError> {
         block_on(Records::read(&self.staging, servers)).unwrap().restore(WRITER)
     }
 
-    fn restore(&self) -> Result<Restored, &'static str> {
+    fn restore(&self) -> Result<Restored, load::RestoreError> {
         self.restore_for(&[SERVER.to_owned()])
     }
 
@@ -98,7 +98,8 @@ impl Process {
 fn unit(oid: u32, definition: &str) -> Value {
     json!([[
         {"parent": "", "kind": "view", "name": format!("v{oid}")},
-        {"definition": definition, "removal": "", "parts": [], "maintain": null, "owner": "", "origin": "", "rank": 0}
+        {"definition": definition, "removal": "", "parts": [], "maintain": null,
+         "owner": "", "origin": "", "rank": 0}
     ]])
 }
 
@@ -137,6 +138,7 @@ fn only_changes_are_written_and_every_due_schema_is_restored() {
         }
         assert!(process.changes().is_empty());
     }
+
     process.notes.due.clear();
     process.save();
     assert_eq!(process.records().len(), 300 - 7 + 2);
@@ -151,6 +153,7 @@ fn nothing_is_restored_from_doubtful_records() {
         process.migrate(position, &catalog);
         process.save();
     }
+
     let records = process.records();
     for (key, record) in &records {
         let mut damaged = record.to_vec();
@@ -170,9 +173,9 @@ fn nothing_is_restored_from_doubtful_records() {
     announce(Epoch(1)).unwrap();
     assert_eq!(process.restore().unwrap().notes.due.len(), 2);
     announce(Epoch(2)).unwrap();
-    assert!(process.restore().is_err_and(|cause| cause.starts_with("another process")));
+    assert!(process.restore().is_err_and(|cause| cause.to_string().starts_with("another process")));
     process.set((0, HEADER_ID), Some(encode(&json!({"format": "2"}))));
-    assert!(process.restore().is_err_and(|cause| cause.starts_with("another version")));
+    assert!(process.restore().is_err_and(|cause| cause.to_string().starts_with("another version")));
 
     let found = block_on(Records::read(&process.staging, &[SERVER.to_owned()])).unwrap();
     block_on(process.staging.save_records(found.deletions())).unwrap();
@@ -198,12 +201,14 @@ fn golden_records() {
     let past = json!({"milestones": [{"end": 10, "catalog": 1, "read_at": 10, "recent": [7]}], "used_at": 1});
     let one = json!({"count": 1, "next_id": 1});
     let header = json!({
-        "format": format!("1 {}", untorn_schema::describe_query().format()), "owner": 1, "roles": roles,
+        "format": format!("1 {}", untorn_schema::describe_query().format()),
+        "owner": 1, "roles": roles,
         "servers": {"a": {"past": past, "pending": "Tables", "units": one}},
         "names": null, "published": null, "published_tables": one, "due_count": 1
     });
     let due = json!({
-        "position": 10, "until": null, "catalogs": {"a": 1}, "reached": {"a": 10}, "names": ["t"], "published": 1
+        "position": 10, "until": null, "catalogs": {"a": 1}, "reached": {"a": 10},
+        "names": ["t"], "published": 1
     });
     let table = json!(["t10", {"columns": [], "keys": []}]);
     assert_eq!(found, [header, due, table, json!([5, unit(5, "SELECT")])]);

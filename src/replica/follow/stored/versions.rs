@@ -1,7 +1,10 @@
 //! Stores several versions of a large map, at a cost that is proportional to their differences.
 //!
-//! Each record sets or removes one entry. Version `n` is the result of the records with IDs below `n`. A
-//! record is deleted once a later one replaces it in every version that is still needed.
+//! Each record sets or removes one entry. Version `n` is the result of the records with IDs below
+//! `n`. A record is deleted once a later one replaces it in every version that is still needed.
+//!
+//! For example, with the records `0: a = 1`, `1: b = 2` and `2: a = 3`, version 2 is `{a: 1, b: 2}`
+//! and version 3 is `{a: 3, b: 2}`. Record 0 is deleted once no version before 3 is needed.
 
 use super::format::{decode, encode};
 use bytes::Bytes;
@@ -13,6 +16,7 @@ use untorn_api::tablet::schema::RecordKind;
 use untorn_schema::{Catalog, Published, PublishedTable, StoredUnit};
 use untorn_store::staging::RecordChanges;
 
+/// A map that can be stored as one record per entry.
 pub(super) trait Map: Clone + Default {
     const KIND: RecordKind;
     type Key: Clone + Ord + Serialize + DeserializeOwned;
@@ -70,6 +74,7 @@ type Shared<T> = BTreeMap<usize, (Arc<T>, u64)>;
 /// Maps by version.
 pub(super) type Loaded<T> = BTreeMap<u64, Arc<T>>;
 
+/// Tracks which records the stored versions of one map consist of.
 pub(super) struct Versions<T: Map> {
     server: String,
     newest: Arc<T>,
@@ -96,7 +101,8 @@ impl<T: Map> Versions<T> {
         }
     }
 
-    /// Also returns the wanted versions. Returns `None` if a record is damaged or missing.
+    /// Replays the records, and returns the tracker together with the wanted versions. Returns
+    /// `None` if a record is damaged or missing.
     pub(super) fn load(
         server: &str,
         records: &BTreeMap<u64, Bytes>,
@@ -117,6 +123,7 @@ impl<T: Map> Versions<T> {
             versions.stored.insert(Arc::as_ptr(&map).addr(), (Arc::clone(&map), version));
             loaded.insert(version, map);
         }
+
         let is_complete = versions.next_id == extent.next_id
             && records.len() == extent.count
             && versions.count() == extent.count;
@@ -134,7 +141,8 @@ impl<T: Map> Versions<T> {
         version
     }
 
-    /// Deletes the records that none of the maps needs which were added since the last call.
+    /// Ends a save. Only the maps that were added since the last call are still needed, so this
+    /// deletes the records of older versions.
     pub(super) fn finish(&mut self, changes: &mut RecordChanges) -> Extent {
         self.stored = std::mem::take(&mut self.needed);
         let oldest =
@@ -145,10 +153,12 @@ impl<T: Map> Versions<T> {
         Extent { count: self.count(), next_id: self.next_id }
     }
 
+    /// Stores a map as its differences from the newest one, and returns its version.
     fn write(&mut self, map: &Arc<T>, changes: &mut RecordChanges) -> u64 {
         for change in map.changes_since(&self.newest) {
             changes.set(&self.server, T::KIND, self.next_id, Some(encode(&change)));
-            self.track(self.next_id, &change.0, change.1.is_some());
+            let (key, value) = &change;
+            self.track(self.next_id, key, value.is_some());
             self.next_id += 1;
         }
         self.newest = Arc::clone(map);
@@ -156,10 +166,13 @@ impl<T: Map> Versions<T> {
     }
 
     fn track(&mut self, id: u64, key: &T::Key, has_value: bool) {
-        self.replaced.extend(self.live.remove(key).map(|old| (id + 1, old)));
+        if let Some(old) = self.live.remove(key) {
+            self.replaced.push_back((id + 1, old));
+        }
         if has_value {
             self.live.insert(key.clone(), id);
         } else {
+            // A removal is needed only for as long as the record that it cancels.
             self.replaced.push_back((id + 1, id));
         }
     }

@@ -41,8 +41,13 @@ impl ReplicaTables {
             let stream_keys = self.stream_keys(&versions.clone().collect::<Vec<_>>()).await?;
             // A new key is not in use before its copy, and the rows may not satisfy it until then.
             let in_use = stream_keys.values().map(|key| key.version).max();
-            let wanted =
-                if version > 0 { Some(version) } else { in_use.filter(|_| !policy.is_copy()) };
+            let wanted = if version > 0 {
+                Some(version)
+            } else if policy.is_copy() {
+                None
+            } else {
+                in_use
+            };
             let is_wanted =
                 |schema: &&TableSchema| wanted.is_none_or(|wanted| schema.version == wanted);
             let Some(schema) =
@@ -63,10 +68,10 @@ impl ReplicaTables {
             let sharding = self.servers.sharding_as(schema, is_distributed)?;
             let mut result =
                 session.look_up_table(schema, sharding.clone(), version, policy, &lineage).await;
-            // The lookup comes first, because it may create the table. An error that has aborted the
-            // transaction takes precedence over the one that it causes here.
+            // The lookup comes first, because it may create the table. An error that has aborted
+            // the transaction takes precedence over the one that it causes here.
             if let Some(follower) = &self.follower {
-                match Box::pin(follower.relax(session, &schema.name)).await {
+                match follower.relax(session, &schema.name).await {
                     Ok(true) => {
                         result =
                             session.look_up_table(schema, sharding, version, policy, &lineage).await
@@ -81,34 +86,57 @@ impl ReplicaTables {
                     .check_not_partition_of(self.visible_schemas(policy).await?.iter())
                     .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
             }
-            if let Some(bindings) = self.staging.bindings().get(&table) {
-                let value = |column: &Column| Some(bindings.fills.get(&column.name)?.value.clone());
-                found.fills = found.schema.columns.iter().map(value).collect();
-                found.labels.clone_from(&bindings.labels);
-            }
             found.stream_keys = stream_keys;
-            found.has_several_sources = self.sources.current().live.len() > 1;
-            found.marks_inserts = !self.sources.current().has_common_clock;
-            found.follows_source = policy.missing.follows;
+            self.add_source_details(&mut found, table, policy);
             found.compare_with(versions);
             found.awaits_copy = self.incomplete.awaits_rows(table);
-            found.sources = Some(self.sources.current()).filter(|sources| sources.has_column);
-            for &server in found.sharding.servers().iter().filter(|_| found.sources.is_some()) {
-                session.at(server).ensure_source_column(&found, policy).await?;
-            }
-            // Versions that were kept while the schema followed must not become outdated.
-            found.shares_keys = (self.follower.is_some() || session.has_shared_keys(table).await?)
-                && found.sources.is_none()
-                && !found.has_citus
-                && !found.sharding.is_outside_key()
-                && !found.key.is_empty();
+            self.track_row_origins(session, &mut found, table, policy).await?;
             self.cache_table(found);
         }
         Ok(())
     }
 
-    /// Whether a table is spread by the distribution column. One that is on every server stays there until all its
-    /// rows are written again.
+    /// Adds what the bindings and the source servers say about a table's rows.
+    fn add_source_details(&self, info: &mut TableInfo, table: TableId, policy: LookupPolicy) {
+        if let Some(bindings) = self.staging.bindings().get(&table) {
+            let fill_of = |column: &Column| Some(bindings.fills.get(&column.name)?.value.clone());
+            info.fills = info.schema.columns.iter().map(fill_of).collect();
+            info.labels.clone_from(&bindings.labels);
+        }
+        info.has_several_sources = self.sources.current().live.len() > 1;
+        info.marks_inserts = !self.sources.current().has_common_clock;
+        info.follows_source = policy.missing.follows;
+    }
+
+    /// Decides how a table tells the rows of different source servers apart: by a source column,
+    /// which this adds if it is missing, by versions of shared keys, or not at all.
+    async fn track_row_origins(
+        &self,
+        session: &mut Sessions,
+        info: &mut TableInfo,
+        table: TableId,
+        policy: LookupPolicy,
+    ) -> Result<(), ReplicaError> {
+        let sources = self.sources.current();
+        info.sources = sources.has_column.then_some(sources);
+        if info.sources.is_some() {
+            for &server in info.sharding.servers() {
+                session.at(server).ensure_source_column(info, policy).await?;
+            }
+        }
+
+        // Versions that were kept while the schema followed must not become outdated.
+        let wants_versions = self.follower.is_some() || session.has_shared_keys(table).await?;
+        let supports_versions = info.sources.is_none()
+            && !info.has_citus
+            && !info.sharding.is_outside_key()
+            && !info.key.is_empty();
+        info.shares_keys = wants_versions && supports_versions;
+        Ok(())
+    }
+
+    /// Whether a table is spread by the distribution column. One that is on every server stays
+    /// there until all its rows are written again.
     async fn is_distributed(
         &self,
         session: &mut Sessions,
@@ -126,6 +154,7 @@ impl ReplicaTables {
         if keeps_rows && rule.as_deref() == Some(EVERYWHERE) {
             return Ok(false);
         }
+
         // The table may have lost the column since it was placed.
         let copied = if keeps_rows || rule.is_none() {
             Vec::new()
@@ -155,6 +184,7 @@ impl ReplicaTables {
         Ok(versions)
     }
 
+    /// Returns all schema versions of the visible tables.
     async fn visible_schemas(&self, policy: LookupPolicy) -> Result<Vec<TableSchema>, TabletError> {
         let mut visible = visible_tables(&*self.staging);
         // After the first cut, a table that appears later may have the name that a partitioned
@@ -169,7 +199,9 @@ impl ReplicaTables {
         self.staging.schemas_where(Box::new(move |table| visible.contains(&table))).await
     }
 
-    /// See [`TableInfo::stream_keys`]. A stream's key is that of its copy, unless the bindings have another.
+    /// Returns the key that each stream uses, or nothing if all versions have the same key. See
+    /// [`TableInfo::stream_keys`]. A stream's key is that of its copy, unless the bindings have
+    /// another.
     async fn stream_keys(
         &self,
         versions: &[&TableSchema],
@@ -179,6 +211,7 @@ impl ReplicaTables {
         if all.iter().all(|key| key.columns == all[0].columns) {
             return Ok(keys);
         }
+
         let table = versions[0].table;
         for stream in self.staging.streams_of(table) {
             let Some(base) = self.copied_bases.lock().get(&(table, stream)).copied() else {
@@ -191,13 +224,16 @@ impl ReplicaTables {
                 .get(&table)
                 .and_then(|bindings| bindings.key.as_ref())
                 .filter(|key| key.stream == stream && key.base == base);
+            // While a key is being changed, the writes with an earlier key are applied first.
             let earlier = all.iter().find(|key| self.selection.lock().is_ahead(table, key.version));
             let columns = earlier
                 .map(|key| &key.columns)
                 .or(changed.map(|key| &key.columns))
                 .or(copied.map(|key| &key.columns));
             let newest = all.iter().rfind(|key| Some(&key.columns) == columns);
-            keys.extend(newest.map(|key| (stream, key.clone())));
+            if let Some(key) = newest {
+                keys.insert(stream, key.clone());
+            }
         }
         Ok(keys)
     }

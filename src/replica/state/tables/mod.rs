@@ -4,11 +4,11 @@
 mod lookup;
 mod position;
 
+use super::followed_schema::FollowedSchema;
 use super::history::TableHistory;
 use super::incomplete::IncompleteTables;
 use super::large_transactions::LargeTransactions;
 use super::sources::KnownSources;
-use crate::follow::Follower;
 use crate::rows::selection::{Selection, SelectionReset};
 use crate::servers::Servers;
 use crate::tables::info::{TableCache, TableInfo};
@@ -36,7 +36,7 @@ pub(crate) struct ReplicaTables {
     staging: Arc<dyn Staging>,
     servers: Arc<Servers>,
     sources: Arc<KnownSources>,
-    follower: Option<Arc<Follower>>,
+    follower: Option<Arc<dyn FollowedSchema>>,
     incomplete: Arc<IncompleteTables>,
     large_transactions: Arc<LargeTransactions>,
     history: Arc<TableHistory>,
@@ -47,7 +47,7 @@ impl ReplicaTables {
         staging: &Arc<dyn Staging>,
         servers: &Arc<Servers>,
         sources: &Arc<KnownSources>,
-        follower: Option<Arc<Follower>>,
+        follower: Option<Arc<impl FollowedSchema>>,
         incomplete: &Arc<IncompleteTables>,
         large_transactions: &Arc<LargeTransactions>,
         history: &Arc<TableHistory>,
@@ -61,13 +61,14 @@ impl ReplicaTables {
             staging: Arc::clone(staging),
             servers: Arc::clone(servers),
             sources: Arc::clone(sources),
-            follower,
+            follower: follower.map(|follower| follower as Arc<dyn FollowedSchema>),
             incomplete: Arc::clone(incomplete),
             large_transactions: Arc::clone(large_transactions),
             history: Arc::clone(history),
         }
     }
 
+    /// Returns a snapshot of the cache, which later lookups do not change.
     pub(crate) fn cache(&self) -> TableCache {
         Arc::clone(&self.cache.lock())
     }
@@ -92,9 +93,11 @@ impl ReplicaTables {
         let mut types = self.create_types.lock();
         let mut partitions = self.partitions.lock();
         for TableDefinition { name, columns, partition, .. } in tables {
-            types.extend(columns.iter().filter_map(|defined| {
-                Some((defined.column.type_name.clone(), defined.create_type.clone()?))
-            }));
+            for defined in columns {
+                if let Some(statement) = &defined.create_type {
+                    types.insert(defined.column.type_name.clone(), statement.clone());
+                }
+            }
             match partition {
                 Some(partition) => partitions.insert(name.clone(), partition.clone()),
                 None => partitions.remove(name),

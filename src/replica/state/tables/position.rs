@@ -6,14 +6,15 @@ use crate::state::table_parts::TableParts;
 use crate::tables::names::quoted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use untorn_api::tablet::Sources;
 use untorn_core::coordinator::Bindings;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::quote;
 use untorn_schema::{LaggingColumn, OtherNames};
 
 impl ReplicaTables {
-    /// Recomputes the hidden parts and the bindings as of the server's position. Called when the server has passed a part
-    /// switch, or may have done so before its session was opened.
+    /// Recomputes the hidden parts and the bindings as of the server's position. Called when the
+    /// server has passed a part switch, or may have done so before its session was opened.
     pub(crate) fn refresh_hidden_parts(&self, server: &ServerState) {
         self.refresh_bindings(server.progress.position.max(server.releasing_to));
         let mut hidden = TableParts::new();
@@ -25,17 +26,24 @@ impl ReplicaTables {
             let is_passed = switch.position <= server.progress.position;
             match switch.base {
                 Some(base) if key_copies.contains(&(table, stream, switch.position)) => {
-                    bases.extend(is_passed.then_some(((table, stream), base)));
+                    // A copy of only the keys replaces no rows, so it hides no writes.
+                    if !is_passed {
+                        continue;
+                    }
+                    bases.insert((table, stream), base);
                 }
                 Some(_) if server.transient.contains(&(table, switch.position)) => {
-                    _ = hidden.insert((table, stream))
+                    hidden.insert((table, stream));
                 }
                 Some(base) if is_passed => {
                     hidden.remove(&(table, stream));
                     bases.insert((table, stream), base);
                 }
-                None if is_passed => _ = hidden.insert((table, stream)),
-                // The same server transaction replaces the part, and its old table may reject the writes.
+                None if is_passed => {
+                    hidden.insert((table, stream));
+                }
+                // The same server transaction replaces the part, and its old table may reject the
+                // writes.
                 Some(_) if switch.position <= server.releasing_to => {
                     // If the server has rejoined, that includes the parts of its former streams.
                     let name = sources.names.get(&stream);
@@ -46,12 +54,15 @@ impl ReplicaTables {
                 _ => {}
             }
         }
+
         hidden.extend(replaced);
         bases.retain(|part, _| !hidden.contains(part));
-        if std::mem::replace(&mut *self.copied_bases.lock(), bases.clone()) != bases {
+        let former_bases = std::mem::replace(&mut *self.copied_bases.lock(), bases.clone());
+        if former_bases != bases {
             // A part may have another key now.
             self.clear_cache();
         }
+
         // An early transaction may have written rows that are now hidden, or skipped rows that are
         // now visible.
         self.incomplete.set_hidden(hidden, || self.large_transactions.clear());
@@ -72,33 +83,35 @@ impl ReplicaTables {
     pub(super) fn share_bindings(&self) {
         let Some(follower) = &self.follower else { return };
         let sources = self.sources.current();
-        let other_names = |bindings: &Bindings| {
-            let live =
-                bindings.source_names.iter().filter(|(stream, _)| sources.live.contains(stream));
-            let at_servers = live.filter_map(|(stream, name)| {
-                Some((sources.names.get(stream)?.clone(), quoted(name)))
-            });
-            let columns = bindings.aliases.iter().map(|(alias, name)| (quote(alias), quote(name)));
-            let lagging = bindings
-                .lagging
-                .iter()
-                .filter(|lagging| sources.live.contains(&lagging.stream))
-                .filter_map(|lagging| {
-                    Some(LaggingColumn {
-                        server: sources.names.get(&lagging.stream)?.clone(),
-                        number: lagging.number,
-                        name: quote(&lagging.name),
-                        column: quote(bindings.column(&lagging.column)),
-                    })
-                });
-            OtherNames {
-                lagging: lagging.collect(),
-                table: quoted(&bindings.name),
-                at_servers: at_servers.collect(),
-                columns: columns.collect(),
-            }
-        };
-        let names = self.staging.bindings().values().map(other_names).collect();
+        let bindings = self.staging.bindings();
+        let names = bindings.values().map(|table| other_names(table, &sources)).collect();
         follower.set_other_names(names);
+    }
+}
+
+/// Returns the quoted names that a table and its columns have at the live source servers.
+fn other_names(bindings: &Bindings, sources: &Sources) -> OtherNames {
+    let live_server = |stream| {
+        if sources.live.contains(stream) { sources.names.get(stream).cloned() } else { None }
+    };
+    let at_servers = bindings
+        .source_names
+        .iter()
+        .filter_map(|(stream, name)| Some((live_server(stream)?, quoted(name))));
+    let columns = bindings.aliases.iter().map(|(alias, name)| (quote(alias), quote(name)));
+    let lagging = bindings.lagging.iter().filter_map(|lagging| {
+        Some(LaggingColumn {
+            server: live_server(&lagging.stream)?,
+            number: lagging.number,
+            name: quote(&lagging.name),
+            column: quote(bindings.column(&lagging.column)),
+        })
+    });
+
+    OtherNames {
+        lagging: lagging.collect(),
+        table: quoted(&bindings.name),
+        at_servers: at_servers.collect(),
+        columns: columns.collect(),
     }
 }
