@@ -1,7 +1,9 @@
-//! Writes a hold's copies before its alterations, so that the altered tables are not locked meanwhile.
+//! Writes a hold's copies before its alterations, so that the altered tables are not locked
+//! meanwhile.
 //!
-//! A copy that replaces all rows of a table contains the hold's earlier changes to it, and depends on no
-//! other table's rows. It can therefore move to the start of the transaction, unless an alteration affects it.
+//! A copy that replaces all rows of a table contains the hold's earlier changes to it, and depends
+//! on no other table's rows. It can therefore move to the start of the transaction, unless an
+//! alteration affects it.
 
 use super::swap_in::CopyInstaller;
 use crate::error::{ReplicaError, is_refusal};
@@ -19,18 +21,9 @@ use untorn_core::coordinator::Step;
 use untorn_core::record::TableId;
 use untorn_store::staging::Staging;
 
-/// Those of the tables $1 that share no columns with the tables $2 by inheritance. There are none if a
-/// column or a type contains the rows of one of those.
-const UNAFFECTED: &str = "
-    WITH RECURSIVE related (relation) AS (
-        SELECT pg_catalog.to_regclass(name)::oid FROM pg_catalog.unnest($2::text[]) AS name
-        UNION SELECT CASE relation WHEN inhrelid THEN inhparent ELSE inhrelid END
-        FROM related JOIN pg_catalog.pg_inherits ON relation = inhrelid OR relation = inhparent)
-    SELECT name FROM pg_catalog.unnest($1::text[]) AS name
-    WHERE pg_catalog.to_regclass(name)::oid NOT IN (TABLE related) AND NOT EXISTS (
-        SELECT FROM related JOIN pg_catalog.pg_type t ON typrelid = relation
-        JOIN pg_catalog.pg_depend ON refclassid = t.tableoid AND refobjid IN (t.oid, typarray)
-        WHERE deptype = 'n' AND classid IN (t.tableoid, 'pg_catalog.pg_class'::regclass))";
+/// Those of the tables $1 that share no columns with the tables $2 by inheritance. There are none
+/// if a column or a type contains the rows of one of those.
+const UNAFFECTED: &str = include_str!("unaffected_tables.sql");
 
 /// Installs the copies that can precede a hold's alterations.
 pub(crate) struct AheadCopies {
@@ -50,8 +43,8 @@ impl AheadCopies {
         }
     }
 
-    /// Writes those copies at the start of a span's transaction, and returns their tables. If the server
-    /// rejects one, all stay in their places, where the cause is dealt with.
+    /// Writes those copies at the start of a span's transaction, and returns their tables. If the
+    /// server rejects one, all stay in their places, where the cause is dealt with.
     pub(crate) async fn write_copies_ahead(
         &self,
         session: &mut Sessions,
@@ -71,6 +64,8 @@ impl AheadCopies {
         Ok(BTreeSet::new())
     }
 
+    /// Returns the copies that no alteration of a span affects. Returns none if no alteration locks
+    /// a table, because moving them would then gain nothing.
     async fn independent_copies(
         &self,
         session: &mut Sessions,
@@ -93,6 +88,7 @@ impl AheadCopies {
                 }
             }
         }
+
         if locked.is_empty() {
             return Ok(Vec::new());
         }
@@ -101,21 +97,27 @@ impl AheadCopies {
         if copies.is_empty() {
             return Ok(Vec::new());
         }
+
         let schemas = self.staging.known_schemas().await?;
-        let mut named: BTreeMap<String, Vec<PartSwitch>> = schemas
-            .iter()
-            .filter_map(|schema| Some((quoted(&schema.name), copies.remove(&schema.table)?)))
-            .collect();
-        let rows = session
-            .first()
-            .sql
-            .query(UNAFFECTED, &[&Vec::from_iter(named.keys()), &locked])
-            .await?;
-        Ok(rows.iter().filter_map(|row| named.remove(row.get::<_, &str>(0))).flatten().collect())
+        let mut by_name = BTreeMap::new();
+        for schema in &schemas {
+            if let Some(parts) = copies.remove(&schema.table) {
+                by_name.insert(quoted(&schema.name), parts);
+            }
+        }
+
+        let names = Vec::from_iter(by_name.keys());
+        let rows = session.first().sql.query(UNAFFECTED, &[&names, &locked]).await?;
+        let mut independent = Vec::new();
+        for row in &rows {
+            let name: &str = row.get("name");
+            independent.extend(by_name.remove(name).unwrap_or_default());
+        }
+        Ok(independent)
     }
 
-    /// Returns the switches of the tables whose parts were all visible before a span, and are replaced
-    /// together and only once within it.
+    /// Returns the switches of the tables whose parts were all visible before a span, and are
+    /// replaced together and only once within it.
     fn sole_recopies(&self, span @ (from, to): Span) -> BTreeMap<TableId, Vec<PartSwitch>> {
         let mut was_visible = BTreeMap::new();
         let mut tables: BTreeMap<TableId, Vec<PartSwitch>> = BTreeMap::new();
@@ -133,6 +135,7 @@ impl AheadCopies {
                 });
             }
         }
+
         let replaced = self.history.replaced_tables(span);
         tables.retain(|table, parts| {
             let is_recopy = |part: &PartSwitch| {

@@ -19,14 +19,16 @@ use std::sync::Arc;
 use untorn_api::tablet::VersionedRow;
 use untorn_core::record::SourceTabletId;
 
-/// Exists only within the transaction.
+/// The table into which a copy is loaded for comparison. It exists only within the transaction.
 pub(super) const COPY: &str = "untorn.copied_rows";
+
 /// The column of [`COPY`] with each row's stream, if the table has shared keys.
 const STREAM: &str = "untorn_stream";
 
 impl CopyWriter {
-    /// Removes the old rows in `scope`, in the open transaction. Returns whether it has also written the
-    /// rows that are staged at a position: those of each of these streams, or of all for `None`.
+    /// Removes the old rows in `scope`, in the open transaction. Returns whether it has also
+    /// written the rows that are staged at a position: those of each of these streams, or of all
+    /// for `None`.
     pub(super) async fn replace_rows(
         &self,
         session: &mut Sessions,
@@ -51,24 +53,22 @@ impl CopyWriter {
             }
             session.run_on_all("RELEASE compared").await?;
         }
+
         let writers = compared.as_ref().map(|loaded| &loaded.writers);
         for &server in servers {
             let replica = session.at(server);
             let mut kept = replica.all_writers_of(table).await?;
             kept.retain(|writer| !scope.includes(info, *writer));
             replica.clear_writers_of(table).await?;
-            replica
-                .note_writers(
-                    info,
-                    &kept.iter().chain(writers.into_iter().flatten()).copied().collect(),
-                )
-                .await?;
+            let all_writers = kept.iter().chain(writers.into_iter().flatten()).copied().collect();
+            replica.note_writers(info, &all_writers).await?;
             replica.forget_displaced(info, scope).await?;
             replica.forget_shared_keys(table).await?;
             if writers.is_none() {
                 replica.delete_scope(info, scope).await?;
             }
         }
+
         if let Some(Loaded { info: Some(info), has_streams: true, .. }) = &compared {
             for &server in servers {
                 Box::pin(session.at(server).write_set_aside(info)).await?;
@@ -77,8 +77,9 @@ impl CopyWriter {
         Ok(compared.is_some())
     }
 
-    /// Returns `None` if the copy has no rows or rows with different columns. Of the rows that have the
-    /// same key, all but one are only set aside.
+    /// Loads the copy, and makes the rows in `scope` equal to it. Returns `None` if the copy has no
+    /// rows or rows with different columns. Of the rows that have the same key, all but one are
+    /// only set aside.
     async fn write_differences(
         &self,
         session: &mut Sessions,
@@ -113,6 +114,7 @@ impl CopyWriter {
         for &only in streams {
             parts.extend(self.parts(transfer, only).await?);
         }
+
         for part in parts {
             let mut copy = self.open_copy_table(session, transfer, &part).await?;
             if let Some(copy) = &mut copy {
@@ -143,7 +145,7 @@ impl CopyWriter {
         Ok(Some(loaded))
     }
 
-    /// Returns whether all rows so far have the same columns.
+    /// Adds a page of rows to [`COPY`]. Returns whether all rows so far have the same columns.
     async fn load_page(
         &self,
         session: &mut Sessions,
@@ -152,9 +154,11 @@ impl CopyWriter {
         loaded: &mut Loaded,
     ) -> Result<bool, ReplicaError> {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (found, row) in page.iter().filter_map(|found| Some((found, found.row.as_ref()?))) {
+        for found in page {
+            let Some(row) = &found.row else { continue };
             groups.entry((found.stream, row.schema_version)).or_default().push((&found.key, row));
         }
+
         for ((stream, version), rows) in groups {
             let info = self.tables.info(session, transfer.table, version, transfer.policy).await?;
             if !loaded.prepare(session, &info, stream).await? {
@@ -198,6 +202,7 @@ impl Loaded {
             }
             return Ok(first.schema.version == info.schema.version);
         }
+
         let columns = column_list(info, "");
         let from = &info.relation_expr;
         let mut create =
@@ -208,7 +213,10 @@ impl Loaded {
         if self.has_streams {
             create += &format!("; ALTER TABLE {COPY} ADD {STREAM} int8; {set_stream}");
         }
-        run_at_servers(session, self.info.insert(Arc::clone(info)), &create).await.map(|()| true)
+
+        self.info = Some(Arc::clone(info));
+        run_at_servers(session, info, &create).await?;
+        Ok(true)
     }
 }
 
@@ -218,7 +226,8 @@ fn later_versions(info: &TableInfo) -> Selection {
     Selection {
         rows: format!(
             "WHERE c.ctid = ANY (ARRAY(SELECT at FROM (
-                 SELECT t.ctid AS at, row_number() OVER (PARTITION BY {key} ORDER BY {STREAM}) AS nth
+                 SELECT t.ctid AS at,
+                        row_number() OVER (PARTITION BY {key} ORDER BY {STREAM}) AS nth
                  FROM {COPY} AS t) AS numbered WHERE nth > 1))"
         ),
         stream: STREAM.to_owned(),
@@ -226,6 +235,8 @@ fn later_versions(info: &TableInfo) -> Selection {
     }
 }
 
+/// Whether a table can be compared and has enough rows for that to pay. If so, it counts toward the
+/// transaction's limit.
 async fn is_worth_comparing(
     session: &mut Sessions,
     info: &TableInfo,
@@ -235,20 +246,23 @@ async fn is_worth_comparing(
         return Ok(false);
     }
     // Citus cannot match rows by `ctid`, and rules are not allowed in a WITH query.
-    let Some(&server) =
-        info.sharding.servers().first().filter(|_| !info.has_citus && !info.is_order_sensitive)
-    else {
+    if info.has_citus || info.is_order_sensitive {
         return Ok(false);
-    };
+    }
+
+    let Some(&server) = info.sharding.servers().first() else { return Ok(false) };
     let replica = session.at(server);
     let has_many =
         format!("SELECT true FROM {} OFFSET {COMPARED_ROWS_MIN} LIMIT 1", info.relation_expr);
     let is_worth = replica.compared_tables < COMPARED_TABLES_MAX
         && replica.sql.text(&has_many).await?.is_some();
-    replica.compared_tables += usize::from(is_worth);
+    if is_worth {
+        replica.compared_tables += 1;
+    }
     Ok(is_worth)
 }
 
+/// Runs a statement on each server that has the table.
 async fn run_at_servers(
     session: &mut Sessions,
     info: &TableInfo,
@@ -261,6 +275,7 @@ async fn run_at_servers(
     Ok(())
 }
 
+/// Lists a table's columns, including any source column, each after `prefix`.
 pub(super) fn column_list(info: &TableInfo, prefix: &str) -> String {
     let names = info
         .columns

@@ -31,6 +31,7 @@ use std::sync::Arc;
 use untorn_core::record::{LogPosition, TableId, TableSchema, table_name};
 use untorn_store::staging::Staging;
 
+/// The plan for the transaction that makes the first rows visible.
 pub(crate) struct FirstCut {
     owner: Owner,
     advance: Advance,
@@ -73,6 +74,7 @@ impl FirstCut {
         }
     }
 
+    /// Starts the cut's transaction. Fails if `untorn.progress` is not where the plan expects it.
     pub(super) async fn begin(&self, session: &mut Sessions) -> Result<(), ReplicaError> {
         if !session.begin(&self.advance).await? {
             session.roll_back().await?;
@@ -126,6 +128,7 @@ impl CutWriter {
         self.commit_cut(session, cut).await
     }
 
+    /// Gives the tables the names and definitions that they have at the cut.
     pub(super) async fn migrate_for_cut(
         &self,
         session: &mut Sessions,
@@ -155,6 +158,7 @@ impl CutWriter {
         for one in replaced {
             schemas.remove(&one.info.schema.table);
         }
+
         for table in
             in_load_order(session, schemas.values().map(|schema| (schema, schema.table))).await?
         {
@@ -166,11 +170,11 @@ impl CutWriter {
             let transfer = cut.transfer(table);
             if policy.replaces_rows() && is_needed {
                 let info = self.tables.info(session, table, 0, policy).await?;
-                if self
+                let is_written = self
                     .copy_writer
                     .replace_rows(session, &info, &transfer, &[None], &Scope::All)
-                    .await?
-                {
+                    .await?;
+                if is_written {
                     continue;
                 }
             }
@@ -179,16 +183,16 @@ impl CutWriter {
             }
             Box::pin(self.copy_writer.transfer_rows(session, transfer, None)).await?;
             // A table without rows has not been looked up, and so not created or altered, yet.
-            if (policy.missing.create_tables || self.sources.current().has_column)
-                && is_needed
-                && newest(&self.tables.cache(), table).is_none()
-            {
+            let may_change_table =
+                policy.missing.create_tables || self.sources.current().has_column;
+            if may_change_table && is_needed && newest(&self.tables.cache(), table).is_none() {
                 self.tables.look_up(session, &[(table, 0)], policy).await?;
             }
         }
         Ok(LoadedCopy::close_all(session).await?)
     }
 
+    /// Restricts access to that of the sources, and commits.
     pub(super) async fn commit_cut(
         &self,
         session: &mut Sessions,
@@ -222,16 +226,11 @@ pub(super) async fn in_load_order<'a, T>(
     session: &mut Sessions,
     items: impl Iterator<Item = (&'a TableSchema, T)>,
 ) -> Result<Vec<T>, ReplicaError> {
-    let query = "SELECT DISTINCT n.nspname::text, c.relname::text FROM pg_catalog.pg_constraint k
-            JOIN pg_catalog.pg_depend d ON d.classid = 'pg_catalog.pg_constraint'::regclass AND d.objid = k.oid
-                AND d.refclassid = 'pg_catalog.pg_proc'::regclass
-            JOIN pg_catalog.pg_class c ON c.oid = ANY (k.conrelid || ARRAY(
-                SELECT attrelid FROM pg_catalog.pg_attribute WHERE k.contypid <> 0 AND atttypid = k.contypid))
-            JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace";
+    let query = include_str!("checked_tables.sql");
     let mut items: Vec<_> = items.collect();
     let checked = session.first().query(query, &[]).await?;
     let checked: BTreeSet<String> =
-        checked.iter().map(|row| table_name(row.get(0), row.get(1))).collect();
+        checked.iter().map(|row| table_name(row.get("schema"), row.get("name"))).collect();
     items.sort_by_key(|(schema, _)| checked.contains(&schema.name));
     Ok(items.into_iter().map(|(_, item)| item).collect())
 }

@@ -1,14 +1,19 @@
-//! Deletes the rows of a server that has dropped or truncated a table whose rows do not record their server.
+//! Deletes the rows of a server that has dropped or truncated a table whose rows do not record
+//! their server.
 //!
-//! The transaction leader has the other servers' keys copied ([`Step::KeepKeys`]). Those copies replace
-//! nothing, so their streams' changes are applied as usual. At the copies' position, the rows and
-//! [versions](crate::statements::shared_keys) that none of them accounts for are deleted.
+//! The transaction leader has the other servers' keys copied ([`Step::KeepKeys`]). Those copies
+//! replace nothing, so their streams' changes are applied as usual. At the copies' position, the
+//! rows and [versions](crate::statements::shared_keys) that none of them accounts for are deleted.
 //!
-//! Keys are compared as text. If one is then missing from the table, the replica stays where it is until
-//! all servers' rows have been copied.
+//! Keys are compared as text. If one is then missing from the table, the replica stays where it is
+//! until all servers' rows have been copied.
+//!
+//! For example, server A has the keys 1 and 2, and server B, which has key 3, truncates the table.
+//! Only A's keys are copied, and row 3 is deleted because it is not among them.
 
 use super::CopyWriter;
 use super::direct::{LoadedCopy, Rows, scan};
+use super::recopy_cause::RecopyCause;
 use super::shared_keys::texts;
 use super::transfer::Transfer;
 use super::upsert::{blame_table, bound_name, encoded_key, refusal};
@@ -35,16 +40,14 @@ use untorn_core::record::{LogPosition, SourceTabletId, TableId};
 use untorn_pg_client::{Failure, Sql, quote};
 use untorn_store::staging::{Staging, placeholder};
 
-/// The keys are in the encoding of `untorn_core::record::Key`. The table exists only within the
-/// transaction, and one serves all copies, to save locks.
+/// Creates or empties the table of the keys that stay. The keys are in the encoding of
+/// `untorn_core::record::Key`. The table exists only within the transaction, and one serves all
+/// copies, to save locks.
 const PREPARE: &str = "
     CREATE UNLOGGED TABLE IF NOT EXISTS untorn.kept_keys (stream int8, key bytea);
     TRUNCATE untorn.kept_keys";
 const ADD: &str = "INSERT INTO untorn.kept_keys SELECT $1, pg_catalog.unnest($2::bytea[])";
 const OVERLAPS: &str = "SELECT FROM untorn.key_overlaps WHERE table_id = $1";
-
-/// Why the rows must be copied after all.
-type Cause = &'static str;
 
 /// Applies the copies that have only keys, by deleting the rows that they lack.
 pub(crate) struct KeyCopies {
@@ -68,8 +71,8 @@ impl KeyCopies {
         }
     }
 
-    /// Removes the copies that have only keys from the switches of one position, and deletes the rows that
-    /// they lack.
+    /// Removes the copies that have only keys from the switches of one position, and deletes the
+    /// rows that they lack.
     pub(super) async fn take_key_copies(
         &self,
         session: &mut Sessions,
@@ -84,7 +87,8 @@ impl KeyCopies {
                 let is_own =
                     |part: &mut PartSwitch| part.table == table && streams.contains(&part.stream);
                 let mut kept = Vec::from_iter(parts.extract_if(.., is_own).map(|part| part.stream));
-                // A later copy in this transaction replaces such a part, so it lacks its recent changes.
+                // A later copy in this transaction replaces such a part, so it lacks its recent
+                // changes.
                 let hidden = self.incomplete.hidden();
                 kept.retain(|stream| !hidden.contains(&(table, *stream)));
                 let mut gone = session.first().all_writers_of(table).await?;
@@ -94,17 +98,15 @@ impl KeyCopies {
                     continue;
                 }
                 has_loaded = true;
-                let deleted = self.delete_other_rows(session, (table, position), &kept, &key).await;
+                let deleted = self.delete_other_rows(session, table, position, &kept, &key).await;
                 let replica = session.current_session();
                 if let Err(cause) =
                     deleted.map_err(|error| blame_table(&*self.staging, replica, table, error))?
                 {
-                    self.unaltered.copy_instead(
-                        (table, position),
-                        &bound_name(&*self.staging, table),
-                        cause,
-                    );
-                    return Err(refusal(&*self.staging, replica, table, cause));
+                    let cause = cause.to_string();
+                    let name = bound_name(&*self.staging, table);
+                    self.unaltered.copy_instead((table, position), &name, &cause);
+                    return Err(refusal(&*self.staging, replica, table, &cause));
                 }
                 for server in 0..session.count() {
                     for stream in &gone {
@@ -120,6 +122,7 @@ impl KeyCopies {
                 }
             }
         }
+
         if has_loaded {
             session.run_on_all("DROP TABLE untorn.kept_keys").await?;
             LoadedCopy::close_all(session).await?;
@@ -127,32 +130,36 @@ impl KeyCopies {
         Ok(())
     }
 
+    /// Deletes the rows and versions that none of the `kept` streams has.
     async fn delete_other_rows(
         &self,
         session: &mut Sessions,
-        (table, position): (TableId, LogPosition),
+        table: TableId,
+        position: LogPosition,
         kept: &[SourceTabletId],
         key: &[String],
-    ) -> Result<Result<(), Cause>, ReplicaError> {
+    ) -> Result<Result<(), RecopyCause>, ReplicaError> {
         if session.first().sql.has_citus() {
-            return Ok(Err(super::upsert::NOT_WITH_CITUS));
+            return Ok(Err(RecopyCause::Citus));
         }
         let all = self.staging.bindings();
-        let Some(bindings) = all.get(&table) else { return Ok(Err("its name is unknown")) };
+        let Some(bindings) = all.get(&table) else { return Ok(Err(RecopyCause::NameUnknown)) };
         let key =
             Vec::from_iter(key.iter().map(|name| format!("t.{}", quote(bindings.column(name)))));
         if key.is_empty() {
-            return Ok(Err("it has no key"));
+            return Ok(Err(RecopyCause::TableWithoutKey));
         }
+
         for server in 0..session.count() {
             if !session.at(server).sql.query(OVERLAPS, &[&i64::from(table.0)]).await?.is_empty() {
-                return Ok(Err("one server's row has replaced another's"));
+                return Ok(Err(RecopyCause::Overlap));
             }
         }
+
         let sql = &mut session.first().sql;
         let name = jobs::stored_in(sql, &bindings.name).await?;
         let Some(found) = read_table(sql, &name).await? else {
-            return Ok(Err("the table is missing"));
+            return Ok(Err(RecopyCause::TableMissing));
         };
         let relation = relation_expr(&name, found.partitioned);
         let encoded = encoded_key(key.iter().cloned());
@@ -167,7 +174,7 @@ impl KeyCopies {
         if session.has_shared_keys(table).await? {
             let info = self.tables.info(session, table, 0, policy).await?;
             if !info.keeps_versions() || key_of(&info, "t") != key {
-                return Ok(Err("the servers have different keys"));
+                return Ok(Err(RecopyCause::DifferentKeys));
             }
             let versions = format!(
                 include_str!("foreign_versions.sql"),
@@ -183,12 +190,24 @@ impl KeyCopies {
             }
         }
 
+        Self::delete_unlisted_rows(session, table, &relation, &encoded).await
+    }
+
+    /// Deletes the rows whose keys are not in `untorn.kept_keys`, and checks that each of those
+    /// keys has a row. `encoded` is the expression for the key of the row `t`.
+    async fn delete_unlisted_rows(
+        session: &mut Sessions,
+        table: TableId,
+        relation: &str,
+        encoded: &str,
+    ) -> Result<Result<(), RecopyCause>, ReplicaError> {
         let delete = format!(
             "DELETE FROM {relation} AS t
              WHERE NOT EXISTS (SELECT FROM untorn.kept_keys AS k WHERE k.key = {encoded})"
         );
         let count_found = format!(
-            "SELECT pg_catalog.count(*) FROM untorn.kept_keys AS k WHERE EXISTS (SELECT FROM {relation} AS t WHERE k.key = {encoded})"
+            "SELECT pg_catalog.count(*) FROM untorn.kept_keys AS k WHERE EXISTS (SELECT FROM \
+             {relation} AS t WHERE k.key = {encoded})"
         );
         let mut found = 0;
         for server in 0..session.count() {
@@ -196,12 +215,13 @@ impl KeyCopies {
             scan(sql, &delete).await?;
             found += count(sql, &count_found).await?;
         }
+
         let is_everywhere = session.first().shard_rule(table).await?.as_deref() == Some(EVERYWHERE);
         let copies = if is_everywhere { session.count() as i64 } else { 1 };
         let count_kept = "SELECT pg_catalog.count(*) FROM untorn.kept_keys";
         let expected = copies * count(&mut session.first().sql, count_kept).await?;
         if found < expected {
-            return Ok(Err("the table lacks a key that another server has"));
+            return Ok(Err(RecopyCause::KeyMissing));
         }
         Ok(Ok(()))
     }
@@ -231,6 +251,7 @@ impl KeyCopies {
                 scan(&mut session.first().sql, &insert).await?;
             }
         }
+
         let placeholder = placeholder::key(stream);
         let mut next = Some(transfer.request(None));
         while let Some(request) = next {
@@ -249,10 +270,12 @@ async fn count(sql: &mut Sql, query: &str) -> Result<i64, Failure> {
     scan(sql, &format!("DECLARE counted NO SCROLL CURSOR FOR {query}")).await?;
     let rows = sql.query("FETCH 1 FROM counted", &[]).await?;
     sql.text("CLOSE counted").await?;
-    Ok(rows.first().map(|row| row.try_get("count")).transpose()?.unwrap_or(0))
+    let Some(row) = rows.first() else { return Ok(0) };
+    Ok(row.try_get("count")?)
 }
 
-/// Every server gets all keys, because a key may not tell where its row is.
+/// Adds a stream's keys to `untorn.kept_keys`. Every server gets all keys, because a key may not
+/// tell where its row is.
 async fn add_keys(session: &mut Sessions, stream: i64, keys: Vec<&[u8]>) -> Result<(), Failure> {
     for server in 0..session.count() {
         session.at(server).sql.query(ADD, &[&stream, &keys]).await?;

@@ -1,5 +1,6 @@
 //! Writes those rows of a copy whose keys other source servers have too. They become versions of
-//! these keys ([`crate::statements::shared_keys`]), and the other rows are written in bulk as usual.
+//! these keys ([`crate::statements::shared_keys`]), and the other rows are written in bulk as
+//! usual.
 
 use super::differences::COPY;
 use super::direct::scan;
@@ -66,15 +67,18 @@ impl ReplicaSession {
         scan(&mut self.sql, &create).await
     }
 
+    /// Writes the rows that were set aside as versions of their keys, and drops their table.
     pub(super) async fn write_set_aside(
         &mut self,
         info: &Arc<TableInfo>,
     ) -> Result<(), ReplicaError> {
         self.write_queried(info, Action::Put, &format!("SELECT * FROM {SET_ASIDE}")).await?;
-        Ok(self.sql.text(&format!("DROP TABLE {SET_ASIDE}")).await.map(drop)?)
+        self.sql.text(&format!("DROP TABLE {SET_ASIDE}")).await?;
+        Ok(())
     }
 
-    /// Applies the writes that a query returns as `stream`, `is_inserted` and the `texts` of all columns.
+    /// Applies the writes that a query returns as `stream`, `is_inserted` and the `texts` of all
+    /// columns.
     pub(super) async fn write_queried(
         &mut self,
         info: &Arc<TableInfo>,
@@ -86,7 +90,8 @@ impl ReplicaSession {
             let page =
                 self.sql.query(&format!("FETCH {SHARED_ROWS_AT_ONCE} FROM versions"), &[]).await?;
             if page.is_empty() {
-                return Ok(self.sql.text("CLOSE versions").await.map(drop)?);
+                self.sql.text("CLOSE versions").await?;
+                return Ok(());
             }
             let texts: Vec<Vec<Value>> = page.iter().map(|row| row.get("texts")).collect();
             let rows = page.iter().zip(&texts).map(|(row, texts)| {

@@ -2,12 +2,12 @@
 //! recopy.
 //!
 //! Readers access the server directly and see every committed row. A copy is therefore built in the
-//! staging store ([`untorn_store::staging::StagedCopies::apply_to_copies`]), from the copied rows and, on
-//! top of them, whatever their stream writes to the table in the meantime. It becomes visible at a
-//! position in the transaction log ([`untorn_core::coordinator::TableSwitch::Visible`]). A group of
-//! decisions ends there, and its transaction also swaps in the complete part: the old rows are
-//! deleted and the copy's current rows are inserted. So a reader never sees a partial copy, or a
-//! transaction that is torn by one.
+//! staging store ([`untorn_store::staging::StagedCopies::apply_to_copies`]), from the copied rows
+//! and, on top of them, whatever their stream writes to the table in the meantime. It becomes
+//! visible at a position in the transaction log
+//! ([`untorn_core::coordinator::TableSwitch::Visible`]). A group of decisions ends there, and its
+//! transaction also swaps in the complete part: the old rows are deleted and the copy's current
+//! rows are inserted. So a reader never sees a partial copy, or a transaction that is torn by one.
 //!
 //! From the position at which a stream's part of a table is hidden
 //! ([`untorn_core::coordinator::TableSwitch::Hidden`]), the stream's writes to it are not applied
@@ -15,12 +15,12 @@
 //! copy replaces them, because they cannot be hidden from readers.
 //!
 //! Unless rows record their source server, `untorn.writers` only records which streams wrote to a
-//! table. Its visible rows are then replaced all at once: the
-//! transaction leader makes the copies of all its parts visible at one position, unless one has
-//! kept its keys ([`super::upsert`]). The others' copies may have only keys ([`super::kept_keys`]). The rows of a part
-//! that becomes visible for the first time are added. If the schema follows, a row whose key
-//! already exists becomes another version of it ([`super::shared_keys`]). Otherwise it is refused,
-//! unless both parts replace the table: then the later row wins and the overlap is recorded.
+//! table. Its visible rows are then replaced all at once: the transaction leader makes the copies
+//! of all its parts visible at one position, unless one has kept its keys ([`super::upsert`]). The
+//! others' copies may have only keys ([`super::kept_keys`]). The rows of a part that becomes
+//! visible for the first time are added. If the schema follows, a row whose key already exists
+//! becomes another version of it ([`super::shared_keys`]). Otherwise it is refused, unless both
+//! parts replace the table: then the later row wins and the overlap is recorded.
 
 use super::CopyWriter;
 use super::direct::LoadedCopy;
@@ -116,39 +116,32 @@ impl CopyInstaller {
         if parts.is_empty() {
             return Ok(());
         }
+
         for replica in session.iter_mut() {
             // These tables may have been dropped and created again since their OIDs were recorded.
             for part in &parts {
                 replica.relations.remove(&part.table);
             }
         }
+
         // A user may have changed a column's type and requested the recopy for that reason.
         self.tables.clear_cache();
         let mut hidden = TableParts::clone(&self.incomplete.hidden());
         hidden.extend(parts.iter().map(|part| (part.table, part.stream)));
-        let stored_schemas =
-            if parts.len() > 1 { self.staging.known_schemas().await? } else { Vec::new() };
-        let schemas: BTreeMap<_, _> =
-            stored_schemas.iter().map(|schema| (schema.table, schema)).collect();
-        if let Some(known) = parts
-            .iter()
-            .map(|part| Some((*schemas.get(&part.table)?, *part)))
-            .collect::<Option<Vec<_>>>()
-            && !known.is_empty()
-        {
-            parts = in_load_order(session, known.into_iter()).await?;
-        }
+        let parts = self.sort_for_loading(session, parts).await?;
         if self.sources.current().has_common_clock {
             return Box::pin(self.swap_in_tables(session, &parts)).await;
         }
+
         // Tables whose rows are all written by this transaction, so that a user could not delete a
         // conflicting one.
         let mut replaced = BTreeSet::new();
         let mut done = BTreeSet::new();
         let mut streams: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        parts
-            .iter()
-            .for_each(|part| streams.entry(part.table).or_default().push(Some(part.stream)));
+        for part in &parts {
+            streams.entry(part.table).or_default().push(Some(part.stream));
+        }
+
         Box::pin(self.copy_migrations.migrate_for_copies(session, Copies::Parts(&streams))).await?;
         for part in parts {
             let may_overlap = replaced.contains(&part.table)
@@ -161,8 +154,12 @@ impl CopyInstaller {
                     .await?
                 {
                     Swapped::Added => {}
-                    Swapped::Replaced => _ = replaced.insert(part.table),
-                    Swapped::AllParts => _ = done.insert(part.table),
+                    Swapped::Replaced => {
+                        replaced.insert(part.table);
+                    }
+                    Swapped::AllParts => {
+                        done.insert(part.table);
+                    }
                 }
             }
             hidden.remove(&(part.table, part.stream));
@@ -170,7 +167,28 @@ impl CopyInstaller {
         Ok(LoadedCopy::close_all(session).await?)
     }
 
-    /// With a common clock, all parts of a table are copied together, and one stream may overwrite another's rows.
+    /// Sorts parts with [`in_load_order`]. They keep their order if a table's schema is unknown.
+    async fn sort_for_loading(
+        &self,
+        session: &mut Sessions,
+        parts: Vec<PartSwitch>,
+    ) -> Result<Vec<PartSwitch>, ReplicaError> {
+        if parts.len() <= 1 {
+            return Ok(parts);
+        }
+        let stored_schemas = self.staging.known_schemas().await?;
+        let schemas: BTreeMap<_, _> =
+            stored_schemas.iter().map(|schema| (schema.table, schema)).collect();
+        let mut with_schemas = Vec::new();
+        for &part in &parts {
+            let Some(&schema) = schemas.get(&part.table) else { return Ok(parts) };
+            with_schemas.push((schema, part));
+        }
+        in_load_order(session, with_schemas.into_iter()).await
+    }
+
+    /// Swaps in whole tables. With a common clock, all parts of a table are copied together, and
+    /// one stream may overwrite another's rows.
     async fn swap_in_tables(
         &self,
         session: &mut Sessions,
@@ -187,11 +205,11 @@ impl CopyInstaller {
             let info = self.tables.info(session, table, version, policy).await?;
             let transfer =
                 Transfer { table, position, policy, put_mode: PutMode::Merge, may_overlap: false };
-            if !self
+            let is_written = self
                 .copy_writer
                 .replace_rows(session, &info, &transfer, &[None], &Scope::All)
-                .await?
-            {
+                .await?;
+            if !is_written {
                 self.copy_writer.transfer_staged(session, &transfer, None, None).await?;
             }
         }
@@ -205,18 +223,24 @@ impl CopyInstaller {
         let mut versions = self.staging.known_schemas().await?;
         versions.retain(|schema| schema.table == table);
         let Some(newest) = versions.pop() else { return Ok(None) };
-        versions.retain(|schema| self.follower.is_some() && StreamKey::differs(schema, &newest));
-        let switches = if versions.is_empty() { Vec::new() } else { self.staging.switches() };
-        let base = switches.into_iter().find_map(|(of, by, switch)| {
-            switch.base.filter(|_| (of, by, switch.position) == (table, stream, position))
-        });
+        versions.retain(|schema| StreamKey::differs(schema, &newest));
+        if self.follower.is_none() || versions.is_empty() {
+            return Ok(Some(0));
+        }
+        let base = self
+            .staging
+            .switches()
+            .into_iter()
+            .filter(|(of, by, switch)| *of == table && *by == stream && switch.position == position)
+            .find_map(|(.., switch)| switch.base);
         let Some(base) = base else { return Ok(Some(0)) };
         let copied = self.staging.schema_of_copy(CopyId { table, stream, base }).await?;
-        Ok(copied.filter(|copied| versions.iter().any(|old| old.version == *copied)).or(Some(0)))
+        let has_older_key = versions.iter().any(|old| Some(old.version) == copied);
+        Ok(if has_older_key { copied } else { Some(0) })
     }
 
-    /// Swaps in one part, or those of all these `streams` at once. Without a `put_mode`, a row whose key
-    /// exists is refused.
+    /// Swaps in one part, or those of all these `streams` at once. Without a `put_mode`, a row
+    /// whose key exists is refused.
     async fn swap_in_part(
         &self,
         session: &mut Sessions,
@@ -231,6 +255,7 @@ impl CopyInstaller {
             let writers = session.at(server).all_writers_of(table).await?;
             has_other_rows |= writers.iter().any(|other| !hidden.contains(&(table, *other)));
         }
+
         let swapped = if has_other_rows { Swapped::Added } else { Swapped::Replaced };
         // If no other stream has rows in the table, this copy supplies all of them.
         let incoming = if has_other_rows { Incoming::AddedPart } else { Incoming::FullCopy };
@@ -247,6 +272,7 @@ impl CopyInstaller {
             Box::pin(self.upserts.upsert_part(session, &transfer, stream)).await?;
             return Ok(swapped);
         }
+
         if !self.tables.cache().keys().any(|(known, _)| *known == table) {
             let Some(version) = self.version_for(part).await? else { return Ok(swapped) };
             self.tables.look_up(session, &[(table, version)], policy).await?;
@@ -262,10 +288,12 @@ impl CopyInstaller {
                 replica.ensure_empty(info).await?;
             }
         }
+
         let scope = replaced_scope(info, streams, has_other_rows);
         let is_written = has_old_rows
             && self.copy_writer.replace_rows(session, info, &transfer, streams, &scope).await?;
-        // Another server's part must not delete these rows again, so the parts are written together.
+        // Another server's part must not delete these rows again, so the parts are written
+        // together.
         let (streams, swapped) = match &info.sources {
             _ if is_written => (&[][..], Swapped::AllParts),
             Some(_) => (streams, Swapped::AllParts),
@@ -275,17 +303,19 @@ impl CopyInstaller {
             for &server in info.sharding.servers() {
                 session.at(server).note_writers(info, &BTreeSet::from([stream])).await?;
             }
-            // Everything that the same log entry decided, before or after the switch, becomes visible
-            // with the copy.
+            // Everything that the same log entry decided, before or after the switch, becomes
+            // visible with the copy.
             Box::pin(self.copy_writer.transfer_rows(session, transfer, Some(stream))).await?;
         }
+
         for &server in info.sharding.servers() {
             session.at(server).restore_all(info).await?;
         }
         Ok(swapped)
     }
 
-    /// Whether a row that has a key of this part can only be another server's, so that both are kept.
+    /// Whether a row that has a key of this part can only be another server's, so that both are
+    /// kept.
     async fn may_share_keys(
         &self,
         session: &mut Sessions,
@@ -297,8 +327,8 @@ impl CopyInstaller {
         Ok(self.follower.is_some() && writers.iter().all(is_other))
     }
 
-    /// Deletes the versions in the tables whose last parts these switches hide. Only copies that replace
-    /// all rows can follow.
+    /// Deletes the versions in the tables whose last parts these switches hide. Only copies that
+    /// replace all rows can follow.
     async fn forget_departed_keys(
         &self,
         session: &mut ReplicaSession,
@@ -340,5 +370,9 @@ fn replaced_scope(
 ) -> Scope {
     let Some(sources) = &info.sources else { return Scope::All };
     let names = streams.iter().flatten().filter_map(|stream| sources.names.get(stream)).cloned();
-    Scope::Servers(names.chain((!has_other_rows).then(String::new)).collect())
+    if has_other_rows {
+        return Scope::Servers(names.collect());
+    }
+    // The copies supply all rows, so they also replace those that name no server.
+    Scope::Servers(names.chain([String::new()]).collect())
 }

@@ -37,6 +37,7 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
+    /// Returns the request for the page of rows that follows a key.
     pub(super) fn request(&self, after: Option<Key>) -> ReadRequest {
         let at = ReadPoint { position: self.position, time: HybridTime::MAX };
         ReadRequest {
@@ -93,6 +94,8 @@ impl CopyWriter {
         }
     }
 
+    /// Writes a page of rows to the servers on which they belong. If `must_be_empty` is set, the
+    /// first write checks that the table is empty, and clears the flag.
     pub(super) async fn transfer_page(
         &self,
         session: &mut Sessions,
@@ -122,6 +125,8 @@ impl CopyWriter {
                 replica.note_writers(&info, &BTreeSet::from([stream])).await?;
                 replica.filled.insert(table);
                 replica.set_source(&info, stream).await?;
+                // A row that goes elsewhere may have a key that another source has put on this
+                // server.
                 let mut own = Vec::new();
                 let mut elsewhere = Vec::new();
                 for ((versioned, row), shards) in version_rows().zip(&shards) {
@@ -144,9 +149,11 @@ impl CopyWriter {
                     replica.copy_rows(&info, &info.quoted, shard_rows.map(|(_, row)| row)).await
                 };
                 if let Err(StatementError { failure, .. }) = copied {
-                    let rows =
-                        version_rows().map(|(_, row)| row).filter(|_| is_missing_label(&failure));
-                    let values = custom_type_values(&info, rows);
+                    let values = if is_missing_label(&failure) {
+                        custom_type_values(&info, version_rows().map(|(_, row)| row))
+                    } else {
+                        TypedValues::from_iter([])
+                    };
                     return Err(ReplicaError::Copy(Box::new(RefusedCopy {
                         info,
                         failure,
@@ -163,15 +170,15 @@ impl ReplicaSession {
     /// Refuses a copy into a table that contains rows which untorn did not write. Rows that it
     /// replicated under a former table name are deleted, and so are those of an extension's script.
     pub(crate) async fn ensure_empty(&mut self, info: &TableInfo) -> Result<(), ReplicaError> {
-        let any = format!(
-            "SELECT xmin::text = pg_current_xact_id()::xid::text FROM {} LIMIT 1",
+        let query = format!(
+            "SELECT xmin::text = pg_current_xact_id()::xid::text AS is_new FROM {} LIMIT 1",
             info.relation_expr
         );
-        let any = self.sql.query(&any, &[]).await?;
-        let Some(any) = any.first() else { return Ok(()) };
+        let rows = self.sql.query(&query, &[]).await?;
+        let Some(row) = rows.first() else { return Ok(()) };
         let is_seeded =
             has_only_extension_rows(&mut self.sql, &info.quoted, &info.relation_expr).await?;
-        if any.get(0) && !is_seeded {
+        if row.get("is_new") && !is_seeded {
             return Err(self.trigger_rows_error(info).await?);
         }
         if is_seeded || self.was_renamed(info).await? {
@@ -185,21 +192,24 @@ impl ReplicaSession {
     /// Returns the error for rows that this same transaction created: a trigger or rule on the
     /// server must have written them.
     async fn trigger_rows_error(&mut self, info: &TableInfo) -> Result<ReplicaError, ReplicaError> {
-        let fix = "SELECT pg_catalog.format('ALTER TABLE %s ENABLE TRIGGER %I;', tgrelid::regclass, tgname)
-                    FROM pg_catalog.pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal ORDER BY 1";
-        let fix: Vec<String> =
-            self.sql.query(fix, &[]).await?.iter().map(|row| row.get(0)).collect();
+        let query = "
+            SELECT pg_catalog.format('ALTER TABLE %s ENABLE TRIGGER %I;', tgrelid::regclass, tgname)
+                   AS statement
+            FROM pg_catalog.pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal
+            ORDER BY 1";
+        let rows = self.sql.query(query, &[]).await?;
+        let fix: Vec<String> = rows.iter().map(|row| row.get("statement")).collect();
         let message = format!(
             "a trigger or rule on this server writes to table {} when another table is loaded, \
              but the source also sends that table's rows",
             info.quoted
         );
-        let problem = (self
+        let problem = self
             .label()
             .problem(Kind::TableDefinition, message)
-            .with_table(&info.schema.name))
-        .with_remedy("stop it from firing on replicated changes; it is one of these triggers")
-        .with_sql(fix.join("\n"));
+            .with_table(&info.schema.name)
+            .with_remedy("stop it from firing on replicated changes; it is one of these triggers")
+            .with_sql(fix.join("\n"));
         Ok(TabletError::Refused(problem).into())
     }
 
@@ -221,6 +231,7 @@ impl ReplicaSession {
             self.copy_rows(info, &info.quoted, rows).await?;
             return self.compare_displaced(info, Some(&keys)).await;
         }
+
         let (shared, new): (Vec<_>, Vec<_>) =
             rows.zip(self.existing_inserts(&keys).await?).partition(|(_, exists)| *exists);
         if !shared.is_empty() {
@@ -255,6 +266,7 @@ impl ReplicaSession {
             }
             line(&row.cells, info.fills_after(row.cells.len()), &mut text);
         }
+
         let mut copy = self.sql.copy_in(&statement).await.map_err(refused)?;
         self.sql.send_copy_data(&mut copy, Bytes::from(text)).await.map_err(refused)?;
         self.sql.finish_copy(&mut copy).await.map_err(refused)?;

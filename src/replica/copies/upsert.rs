@@ -1,12 +1,13 @@
 //! Replaces one server's rows with its copy, in a table whose rows do not record their server.
 //!
-//! The transaction leader asks for this ([`Step::Upsert`]) if the server's migration has kept its keys.
-//! The server's old rows are then those that have a key of the copy, and those that it has updated or
-//! deleted since the replica's position. Its changes since then are not applied, because they may have
-//! other columns and the copy contains them. One transaction therefore does the following:
+//! The transaction leader asks for this ([`Step::Upsert`]) if the server's migration has kept its
+//! keys. The server's old rows are then those that have a key of the copy, and those that it has
+//! updated or deleted since the replica's position. Its changes since then are not applied, because
+//! they may have other columns and the copy contains them. One transaction therefore does the
+//! following:
 //!
-//! 1. It deletes the rows that those changes have replaced. That comes first, because another server
-//!    may have taken over their keys or unique values.
+//! 1. It deletes the rows that those changes have replaced. That comes first, because another
+//!    server may have taken over their keys or unique values.
 //! 2. It applies the other servers' changes as usual.
 //! 3. It checks that the table has exactly those of the copy's keys that the server has not written
 //!    meanwhile, and writes the rows that differ.
@@ -14,10 +15,15 @@
 //! Of a key that other servers have too, these steps delete and write only this server's version.
 //!
 //! If the check fails, the replica stays where it is until all servers' copies have arrived.
+//!
+//! For example, the replica has a server's keys 1 and 2, and the server deletes 2 and inserts 3
+//! before its copy. Step 1 deletes row 2. Step 3 expects to find key 1 but not key 3, rewrites row
+//! 1 if it differs, and inserts row 3.
 
 use super::CopyWriter;
 use super::differences::{COPY, column_list};
 use super::direct::scan;
+use super::recopy_cause::RecopyCause;
 use super::shared_keys::{Selection, texts};
 use super::transfer::Transfer;
 use crate::error::{ReplicaError, is_refusal};
@@ -49,14 +55,13 @@ use untorn_pg_client::{Failure, Sql, quote};
 use untorn_store::format::StoredOp;
 use untorn_store::staging::{Cursor, StagedWrites, Staging};
 
-/// The keys that the skipped changes have written, in the encoding of `untorn_core::record::Key`, each
-/// with its first change in every run. It exists only within the transaction.
+/// The keys that the skipped changes have written, in the encoding of `untorn_core::record::Key`,
+/// each with its first change in every run. It exists only within the transaction.
 const WRITTEN: &str = "untorn.written_keys";
-const STORED_COLUMNS: &str = "SELECT attname::text FROM pg_catalog.pg_attribute
-    WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
 
-/// Citus would pull the whole table to its coordinator, and does not support some of these statements.
-pub(super) const NOT_WITH_CITUS: &str = "Citus cannot compare it with a copy";
+/// The columns of table $1 that are not generated.
+const STORED_COLUMNS: &str = "SELECT attname::text AS name FROM pg_catalog.pg_attribute
+    WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
 
 type Part = (TableId, SourceTabletId);
 
@@ -78,7 +83,7 @@ impl Upserts {
         self.last_copies.get(&(part.table, part.stream)).is_some_and(|last| part.position < *last)
     }
 
-    /// Must precede the commit.
+    /// Drops the table of written keys. Must precede the commit.
     pub(crate) async fn finish(self, session: &mut Sessions) -> Result<(), Failure> {
         if self.has_written_keys {
             session.run_on_all(&format!("DROP TABLE {WRITTEN}")).await?;
@@ -87,13 +92,15 @@ impl Upserts {
     }
 }
 
-/// Returns the expression for a row's key in [`WRITTEN`]. `concat` prints a value as the stream does.
+/// Returns the expression for a row's key in [`WRITTEN`]. `concat` prints a value as the stream
+/// does.
 pub(super) fn encoded_key(columns: impl Iterator<Item = String>) -> String {
     let encode =
         |column| format!("pg_catalog.textsend(pg_catalog.concat({column})) || '\\x0001'::bytea");
     columns.map(encode).collect::<Vec<_>>().join(" || ")
 }
 
+/// Returns a FROM item with a WHERE clause that selects one part's written keys.
 fn of_part((table, stream): Part) -> String {
     format!("{WRITTEN} WHERE table_id = {} AND stream = {}", table.0, stream.0)
 }
@@ -141,8 +148,8 @@ impl UpsertWriter {
         }
     }
 
-    /// Deletes the rows that the skipped changes have replaced, in the transaction that advances the
-    /// server from one position to another.
+    /// Deletes the rows that the skipped changes have replaced, in the transaction that advances
+    /// the server from one position to another.
     pub(crate) async fn begin_upserts(
         &self,
         session: &mut Sessions,
@@ -156,11 +163,13 @@ impl UpsertWriter {
                 }
             }
         }
+
         let mut upserts = Upserts::default();
         if keys.is_empty() || session.first().sql.has_citus() {
             return Ok(upserts);
         }
         let tables: BTreeSet<TableId> = keys.keys().map(|(table, _)| *table).collect();
+
         // This transaction may change a column's type.
         let names: Vec<String> =
             tables.iter().map(|table| bound_name(&*self.staging, *table)).collect();
@@ -171,6 +180,7 @@ impl UpsertWriter {
                 upserts.last_copies.insert((table, stream), switch.position);
             }
         }
+
         let replaced = self.history.replaced_tables((from, to));
         let mut copies = BTreeMap::new();
         for (&(table, stream), &position) in &upserts.last_copies {
@@ -179,8 +189,10 @@ impl UpsertWriter {
                 copies.insert((table, stream), position);
             }
         }
+
         let create = format!(
-            "CREATE UNLOGGED TABLE {WRITTEN} (table_id int8, stream int8, run int8, key bytea, is_insert boolean)"
+            "CREATE UNLOGGED TABLE {WRITTEN} (table_id int8, stream int8, run int8, key bytea, \
+             is_insert boolean)"
         );
         session.run_on_all(&create).await?;
         upserts.has_written_keys = true;
@@ -206,7 +218,8 @@ impl UpsertWriter {
         let to = copies.values().copied().max().unwrap_or(from);
         let copies = Arc::new(copies);
         let insert = format!(
-            "INSERT INTO {WRITTEN} SELECT $1, $2, $3, pg_catalog.unnest($4::bytea[]), pg_catalog.unnest($5::boolean[])"
+            "INSERT INTO {WRITTEN} SELECT $1, $2, $3, pg_catalog.unnest($4::bytea[]), \
+             pg_catalog.unnest($5::boolean[])"
         );
         let mut written = BTreeSet::new();
         let mut run = 0_i64;
@@ -235,14 +248,16 @@ impl UpsertWriter {
                     }
                     written.insert((table, stream));
                 }
-                (at, run) = (next, run + 1);
+                at = next;
+                run += 1;
             }
         }
         Ok(written)
     }
 
-    /// A key that the server inserts first may belong to another server until then. Keys are compared
-    /// as text, because the newer ones may not fit the column's type yet.
+    /// Deletes the rows that a part's skipped changes have updated or deleted. A key whose first
+    /// change is an insert is left alone, because it may belong to another server until then. Keys
+    /// are compared as text, because the newer ones may not fit the column's type yet.
     async fn delete_written_rows(
         &self,
         sessions: &mut Sessions,
@@ -269,12 +284,15 @@ impl UpsertWriter {
         if !session.has_shared_keys(table).await? {
             return Ok(scan(&mut session.sql, &delete).await?);
         }
+
+        // A row whose key another server has too must stay, and loses only this server's version.
         let is_shared = is_shared(table, &key);
         scan(&mut session.sql, &format!("{delete} AND NOT {is_shared}")).await?;
         let policy = LookupPolicy::for_changes(self.options.missing);
         let info = self.tables.info(sessions, table, 0, policy).await?;
         let remaining = format!(
-            "SELECT {}::int8 AS stream, false AS is_inserted, {} AS texts FROM {relation} AS t, {written}",
+            "SELECT {}::int8 AS stream, false AS is_inserted, {} AS texts FROM {relation} AS t, \
+             {written}",
             stream.0,
             texts(info.columns.iter().map(|column| format!("t.{}", column.name)))
         );
@@ -292,40 +310,41 @@ impl UpsertWriter {
         match self.write_by_key(session, transfer, stream).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(cause)) => {
-                self.unaltered.copy_instead(
-                    (table, position),
-                    &bound_name(&*self.staging, table),
-                    cause,
-                );
-                Err(refusal(&*self.staging, session.current_session(), table, cause))
+                let cause = cause.to_string();
+                let name = bound_name(&*self.staging, table);
+                self.unaltered.copy_instead((table, position), &name, &cause);
+                Err(refusal(&*self.staging, session.current_session(), table, &cause))
             }
             Err(error) => Err(blame_table(&*self.staging, session.current_session(), table, error)),
         }
     }
 
-    /// The inner error says why the copy cannot be written this way.
+    /// Loads a stream's copy, checks its keys, and writes the rows that differ. The inner error
+    /// says why the copy cannot be written this way.
     async fn write_by_key(
         &self,
         session: &mut Sessions,
         transfer: &Transfer,
         stream: SourceTabletId,
-    ) -> Result<Result<(), &'static str>, ReplicaError> {
+    ) -> Result<Result<(), RecopyCause>, ReplicaError> {
         if session.first().sql.has_citus() {
-            return Ok(Err(NOT_WITH_CITUS));
+            return Ok(Err(RecopyCause::Citus));
         }
         let Some(loaded) = self.copy_writer.load_copy(session, transfer, &[Some(stream)]).await?
         else {
-            return Ok(Err("its columns changed while it was being copied"));
+            return Ok(Err(RecopyCause::ColumnsChanged));
         };
         session.first().compared_tables += 1;
         let Some(info) = loaded.info else { return Ok(Ok(())) };
         if info.key.is_empty() {
-            return Ok(Err("its copy has no key"));
+            return Ok(Err(RecopyCause::CopyWithoutKey));
         }
+
         for &server in info.sharding.servers() {
             let session = session.at(server);
             let stored = session.sql.query(STORED_COLUMNS, &[&info.quoted]).await?;
-            let mut lacking: Vec<String> = stored.iter().map(|row| quote(row.get(0))).collect();
+            let mut lacking: Vec<String> =
+                stored.iter().map(|row| quote(row.get("name"))).collect();
             lacking.retain(|name| info.columns.iter().all(|column| column.name != *name));
             let Statements { find_stray_key, shared, write } =
                 Statements::new(&info, stream, &lacking);
@@ -334,7 +353,7 @@ impl UpsertWriter {
             if shares_keys {
                 session.set_aside(&info, shared).await?;
                 if !info.keeps_versions() || has_rows(&mut session.sql, &find_stray_key).await? {
-                    return Ok(Err("the server's copy has other keys than its old rows"));
+                    return Ok(Err(RecopyCause::KeysChanged));
                 }
             }
             scan(&mut session.sql, &write).await?;
@@ -346,6 +365,7 @@ impl UpsertWriter {
     }
 }
 
+/// Returns a table's name according to its current bindings, or an empty string if it has none.
 pub(super) fn bound_name(staging: &dyn Staging, table: TableId) -> String {
     let bindings = staging.bindings();
     bindings.get(&table).map(|bindings| bindings.name.clone()).unwrap_or_default()
@@ -378,6 +398,7 @@ pub(super) fn refusal(
     TabletError::Refused(problem).into()
 }
 
+/// Whether a query that may scan its tables returns any row.
 pub(super) async fn has_rows(sql: &mut Sql, query: &str) -> Result<bool, Failure> {
     scan(sql, &format!("DECLARE stray NO SCROLL CURSOR FOR {query}")).await?;
     let first = sql.query("FETCH 1 FROM stray", &[]).await?;
@@ -389,14 +410,15 @@ pub(super) async fn has_rows(sql: &mut Sql, query: &str) -> Result<bool, Failure
 struct Statements {
     /// Finds a key that the table should have and lacks, or that belongs to another server.
     find_stray_key: String,
-    /// The rows whose keys another server has. This one has no version of a key that it has written.
+    /// The rows whose keys another server has. This one has no version of a key that it has
+    /// written.
     shared: Selection,
     write: String,
 }
 
 impl Statements {
-    /// `lacking` are the table's other columns. A row that has a value in one is written again, because
-    /// its server may have dropped that column.
+    /// Builds the statements for a stream's copy. `lacking` are the table's other columns. A row
+    /// that has a value in one is written again, because its server may have dropped that column.
     fn new(info: &TableInfo, stream: SourceTabletId, lacking: &[String]) -> Self {
         let key: Vec<(usize, String)> = info
             .key
@@ -408,7 +430,9 @@ impl Statements {
         let table = &info.relation_expr;
         let name = &info.quoted;
         let written = of_part((info.schema.table, stream));
-        let [names, old, new] = ["", "t.", "c."].map(|prefix| column_list(info, prefix));
+        let names = column_list(info, "");
+        let old = column_list(info, "t.");
+        let new = column_list(info, "c.");
         let has_value = |column| format!(" OR pg_catalog.num_nulls(t.{column}) = 0");
         let has_values: String = lacking.iter().map(has_value).collect();
         let is_shared = is_shared(info.schema.table, &key_of(info, "t"));
@@ -416,7 +440,8 @@ impl Statements {
         Self {
             shared: Selection {
                 rows: format!(
-                    "USING {table} AS t LEFT JOIN (SELECT DISTINCT key FROM {written}) AS w ON w.key = {stored}
+                    "USING {table} AS t
+                     LEFT JOIN (SELECT DISTINCT key FROM {written}) AS w ON w.key = {stored}
                      WHERE {same_key} AND (w.key IS NOT NULL OR {is_shared})"
                 ),
                 stream: stream.0.to_string(),

@@ -1,4 +1,9 @@
 //! The statements that read a copy table, in the transaction that makes it visible.
+//!
+//! A copy table has the columns `c0`, `c1` and so on, with the rows of the source's snapshot. The
+//! stream may have changed some since. If it has updated key 2 and deleted key 3 of the keys 1 to
+//! 3, for example, 2 and 3 go to `untorn.changed_keys`. Only row 1 is then inserted from here, and
+//! the new row 2 comes from the staging store.
 
 use super::{keyless, table_name};
 use crate::error::ReplicaError;
@@ -15,19 +20,26 @@ use untorn_core::record::{Cell, Key, LogPosition, Row};
 use untorn_pg_client::{Failure, Sql, literal};
 use untorn_store::staging::{CopyId, Staging, placeholder};
 
-/// The keys whose copied rows are outdated, and those rows' locations once they are needed. One table serves the whole transaction, to save locks.
+/// The keys whose copied rows are outdated, and those rows' locations once they are needed. One
+/// table serves the whole transaction, to save locks.
 const CHANGED_KEYS: &str = "
     CREATE UNLOGGED TABLE IF NOT EXISTS untorn.changed_keys (key bytea, at tid);
     DROP INDEX IF EXISTS untorn.changed_keys_key;
     TRUNCATE untorn.changed_keys";
+
 /// The rows that are read back.
 const LISTED_ROWS: &str = "
-    CREATE UNLOGGED TABLE IF NOT EXISTS untorn.listed_rows (number int8 PRIMARY KEY, at text, size int8);
+    CREATE UNLOGGED TABLE IF NOT EXISTS untorn.listed_rows
+        (number int8 PRIMARY KEY, at text, size int8);
     TRUNCATE untorn.listed_rows";
 
+/// The types of the columns of the copy table $1, which may be the view of a replacement.
 const TYPES: &str = "
-    SELECT 'pg_catalog.' || pg_catalog.quote_ident(typname) FROM pg_catalog.pg_attribute
-    JOIN pg_catalog.pg_type t ON t.oid = atttypid WHERE attrelid = $1::text::regclass AND attnum > 0 AND attname <> 'ctid' ORDER BY attnum";
+    SELECT 'pg_catalog.' || pg_catalog.quote_ident(typname) AS type_name
+    FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_type t ON t.oid = atttypid
+    WHERE attrelid = $1::text::regclass AND attnum > 0 AND attname <> 'ctid'
+    ORDER BY attnum";
+
 /// The rows that one statement looks up.
 pub(super) const LOOKUP_ROWS: usize = 4096;
 
@@ -42,6 +54,7 @@ pub(crate) enum Rows {
     Existing,
 }
 
+/// A direct copy's table on one server.
 pub(crate) struct CopyTable {
     pub(crate) id: CopyId,
     pub(crate) info: Arc<TableInfo>,
@@ -49,41 +62,67 @@ pub(crate) struct CopyTable {
     types: Vec<String>,
     pub(crate) has_changed_keys: bool,
     are_keys_located: bool,
-    /// The locations and sizes that have been fetched, and the number of the last, once the rows are listed.
-    unread: Option<(VecDeque<(String, usize)>, usize)>,
+    /// The progress of reading the rows back, once they are listed.
+    reading: Option<Reading>,
+}
+
+/// Where a row is in its copy table.
+pub(super) struct Location {
+    pub(super) ctid: String,
+    /// The size of the row's values in bytes.
+    pub(super) size: usize,
+}
+
+/// A position in `untorn.listed_rows`.
+#[derive(Default)]
+struct Reading {
+    /// The fetched locations whose rows have not been returned yet.
+    unread: VecDeque<Location>,
+    /// How many locations have been fetched.
+    fetched: usize,
 }
 
 /// Runs a statement that reads whole tables, which have no statistics.
 pub(crate) async fn scan(sql: &mut Sql, statement: &str) -> Result<(), Failure> {
-    let plans = |scans, others| {
-        format!(
-            "SET LOCAL enable_seqscan = {scans}; SET LOCAL enable_nestloop = {others}; SET LOCAL enable_mergejoin = {others}"
-        )
-    };
-    sql.text(&format!("{}; {statement}; {}", plans("on", "off"), plans("off", "DEFAULT")))
-        .await
-        .map(drop)
+    let prefer_scans = "SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off; \
+        SET LOCAL enable_mergejoin = off";
+    let restore = "SET LOCAL enable_seqscan = off; SET LOCAL enable_nestloop = DEFAULT; \
+        SET LOCAL enable_mergejoin = DEFAULT";
+    sql.text(&format!("{prefer_scans}; {statement}; {restore}")).await?;
+    Ok(())
 }
 
 /// Returns how many of these sizes make a page.
 pub(super) fn page_len(sizes: impl Iterator<Item = usize>) -> usize {
-    let before = sizes.scan(0, |total, size| Some(std::mem::replace(total, *total + size)));
-    before.take_while(|total| *total < PAGE_BYTES).count()
+    let mut count = 0;
+    let mut total = 0;
+    for size in sizes {
+        if total >= PAGE_BYTES {
+            break;
+        }
+        total += size;
+        count += 1;
+    }
+    count
 }
 
-fn location(row: &tokio_postgres::Row) -> (String, usize) {
-    (row.get(0), usize::try_from(row.get::<_, i64>(1)).unwrap_or_default())
+fn location(row: &tokio_postgres::Row) -> Location {
+    let size: i64 = row.get("size");
+    Location { ctid: row.get("at"), size: usize::try_from(size).unwrap_or_default() }
 }
 
 impl CopyTable {
+    /// Opens a copy table, and lists the keys that its stream has changed up to `position`.
     pub(super) async fn open(
         sql: &mut Sql,
         staging: &dyn Staging,
-        (id, position): (CopyId, LogPosition),
+        id: CopyId,
+        position: LogPosition,
         info: Arc<TableInfo>,
     ) -> Result<Self, ReplicaError> {
         let name = table_name(id);
-        let types = sql.query(TYPES, &[&name]).await?.iter().map(|row| row.get(0)).collect();
+        let types =
+            sql.query(TYPES, &[&name]).await?.iter().map(|row| row.get("type_name")).collect();
         let mut keys = staging.changed_keys(id, position, None).await?;
         let mut has_changed_keys = false;
         while !keys.is_empty() {
@@ -92,19 +131,21 @@ impl CopyTable {
                 changed = changed.into_iter().filter_map(placeholder::removed_content).collect();
             }
             if !changed.is_empty() {
-                if !std::mem::replace(&mut has_changed_keys, true) {
+                if !has_changed_keys {
+                    has_changed_keys = true;
                     sql.text(CHANGED_KEYS).await?;
                 }
                 sql.query(ADD_CHANGED_KEYS, &[&changed]).await?;
             }
             keys = staging.changed_keys(id, position, keys.pop()).await?;
         }
-        Ok(Self { id, info, name, types, has_changed_keys, are_keys_located: false, unread: None })
+        Ok(Self { id, info, name, types, has_changed_keys, are_keys_located: false, reading: None })
     }
 
     /// Drops the working tables.
     pub(super) async fn close_all(sql: &mut Sql) -> Result<(), Failure> {
-        let exists = "SELECT coalesce(pg_catalog.to_regclass('untorn.changed_keys'), pg_catalog.to_regclass('untorn.listed_rows'))";
+        let exists = "SELECT coalesce(pg_catalog.to_regclass('untorn.changed_keys'),
+            pg_catalog.to_regclass('untorn.listed_rows'))";
         if sql.text(exists).await?.is_some() {
             sql.text("DROP TABLE IF EXISTS untorn.changed_keys, untorn.listed_rows").await?;
         }
@@ -117,7 +158,7 @@ impl CopyTable {
         Ok(rows.first().map_or(0, |row| row.get("count")))
     }
 
-    /// See [`keyless::locate_sql`].
+    /// Finds the removed rows of a table without a key. See [`keyless::locate_sql`].
     pub(super) async fn locate_removed(&self, sql: &mut Sql, stream: &str) -> Result<(), Failure> {
         let values = self.each_column(", ", |index| {
             format!("pg_catalog.textsend({}) AS v{index}", self.text(index))
@@ -126,12 +167,13 @@ impl CopyTable {
         scan(sql, &keyless::locate_sql(&self.name, &values, stream, columns)).await
     }
 
-    /// Makes it read the rows of a query with the same columns.
+    /// Reads the rows from a query with the same columns from now on, instead of from the table.
     pub(crate) fn read_from(&mut self, query: &str) {
         self.name = format!("({query})");
     }
 
-    /// A column as the stream would send it. A cast to text may differ from the type's output function.
+    /// A column as the stream would send it. A cast to text may differ from the type's output
+    /// function.
     fn text(&self, index: usize) -> String {
         format!("(CASE pg_catalog.num_nulls(c{index}) WHEN 0 THEN pg_catalog.concat(c{index}) END)")
     }
@@ -154,17 +196,19 @@ impl CopyTable {
         let sizes = self.each_column(" + ", |index| {
             format!("coalesce(pg_catalog.pg_column_size(c{index}), 1)")
         });
-        format!("t.ctid::text, 0::int8 + {sizes}")
+        format!("t.ctid::text AS at, 0::int8 + {sizes} AS size")
     }
 
+    /// Returns a FROM item with a WHERE clause that selects the rows whose keys have not changed.
     fn unchanged_rows(&self) -> String {
-        match self.has_changed_keys {
-            true => format!(
+        if self.has_changed_keys {
+            format!(
                 "{} t WHERE NOT EXISTS (SELECT FROM untorn.changed_keys WHERE key = {})",
                 self.name,
                 self.key()
-            ),
-            false => format!("{} t WHERE true", self.name),
+            )
+        } else {
+            format!("{} t WHERE true", self.name)
         }
     }
 
@@ -174,11 +218,13 @@ impl CopyTable {
         sql: &mut Sql,
         rows: &[VersionedRow],
     ) -> Result<(), Failure> {
-        if !std::mem::replace(&mut self.has_changed_keys, true) {
+        if !self.has_changed_keys {
+            self.has_changed_keys = true;
             sql.text(CHANGED_KEYS).await?;
         }
         let keys = Vec::from_iter(rows.iter().map(|row| &row.key.0[..]));
-        sql.query(ADD_CHANGED_KEYS, &[&keys]).await.map(drop)
+        sql.query(ADD_CHANGED_KEYS, &[&keys]).await?;
+        Ok(())
     }
 
     /// Returns the condition that the table has a row's key.
@@ -189,7 +235,8 @@ impl CopyTable {
         format!("({own}) IN (SELECT {stored} FROM {} AS stored)", info.relation_expr)
     }
 
-    /// A column as the table needs it. A value that the server would change silently causes an error.
+    /// A column as the table needs it. A value that the server would change silently causes an
+    /// error.
     fn value(&self, index: usize) -> String {
         let text = self.text(index);
         let wanted = &self.info.columns[index].type_name;
@@ -198,6 +245,8 @@ impl CopyTable {
         } else {
             format!("{text}::{wanted}")
         };
+
+        // Each CASE turns an offending value into one that the column's type rejects.
         match SilentLimit::of(&self.info, index) {
             Some(SilentLimit::Length(limit)) => format!(
                 "CASE WHEN pg_catalog.length({text}) > {limit} THEN {text} || '.' ELSE {text} END"
@@ -205,7 +254,8 @@ impl CopyTable {
             Some(SilentLimit::Digits(digits)) => {
                 let is_changed = digits.changes_sql(&value, &self.info.exact_types[index]);
                 format!(
-                    "CASE WHEN {is_changed} THEN ({text} || ' has other digits')::{wanted} ELSE {value} END"
+                    "CASE WHEN {is_changed} THEN ({text} || ' has other digits')::{wanted} ELSE \
+                     {value} END"
                 )
             }
             None => value,
@@ -245,7 +295,7 @@ impl CopyTable {
         sql: &mut Sql,
         wanted: Rows,
     ) -> Result<Option<Vec<VersionedRow>>, Failure> {
-        if self.unread.is_none() {
+        if self.reading.is_none() {
             let mut rows =
                 format!("SELECT {} FROM {}", self.location_and_size(), self.unchanged_rows());
             if matches!(wanted, Rows::Existing) {
@@ -253,23 +303,27 @@ impl CopyTable {
             }
             // COPY FREEZE does not run while a cursor is open.
             let list = format!(
-                "{LISTED_ROWS}; INSERT INTO untorn.listed_rows SELECT row_number() OVER (), * FROM ({rows}) AS r"
+                "{LISTED_ROWS}; INSERT INTO untorn.listed_rows SELECT row_number() OVER (), * \
+                 FROM ({rows}) AS r"
             );
             scan(sql, &list).await?;
         }
-        let (unread, fetched) = self.unread.get_or_insert_default();
+
+        let Reading { unread, fetched } = self.reading.get_or_insert_default();
         if unread.is_empty() {
             let next = format!(
-                "SELECT at, size FROM untorn.listed_rows WHERE number > {fetched} ORDER BY number LIMIT {LOOKUP_ROWS}"
+                "SELECT at, size FROM untorn.listed_rows WHERE number > {fetched} ORDER BY number \
+                 LIMIT {LOOKUP_ROWS}"
             );
             unread.extend(sql.query(&next, &[]).await?.iter().map(location));
             *fetched += unread.len();
         }
+
         if unread.is_empty() {
             return Ok(None);
         }
-        let count = page_len(unread.iter().map(|(_, size)| *size));
-        let locations = unread.drain(..count).map(|(at, _)| at).collect();
+        let count = page_len(unread.iter().map(|location| location.size));
+        let locations = unread.drain(..count).map(|location| location.ctid).collect();
         let CopyId { stream, base: time, .. } = self.id;
         let version = |(key, row)| VersionedRow {
             key,
@@ -281,6 +335,7 @@ impl CopyTable {
         Ok(Some(self.fetch(sql, locations).await?.into_iter().map(version).collect()))
     }
 
+    /// Returns the keys and rows at these locations.
     pub(super) async fn fetch(
         &self,
         sql: &mut Sql,
@@ -293,6 +348,8 @@ impl CopyTable {
             self.key(),
             self.name
         );
+
+        // The key comes first, followed by one cell for each of the table's columns.
         let decode = |row: tokio_postgres::Row| {
             let bytes = |index| row.get::<_, Option<&[u8]>>(index).map(Bytes::copy_from_slice);
             let cells =
@@ -305,18 +362,21 @@ impl CopyTable {
         Ok(sql.query(&query, &[&locations]).await?.into_iter().map(decode).collect())
     }
 
+    /// Returns the locations of the copied rows with these changed keys. The first call locates all
+    /// changed keys in one scan, because the copy table has no index.
     pub(super) async fn locate(
         &mut self,
         sql: &mut Sql,
         keys: Vec<&[u8]>,
-    ) -> Result<HashMap<Vec<u8>, (String, usize)>, Failure> {
+    ) -> Result<HashMap<Vec<u8>, Location>, Failure> {
         if keys.is_empty() {
             return Ok(HashMap::new());
         }
         let name = &self.name;
         let key = self.key();
         let columns = self.location_and_size();
-        if !std::mem::replace(&mut self.are_keys_located, true) {
+        if !self.are_keys_located {
+            self.are_keys_located = true;
             scan(
                 sql,
                 &format!(
@@ -326,14 +386,12 @@ impl CopyTable {
             )
             .await?;
         }
+
         let query = format!(
-            "SELECT {columns}, key FROM untorn.changed_keys JOIN {name} t ON t.ctid = at WHERE key = ANY ($1)"
+            "SELECT {columns}, key FROM untorn.changed_keys JOIN {name} t ON t.ctid = at WHERE \
+             key = ANY ($1)"
         );
-        Ok(sql
-            .query(&query, &[&keys])
-            .await?
-            .iter()
-            .map(|row| (row.get(2), location(row)))
-            .collect())
+        let rows = sql.query(&query, &[&keys]).await?;
+        Ok(rows.iter().map(|row| (row.get("key"), location(row))).collect())
     }
 }

@@ -1,6 +1,7 @@
 //! Finds the rows that were removed from a direct copy of a table without a key.
 //!
-//! The staging store knows only the hashes of their contents, so the server computes the same hash for each copied row.
+//! The staging store knows only the hashes of their contents, so the server computes the same hash
+//! for each copied row.
 
 use std::collections::BTreeMap;
 use untorn_core::record::Column;
@@ -8,20 +9,22 @@ use untorn_core::record::Column;
 /// What stands for the key of the row `t`.
 pub(crate) const LOCATION: &str = "pg_catalog.tidsend(t.ctid)";
 
-/// Returns a constant as it is hashed.
+/// Returns the SQL for a text as it is hashed: its length, and then its bytes.
 fn constant(text: &str) -> String {
     let bytes = (text.len() as u64).to_le_bytes().into_iter().chain(text.bytes());
     let hex = Vec::from_iter(bytes.map(|byte| format!("{byte:02x}"))).concat();
     format!("'\\x{hex}'::bytea")
 }
 
-/// Returns the expression for [`untorn_core::record::Key::of_content`]. The values are `v0`, `v1` and so on.
+/// Returns the expression for [`untorn_core::record::Key::of_content`]. The values are `v0`, `v1`
+/// and so on.
 fn content(stream: &str, columns: &[Column]) -> String {
     let sorted: BTreeMap<&str, usize> =
         columns.iter().map(|column| &*column.name).zip(0..).collect();
     let mut hashed = constant(stream);
     for (name, index) in sorted {
         let length = format!("pg_catalog.length(v{index})::int8");
+        // The length is hashed in little-endian order, but `int8send` is big-endian.
         let reversed = [0, 8, 16, 24]
             .map(|shift| format!("((({length} >> {shift}) & 255) << {})", 56 - shift));
         hashed += &format!(
@@ -35,15 +38,16 @@ fn content(stream: &str, columns: &[Column]) -> String {
     format!("'\\x0002'::bytea || pg_catalog.textsend({hex}) || '\\x0001'::bytea")
 }
 
-/// Returns the statement that replaces each content in `untorn.changed_keys` with the location of a row that has it.
-/// `values` selects the columns' texts from `table`.
+/// Returns the statement that replaces each content in `untorn.changed_keys` with the location of a
+/// row that has it. `values` selects the columns' texts from `table`.
 pub(super) fn locate_sql(table: &str, values: &str, stream: &str, columns: &[Column]) -> String {
     format!(
         "WITH taken AS (DELETE FROM untorn.changed_keys RETURNING key),
          removed AS (SELECT key, pg_catalog.count(*) AS count FROM taken GROUP BY key),
          candidates AS (
              SELECT location, count, row_number() OVER (PARTITION BY key) AS nth
-             FROM (SELECT {LOCATION} AS location, {values} FROM {table} t OFFSET 0) AS copied JOIN removed ON key = {})
+             FROM (SELECT {LOCATION} AS location, {values} FROM {table} t OFFSET 0) AS copied
+             JOIN removed ON key = {})
          INSERT INTO untorn.changed_keys SELECT location FROM candidates WHERE nth <= count",
         content(stream, columns)
     )

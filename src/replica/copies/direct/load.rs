@@ -33,7 +33,8 @@ use untorn_pg_client::{Failure, quote};
 use untorn_store::staging::{CopyId, Staging, placeholder};
 
 /// Whether this owner may create copy tables, and the format of the progress row.
-const OWNERSHIP: &str = "SELECT log_id = $1 AND epoch = $2, format FROM untorn.progress";
+const OWNERSHIP: &str =
+    "SELECT log_id = $1 AND epoch = $2 AS is_owned, format FROM untorn.progress";
 
 /// How often to look for copy tables that are no longer needed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,7 +43,8 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct Loader {
     /// In the order of the replica's servers.
     pools: Vec<Pool>,
-    /// The tables whose rows the server has rejected. Staging them leads to a better error, or none.
+    /// The tables whose rows the server has rejected. Staging them leads to a better error, or
+    /// none.
     rejected: Mutex<BTreeSet<String>>,
     may_have_tables: AtomicBool,
     loads: Loads,
@@ -50,7 +52,8 @@ pub(crate) struct Loader {
     discarded: Mutex<Vec<CopyId>>,
     /// The tables whose replacements have rejected rows, and that therefore get copy tables.
     unreplaced: Mutex<BTreeSet<String>>,
-    /// How often the first cut has tried to use the replacements. Each attempt builds their indexes again.
+    /// How often the first cut has tried to use the replacements. Each attempt builds their indexes
+    /// again.
     attempts: AtomicU32,
 }
 
@@ -67,7 +70,8 @@ impl Loader {
         }
     }
 
-    /// Has a copy repeated. The second time, its table is staged.
+    /// Marks a copy as lost, so that it is repeated. If that happens twice to one part, its table
+    /// is staged from then on.
     pub(super) fn discard(&self, copy: CopyId, table: &str) {
         let mut discarded = self.discarded.lock();
         if discarded
@@ -95,11 +99,18 @@ impl Loader {
         self.attempts.load(Relaxed) >= REPLACEMENT_ATTEMPTS_MAX
     }
 
-    /// Only a replica of one server has replacements.
+    /// Returns the pool if there is only one. Only a replica of one server has replacements.
     pub(crate) fn only_server(&self) -> Option<&Pool> {
         let [only] = &self.pools[..] else { return None };
         Some(only)
     }
+}
+
+/// The copy tables that a cleanup has left.
+struct RemainingTables {
+    count: usize,
+    /// Whether this process owns the servers, and so may create more.
+    is_owned: bool,
 }
 
 /// Accepts direct copies, and drops their tables once they are no longer needed.
@@ -134,39 +145,46 @@ impl DirectCopier {
         }
     }
 
-    /// Drops the copy tables that are no longer needed, if there may be any. Errors are left to the next call.
+    /// Drops the copy tables that are no longer needed, if there may be any. Errors are left to the
+    /// next call.
     async fn clean_up_copy_tables(&self) {
         let loader = &self.loader;
         if loader.may_have_tables.swap(false, Relaxed) {
-            let remaining = self.drop_copy_tables().await;
-            loader.may_have_tables.fetch_or(!matches!(remaining, Ok((0, _))), Relaxed);
+            let result = self.drop_copy_tables().await;
+            let are_all_dropped = result.is_ok_and(|remaining| remaining.count == 0);
+            loader.may_have_tables.fetch_or(!are_all_dropped, Relaxed);
         }
     }
 
-    /// Returns how many remain, and whether this process may create more.
-    async fn drop_copy_tables(&self) -> Result<(usize, bool), ReplicaError> {
-        let mut most = 0;
-        let mut are_owned = true;
+    /// Drops the unneeded copy tables on all servers. The result has the highest count of any
+    /// server.
+    async fn drop_copy_tables(&self) -> Result<RemainingTables, ReplicaError> {
+        let mut all = RemainingTables { count: 0, is_owned: true };
         for pool in &self.loader.pools {
-            let (remaining, is_owned) = self.drop_copy_tables_at(pool).await?;
-            most = most.max(remaining);
-            are_owned &= is_owned;
+            let remaining = self.drop_copy_tables_at(pool).await?;
+            all.count = all.count.max(remaining.count);
+            all.is_owned &= remaining.is_owned;
         }
-        Ok((most, are_owned))
+        Ok(all)
     }
 
-    async fn drop_copy_tables_at(&self, pool: &Pool) -> Result<(usize, bool), ReplicaError> {
+    async fn drop_copy_tables_at(&self, pool: &Pool) -> Result<RemainingTables, ReplicaError> {
         let mut lease = pool.lease().await?;
-        // Listed first, so that a newer owner's tables are not among them.
+        // The tables are listed before ownership is checked, so that a newer owner's tables are not
+        // among them.
         let rows = lease.sql.query_cached(RELATIONS, &[]).await?;
-        let Some(bound) = self.staging.binding().await? else { return Ok((rows.len(), false)) };
+        let Some(bound) = self.staging.binding().await? else {
+            return Ok(RemainingTables { count: rows.len(), is_owned: false });
+        };
         let found =
             lease.sql.query_cached(OWNERSHIP, &[&bound.log_id, &to_bigint(bound.owner.0)]).await?;
-        let (is_owned, format) = found.first().map_or((false, 0), |row| (row.get(0), row.get(1)));
+        let is_owned = found.first().is_some_and(|row| row.get("is_owned"));
+        let format: i32 = found.first().map_or(0, |row| row.get("format"));
         let through = *self.durable_copies.borrow();
         if !is_owned && format != PROMOTED_FORMAT {
-            return Ok((rows.len(), false));
+            return Ok(RemainingTables { count: rows.len(), is_owned: false });
         }
+
         let mut kept = Vec::new();
         let mut remaining = 0;
         for row in &rows {
@@ -174,19 +192,26 @@ impl DirectCopier {
             let is_view: bool = row.get("is_view");
             let is_needed =
                 format != PROMOTED_FORMAT && self.staging.needs_copy(copy, through).await?;
-            // A backup may have locked it.
-            let class = if is_view { "VIEW" } else { "TABLE" };
-            let drop =
-                format!("SET LOCAL lock_timeout = '50ms'; DROP {class} {}", table_name(copy));
-            if is_needed || lease.sql.text(&drop).await.is_err() {
-                kept.extend(is_view.then_some(copy));
-                remaining += usize::from(!is_view);
+            if !is_needed {
+                // A backup may have locked the relation, which is then left to the next cleanup.
+                let class = if is_view { "VIEW" } else { "TABLE" };
+                let drop =
+                    format!("SET LOCAL lock_timeout = '50ms'; DROP {class} {}", table_name(copy));
+                if lease.sql.text(&drop).await.is_ok() {
+                    continue;
+                }
+            }
+            if is_view {
+                kept.push(copy);
+            } else {
+                remaining += 1;
             }
         }
+
         let names = Vec::from_iter(rows.iter().map(|row| row.get("name")));
         remaining += self.loader.loads.drop_unused(&lease.sql, &names, &kept).await;
         pool.release(lease);
-        Ok((remaining, is_owned))
+        Ok(RemainingTables { count: remaining, is_owned })
     }
 
     /// Drops the copy tables that are no longer needed. Runs for as long as it is polled.
@@ -209,11 +234,16 @@ impl DirectCopies for DirectCopier {
         {
             return false;
         }
+
         for _ in 0..2 {
-            if let Ok((count, true)) = self.drop_copy_tables().await {
-                return bytes >> (count / COPY_TABLES_PER_DOUBLING).min(63) >= least;
+            if let Ok(remaining) = self.drop_copy_tables().await
+                && remaining.is_owned
+            {
+                // The more copy tables exist, the larger a table must be to get another.
+                let doublings = (remaining.count / COPY_TABLES_PER_DOUBLING).min(63);
+                return bytes >> doublings >= least;
             }
-            // The server may just be being taken over.
+            // The server may be in the middle of a takeover, which ends before the lock is free.
             drop(self.connection.lock().await);
         }
         false
@@ -224,18 +254,12 @@ impl DirectCopies for DirectCopier {
         // The transaction that makes the copy visible reports a table that cannot be placed.
         let sharding = self.servers.sharding(&copy.schema).unwrap_or_default();
         let router = Router::new(sharding, &copy.schema, &format);
+
         // From now on, the copy table counts as needed.
         self.staging.copy_rows(copy.clone()).await?;
         let id = CopyId { table: copy.schema.table, stream: copy.stream, base: copy.base };
         let name = table_name(id);
-        let column =
-            |(index, name): (usize, &String)| format!("c{index} pg_catalog.{}", quote(name));
-        let columns = format.types.iter().enumerate().map(column).collect::<Vec<_>>().join(", ");
-        // Row security keeps out the members of `pg_read_all_data`.
-        let create = format!(
-            "CREATE UNLOGGED TABLE {name} ({columns}) USING heap WITH (autovacuum_enabled = off);
-             ALTER TABLE {name} ENABLE ROW LEVEL SECURITY"
-        );
+        let create = create_table_sql(&name, &format);
         let mut writer = Writer {
             load: None,
             staging: &*self.staging,
@@ -284,6 +308,21 @@ impl DirectCopies for DirectCopier {
     }
 }
 
+/// Returns the statements that create a copy table for rows of this format.
+fn create_table_sql(name: &str, format: &RawFormat) -> String {
+    let mut columns = Vec::new();
+    for (index, type_name) in format.types.iter().enumerate() {
+        columns.push(format!("c{index} pg_catalog.{}", quote(type_name)));
+    }
+    let columns = columns.join(", ");
+    // Row security keeps out the members of `pg_read_all_data`.
+    format!(
+        "CREATE UNLOGGED TABLE {name} ({columns}) USING heap WITH (autovacuum_enabled = off);
+         ALTER TABLE {name} ENABLE ROW LEVEL SECURITY"
+    )
+}
+
+/// Loads the pages of one direct copy.
 struct Writer<'a> {
     staging: &'a dyn Staging,
     loader: &'a Loader,
@@ -300,7 +339,8 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Each call is a transaction, so any session can serve it, and none stays open for long.
+    /// Writes rows to one server, and returns their number. Each call is a transaction, so any
+    /// session can serve it, and none stays open for long.
     async fn write_to(&self, pool: &Pool, rows: Bytes) -> Result<u64, Failure> {
         if rows.is_empty() {
             return Ok(0);
@@ -310,20 +350,25 @@ impl Writer<'_> {
             Some(load) => (format!("BEGIN; {}", load.begin_page()), load.destination()),
             None => ("BEGIN".to_owned(), self.name.clone()),
         };
-        let (format, header) =
-            if self.is_binary { ("binary", BINARY_HEADER) } else { ("text", &[][..]) };
+        let format = if self.is_binary { "binary" } else { "text" };
+        let header: &[u8] = if self.is_binary { BINARY_HEADER } else { &[] };
         let copy = format!("COPY {destination} FROM STDIN (FORMAT {format})");
         let data = [Bytes::from_static(header), rows];
         let mut result = lease.sql.copy_and_commit(&begin, &copy, data.clone()).await;
-        if let (Err(failure), Some(load)) = (&result, &self.load)
+        if let Err(failure) = &result
+            && let Some(load) = &self.load
             && sql_state(failure) == SqlState::NOT_NULL_VIOLATION
         {
             lease.sql.shared_text(&format!("ROLLBACK; {}", load.allow_nulls())).await?;
             result = lease.sql.copy_and_commit(&begin, &copy, data).await;
         }
-        result.inspect(|_| pool.release(lease))
+
+        let count = result?;
+        pool.release(lease);
+        Ok(count)
     }
 
+    /// Checks that a server still has all rows, and leaves a receipt if there are several servers.
     async fn finish_at(&self, server: usize, pool: &Pool) -> Result<(), Failure> {
         let rows = self.written[server].load(Relaxed);
         let mut lease = pool.lease().await?;
@@ -337,6 +382,7 @@ impl Writer<'_> {
         if !is_complete {
             return Err(Failure::connection("the server lost rows in a crash or failover"));
         }
+
         if self.loader.only_server().is_none() {
             let sharding = &self.router.sharding;
             let receipt = Receipt {
@@ -350,6 +396,8 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// Converts a failure of the load. If it would recur, the table's next copy avoids this way of
+    /// loading.
     fn error(&self, pool: &Pool, failure: &Failure) -> TabletError {
         let Loader { rejected, unreplaced, .. } = self.loader;
         let table = &self.copy.schema.name;
@@ -390,7 +438,10 @@ impl RawWriter for Writer<'_> {
                 Ok::<_, TabletError>(count)
             });
         }
-        Ok(try_join_all(writes).await?.iter().take(sharding.servers_to_read().len()).sum())
+
+        let counts = try_join_all(writes).await?;
+        // Rows that go to every server count only once.
+        Ok(counts.iter().take(sharding.servers_to_read().len()).sum())
     }
 
     async fn finish(&self, rows: u64) -> Result {
@@ -398,7 +449,7 @@ impl RawWriter for Writer<'_> {
             self.finish_at(server, pool).await.map_err(|failure| self.error(pool, &failure))?;
         }
         let placeholder = (placeholder::key(self.copy.stream), placeholder::row(&self.copy.schema));
-        let rows = Vec::from_iter((rows > 0).then_some(placeholder));
+        let rows = if rows > 0 { vec![placeholder] } else { Vec::new() };
         self.staging.copy_rows(CopyBatch { last: true, rows, ..self.copy.clone() }).await
     }
 }

@@ -14,10 +14,11 @@ use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
 use untorn_store::staging::{CopyId, Staging, placeholder};
 
+/// A finished direct copy, opened in the transaction that makes it visible.
 pub(crate) struct LoadedCopy {
     pub(crate) id: CopyId,
     pub(crate) info: Arc<TableInfo>,
-    /// By the indexes of the servers that have rows.
+    /// The copy tables that have rows, by the indexes of their servers.
     pub(crate) tables: BTreeMap<usize, CopyTable>,
     /// How many of those it takes to have each row once.
     distinct: usize,
@@ -25,6 +26,8 @@ pub(crate) struct LoadedCopy {
     pub(crate) is_in_place: bool,
 }
 
+/// Returns the keys of the copied rows from which a staged row takes values that its update has
+/// omitted.
 fn references(found: &VersionedRow) -> impl Iterator<Item = &[u8]> {
     found
         .row
@@ -35,7 +38,8 @@ fn references(found: &VersionedRow) -> impl Iterator<Item = &[u8]> {
 }
 
 impl LoadedCopy {
-    /// Only one may be in use at a time.
+    /// Opens a copy on all servers. Only one copy may be open at a time, because all use the same
+    /// working tables.
     pub(super) async fn open(
         sessions: &mut Sessions,
         staging: &dyn Staging,
@@ -61,17 +65,21 @@ impl LoadedCopy {
             let table = CopyTable::open(
                 &mut sessions.at(server).sql,
                 staging,
-                (id, position),
+                id,
+                position,
                 Arc::clone(&copy.info),
             )
             .await?;
             copy.tables.insert(server, table);
-            copy.distinct += usize::from(!is_duplicate);
+            if !is_duplicate {
+                copy.distinct += 1;
+            }
         }
         Ok(copy)
     }
 
-    /// Must precede the commit. Otherwise a backup could lock what the next merge truncates.
+    /// Drops the working tables. Must precede the commit. Otherwise a backup could lock what the
+    /// next merge truncates.
     pub(crate) async fn close_all(sessions: &mut Sessions) -> Result<(), Failure> {
         for server in 0..sessions.count() {
             CopyTable::close_all(&mut sessions.at(server).sql).await?;
@@ -79,7 +87,8 @@ impl LoadedCopy {
         Ok(())
     }
 
-    /// Returns whether the copy of a table without a key has every row that its stream has removed since.
+    /// Returns whether the copy of a table without a key has every row that its stream has removed
+    /// since.
     pub(super) async fn locate_removed(
         &self,
         sessions: &mut Sessions,
@@ -114,7 +123,8 @@ impl LoadedCopy {
             });
         }
         let results = join_all(inserts).await;
-        sessions.first_error(results).map(drop)
+        sessions.first_error(results)?;
+        Ok(())
     }
 
     /// Returns the next unchanged rows, or `None` at the end.
@@ -131,7 +141,7 @@ impl LoadedCopy {
         Ok(None)
     }
 
-    /// See [`CopyTable::omit`].
+    /// Excludes rows that have already been written from the insert. See [`CopyTable::omit`].
     pub(super) async fn omit(
         &mut self,
         sessions: &mut Sessions,
@@ -143,7 +153,8 @@ impl LoadedCopy {
         Ok(())
     }
 
-    /// Takes the first of these staged rows, and replaces their references with the copied values.
+    /// Removes up to a page of rows from the front of these staged rows, and replaces their
+    /// references with the copied values.
     pub(crate) async fn take_filled(
         copy: Option<&mut Self>,
         sessions: &mut Sessions,
@@ -158,15 +169,16 @@ impl LoadedCopy {
             let mut found = HashMap::new();
             for (&server, table) in copy.tables.iter_mut().take(copy.distinct) {
                 let keys = first.iter().flat_map(references).collect();
-                for (key, (at, size)) in table.locate(&mut sessions.at(server).sql, keys).await? {
-                    found.insert(key, (server, at, size));
+                for (key, location) in table.locate(&mut sessions.at(server).sql, keys).await? {
+                    found.insert(key, (server, location));
                 }
             }
-            let of = |row| references(row).filter_map(|key| found.get(key));
-            count = page_len(first.iter().map(|row| of(row).map(|(.., size)| size).sum()));
+            let referenced_by = |row| references(row).filter_map(|key| found.get(key));
+            let sizes = first.iter().map(|row| referenced_by(row).map(|(_, at)| at.size).sum());
+            count = page_len(sizes);
             let mut locations = BTreeMap::<usize, Vec<String>>::new();
-            for (server, at, _) in first[..count].iter().flat_map(of) {
-                locations.entry(*server).or_default().push(at.clone());
+            for (server, location) in first[..count].iter().flat_map(referenced_by) {
+                locations.entry(*server).or_default().push(location.ctid.clone());
             }
             for (server, locations) in locations {
                 for (key, row) in
@@ -176,6 +188,7 @@ impl LoadedCopy {
                 }
             }
         }
+
         // As in the staging store, a change to a row that the copy lacks has no effect.
         let fill = |mut found: VersionedRow| {
             for cell in &mut found.row.as_mut()?.cells {

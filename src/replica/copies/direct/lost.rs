@@ -18,10 +18,14 @@ use untorn_pg_client::{Failure, Sql};
 use untorn_store::staging::Staging;
 
 async fn has_rows(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
-    Ok(sql.text(&format!("SELECT pg_catalog.to_regclass('{table}')")).await?.is_some()
-        && sql.text(&format!("SELECT true FROM {table} LIMIT 1")).await?.is_some())
+    if sql.text(&format!("SELECT pg_catalog.to_regclass('{table}')")).await?.is_none() {
+        return Ok(false);
+    }
+    Ok(sql.text(&format!("SELECT true FROM {table} LIMIT 1")).await?.is_some())
 }
 
+/// Whether a copy table still has its rows on every server. A crash empties an UNLOGGED table
+/// entirely, so one row proves that.
 async fn is_intact(session: &mut Sessions, table: &str) -> Result<bool, Failure> {
     if session.count() == 1 {
         return has_rows(&mut session.first().sql, table).await;
@@ -60,9 +64,10 @@ impl LostCopyCheck {
         }
     }
 
-    /// Returns `None` if the server cannot advance from one position to another, because a copy is
-    /// lost or a table could not be altered. Otherwise returns the swaps to omit: their copies are lost, but later ones replace them.
-    /// The result holds for as long as the session lasts.
+    /// Checks the copies that the server needs to advance from one position to another. Returns
+    /// `None` if it cannot advance, because a copy is lost or a table could not be altered.
+    /// Otherwise returns the swaps to omit: their copies are lost, but later ones replace them. The
+    /// result holds for as long as the session lasts.
     pub(crate) async fn check_copy_tables(
         &self,
         session: &mut Sessions,
@@ -73,14 +78,16 @@ impl LostCopyCheck {
         switches.retain(|(.., switch)| from < switch.position && switch.position <= to);
         // A later copy of only the keys replaces no copy of rows.
         let key_copies = self.history.key_copies(from);
-        let mut last = BTreeMap::new();
+        let mut last_switches = BTreeMap::new();
+        let mut last_row_switches = BTreeMap::new();
         for &(table, stream, switch) in &switches {
             let has_only_keys = key_copies.contains(&(table, stream, switch.position));
-            last.insert((table, stream, true), switch);
+            last_switches.insert((table, stream), switch);
             if !has_only_keys {
-                last.insert((table, stream, false), switch);
+                last_row_switches.insert((table, stream), switch);
             }
         }
+
         let mut omitted = BTreeSet::new();
         let mut needed = self.unaltered.needing_copies((from, to));
         for (copy, position) in self.staging.direct_copies_of(switches).await? {
@@ -89,12 +96,16 @@ impl LostCopyCheck {
             if !found.map_err(|failure| session.tablet_error(&failure))? || is_discarded {
                 omitted.insert((copy.table, position));
                 // The parts of a table that become visible together are omitted together.
-                let is_needed = last.iter().any(|((table, ..), switch)| {
-                    (*table, switch.position) == (copy.table, position) && switch.base.is_some()
+                let mut last = last_switches.iter().chain(&last_row_switches);
+                let is_needed = last.any(|((table, _), switch)| {
+                    *table == copy.table && switch.position == position && switch.base.is_some()
                 });
-                needed.extend(is_needed.then_some((copy.table, position)));
+                if is_needed {
+                    needed.push((copy.table, position));
+                }
             }
         }
+
         let schemas =
             if needed.is_empty() { Vec::new() } else { self.staging.known_schemas().await? };
         // The transaction leader knows the tables by their newest names.

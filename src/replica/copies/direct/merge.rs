@@ -1,8 +1,8 @@
 //! Writes a table from its copy tables and the staged changes.
 //!
 //! The server first tries to move the rows by itself, then all but those whose keys another source
-//! server has. If it still rejects any, they are read back and written like staged rows, which resolves
-//! overlapping keys or finds the cause.
+//! server has. If it still rejects any, they are read back and written like staged rows, which
+//! resolves overlapping keys or finds the cause.
 
 use super::LoadedCopy;
 use super::copy_table::Rows;
@@ -27,23 +27,27 @@ pub(crate) struct Part {
     pub(crate) direct: Option<(CopyId, u32)>,
 }
 
-/// Drops indexes, unless the table is in use. Returns the statements that build them again, which is
-/// several times faster than maintaining them.
+/// Drops indexes, unless the table is in use. Returns the statements that build them again, which
+/// is several times faster than maintaining them.
 async fn drop_indexes(sql: &mut Sql, info: &TableInfo) -> Result<String, Failure> {
     let rows = sql.query(include_str!("indexes.sql"), &[&info.quoted]).await?;
     if rows.is_empty() {
         return Ok(String::new());
     }
-    let [drop, create] = [0, 1]
-        .map(|column| rows.iter().map(|row| row.get(column)).collect::<Vec<&str>>().join("; "));
+    let statements =
+        |column: &str| rows.iter().map(|row| row.get(column)).collect::<Vec<&str>>().join("; ");
+    let drop = statements("drop_statement");
+    let create = statements("create_statement");
     let timeout = sql.text("SAVEPOINT indexes; SHOW lock_timeout").await?.unwrap_or_default();
     let drop = format!(
-        "SET LOCAL lock_timeout = '100ms'; {drop}; SET LOCAL lock_timeout = '{timeout}'; RELEASE indexes"
+        "SET LOCAL lock_timeout = '100ms'; {drop}; SET LOCAL lock_timeout = '{timeout}'; RELEASE \
+         indexes"
     );
-    match sql.text(&drop).await {
-        Ok(_) => Ok(create),
-        Err(_) => sql.text("ROLLBACK TO indexes; RELEASE indexes").await.map(|_| String::new()),
+    if sql.text(&drop).await.is_err() {
+        sql.text("ROLLBACK TO indexes; RELEASE indexes").await?;
+        return Ok(String::new());
     }
+    Ok(create)
 }
 
 impl CopyWriter {
@@ -55,7 +59,12 @@ impl CopyWriter {
     ) -> Result<Vec<Part>> {
         let table = transfer.table;
         let mut parts = Vec::new();
-        for stream in only.map_or_else(|| self.staging.streams_of(table), |only| vec![only]) {
+        let streams = match only {
+            Some(stream) => vec![stream],
+            None => self.staging.streams_of(table),
+        };
+        for stream in streams {
+            // A direct copy leaves one placeholder row in the staging store.
             let request =
                 ReadRequest { key: Some(placeholder::key(stream)), ..transfer.request(None) };
             let found = self.staging.read_copied(request, Some(stream)).await?.rows.pop();
@@ -68,6 +77,7 @@ impl CopyWriter {
         Ok(if has_direct { parts } else { vec![Part { stream: only, direct: None }] })
     }
 
+    /// Opens a part's direct copy, or returns `None` if all its rows are staged.
     pub(crate) async fn open_copy_table(
         &self,
         session: &mut Sessions,
@@ -110,6 +120,7 @@ impl CopyWriter {
                 session.at(server).ensure_empty(&info).await?;
             }
         }
+
         // Rules act on INSERT, but not on COPY.
         let may_move = !info.is_order_sensitive && !session.first().freezes;
         let has_readers = only.is_some() || transfer.policy.replaces_rows();
@@ -120,6 +131,8 @@ impl CopyWriter {
         {
             return Ok(());
         }
+
+        // Two source servers may have the same key, so the next attempts expect existing rows.
         if parts.len() > 1 || transfer.may_overlap {
             transfer.put_mode = PutMode::Replace;
         }
@@ -130,6 +143,8 @@ impl CopyWriter {
         {
             return Ok(());
         }
+
+        // As a last resort, all rows pass through untorn.
         for part in &parts {
             let mut copy = self.open_copy_table(session, &transfer, part).await?;
             while let Some(copy) = &mut copy
@@ -142,7 +157,8 @@ impl CopyWriter {
         Ok(())
     }
 
-    /// Returns whether the server has accepted the rows. If not, nothing has changed.
+    /// Runs [`Self::move_rows`] under a savepoint. Returns whether the server has accepted the
+    /// rows. If not, nothing has changed.
     async fn try_to_move(
         &self,
         session: &mut Sessions,
@@ -152,12 +168,17 @@ impl CopyWriter {
     ) -> Result<bool, ReplicaError> {
         session.run_on_all("SAVEPOINT moved").await?;
         match Box::pin(self.move_rows(session, transfer, parts, unread)).await {
-            Ok(()) => return Ok(session.run_on_all("RELEASE moved").await.map(|()| true)?),
+            Ok(()) => {
+                session.run_on_all("RELEASE moved").await?;
+                return Ok(true);
+            }
             Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => {}
             Err(ReplicaError::Copy(copy)) if is_refusal(&copy.failure) => {}
             Err(error) => return Err(error),
         }
+
         session.run_on_all("ROLLBACK TO moved; RELEASE moved").await?;
+        // The caches may describe what the rollback has undone.
         for replica in session.iter_mut() {
             replica.clear_caches();
         }
@@ -165,7 +186,8 @@ impl CopyWriter {
         Ok(false)
     }
 
-    /// `unread` is the table if nobody reads it yet, so that it may be locked.
+    /// Has the servers insert the rows of their copy tables, and adds the staged rows. `unread` is
+    /// the table if nobody reads it yet, so that it may be locked.
     async fn move_rows(
         &self,
         session: &mut Sessions,
@@ -185,6 +207,7 @@ impl CopyWriter {
                 }
             }
         }
+
         for part in parts {
             let mut copy = self.open_copy_table(session, transfer, part).await?;
             if let Some(copy) = &mut copy {
@@ -192,6 +215,7 @@ impl CopyWriter {
             }
             self.transfer_staged(session, transfer, part.stream, copy).await?;
         }
+
         let builds = Vec::from_iter(
             session
                 .iter_mut()
@@ -199,9 +223,12 @@ impl CopyWriter {
                 .map(|(replica, statements)| replica.sql.text(statements)),
         );
         let results = join_all(builds).await;
-        Ok(session.first_error(results).map(drop)?)
+        session.first_error(results)?;
+        Ok(())
     }
 
+    /// Writes the unchanged rows of one direct copy. Only those that may belong on another server,
+    /// or whose keys the table has, are read back.
     async fn move_copy(
         &self,
         session: &mut Sessions,
@@ -219,6 +246,7 @@ impl CopyWriter {
             }
             return Ok(());
         }
+
         if transfer.put_mode == PutMode::Replace
             && session.current_session().may_share_keys(&copy.info)
         {

@@ -1,7 +1,7 @@
-//! Direct copies. A large table's rows bypass the staging store: several sessions `load` them into an
-//! UNLOGGED **copy table** on the server, which no reader sees and which writes no WAL. The staging
-//! store has only a [placeholder](untorn_store::staging::placeholder) for them, and the changes that
-//! arrive meanwhile. The transaction that makes the copy visible must `merge` the two.
+//! Direct copies. A large table's rows bypass the staging store: several sessions `load` them into
+//! an UNLOGGED **copy table** on the server, which no reader sees and which writes no WAL. The
+//! staging store has only a [placeholder](untorn_store::staging::placeholder) for them, and the
+//! changes that arrive meanwhile. The transaction that makes the copy visible must `merge` the two.
 //!
 //! A copy table outlives this process, but not a crash or failover of the server. If it is `lost`,
 //! readers stay where they are until the table has been copied again.
@@ -32,13 +32,17 @@ use untorn_core::record::{HybridTime, SourceTabletId, TableId};
 use untorn_store::staging::CopyId;
 
 /// The copy tables, and the relations of [replacements](super::replacement).
-pub(super) const RELATIONS: &str = "SELECT oid, relname::text AS name, relkind = 'v' AS is_view FROM pg_catalog.pg_class
-    WHERE relnamespace = pg_catalog.to_regnamespace('untorn') AND relkind IN ('r', 'v') AND relname ~ '^copy_'";
+pub(super) const RELATIONS: &str = "SELECT oid, relname::text AS name, relkind = 'v' AS is_view
+    FROM pg_catalog.pg_class
+    WHERE relnamespace = pg_catalog.to_regnamespace('untorn')
+      AND relkind IN ('r', 'v') AND relname ~ '^copy_'";
 
+/// Returns the qualified name of a copy's table.
 pub(super) fn table_name(CopyId { table, stream, base }: CopyId) -> String {
     format!("untorn.copy_{}_{}_{}", table.0, stream.0, base.to_u64())
 }
 
+/// Returns the copy to which a relation belongs, given its name without the schema.
 pub(super) fn parse_table_name(name: &str) -> Option<CopyId> {
     let mut numbers = name.strip_prefix("copy_")?.splitn(3, '_');
     Some(CopyId {

@@ -9,14 +9,16 @@ use untorn_pg_client::{Failure, Sql, Target};
 
 pub(crate) type IdleSessions = Mutex<Vec<Sql>>;
 
+/// A bounded set of sessions on one server.
 pub(crate) struct Pool {
     pub(super) target: Target,
     permits: Semaphore,
-    /// Owned by the writers, so that the sessions close with the last copy.
+    /// The idle sessions. The writers own them, so that they close with the last copy.
     idle: Mutex<Weak<IdleSessions>>,
 }
 
-/// Dropping it closes the session, which may be in the middle of a statement.
+/// A session that was taken from the pool. Dropping it closes the session, which may be in the
+/// middle of a statement.
 pub(super) struct Lease<'a> {
     pub(super) sql: Sql,
     _permit: Option<SemaphorePermit<'a>>,
@@ -27,6 +29,7 @@ impl Pool {
         Self { target, permits: Semaphore::new(COPY_SESSIONS_MAX), idle: Mutex::default() }
     }
 
+    /// Waits until a session may be used, and returns an idle one or opens another.
     pub(super) async fn lease(&self) -> Result<Lease<'_>, Failure> {
         let _permit = self.permits.acquire().await.ok();
         let idle = self.idle.lock().upgrade().and_then(|idle| idle.lock().pop());
@@ -40,17 +43,22 @@ impl Pool {
         Ok(Lease { sql, _permit })
     }
 
+    /// Returns a session for reuse, or closes it if no copy is running.
     pub(super) fn release(&self, lease: Lease<'_>) {
         if let Some(idle) = self.idle.lock().upgrade() {
             idle.lock().push(lease.sql);
         }
     }
 
+    /// Runs a statement in any session of the pool.
     pub(crate) async fn run(&self, statement: &str) -> Result<Option<String>, Failure> {
         let mut lease = self.lease().await?;
-        lease.sql.text(statement).await.inspect(|_| self.release(lease))
+        let value = lease.sql.text(statement).await?;
+        self.release(lease);
+        Ok(value)
     }
 
+    /// Returns a handle that keeps idle sessions open for as long as it lives.
     pub(crate) fn keep_sessions(&self) -> Arc<IdleSessions> {
         let mut weak = self.idle.lock();
         let idle = weak.upgrade().unwrap_or_default();

@@ -1,10 +1,12 @@
-//! With several servers, an empty copy table may be complete, and a migration may change where its rows belong. So the
-//! end of the load leaves a receipt on every server, as the copy table's comment.
+//! With several servers, an empty copy table may be complete, and a migration may change where its
+//! rows belong. So the end of the load leaves a receipt on every server, as the copy table's
+//! comment.
 
 use crate::servers::sharding::Sharding;
 use serde::{Deserialize, Serialize};
 use untorn_pg_client::{Failure, Sql, literal};
 
+/// What a finished load has written to one server.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Receipt {
     /// How many rows this server has got.
@@ -29,6 +31,8 @@ impl Receipt {
         ))
     }
 
+    /// Returns a copy table's receipt, or `None` if the table is missing or its load has not
+    /// finished.
     pub(super) async fn read(sql: &Sql, table: &str) -> Result<Option<Self>, Failure> {
         let query = format!(
             "SELECT pg_catalog.obj_description(pg_catalog.to_regclass('{table}'), 'pg_class')"

@@ -25,10 +25,13 @@ impl BinaryType {
         }
     }
 
+    /// Converts a binary value to the text that PostgreSQL prints. Returns `None` if it is
+    /// malformed.
     fn text(self, value: &[u8]) -> Option<Cow<'_, [u8]>> {
         let text = match self {
             Self::Text => return Some(value.into()),
             Self::Integer => {
+                // Integers of all sizes are big-endian, so the first byte has the sign.
                 let (first, rest) = value.split_first()?;
                 let high = i64::from(first.cast_signed());
                 rest.iter().fold(high, |number, byte| number << 8 | i64::from(*byte)).to_string()
@@ -42,6 +45,7 @@ impl BinaryType {
     }
 }
 
+/// How the server of a row is chosen.
 enum Rule {
     /// Each of the table's servers gets all rows.
     Whole,
@@ -56,6 +60,7 @@ enum Rule {
     Pages,
 }
 
+/// Divides the pages of one copy.
 pub(super) struct Router {
     pub(super) sharding: Sharding,
     rule: Rule,
@@ -92,7 +97,8 @@ impl Router {
         let count = self.sharding.servers().len();
         let mut parts = vec![BytesMut::new(); count];
         let mut add = |row: &[u8], text: Option<&[u8]>| {
-            parts[text.map_or(0, |text| self.sharding.shard_of_value(text))].extend_from_slice(row);
+            let shard = text.map_or(0, |text| self.sharding.shard_of_value(text));
+            parts[shard].extend_from_slice(row);
         };
         match self.rule {
             Rule::Whole => return Some(vec![page; count]),
@@ -112,16 +118,19 @@ impl Router {
                 while !rest.is_empty() {
                     let start = rest;
                     let mut text = None;
-                    for index in 0..usize::from(rest.try_get_u16().ok()?) {
+                    // A row is a count of fields, and then the length and the bytes of each.
+                    let field_count = usize::from(rest.try_get_u16().ok()?);
+                    for index in 0..field_count {
+                        let length = rest.try_get_i32().ok()?;
                         // The length of NULL is -1.
-                        if let Ok(length) = usize::try_from(rest.try_get_i32().ok()?) {
-                            let value = rest.split_off(..length)?;
-                            if index == column {
-                                text = Some(kind.text(value)?);
-                            }
+                        let Ok(length) = usize::try_from(length) else { continue };
+                        let value = rest.split_off(..length)?;
+                        if index == column {
+                            text = Some(kind.text(value)?);
                         }
                     }
-                    add(&start[..start.len() - rest.len()], text.as_deref());
+                    let row = &start[..start.len() - rest.len()];
+                    add(row, text.as_deref());
                 }
             }
         }

@@ -23,16 +23,18 @@ use untorn_pg_client::{Failure, Sql, literal, quote};
 use untorn_store::staging::{CopyId, Staging};
 
 /// The names of a table's columns that are not generated.
-pub(super) const WRITTEN_COLUMNS: &str = "SELECT attrelid, attname::text FROM pg_catalog.pg_attribute
-    WHERE attrelid = pg_catalog.to_regclass($1) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
+pub(super) const WRITTEN_COLUMNS: &str = "SELECT attrelid, attname::text
+    FROM pg_catalog.pg_attribute
+    WHERE attrelid = pg_catalog.to_regclass($1)
+      AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
 
 /// The replacements to which this process has written. Each [`Load`] has a clone of the value.
 #[derive(Default)]
 pub(crate) struct Loads(Mutex<BTreeMap<Replacement, Arc<()>>>);
 
 impl Loads {
-    /// Drops the replacements among these relations that have neither one of the `needed` copies nor a running one.
-    /// Returns how many remain.
+    /// Drops the replacements among these relations that have neither one of the `needed` copies
+    /// nor a running one. Returns how many remain.
     pub(crate) async fn drop_unused(
         &self,
         sql: &Sql,
@@ -77,8 +79,9 @@ impl Load {
         format!("SET LOCAL untorn.copy = {tag}; INSERT INTO {pages} VALUES ({tag})")
     }
 
-    /// Returns the statement that lets every column be NULL. A source sends that for one that is dropped during the copy.
-    /// The constraints are there until then, because adding them later would scan the table.
+    /// Returns the statement that lets every column be NULL. A source sends that for one that is
+    /// dropped during the copy. The constraints are there until then, because adding them later
+    /// would scan the table.
     pub(crate) fn allow_nulls(&self) -> String {
         let actions = Vec::from_iter(
             self.columns.iter().map(|column| format!("ALTER {column} DROP NOT NULL")),
@@ -86,12 +89,13 @@ impl Load {
         format!("ALTER TABLE {} {}", Replacement(self.copy.table).rows(), actions.join(", "))
     }
 
-    /// Creates the copy's view, and returns `false` instead if pages are missing. The view follows its rows in the
-    /// WAL, so no crash or failover leaves it with only some of them.
+    /// Creates the copy's view, and returns `false` instead if pages are missing. The view follows
+    /// its rows in the WAL, so no crash or failover leaves it with only some of them.
     pub(crate) async fn finish(&self, sql: &Sql) -> Result<bool, Failure> {
         let replacement = Replacement(self.copy.table);
         let count = format!(
-            "BEGIN; SET LOCAL synchronous_commit = local; SELECT pg_catalog.count(*) FROM {} WHERE {TAG} = {}",
+            "BEGIN; SET LOCAL synchronous_commit = local; SELECT pg_catalog.count(*) FROM {} \
+             WHERE {TAG} = {}",
             replacement.pages(),
             tag(self.copy)
         );
@@ -133,7 +137,8 @@ impl ReplacementLoader {
         }
     }
 
-    /// Returns `None` if the copy needs a copy table of its own. `types` are those at its source.
+    /// Starts to load a copy into its table's replacement. Returns `None` if the copy needs a copy
+    /// table of its own. `types` are those at its source.
     pub(crate) async fn begin_load(
         &self,
         sql: &Sql,
@@ -152,14 +157,21 @@ impl ReplacementLoader {
         {
             return Ok(None);
         }
+
         let replacement = Replacement(copy.table);
         let mut running = loads.0.lock().await;
         sql.shared_text("BEGIN; SET LOCAL search_path = ''; SET LOCAL enable_seqscan = on").await?;
         if let Err(failure) = self.open_replacement(sql, replacement, schema, types).await {
             sql.shared_text("ROLLBACK").await?;
-            info!(parent: None, table = schema.name, cause = failure.message, "the first copy of a table is written twice");
+            info!(
+                parent: None,
+                table = schema.name,
+                cause = failure.message,
+                "the first copy of a table is written twice"
+            );
             return Ok(None);
         }
+
         sql.shared_text("COMMIT").await?;
         Ok(Some(Load {
             copy,
@@ -169,6 +181,8 @@ impl ReplacementLoader {
         }))
     }
 
+    /// Creates a replacement unless it exists, and checks that it has exactly the columns that the
+    /// source sends.
     async fn open_replacement(
         &self,
         sql: &Sql,
@@ -180,27 +194,26 @@ impl ReplacementLoader {
             return Err(obstacle("an enum label was renamed"));
         }
         // Types such as `regclass` store OIDs, and the first cut changes some.
-        if types
-            .values()
-            .flat_map(|column| &column.scalars)
-            .any(|scalar| scalar.name.starts_with("reg"))
-        {
+        let mut scalars = types.values().flat_map(|column| &column.scalars);
+        if scalars.any(|scalar| scalar.name.starts_with("reg")) {
             return Err(obstacle("a column refers to the catalog"));
         }
-        if sql
-            .shared_text(&format!("SELECT to_regclass('{}')", replacement.pages()))
-            .await?
-            .is_none()
-        {
+
+        let find_pages = format!("SELECT to_regclass('{}')", replacement.pages());
+        if sql.shared_text(&find_pages).await?.is_none() {
             check_server(sql, self.options.standby_readers).await?;
             create(sql, replacement, &quoted(&schema.name)).await?;
         }
-        // The table has its definition from `untorn init`, and a type that is outdated could round values.
+
+        // The table has its definition from `untorn init`, and a type that is outdated could round
+        // values.
         let written = sql.query_cached(WRITTEN_COLUMNS, &[&replacement.rows()]).await?;
         let oid = written.first().map_or(0, |row| row.get("attrelid"));
         let own = read_column_types(sql, &[oid]).await?.remove(&oid).unwrap_or_default();
         let is_same =
             |name: &String| types.get(name).is_some_and(|sent| own.get(name) == Some(sent));
+
+        // The replacement's additional column is the tag.
         if written.len() != schema.columns.len() + 1
             || !schema.columns.iter().all(|column| is_same(&column.name))
         {
@@ -210,6 +223,7 @@ impl ReplacementLoader {
     }
 }
 
+/// Creates the replacement of an empty table, with the same storage options but no indexes.
 async fn create(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), Failure> {
     check_empty(sql, &[table.to_owned()]).await?;
     check_table(sql, table).await?;
@@ -220,6 +234,7 @@ async fn create(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), 
     );
     let options = sql.shared_text(&options).await?.unwrap_or_default();
     let rows = replacement.rows();
+
     // Row security keeps out the members of `pg_read_all_data`.
     let create = format!(
         "CREATE TABLE {rows} (
@@ -230,5 +245,6 @@ async fn create(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), 
          CREATE TABLE {} ({TAG} int) WITH (autovacuum_enabled = off)",
         replacement.pages()
     );
-    sql.shared_text(&create).await.map(drop)
+    sql.shared_text(&create).await?;
+    Ok(())
 }

@@ -1,17 +1,20 @@
 //! A first copy that is written only once.
 //!
-//! A large table is loaded into its **replacement**: a logged table in untorn's schema with the same columns, which
-//! later takes the empty table's place. Its rows are thus committed long before the first cut, and a reader with an
-//! older snapshot would see them as soon as the table has its name. So such a reader must see the whole cut:
+//! A large table is loaded into its **replacement**: a logged table in untorn's schema with the
+//! same columns, which later takes the empty table's place. Its rows are thus committed long before
+//! the first cut, and a reader with an older snapshot would see them as soon as the table has its
+//! name. So such a reader must see the whole cut:
 //!
-//! 1. [`load`]: all sources write to the replacement, in any number of sessions. A view presents each finished
-//!    copy as a [copy table](super::direct).
+//! 1. [`load`]: all sources write to the replacement, in any number of sessions. A view presents
+//!    each finished copy as a [copy table](super::direct).
 //! 2. [`prepare`]: the staged changes are applied to it, and its indexes are built in parallel.
-//! 3. [`publish`]: once no snapshot is older than those changes, one transaction puts the replacements in place. It
-//!    writes the other tables with `COPY FREEZE`, whose rows every snapshot sees. It locks all of these tables, so no
-//!    open transaction has found one of them empty.
+//! 3. [`publish`]: once no snapshot is older than those changes, one transaction puts the
+//!    replacements in place. It writes the other tables with `COPY FREEZE`, whose rows every
+//!    snapshot sees. It locks all of these tables, so no open transaction has found one of them
+//!    empty.
 //!
-//! If anything is in the way ([`obstacles`]), step 2 is undone, and the views serve as ordinary copy tables.
+//! If anything is in the way ([`obstacles`]), step 2 is undone, and the views serve as ordinary
+//! copy tables.
 
 pub(super) mod load;
 mod obstacles;
@@ -36,7 +39,8 @@ use untorn_store::staging::{CopyId, Staging};
 /// A replacement's last column, which says which copy has loaded a row. It is NULL in a staged row.
 const TAG: &str = "untorn_copy";
 
-/// Returns the value of [`TAG`]. If two copies of a table get the same, the later one finds too many pages and fails.
+/// Returns the value of [`TAG`]. If two copies of a table get the same, the later one finds too
+/// many pages and fails.
 fn tag(copy: CopyId) -> i32 {
     let mixed = copy.base.to_u64() ^ u64::from(copy.stream.0).rotate_right(24);
     (mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as i32
@@ -57,16 +61,19 @@ impl Replacement {
         (found == suffix).then_some(Self(TableId(table.parse().ok()?)))
     }
 
+    /// The table with the copied rows.
     fn rows(self) -> String {
         format!("untorn.{}", self.name("rows"))
     }
 
-    /// Has a row for each committed page, so that a copy can be checked without reading all others.
+    /// The table with a row for each committed page, so that a copy can be checked without reading
+    /// all others.
     fn pages(self) -> String {
         format!("untorn.{}", self.name("pages"))
     }
 
-    /// The name of [`Self::pages`] while the replacement is prepared, so that nothing more can be loaded.
+    /// The name of [`Self::pages`] while the replacement is prepared, so that nothing more can be
+    /// loaded.
     fn closed(self) -> String {
         format!("untorn.{}", self.name("closed"))
     }

@@ -7,6 +7,7 @@ pub(super) fn obstacle(cause: impl Into<String>) -> Failure {
     Failure::new("UN200", cause.into())
 }
 
+/// Fails if anything about the server as a whole rules out replacements.
 pub(super) async fn check_server(sql: &Sql, standby_readers: bool) -> Result<(), Failure> {
     let rows = sql
         .query_cached(
@@ -20,7 +21,8 @@ pub(super) async fn check_server(sql: &Sql, standby_readers: bool) -> Result<(),
     }
 }
 
-/// Checks that dropping a quoted table loses nothing. Returns the statements that lock the views on it.
+/// Checks that dropping a quoted table loses nothing. Returns the statements that lock the views on
+/// it.
 pub(super) async fn check_table(sql: &Sql, table: &str) -> Result<Vec<String>, Failure> {
     let rows = sql.query_cached(include_str!("dependents.sql"), &[&table]).await?;
     // The oldest is the cause, and the others belong to it.
@@ -31,6 +33,7 @@ pub(super) async fn check_table(sql: &Sql, table: &str) -> Result<Vec<String>, F
     Ok(rows.iter().filter_map(|row| row.get("lock")).collect())
 }
 
+/// Fails if one of these quoted tables has a row.
 pub(super) async fn check_empty(sql: &Sql, tables: &[String]) -> Result<(), Failure> {
     let mut queries = String::new();
     for table in tables {

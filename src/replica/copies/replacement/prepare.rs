@@ -1,4 +1,8 @@
 //! Brings a replacement to the position of the first cut, in a way that can be undone.
+//!
+//! The copied rows that the streams have changed since are moved to a table of outdated rows, and
+//! the staged rows are added without a tag. To undo that, the untagged rows are deleted and the
+//! outdated ones moved back.
 
 use super::load::{WRITTEN_COLUMNS, has_enum};
 use super::obstacles::{check_table, obstacle};
@@ -33,11 +37,17 @@ impl Prepared {
     }
 }
 
+/// A replacement that exists on the server.
+pub(super) struct FoundReplacement {
+    pub(super) replacement: Replacement,
+    oid: u32,
+    pub(super) bytes: u64,
+}
+
 /// What the server has of the direct copies.
 #[derive(Default)]
 pub(super) struct Inventory {
-    /// The replacements, each with its OID and size.
-    pub(super) replacements: Vec<(Replacement, u32, u64)>,
+    pub(super) replacements: Vec<FoundReplacement>,
     prepared: Vec<Replacement>,
     /// The copies that are in a replacement.
     views: Vec<CopyId>,
@@ -55,12 +65,18 @@ impl Inventory {
             let name: &str = row.try_get("name")?;
             let bytes = row.try_get::<_, i64>("bytes")?.unsigned_abs();
             if let Some(replacement) = Replacement::parse(name, "rows") {
-                found.replacements.push((replacement, row.try_get("oid")?, bytes));
+                found.replacements.push(FoundReplacement {
+                    replacement,
+                    oid: row.try_get("oid")?,
+                    bytes,
+                });
                 found.bytes += bytes;
             } else if let Some(replacement) = Replacement::parse(name, "closed") {
                 found.prepared.push(replacement);
             } else if let Some(copy) = parse_table_name(name) {
-                found.views.extend(row.try_get::<_, bool>("is_view")?.then_some(copy));
+                if row.try_get("is_view")? {
+                    found.views.push(copy);
+                }
                 found.bytes += bytes;
             }
         }
@@ -88,14 +104,17 @@ pub(super) async fn undo(sql: &Sql, replacement: Replacement) -> Result<(), Fail
         replacement.name("pages"),
         drop_indexes_sql(&rows)
     );
-    sql.shared_text(&statements).await.map(drop)
+    sql.shared_text(&statements).await?;
+    Ok(())
 }
 
-/// The lock waits for the builds of a process that was killed.
+/// Returns the statements that drop all indexes of a table. The lock waits for the builds of a
+/// process that was killed.
 fn drop_indexes_sql(table: &str) -> String {
     format!(
         "LOCK {table}; DO $$ DECLARE name regclass; BEGIN
-             FOR name IN SELECT indexrelid FROM pg_catalog.pg_index WHERE indrelid = '{table}'::regclass LOOP
+             FOR name IN SELECT indexrelid FROM pg_catalog.pg_index
+                 WHERE indrelid = '{table}'::regclass LOOP
                  EXECUTE 'DROP INDEX ' || name;
              END LOOP;
          END $$;"
@@ -103,7 +122,8 @@ fn drop_indexes_sql(table: &str) -> String {
 }
 
 impl ReplacementPublisher {
-    /// Undoes an unfinished attempt, so that the views show the copies. Must precede any use of them.
+    /// Undoes an unfinished attempt, so that the views show the copies. Must precede any use of
+    /// them.
     pub(crate) async fn reset(&self, sql: &Sql) -> Result<(), Failure> {
         if self.loader.only_server().is_none() {
             return Ok(());
@@ -113,13 +133,9 @@ impl ReplacementPublisher {
             undo(sql, replacement).await?;
         }
         if self.history.will_rename_labels() {
-            for (replacement, oid, _) in inventory.replacements {
-                if read_column_types(sql, &[oid])
-                    .await?
-                    .values()
-                    .flat_map(|types| types.values())
-                    .any(has_enum)
-                {
+            for FoundReplacement { replacement, oid, .. } in inventory.replacements {
+                let tables = read_column_types(sql, &[oid]).await?;
+                if tables.values().flat_map(|types| types.values()).any(has_enum) {
                     // Its copies then count as lost, and are repeated.
                     sql.shared_text(&format!("{} CASCADE", replacement.drop_sql())).await?;
                 }
@@ -140,10 +156,12 @@ impl ReplacementPublisher {
         let alterations = self.staging.alterations(LogPosition(0), transfer.position);
         let is_altered =
             alterations.iter().any(|(_, one)| one.table == table && !one.steps.is_empty());
-        let ([schema], false) = (&schemas[..], is_altered) else {
-            return Err(
-                obstacle("it was altered during the copy, or differs between the sources").into()
-            );
+        let schema = match &schemas[..] {
+            [only] if !is_altered => only,
+            _ => {
+                let cause = "it was altered during the copy, or differs between the sources";
+                return Err(obstacle(cause).into());
+            }
         };
         let info = self.tables.info(session, table, schema.version, transfer.policy).await?;
         let parts = self.copy_writer.parts(transfer, None).await?;
@@ -189,6 +207,7 @@ impl ReplacementPublisher {
                 next = page.more_after.map(|after| transfer.request(Some(after)));
             }
         }
+
         LoadedCopy::close_all(session).await?;
         let create_indexes = indexes.iter().map(|row| row.get("statement")).collect();
         Ok(Prepared { info, writers, create_indexes, lock_views })
@@ -217,6 +236,7 @@ impl ReplacementPublisher {
                 keys = self.staging.changed_keys(copy, position, keys.pop()).await?;
             }
         }
+
         if has_keys {
             let key = encoded_key(key_of(info, "t").into_iter());
             let join = format!("untorn.outdated_keys AS k WHERE k.tag = t.{TAG} AND k.key = {key}");
@@ -232,10 +252,15 @@ impl ReplacementPublisher {
 async fn take_out(sql: &mut Sql, replacement: Replacement, join: &str) -> Result<(), Failure> {
     let rows = replacement.rows();
     let outdated = replacement.outdated();
-    scan(sql, &format!("WITH taken AS (DELETE FROM {rows} AS t USING {join} RETURNING t.*) INSERT INTO {outdated} TABLE taken")).await
+    let statement = format!(
+        "WITH taken AS (DELETE FROM {rows} AS t USING {join} RETURNING t.*)
+         INSERT INTO {outdated} TABLE taken"
+    );
+    scan(sql, &statement).await
 }
 
-/// Ends all loading, and leaves only these copies. Others were interrupted, or their source has truncated the table.
+/// Ends all loading, and leaves only these copies. Others were interrupted, or their source has
+/// truncated the table.
 async fn close(sql: &mut Sql, replacement: Replacement, copies: &[CopyId]) -> Result<(), Failure> {
     let rows = replacement.rows();
     let closed = replacement.closed();
@@ -253,16 +278,19 @@ async fn close(sql: &mut Sql, replacement: Replacement, copies: &[CopyId]) -> Re
     if copies.is_empty() || !copies.iter().all(|copy| loaded.contains(copy)) {
         return Err(obstacle("a source's rows were loaded elsewhere"));
     }
+
     let mut statements = String::new();
     for &copy in loaded.iter().filter(|copy| !copies.contains(copy)) {
         statements += &format!("DROP VIEW {};", table_name(copy));
     }
     let tags = Vec::from_iter(copies.iter().map(|&copy| tag(copy).to_string())).join(", ");
     statements += &format!(
-        "DELETE FROM {rows} WHERE {TAG} NOT IN ({tags}) AND EXISTS (SELECT FROM {closed} WHERE {TAG} NOT IN ({tags}));
+        "DELETE FROM {rows} WHERE {TAG} NOT IN ({tags})
+             AND EXISTS (SELECT FROM {closed} WHERE {TAG} NOT IN ({tags}));
          DELETE FROM {closed} WHERE {TAG} NOT IN ({tags});
          CREATE TABLE {outdated} WITH (autovacuum_enabled = off) AS TABLE {rows} WITH NO DATA;
          ALTER TABLE {outdated} ENABLE ROW LEVEL SECURITY"
     );
-    sql.text(&statements).await.map(drop)
+    sql.text(&statements).await?;
+    Ok(())
 }

@@ -1,7 +1,7 @@
 //! The first cut that puts replacements in the place of their tables.
 
 use super::obstacles::{check_empty, check_server, check_table, obstacle};
-use super::prepare::{Inventory, undo};
+use super::prepare::{FoundReplacement, Inventory, undo};
 use super::{Prepared, ReplacementPublisher, TAG};
 use crate::copies::direct::Pool;
 use crate::copies::first_cut::FirstCut;
@@ -13,6 +13,7 @@ use crate::limits::{
 };
 use crate::sessions::all_servers::Sessions;
 use crate::state::table_parts::visible_tables;
+use crate::tables::info::TableInfo;
 use crate::tables::layout::forget_layouts;
 use crate::tables::names::{quoted, relation_expr};
 use crate::tables::policy::LookupPolicy;
@@ -31,22 +32,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A session whose snapshot may not see the transaction $1. Autovacuum has no user.
 const OLDER_SNAPSHOT: &str = "SELECT pid FROM pg_catalog.pg_stat_activity
-    WHERE datname = pg_catalog.current_database() AND pid <> pg_catalog.pg_backend_pid() AND usesysid IS NOT NULL
+    WHERE datname = pg_catalog.current_database() AND pid <> pg_catalog.pg_backend_pid()
+      AND usesysid IS NOT NULL
         AND pg_catalog.age(backend_xmin) >= pg_catalog.age($1::text::xid) LIMIT 1";
 
 /// Those of the tables $1 that exist, after the partitioned tables that they belong to.
 const WITH_ANCESTORS: &str = "SELECT oid::regclass::text AS name FROM pg_catalog.pg_class
     WHERE oid = ANY (ARRAY(
-        SELECT coalesce(relid, pg_catalog.to_regclass(name))::oid FROM pg_catalog.unnest($1::text[]) AS name
+        SELECT coalesce(relid, pg_catalog.to_regclass(name))::oid
+        FROM pg_catalog.unnest($1::text[]) AS name
         LEFT JOIN LATERAL pg_catalog.pg_partition_ancestors(pg_catalog.to_regclass(name)) ON true))
     ORDER BY relkind, oid";
 
-/// The description of a schema leaves this trigger out.
+/// The statement that creates the trigger of `replica.reject_writes` on table $1. The description
+/// of a schema leaves this trigger out.
 const GUARD: &str =
     "SELECT pg_catalog.pg_get_triggerdef(oid) AS statement FROM pg_catalog.pg_trigger
     WHERE tgrelid = pg_catalog.to_regclass($1) AND tgname = 'untorn_guard'";
 
-/// A dump that has begun would look for the dropped tables' indexes, and fail.
+/// Finds a running `pg_dump`. A dump that has begun would look for the dropped tables' indexes, and
+/// fail.
 const DUMP: &str = "SELECT pid FROM pg_catalog.pg_stat_activity
     WHERE datname = pg_catalog.current_database() AND application_name = 'pg_dump'";
 
@@ -81,7 +86,8 @@ fn cause_of(error: ReplicaError) -> Result<String, ReplicaError> {
 }
 
 impl ReplacementPublisher {
-    /// Returns whether it has committed the first cut. Otherwise the views show the copies.
+    /// Tries to make the first cut with the replacements, and returns whether it has committed. If
+    /// not, their views show the copies again, for the ordinary first cut.
     pub(crate) async fn try_to_publish(
         &self,
         session: &mut Sessions,
@@ -96,9 +102,14 @@ impl ReplacementPublisher {
             return Ok(false);
         }
         if loader.has_given_up_replacing() {
-            info!(parent: None, cause = "earlier attempts have failed", "the first copy is written twice");
+            info!(
+                parent: None,
+                cause = "earlier attempts have failed",
+                "the first copy is written twice"
+            );
             return Ok(false);
         }
+
         loader.count_attempt_to_replace();
         let _sessions = pool.keep_sessions();
         let result = self.prepare_and_publish(session, cut, &inventory, pool, follower).await;
@@ -110,7 +121,7 @@ impl ReplacementPublisher {
         let sql = &session.first().sql;
         self.reset(sql).await?;
         loader.give_up_replacing();
-        for &(replacement, ..) in &inventory.replacements {
+        for &FoundReplacement { replacement, .. } in &inventory.replacements {
             // Otherwise each copy's view would read the rows of all.
             if inventory.copies_in(replacement).count() > 2 {
                 let name = replacement.name("tags");
@@ -124,6 +135,8 @@ impl ReplacementPublisher {
         Ok(false)
     }
 
+    /// Prepares the replacements, waits for older snapshots to end, and publishes. Lock conflicts
+    /// are retried until a deadline that grows with the size of the replacements.
     async fn prepare_and_publish(
         &self,
         session: &mut Sessions,
@@ -143,9 +156,11 @@ impl ReplacementPublisher {
         let prepared = build_indexes(pool, sql, prepared).await?;
 
         let replaced = BTreeSet::from_iter(prepared.iter().map(Prepared::replacement));
-        let sizes = inventory.replacements.iter().filter(|(one, ..)| replaced.contains(one));
-        let bytes: u64 = sizes.map(|(.., bytes)| bytes).sum();
-        // COPY FREEZE needs the other tables' rows to pass through untorn, which is much slower than INSERT.
+        let sizes =
+            inventory.replacements.iter().filter(|found| replaced.contains(&found.replacement));
+        let bytes: u64 = sizes.map(|found| found.bytes).sum();
+        // COPY FREEZE needs the other tables' rows to pass through untorn, which is much slower
+        // than INSERT.
         if prepared.is_empty() || bytes < inventory.bytes / 4 * 3 {
             return Err(obstacle("many of its rows are in tables that cannot be replaced").into());
         }
@@ -160,10 +175,9 @@ impl ReplacementPublisher {
             self.tables.clear_cache();
             let result = Box::pin(self.publish(session, cut, &contents, follower, attempt)).await;
             session.first().freezes = false;
-            match result {
-                Err(ReplicaError::Server(error))
-                    if error.failure.is_lock_conflict() && Instant::now() < deadline => {}
-                result => return result,
+            let Err(ReplicaError::Server(error)) = &result else { return result };
+            if !error.failure.is_lock_conflict() || Instant::now() >= deadline {
+                return result;
             }
             session.roll_back().await?;
             attempt += 1;
@@ -171,6 +185,8 @@ impl ReplacementPublisher {
         }
     }
 
+    /// Prepares each replacement in a transaction of its own, and leaves out those that meet an
+    /// obstacle.
     async fn prepare_all(
         &self,
         session: &mut Sessions,
@@ -178,7 +194,7 @@ impl ReplacementPublisher {
         inventory: &Inventory,
     ) -> Result<Vec<Prepared>, ReplicaError> {
         let mut prepared = Vec::new();
-        for &(replacement, ..) in &inventory.replacements {
+        for &FoundReplacement { replacement, .. } in &inventory.replacements {
             // Nothing that readers see may change yet, so the lookup creates nothing.
             let transfer =
                 Transfer { policy: LookupPolicy::create_nothing(), ..cut.transfer(replacement.0) };
@@ -204,6 +220,7 @@ impl ReplacementPublisher {
         Ok(prepared)
     }
 
+    /// Returns the names of the tables that have rows in the cut, but no prepared replacement.
     async fn other_tables_with_rows(
         &self,
         cut: &FirstCut,
@@ -224,6 +241,7 @@ impl ReplacementPublisher {
         Ok(tables)
     }
 
+    /// Makes one attempt at the first cut's transaction. The caller rolls back after an error.
     async fn publish(
         &self,
         session: &mut Sessions,
@@ -242,19 +260,7 @@ impl ReplacementPublisher {
         wanted.extend(contents.prepared.iter().map(|one| (one.info.schema.table, 0)));
         self.tables.look_up(session, &wanted, cut.policy).await?;
         for info in self.tables.cache().values() {
-            // The rows of these are not only written with COPY, or not to the table of that name.
-            let may_overwrite = !info.key.is_empty() && !info.keeps_versions();
-            if may_overwrite
-                || info.columns.is_empty()
-                || info.partitioned
-                || info.quoted != quoted(&info.schema.name)
-            {
-                return Err(obstacle(format!(
-                    "table {} cannot be written with COPY FREEZE",
-                    info.quoted
-                ))
-                .into());
-            }
+            check_freezable(info)?;
         }
 
         let replica = session.first();
@@ -278,22 +284,31 @@ impl ReplacementPublisher {
         if files_of(&replica.sql, contents).await? != files {
             return Err(obstacle("a column's type had to change for the rows").into());
         }
+
+        // A transaction otherwise keeps seeing its first reading of `pg_stat_activity`.
         replica.sql.text("SELECT pg_catalog.pg_stat_clear_snapshot()").await?;
         if replica.sql.text(DUMP).await?.is_some() {
             return Err(
                 Failure::new(SqlState::LOCK_NOT_AVAILABLE.code(), "pg_dump is running").into()
             );
         }
+
         follower.first().keep_describer(describer);
         self.cut_writer.commit_cut(session, cut).await?;
         // The sequence of an identity column is new.
         follower.sequences_changed.notify_one();
-        info!(parent: None, tables = contents.prepared.len(), "the loaded tables have replaced the empty ones");
+        info!(
+            parent: None,
+            tables = contents.prepared.len(),
+            "the loaded tables have replaced the empty ones"
+        );
         Ok(())
     }
 }
 
-/// Returns the replacements that have all their indexes. A unique index fails if several sources have the same key.
+/// Builds the indexes in parallel, and undoes the preparation of a replacement if one fails.
+/// Returns the replacements that have all their indexes. A unique index fails if several sources
+/// have the same key.
 async fn build_indexes(
     pool: &Pool,
     sql: &Sql,
@@ -305,19 +320,28 @@ async fn build_indexes(
             builds.push(async move { (index, pool.run(statement).await) }.boxed());
         }
     }
+
     let results: Vec<_> =
         stream::iter(builds).buffer_unordered(INDEX_BUILDS_AT_ONCE).collect().await;
     let failures = BTreeMap::from_iter(
         results.into_iter().filter_map(|(index, result)| Some((index, result.err()?))),
     );
+
+    // Removing from the back keeps the other indexes valid.
     for (index, failure) in failures.into_iter().rev() {
         let failed = prepared.remove(index);
         undo(sql, failed.replacement()).await?;
-        info!(parent: None, table = failed.info.schema.name, cause = failure.message, "the first copy of a table is written twice");
+        info!(
+            parent: None,
+            table = failed.info.schema.name,
+            cause = failure.message,
+            "the first copy of a table is written twice"
+        );
     }
     Ok(prepared)
 }
 
+/// Waits until every session's snapshot is newer than `transaction`, or fails at the deadline.
 async fn wait_for_snapshots(
     sql: &Sql,
     transaction: &str,
@@ -338,8 +362,8 @@ async fn wait_for_snapshots(
     Ok(())
 }
 
-/// Takes the locks before any work, and views before their tables as a reader does. The order in which
-/// readers lock the tables is unknown, so it changes with each attempt.
+/// Takes the locks before any work, and views before their tables as a reader does. The order in
+/// which readers lock the tables is unknown, so it changes with each attempt.
 async fn lock(sql: &Sql, contents: &Contents, attempt: u32) -> Result<(), Failure> {
     let mut tables = sql.query_cached(WITH_ANCESTORS, &[&contents.quoted_names()]).await?;
     if !tables.is_empty() {
@@ -349,9 +373,12 @@ async fn lock(sql: &Sql, contents: &Contents, attempt: u32) -> Result<(), Failur
     let mut statements =
         Vec::from_iter(contents.prepared.iter().flat_map(|one| one.lock_views.clone()));
     statements.extend(tables.iter().map(|row| format!("LOCK ONLY {}", row.get::<_, &str>("name"))));
-    sql.shared_text(&briefly(&statements.join(";"))).await.map(drop)
+    sql.shared_text(&briefly(&statements.join(";"))).await?;
+    Ok(())
 }
 
+/// Puts the replacements in the place of their empty tables. The caller must finish the returned
+/// swap.
 async fn swap_in(
     sql: &mut Sql,
     describer: &mut untorn_schema::Describer,
@@ -366,7 +393,8 @@ async fn swap_in(
         // The views depend on the column.
         let statements = format!(
             "LOCK ONLY {table}; DROP TABLE {}, {};
-             ALTER TABLE {rows} DROP {TAG} CASCADE, DISABLE ROW LEVEL SECURITY, RESET (autovacuum_enabled)",
+             ALTER TABLE {rows} DROP {TAG} CASCADE, DISABLE ROW LEVEL SECURITY,
+                 RESET (autovacuum_enabled)",
             replacement.closed(),
             replacement.outdated()
         );
@@ -378,12 +406,14 @@ async fn swap_in(
         );
         pairs.push((table.clone(), replacement.name("rows")));
     }
+
     let swap = Box::pin(Swap::begin(sql, describer, &pairs)).await?;
     sql.text(&guards.join(";")).await?;
     Ok(swap)
 }
 
-/// COPY FREEZE needs a table that the same transaction has truncated.
+/// Truncates the empty tables that have no replacement. COPY FREEZE needs a table that the same
+/// transaction has truncated.
 async fn truncate(sql: &Sql, contents: &Contents) -> Result<(), Failure> {
     let names = Vec::from_iter(contents.frozen.values().map(|name| quoted(name)));
     let rows = sql.query_cached(include_str!("referencing.sql"), &[&names]).await?;
@@ -396,11 +426,24 @@ async fn truncate(sql: &Sql, contents: &Contents) -> Result<(), Failure> {
     .join(", ");
     sql.shared_text(&format!("LOCK {tables}")).await?;
     check_empty(sql, &Vec::from_iter(rows.iter().map(|row| row.get("name")))).await?;
-    sql.shared_text(&format!("TRUNCATE {tables}")).await.map(drop)
+    sql.shared_text(&format!("TRUNCATE {tables}")).await?;
+    Ok(())
 }
 
+/// Returns the tables' file numbers, which change if a table is rewritten.
 async fn files_of(sql: &Sql, contents: &Contents) -> Result<Vec<Option<u32>>, Failure> {
-    let query = "SELECT pg_catalog.pg_relation_filenode(name::regclass) AS file FROM pg_catalog.unnest($1::text[]) AS name";
+    let query = "SELECT pg_catalog.pg_relation_filenode(name::regclass) AS file
+    FROM pg_catalog.unnest($1::text[]) AS name";
     let rows = sql.query_cached(query, &[&contents.quoted_names()]).await?;
     Ok(rows.iter().map(|row| row.get("file")).collect())
+}
+
+/// Fails unless all rows of a table are written with COPY, to the relation of its own name.
+fn check_freezable(info: &TableInfo) -> Result<(), Failure> {
+    let may_overwrite = !info.key.is_empty() && !info.keeps_versions();
+    let is_stored_elsewhere = info.partitioned || info.quoted != quoted(&info.schema.name);
+    if may_overwrite || info.columns.is_empty() || is_stored_elsewhere {
+        return Err(obstacle(format!("table {} cannot be written with COPY FREEZE", info.quoted)));
+    }
+    Ok(())
 }
