@@ -9,8 +9,10 @@ use untorn_pg_client::{Failure, Finding, Sql, citus_version};
 /// workers.
 const MISSING_WORKER_GRANT: &str = "
     SELECT pg_catalog.format('SELECT run_command_on_workers(%L);',
-               pg_catalog.format('GRANT SET ON PARAMETER session_replication_role TO %I', current_user))
-    FROM pg_catalog.run_command_on_workers($$SELECT has_parameter_privilege('session_replication_role', 'SET')$$)
+               pg_catalog.format(
+                   'GRANT SET ON PARAMETER session_replication_role TO %I', current_user))
+    FROM pg_catalog.run_command_on_workers(
+        $$SELECT has_parameter_privilege('session_replication_role', 'SET')$$)
     WHERE result = 'f' LIMIT 1";
 
 /// Checks the workers' privileges and the distributed tables. Finds nothing without Citus.
@@ -27,18 +29,19 @@ pub(super) async fn findings(
         let text = "the role may not set session_replication_role on the Citus workers".to_owned();
         found.push(Finding { is_error: true, text, sql: grant });
     }
-    for table in tables
-        .iter()
-        .filter(|table| has_several_servers || table.columns.iter().all(|column| !column.key))
-    {
+
+    for table in tables {
+        let has_key = table.columns.iter().any(|column| column.key);
+        if has_key && !has_several_servers {
+            continue;
+        }
         let name = quoted(&table.name);
         if is_distributed(sql, &name).await? {
-            let cause = match has_several_servers {
-                true => {
-                    "Citus cannot prepare a transaction that writes to it; make this the only \
+            let cause = if has_several_servers {
+                "Citus cannot prepare a transaction that writes to it; make this the only \
                      replica server"
-                }
-                false => "it has no key, so its first UPDATE or DELETE stops replication",
+            } else {
+                "it has no key, so its first UPDATE or DELETE stops replication"
             };
             let text = format!("table {name} is distributed: {cause}");
             found.push(Finding { is_error: has_several_servers, text, sql: String::new() });

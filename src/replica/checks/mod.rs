@@ -6,6 +6,7 @@
 
 pub mod check;
 mod citus;
+mod layouts;
 pub mod onward_publication;
 pub mod remedy;
 mod schema;

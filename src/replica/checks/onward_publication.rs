@@ -22,13 +22,12 @@ pub(crate) async fn remedy(
         return Ok(None);
     }
     // With a column list, REPLICA IDENTITY FULL would require even more columns.
-    let has_column_list = "SELECT FROM pg_catalog.pg_publication_rel WHERE prrelid = pg_catalog.to_regclass($1) \
-         AND prattrs IS NOT NULL";
-    Ok(sql
-        .query(has_column_list, &[&quoted])
-        .await?
-        .is_empty()
-        .then(|| format!("ALTER TABLE {quoted} REPLICA IDENTITY FULL;")))
+    let column_lists = "SELECT FROM pg_catalog.pg_publication_rel
+        WHERE prrelid = pg_catalog.to_regclass($1) AND prattrs IS NOT NULL";
+    if !sql.query(column_lists, &[&quoted]).await?.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!("ALTER TABLE {quoted} REPLICA IDENTITY FULL;")))
 }
 
 /// Checks whether a publication on the server forbids changes to a table. Changes nothing, and does
@@ -51,6 +50,7 @@ pub(crate) async fn check(
     } else {
         format!("DELETE FROM {relation}")
     };
+
     // The server checks its publications when it starts a statement, even under EXPLAIN.
     let planned = sql.text(&format!("SAVEPOINT planned; EXPLAIN {change}")).await;
     sql.text("ROLLBACK TO planned; RELEASE planned").await?;
@@ -58,6 +58,7 @@ pub(crate) async fn check(
     if !REPLICA_IDENTITY_ERRORS.contains(&sql_state(&failure)) {
         return Ok(None);
     }
+
     let condition = if has_key { "" } else { ", if the source deletes or updates any rows" };
     let text = format!(
         "a publication on this server forbids changes to table {quoted}{condition}: {}",

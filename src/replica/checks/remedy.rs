@@ -15,42 +15,14 @@ use untorn_schema::PROVISIONAL_PREFIX;
 
 /// Looks up a constraint or unique index by table and name, or the one on a partitioned table that
 /// it is inherited from. Returns the statement that drops it, and its columns.
-const CONSTRAINT: &str = "
-    WITH RECURSIVE up(constraint_oid, index_oid, depth) AS (
-        SELECT (SELECT oid FROM pg_catalog.pg_constraint WHERE conrelid = $1::text::regclass AND conname = $2),
-               (SELECT indexrelid FROM pg_catalog.pg_index JOIN pg_catalog.pg_class c ON c.oid = indexrelid
-                WHERE indrelid = $1::text::regclass AND relname = $2), 0
-        UNION ALL
-        SELECT parent.oid, h.inhparent, depth + 1 FROM up
-        LEFT JOIN pg_catalog.pg_constraint k ON k.oid = constraint_oid
-        LEFT JOIN pg_catalog.pg_constraint parent ON parent.oid = k.conparentid OR k.contype = 'c' AND parent.conname = k.conname
-            AND parent.conrelid IN (SELECT inhparent FROM pg_catalog.pg_inherits WHERE inhrelid = k.conrelid)
-        LEFT JOIN pg_catalog.pg_inherits h ON h.inhrelid = index_oid
-        WHERE parent.oid IS NOT NULL OR h.inhparent IS NOT NULL)
-    SELECT CASE WHEN k.oid IS NOT NULL THEN pg_catalog.format('ALTER TABLE %I.%I DROP CONSTRAINT %I', n.nspname, c.relname, k.conname)
-                ELSE pg_catalog.format('DROP INDEX %I.%I', n.nspname, c.relname) END
-           || CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_constraint WHERE contype = 'f' AND conindid = index_oid)
-                   THEN ' CASCADE;' ELSE ';' END,
-           ARRAY(SELECT attname::text FROM pg_catalog.pg_index i JOIN pg_catalog.pg_attribute ON attrelid = i.indrelid
-                 WHERE i.indexrelid = index_oid AND attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1]))
-    FROM up LEFT JOIN pg_catalog.pg_constraint k ON k.oid = constraint_oid
-    JOIN pg_catalog.pg_class c ON c.oid = coalesce(k.conrelid, index_oid) JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-    ORDER BY depth DESC LIMIT 1";
+const CONSTRAINT: &str = include_str!("constraint.sql");
 
 /// The statements that turn a primary key into a unique index, if it has this column.
-const DEMOTE_KEY: &str = "
-    SELECT pg_catalog.format(E'CREATE UNIQUE INDEX %I ON %s (%s);\\nALTER TABLE %2$s DROP CONSTRAINT %4$I CASCADE;\\n',
-        $3::text || k.oid, $1::text, pg_catalog.string_agg(pg_catalog.quote_ident(attname), ', '), conname)
-    FROM pg_catalog.pg_constraint k JOIN pg_catalog.pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
-    WHERE conrelid = $1::text::regclass AND contype = 'p' GROUP BY k.oid, conname HAVING pg_catalog.bool_or(attname = $2)";
+const DEMOTE_KEY: &str = include_str!("demote_key.sql");
 
-/// The statements that drop the foreign keys to a partition's ancestors, which would keep it from being detached.
-const DROP_REFERENCES: &str = "
-    SELECT pg_catalog.format(E'ALTER TABLE %s.%I DROP CONSTRAINT IF EXISTS %I;\\n', relnamespace::regnamespace, relname, conname)
-    FROM pg_catalog.pg_constraint JOIN pg_catalog.pg_class c ON c.oid = conrelid
-    WHERE contype = 'f' AND conparentid = 0
-        AND confrelid IN (SELECT pg_catalog.pg_partition_ancestors(pg_catalog.to_regclass($1)))
-    ORDER BY 1";
+/// The statements that drop the foreign keys to a partition's ancestors, which would keep it from
+/// being detached.
+const DROP_REFERENCES: &str = include_str!("drop_references.sql");
 
 /// Adds a remedy to `problem`, derived from the error and the catalog. The session must not be in a
 /// failed transaction.
@@ -68,10 +40,11 @@ pub(crate) async fn advise(
             .with_remedy("a publication on this server requires a replica identity")
             .with_sql(fix));
     }
-    if let Some(constrained) = failure.table().filter(|_| !origin.constraint.is_empty())
+    if !origin.constraint.is_empty()
+        && let Some(constrained) = failure.table()
         && let Some(row) = sql.query(CONSTRAINT, &[&constrained, &origin.constraint]).await?.first()
     {
-        let columns: BTreeSet<&str> = row.get::<_, Vec<&str>>(1).into_iter().collect();
+        let columns: BTreeSet<&str> = row.get::<_, Vec<&str>>("columns").into_iter().collect();
         let key: BTreeSet<&str> =
             info.key.iter().map(|&index| &*info.schema.columns[index].name).collect();
         return Ok(match sql_state(failure) {
@@ -88,14 +61,26 @@ pub(crate) async fn advise(
                     "this is not, or no longer, the source's key: drop it, unless the other row \
                      is wrong",
                 )
-                .with_sql(row.get::<_, &str>(0)),
+                .with_sql(row.get::<_, &str>("statement")),
             _ => problem
                 .with_remedy(
                     "the source has accepted the row, so drop the constraint on the replica",
                 )
-                .with_sql(row.get::<_, &str>(0)),
+                .with_sql(row.get::<_, &str>("statement")),
         });
     }
+    advise_by_state(sql, problem, failure, info).await
+}
+
+/// Adds the remedy for an error that names no constraint of a table, according to its SQLSTATE.
+async fn advise_by_state(
+    sql: &mut Sql,
+    problem: Problem,
+    failure: &Failure,
+    info: &TableInfo,
+) -> Result<Problem, Failure> {
+    let table = &info.quoted;
+    let origin = &failure.origin;
     Ok(match sql_state(failure) {
         SqlState::NOT_NULL_VIOLATION | SqlState::CHECK_VIOLATION if !origin.datatype.is_empty() => {
             let what = match &*origin.constraint {
@@ -111,9 +96,10 @@ pub(crate) async fn advise(
         }
         SqlState::NOT_NULL_VIOLATION if !origin.column.is_empty() => {
             let root = info.ancestors.last().map_or_else(|| table.clone(), |root| quoted(root));
+            // A column of a primary key cannot lose NOT NULL.
             let demote =
                 sql.query(DEMOTE_KEY, &[&root, &origin.column, &PROVISIONAL_PREFIX]).await?;
-            let demote: &str = demote.first().map_or("", |row| row.get(0));
+            let demote: &str = demote.first().map_or("", |row| row.get("statement"));
             let fix = format!(
                 "{demote}ALTER TABLE {root} ALTER COLUMN {} DROP NOT NULL;",
                 quote(&origin.column)
@@ -128,7 +114,8 @@ pub(crate) async fn advise(
         SqlState::CHECK_VIOLATION if origin.constraint.is_empty() && !info.ancestors.is_empty() => {
             let parent = quoted(&info.ancestors[0]);
             let references = sql.query(DROP_REFERENCES, &[&parent]).await?;
-            let mut fix: String = references.iter().map(|row| row.get::<_, &str>(0)).collect();
+            let mut fix: String =
+                references.iter().map(|row| row.get::<_, &str>("statement")).collect();
             fix += &format!("ALTER TABLE {parent} DETACH PARTITION {table};");
             problem
                 .with_remedy(
@@ -145,31 +132,34 @@ pub(crate) async fn advise(
             "the encoding of this database cannot represent a character; use a database with \
              ENCODING 'UTF8'",
         ),
-        _ if is_data_exception(failure) => {
-            let replica_table = read_table(sql, table).await?;
-            let alter = |TypeMismatch { column, replica_type, source_type }| {
-                alter_type(table, (&column, &replica_type), &quote(&source_type))
-            };
-            let fixes: Vec<String> = replica_table
-                .iter()
-                .flat_map(|found| mismatched_types(&info.schema, found))
-                .map(alter)
-                .collect();
-            if fixes.is_empty() {
-                return Ok(problem);
-            }
-            let problem =
-                Problem::from(Details { kind: Kind::ColumnType, ..problem.into_details() });
-            problem
-                .with_remedy("the column has a different type at the source")
-                .with_sql(fixes.join("\n"))
-        }
+        _ if is_data_exception(failure) => advise_on_types(sql, problem, info).await?,
         _ if failure.code == DISTRIBUTED_WITHOUT_KEY => {
             problem.with_sql(format!("SELECT undistribute_table({});", literal(table)))
         }
         SqlState::NO_DATA => problem.with_remedy("restore the row"),
         _ => problem,
     })
+}
+
+/// Adds the statements that give columns their source's types, if any have other types.
+async fn advise_on_types(
+    sql: &mut Sql,
+    problem: Problem,
+    info: &TableInfo,
+) -> Result<Problem, Failure> {
+    let Some(found) = read_table(sql, &info.quoted).await? else { return Ok(problem) };
+    let mut fixes = Vec::new();
+    for mismatch in mismatched_types(&info.schema, &found) {
+        let TypeMismatch { column, replica_type, source_type } = mismatch;
+        fixes.push(alter_type(&info.quoted, (&column, &replica_type), &quote(&source_type)));
+    }
+    if fixes.is_empty() {
+        return Ok(problem);
+    }
+    let problem = Problem::from(Details { kind: Kind::ColumnType, ..problem.into_details() });
+    Ok(problem
+        .with_remedy("the column has a different type at the source")
+        .with_sql(fixes.join("\n")))
 }
 
 /// Whether a table belongs to an extension, and all its rows were written when that was created.
@@ -180,7 +170,8 @@ pub(crate) async fn has_only_extension_rows(
 ) -> Result<bool, Failure> {
     let query = format!(
         "SELECT FROM pg_catalog.pg_depend d
-         WHERE classid = 'pg_catalog.pg_class'::regclass AND objid = $1::text::regclass AND deptype = 'e'
+         WHERE classid = 'pg_catalog.pg_class'::regclass AND objid = $1::text::regclass
+           AND deptype = 'e'
              AND NOT EXISTS (SELECT FROM {relation} t WHERE t.xmin <> d.xmin)"
     );
     Ok(!sql.query(&query, &[&quoted]).await?.is_empty())
@@ -194,12 +185,13 @@ pub(crate) async fn not_empty(
 ) -> Result<Problem, Failure> {
     let referenced = "SELECT FROM pg_catalog.pg_constraint WHERE contype = 'f' AND confrelid = \
          pg_catalog.to_regclass($1)";
-    let fix = match sql.query(referenced, &[&quoted]).await?.is_empty() {
-        true => format!("TRUNCATE {relation};"),
+    let fix = if sql.query(referenced, &[&quoted]).await?.is_empty() {
+        format!("TRUNCATE {relation};")
+    } else {
         // The server refuses to truncate a table that a foreign key references.
-        false => format!(
+        format!(
             "BEGIN; SET LOCAL session_replication_role = replica; DELETE FROM {relation}; COMMIT;"
-        ),
+        )
     };
     let message = format!(
         "table {quoted} already contains rows, but must be empty for the initial copy, unless \
@@ -209,8 +201,8 @@ pub(crate) async fn not_empty(
         let message = format!(
             "table {quoted} already contains rows, and this server is a source for another replica"
         );
-        let remedy = "check that source and replica are not exchanged, because a replica's tables must \
-                      start empty; to reverse the direction, use `untorn switchover`";
+        let remedy = "check that source and replica are not exchanged, because a replica's \
+            tables must start empty; to reverse the direction, use `untorn switchover`";
         return Ok(Problem::new(Kind::TableNotEmpty, message).with_remedy(remedy));
     }
     Ok(Problem::new(Kind::TableNotEmpty, message).with_sql(fix))
@@ -218,9 +210,12 @@ pub(crate) async fn not_empty(
 
 /// Whether the server may send a table's changes elsewhere. No remedy may delete rows there.
 pub(crate) async fn is_source(sql: &mut Sql, quoted: &str) -> Result<bool, Failure> {
-    let query = "SELECT FROM pg_catalog.pg_replication_slots WHERE database = pg_catalog.current_database()
-        UNION SELECT FROM pg_catalog.pg_publication p WHERE puballtables OR pg_catalog.to_regclass($1) IN (
-            SELECT coalesce(a.relid::oid, t.relid) FROM pg_catalog.pg_get_publication_tables(p.pubname::text) t
+    let query = "SELECT FROM pg_catalog.pg_replication_slots
+        WHERE database = pg_catalog.current_database()
+        UNION SELECT FROM pg_catalog.pg_publication p
+        WHERE puballtables OR pg_catalog.to_regclass($1) IN (
+            SELECT coalesce(a.relid::oid, t.relid)
+            FROM pg_catalog.pg_get_publication_tables(p.pubname::text) t
             LEFT JOIN pg_catalog.pg_partition_ancestors(t.relid) a ON true)";
     Ok(!sql.query(query, &[&quoted]).await?.is_empty())
 }
@@ -228,24 +223,14 @@ pub(crate) async fn is_source(sql: &mut Sql, quoted: &str) -> Result<bool, Failu
 /// Adds to a privilege problem the statements that grant what the role lacks on these tables, their
 /// schemas, and the schemas of their types.
 pub(crate) async fn advise_grants(sql: &mut Sql, problem: Problem, tables: &[String]) -> Problem {
-    let query = "
-        WITH t AS (SELECT c.oid, n.oid AS schema, n.nspname, c.relname
-                   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-                   WHERE n.nspname || '.' || c.relname = ANY ($1::text[]))
-        SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %I TO %I;', nspname, current_user), name
-        FROM pg_catalog.pg_namespace n, pg_catalog.unnest($1::text[]) name
-        WHERE pg_catalog.starts_with(name, nspname || '.') AND NOT pg_catalog.has_schema_privilege(n.oid, 'USAGE')
-        UNION SELECT pg_catalog.format('GRANT USAGE ON SCHEMA %s TO %I;', typnamespace::regnamespace, current_user), nspname || '.' || relname
-        FROM t JOIN pg_catalog.pg_attribute ON attrelid = t.oid JOIN pg_catalog.pg_type y ON y.oid = atttypid
-        WHERE NOT pg_catalog.has_schema_privilege(typnamespace, 'USAGE') AND typnamespace <> schema
-        UNION SELECT pg_catalog.format('GRANT SELECT, INSERT, UPDATE, DELETE ON %I.%I TO %I;', nspname, relname, current_user), nspname || '.' || relname
-        FROM t, pg_catalog.unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) p WHERE NOT pg_catalog.has_table_privilege(t.oid, p)
-        ORDER BY 1";
+    let query = include_str!("missing_grants.sql");
     let rows = sql.query(query, &[&tables]).await.unwrap_or_default();
-    let mut grants: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+    let mut grants: Vec<&str> = rows.iter().map(|row| row.get("statement")).collect();
     grants.dedup();
     match rows.first() {
-        Some(row) => problem.with_table(row.get::<_, &str>(1)).with_sql(grants.join("\n")),
+        Some(row) => {
+            problem.with_table(row.get::<_, &str>("table_name")).with_sql(grants.join("\n"))
+        }
         None => problem,
     }
 }

@@ -1,11 +1,13 @@
 //! Checks that the servers' tables have the sources' current columns and preserve their values,
 //! even while nothing is being written.
 
+use super::layouts::{
+    Partitions, attached_problem, detached_problem, note_layouts, recopy_reason, rounding_problem,
+};
 use super::remedy::{advise_grants, is_source};
 use crate::error::sql_state;
 use crate::follow::{CatchUp, Follower};
 use crate::options::ReplicaOptions;
-use crate::rows::digits::Digits;
 use crate::servers::Servers;
 use crate::servers::sharding::EVERYWHERE;
 use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
@@ -15,10 +17,9 @@ use crate::state::incomplete::IncompleteTables;
 use crate::state::tables::ReplicaTables;
 use crate::statements::source_column::COLUMN;
 use crate::tables::at_all_servers::recorded_rules;
-use crate::tables::catalog_watch::{CatalogWatch, CatalogWatches, WatchedTable};
+use crate::tables::catalog_watch::{CatalogWatch, CatalogWatches};
 use crate::tables::find::{Lineage, TableLookupError, find};
-use crate::tables::layout::{Layout, StoredLayout};
-use crate::tables::names::{alter_type, quoted};
+use crate::tables::names::quoted;
 use crate::tables::policy::{LookupPolicy, MissingPolicy, OldRows};
 use async_trait::async_trait;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,16 +29,11 @@ use tokio_postgres::error::SqlState;
 use untorn_api::tablet::schema::{
     ExpectedTable, ReplicaSchema, SchemaComparison, SchemaFollower, TableProblems,
 };
-use untorn_core::definition::column_types::{ColumnType, ColumnTypes};
-use untorn_core::definition::{ColumnDefinition, TableDefinition};
-use untorn_core::problem::{Kind, Problem, Server, command};
+use untorn_core::definition::TableDefinition;
+use untorn_core::problem::{Kind, Problem, command};
 use untorn_core::record::TableSchema;
-use untorn_pg_client::{literal, quote};
-use untorn_schema::{Outline, Runner};
+use untorn_pg_client::literal;
 use untorn_store::staging::Staging;
-
-/// All pairs of a partitioned table on any source and one of its partitions.
-type Partitions<'a> = BTreeSet<(&'a str, &'a str)>;
 
 /// Adds SQL that deletes a table's rows, unless the server is itself a source.
 async fn with_deletion(
@@ -86,6 +82,7 @@ impl SchemaCheck {
         }
     }
 
+    /// Compares one table on one server with its definition at the source.
     async fn compare_at(
         &self,
         catalog: &mut CatalogWatch,
@@ -113,23 +110,32 @@ impl SchemaCheck {
             {
                 return Ok(SchemaComparison::Different(problem));
             }
+            let types = &replica_table.layout.types;
+            if definition.logged_columns().all(|column| types.contains_key(&column.name)) {
+                return Ok(SchemaComparison::Same);
+            }
         }
-        if replica_table.is_some_and(|replica_table| {
-            definition
-                .logged_columns()
-                .all(|column| replica_table.layout.types.contains_key(&column.name))
-        }) {
-            return Ok(SchemaComparison::Same);
-        }
+
         if !table.is_copied {
             return Ok(SchemaComparison::Unknown);
         }
-        // Look the table up as the next write would: that reports what is missing, adds it, or
-        // finds the table under a new name.
+        self.compare_by_lookup(catalog, definition, schema).await
+    }
+
+    /// Looks a table up as the next write would. That reports what is missing, adds it, or finds
+    /// the table under a new name.
+    async fn compare_by_lookup(
+        &self,
+        catalog: &mut CatalogWatch,
+        definition: &TableDefinition,
+        schema: &TableSchema,
+    ) -> Result<SchemaComparison, Problem> {
+        let server = catalog.target.label();
         let schemas =
             self.staging.known_schemas().await.map_err(|error| error.problem(&server.name))?;
         let create_types = self.tables.create_types();
         let lineage = Lineage::new(schema, &schemas, &create_types);
+
         // A follower adds a column itself, or finds that it is an old one with a new name.
         let add_columns = self.options.missing.add_columns && self.follower.is_none();
         let missing = MissingPolicy { add_columns, ..self.options.missing };
@@ -140,6 +146,7 @@ impl SchemaCheck {
         {
             return Err(promoted(&server));
         }
+
         let mut sql = catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
         let found = find(&mut sql, schema, policy, &lineage).await;
         let result = match found {
@@ -207,6 +214,7 @@ impl ReplicaSchema for SchemaCheck {
         for catalog in catalogs.iter_mut() {
             note_layouts(catalog, tables, self.follower.is_some());
         }
+
         let mut rules = BTreeMap::new();
         if self.servers.distribution().is_some()
             && tables.iter().any(|table| table.is_copied)
@@ -216,6 +224,7 @@ impl ReplicaSchema for SchemaCheck {
             rules = recorded_rules(&mut sql).await.map_err(|failure| first.problem(&failure))?;
             first.sql = Some(sql);
         }
+
         let column = self.servers.distribution().map(|rule| &rule.column);
         let has_column = |table: &&ExpectedTable<'_>| {
             table.definition.logged_columns().any(|own| Some(&own.name) == column)
@@ -255,13 +264,15 @@ impl ReplicaSchema for SchemaCheck {
                     other => result = other,
                 }
             }
-            if let (SchemaComparison::Same, Some(follower)) = (&result, &self.follower)
+            if matches!(result, SchemaComparison::Same)
+                && let Some(follower) = &self.follower
                 && let Some(problem) = follower.generated_problem(table.definition)
             {
                 result = SchemaComparison::Different(problem);
             }
             results.push(result);
         }
+
         let copied: Vec<_> = tables
             .iter()
             // The sources' jobs are stored elsewhere, and the replica may have its own.
@@ -295,14 +306,19 @@ impl ReplicaSchema for SchemaCheck {
         {
             return Ok(None);
         }
-        let dependents = format!("SELECT FROM pg_catalog.pg_depend d WHERE refclassid = 'pg_catalog.pg_class'::regclass
-            AND refobjid = pg_catalog.to_regclass({}) AND deptype = 'n' AND NOT EXISTS (
-                SELECT FROM pg_catalog.pg_depend o WHERE (o.classid, o.objid, o.refobjid) = (d.classid, d.objid, d.refobjid)
-                    AND o.deptype <> 'n')", literal(&name));
-        let (with, cascade) = match catalog.has_rows(&dependents).await? {
-            false => ("", ""),
-            true => (", with the views and foreign keys that depend on it", " CASCADE"),
-        };
+
+        // An object that belongs to the table also has another kind of dependency on it.
+        let dependents =
+            format!(
+            "SELECT FROM pg_catalog.pg_depend d WHERE refclassid = 'pg_catalog.pg_class'::regclass
+             AND refobjid = pg_catalog.to_regclass({}) AND deptype = 'n' AND NOT EXISTS (
+                 SELECT FROM pg_catalog.pg_depend o
+                 WHERE (o.classid, o.objid, o.refobjid) = (d.classid, d.objid, d.refobjid)
+                   AND o.deptype <> 'n')", literal(&name));
+        let has_dependents = catalog.has_rows(&dependents).await?;
+        let with =
+            if has_dependents { ", with the views and foreign keys that depend on it" } else { "" };
+        let cascade = if has_dependents { " CASCADE" } else { "" };
         let message = format!(
             "table {name} was dropped or renamed at the source, but still has its old rows on \
              the replica"
@@ -322,11 +338,8 @@ impl ReplicaSchema for SchemaCheck {
         let displaced =
             format!("FROM untorn.displaced_rows WHERE table_name = {name} AND source = {server}");
         for catalog in self.catalogs.lock().await.iter_mut() {
-            if !catalog
-                .tables
-                .get(table)
-                .is_some_and(|found| found.layout.types.contains_key(COLUMN))
-            {
+            let found = catalog.tables.get(table);
+            if !found.is_some_and(|found| found.layout.types.contains_key(COLUMN)) {
                 continue;
             }
             if catalog
@@ -356,7 +369,9 @@ impl ReplicaSchema for SchemaCheck {
 
     fn define(&self, tables: &[TableDefinition]) {
         self.tables.note_definitions(tables.iter());
-        self.follower.iter().for_each(|follower| follower.define(tables));
+        if let Some(follower) = &self.follower {
+            follower.define(tables);
+        }
     }
 
     fn follower(&self) -> Option<&dyn SchemaFollower> {
@@ -364,185 +379,14 @@ impl ReplicaSchema for SchemaCheck {
     }
 }
 
-/// Every server may lack the room for all rows, so an operator decides.
+/// Reports a sharded table that has lost its distribution column. A server may lack the room for
+/// all rows, so an operator decides what to do.
 fn lost_column_problem(table: &str, rule: &str) -> Problem {
     let message = format!("table {table} is sharded {rule}, and has lost that column");
     let remedy = format!(
-        "put all its rows on every server with `{}`, or name the new column in replica.distribution_column and run `untorn recopy --all`",
+        "put all its rows on every server with `{}`, or name the new column in \
+         replica.distribution_column and run `untorn recopy --all`",
         command("recopy --table", table)
     );
     Problem::new(Kind::TableDefinition, message).with_table(table).with_remedy(remedy)
-}
-
-/// Collects the layouts that differ from the stored ones.
-fn note_layouts(catalog: &mut CatalogWatch, tables: &[ExpectedTable<'_>], checks_digits: bool) {
-    let CatalogWatch { tables: found, stored_layouts, changed_layouts, .. } = catalog;
-    let definitions = tables.iter().map(|table| table.definition);
-    let layouts = definitions.filter_map(|table| Some((table, &found.get(&table.name)?.layout)));
-    let rounding: BTreeSet<&String> = layouts
-        .clone()
-        .filter(|(table, layout)| rounded_columns(table, &layout.types).next().is_some())
-        .map(|(table, _)| &table.name)
-        .collect();
-    for (TableDefinition { name, .. }, layout) in layouts {
-        let before = stored_layouts.get(name);
-        let were_checked = before.is_some_and(|before| before.are_digits_checked);
-        let are_digits_checked = checks_digits && (were_checked || !rounding.contains(name));
-        if before.is_none_or(|before| before.layout != *layout)
-            || were_checked != are_digits_checked
-        {
-            let layout = layout.clone();
-            changed_layouts.insert(name.clone(), StoredLayout { layout, are_digits_checked });
-        }
-    }
-}
-
-/// Whether the check of digits rejects every value of a source's type that a column would change.
-fn is_checked(column: &ColumnType, source: &ColumnType) -> bool {
-    let ([own], [sent]) = (&column.scalars[..], &source.scalars[..]) else { return false };
-    own.name == sent.name && Digits::of(&column.sql).is_some()
-}
-
-/// Returns the reason why a table's rows cannot be trusted after it was altered on the replica, if
-/// any.
-fn recopy_reason(
-    table: &TableDefinition,
-    stored: &StoredLayout,
-    now: &Layout,
-) -> Option<&'static str> {
-    let before = &stored.layout;
-    let may_have_rounded = |ColumnDefinition { column, exact, .. }: &ColumnDefinition| {
-        before.types.get(&column.name).is_some_and(|former| {
-            let was_checked = stored.are_digits_checked && is_checked(former, exact);
-            !was_checked && now.types.get(&column.name) != Some(former)
-        })
-    };
-    if rounded_columns(table, &before.types).any(may_have_rounded) {
-        return Some("a column that may have rounded values has changed its type");
-    }
-    let is_replaced =
-        table.logged_columns().any(|column| now.is_column_replaced(before, &column.name));
-    is_replaced.then_some("the replica's table, or a column of it, was replaced or rewritten")
-}
-
-/// Returns the source's columns whose values may be rounded by these types.
-fn rounded_columns<'a>(
-    table: &'a TableDefinition,
-    types: &'a ColumnTypes,
-) -> impl Iterator<Item = &'a ColumnDefinition> {
-    table.columns.iter().filter(|defined| {
-        types.get(&defined.column.name).is_some_and(|found| found.may_round(&defined.exact))
-    })
-}
-
-fn rounding_problem(
-    server: &Server,
-    table: &TableDefinition,
-    replica_table: &WatchedTable,
-) -> Option<Problem> {
-    let mut columns = Vec::new();
-    let mut sql = Vec::new();
-    // A partition has the columns of its parent.
-    let altered = table
-        .partition
-        .as_ref()
-        .filter(|_| replica_table.parent.is_some())
-        .map_or(&table.name, |partition| &partition.parent);
-    let altered = quoted(altered);
-    for ColumnDefinition { column, exact, .. } in
-        rounded_columns(table, &replica_table.layout.types)
-    {
-        let name = quote(&column.name);
-        let replica_type = &replica_table.layout.types.get(&column.name)?.sql;
-        let source_type = &exact.sql;
-        // The source qualifies every type name, while the replica omits schemas that are in its
-        // `search_path`.
-        if replica_type == source_type
-            || Some(&**replica_type) == source_type.strip_prefix("public.")
-        {
-            // The domain or composite type itself has to be changed.
-            columns.push(format!(
-                "type {replica_type} of column {name} of table {altered} is defined differently \
-                 at the source"
-            ));
-        } else {
-            columns.push(format!(
-                "column {name} of table {altered} is {replica_type} here and {source_type} at \
-                 the source"
-            ));
-            sql.push(alter_type(&altered, (&name, replica_type), source_type));
-        }
-    }
-    let problem = server
-        .problem(Kind::ColumnType, format!("{}, so values may be rounded", columns.join("; ")));
-    let problem = problem
-        .with_remedy(
-            "change it to the source's type (first drop any views that use it), and the table is \
-             then copied again",
-        )
-        .with_sql(sql.join("\n"));
-    (!columns.is_empty()).then(|| problem.with_table(&table.name))
-}
-
-fn detached_problem(
-    server: &Server,
-    table: &TableDefinition,
-    replica_table: &WatchedTable,
-    parent: Option<&WatchedTable>,
-) -> Option<Problem> {
-    let partition = table.partition.as_ref().filter(|_| replica_table.parent.is_none())?;
-    let parent = parent.filter(|parent| parent.is_partitioned)?;
-    let name = quoted(&table.name);
-    let parent_name = quoted(&partition.parent);
-    // A partition needs its parent's exact types and constraints, which a table created by untorn
-    // lacks.
-    let mut sql = Vec::new();
-    let mut wanted = Outline::new(&name);
-    for (column, ColumnType { sql: expected, .. }) in &parent.layout.types {
-        match replica_table.layout.types.get(column) {
-            Some(actual) if actual.sql == *expected => {}
-            Some(actual) => sql.push(alter_type(&name, (&quote(column), &actual.sql), expected)),
-            None => wanted.add_column(&quote(column), expected),
-        }
-    }
-    for column in &parent.required {
-        wanted.add_not_null(&quote(column));
-    }
-    for (check, definition) in &parent.checks {
-        wanted.add_check(&quote(check), definition);
-    }
-    wanted.add_parent(&parent_name, &partition.bound);
-    sql.extend(wanted.alter(&Outline::new(&name), Runner::Administrator));
-    let sql = sql.join("\n");
-    let message = format!(
-        "table {name} is a partition of {parent_name} at the source but not on the replica, so \
-         {parent_name} lacks its rows"
-    );
-    Some(server.problem(Kind::PartitionDetached, message).with_table(&table.name).with_sql(sql))
-}
-
-/// Reports a table that is a partition only on the replica. A partitioned table that exists on no
-/// source is ignored.
-fn attached_problem(
-    server: &Server,
-    table: &str,
-    replica_table: &WatchedTable,
-    partitions: &Partitions<'_>,
-) -> Option<Problem> {
-    let parent = replica_table.parent.as_deref()?;
-    let is_at_source =
-        partitions.range((parent, "")..).next().is_some_and(|(found, _)| *found == parent);
-    if !is_at_source || partitions.contains(&(parent, table)) {
-        return None;
-    }
-    let name = quoted(table);
-    let parent_name = quoted(parent);
-    let message = format!(
-        "table {name} is a partition of {parent_name} on the replica but not at the source, so \
-         {parent_name} has too many rows"
-    );
-    let mut found = Outline::new(&name);
-    found.add_parent(&parent_name, "");
-    let sql = Outline::new(&name).alter(&found, Runner::Administrator).concat();
-    Some(server.problem(Kind::PartitionAttached, message).with_table(table).with_sql(sql))
 }

@@ -36,6 +36,7 @@ pub(crate) async fn mark_to_skip(
             dependents.push(transaction);
         }
     }
+
     server.to_skip.insert(transaction);
     let written: FxHashSet<TableId> = rows.iter().map(|(table, _)| *table).collect();
     let schemas =
@@ -68,6 +69,7 @@ async fn written_rows(
     Ok(rows)
 }
 
+/// Returns the transaction that the decision at `index` commits, if it is a commit.
 fn committed_at(work: &[Decided], index: usize) -> Option<TransactionId> {
     match work.get(index).map(|decided| &decided.work) {
         Some(Work::Commit { transaction, .. }) => Some(*transaction),

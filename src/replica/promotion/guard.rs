@@ -16,20 +16,22 @@ const REJECT: &str = "BEGIN RAISE read_only_sql_transaction USING
 const ACCEPT: &str = "BEGIN RETURN NULL; END";
 
 /// Those of these tables and their partition trees that lack the trigger. It locks none of them.
-const UNGUARDED: &str = "
-    WITH RECURSIVE below (part) AS (
-        SELECT pg_catalog.unnest($1::oid[])
-        UNION SELECT c.oid FROM below JOIN pg_catalog.pg_inherits ON inhparent = part
-        JOIN pg_catalog.pg_class c ON c.oid = inhrelid AND c.relispartition)
-    SELECT part::regclass::text FROM (
-        TABLE below
-        UNION SELECT relid::oid FROM pg_catalog.unnest($1::oid[]) AS t (oid), pg_catalog.pg_partition_ancestors(t.oid)) AS parts
-    WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = part AND tgname = 'untorn_guard')";
+const UNGUARDED: &str = include_str!("unguarded_tables.sql");
+
+/// What the triggers do with an application's writes.
+#[derive(Clone, Copy)]
+pub(super) enum Writes {
+    Rejected,
+    Accepted,
+}
 
 /// Returns the statement that makes the triggers reject or accept writes, unless they do already.
 /// Dropping them would have to wait for every reader.
-pub(super) async fn switch_sql(sql: &mut Sql, rejects: bool) -> Result<Option<String>, Failure> {
-    let body = if rejects { REJECT } else { ACCEPT };
+pub(super) async fn switch_sql(sql: &mut Sql, writes: Writes) -> Result<Option<String>, Failure> {
+    let body = match writes {
+        Writes::Rejected => REJECT,
+        Writes::Accepted => ACCEPT,
+    };
     let query =
         "SELECT prosrc FROM pg_catalog.pg_proc WHERE oid = pg_catalog.to_regproc('untorn.guard')";
     let differs = sql.text(query).await?.as_deref().unwrap_or(ACCEPT) != body;
@@ -38,7 +40,7 @@ pub(super) async fn switch_sql(sql: &mut Sql, rejects: bool) -> Result<Option<St
 }
 
 impl CatalogWatch {
-    /// Guards these tables, or none.
+    /// Makes these tables reject writes. With `None`, all tables accept them.
     pub(crate) async fn guard(&mut self, tables: Option<&[&str]>) -> Result<(), Problem> {
         let oids: Option<Vec<u32>> = tables.map(|names| {
             names.iter().filter_map(|name| Some(self.tables.get(*name)?.layout.oid)).collect()
@@ -59,11 +61,15 @@ impl CatalogWatch {
     }
 }
 
-/// Returns the tables on which the role may not create a trigger.
+/// Switches the trigger function, and creates the missing triggers. Returns the tables on which the
+/// role may not create one.
 async fn guard(sql: &mut Sql, tables: Option<Vec<u32>>) -> Result<Vec<String>, Failure> {
-    if let Some(switch) = switch_sql(sql, tables.is_some()).await? {
+    let writes = if tables.is_some() { Writes::Rejected } else { Writes::Accepted };
+    if let Some(switch) = switch_sql(sql, writes).await? {
         if !begin_before_promotion(sql).await? {
-            return sql.text("COMMIT").await.map(|_| Vec::new());
+            // A promoted server must keep accepting writes.
+            sql.text("COMMIT").await?;
+            return Ok(Vec::new());
         }
         sql.text(&format!("{switch}; COMMIT")).await?;
     }
@@ -73,14 +79,16 @@ async fn guard(sql: &mut Sql, tables: Option<Vec<u32>>) -> Result<Vec<String>, F
     }
 }
 
-/// Returns the tables on which the role may not create one.
+/// Creates the trigger on each table that lacks it. Returns the tables on which the role may not
+/// create one.
 pub(super) async fn create_triggers(sql: &mut Sql, tables: &[u32]) -> Result<Vec<String>, Failure> {
     let mut denied = Vec::new();
     let tables: Vec<String> =
-        sql.query(UNGUARDED, &[&tables]).await?.iter().map(|row| row.get(0)).collect();
+        sql.query(UNGUARDED, &[&tables]).await?.iter().map(|row| row.get("name")).collect();
     if !tables.is_empty() {
         sql.adapt_to_citus().await?;
     }
+
     for chunk in tables.chunks(GUARDS_PIPELINED) {
         let create = |table| {
             format!(
@@ -95,7 +103,8 @@ pub(super) async fn create_triggers(sql: &mut Sql, tables: &[u32]) -> Result<Vec
                 Err(failure) if sql_state(&failure) == SqlState::INSUFFICIENT_PRIVILEGE => {
                     denied.push(table.clone())
                 }
-                result => drop(result?),
+                Err(failure) => return Err(failure),
+                Ok(_) => {}
             }
         }
     }

@@ -1,7 +1,8 @@
-//! Keeps the sources' pg_cron jobs from running on the replica, which already receives their effects.
+//! Keeps the sources' pg_cron jobs from running on the replica, which already receives their
+//! effects.
 //!
-//! Their rows are stored in `untorn.cron_job`, and a promotion moves them to `cron.job`. Jobs that were
-//! scheduled on the replica itself are not affected.
+//! Their rows are stored in `untorn.cron_job`, and a promotion moves them to `cron.job`. Jobs that
+//! were scheduled on the replica itself are not affected.
 
 use crate::tables::names::quoted;
 use untorn_pg_client::{Failure, Sql};
@@ -14,13 +15,7 @@ pub(crate) const TABLE: &str = "cron.job";
 pub(crate) const EXTENSION: &str = "\"pg_cron\"";
 
 /// The jobs that would connect to their own server, and not find their role or database there.
-const BROKEN: &str = "
-    SELECT pg_catalog.format('pg_cron job %s needs %s, which the replica lacks', coalesce(jobname::text, jobid::text), needed)
-    FROM untorn.cron_job, LATERAL (
-        SELECT pg_catalog.format('database %I', database) WHERE database NOT IN (SELECT datname FROM pg_catalog.pg_database)
-        UNION ALL SELECT pg_catalog.format('a login for role %I', username)
-        WHERE username NOT IN (SELECT rolname FROM pg_catalog.pg_roles WHERE rolcanlogin)) AS n (needed)
-    WHERE active AND nodename ~ '^(localhost|127[.]0[.]0[.]1|::1|/.*|)$' ORDER BY jobid";
+const BROKEN: &str = include_str!("broken_jobs.sql");
 
 const IS_SUSPENDED: &str =
     "SELECT true FROM pg_catalog.pg_tables WHERE (schemaname, tablename) = ('untorn', 'cron_job')";
@@ -28,8 +23,9 @@ const IS_SUSPENDED: &str =
 const MOVE_OUT: &str =
     "WITH moved AS (DELETE FROM cron.job RETURNING *) INSERT INTO untorn.cron_job TABLE moved";
 
-/// The scheduler reloads its jobs when a statement trigger fires, which untorn's sessions disable. If the table
-/// rejects writes, the statement fails and the jobs stay loaded until the server restarts.
+/// Makes pg_cron notice the moved jobs. The scheduler reloads its jobs when a statement trigger
+/// fires, which untorn's sessions disable. If the table rejects writes, the statement fails and the
+/// jobs stay loaded until the server restarts.
 const RELOAD: &str = "
     DO $$ DECLARE former text := pg_catalog.current_setting('session_replication_role'); BEGIN
         SET LOCAL session_replication_role = origin;
@@ -38,19 +34,9 @@ const RELOAD: &str = "
     EXCEPTION WHEN read_only_sql_transaction OR insufficient_privilege THEN NULL;
     END $$";
 
-/// A job that connected to its own server keeps doing so. One whose ID is taken gets a new
-/// one, and one whose name is taken replaces the replica's.
-const MOVE_BACK: &str = "
-    DELETE FROM cron.job WHERE (jobname, username) IN (SELECT jobname, username FROM untorn.cron_job);
-    SELECT pg_catalog.setval('cron.jobid_seq', greatest(pg_catalog.max(jobid), pg_catalog.pg_sequence_last_value('cron.jobid_seq')))
-    FROM (SELECT jobid FROM cron.job UNION SELECT jobid FROM untorn.cron_job) AS jobs;
-    INSERT INTO cron.job (jobid, schedule, command, nodename, nodeport, database, username, active, jobname)
-    SELECT CASE WHEN jobid IN (SELECT jobid FROM cron.job) THEN pg_catalog.nextval('cron.jobid_seq') ELSE jobid END,
-        schedule, command, nodename,
-        CASE WHEN nodename ~ '^(localhost|127[.]0[.]0[.]1|::1|/.*|)$' THEN pg_catalog.current_setting('port')::int ELSE nodeport END,
-        database, username, active, jobname
-    FROM untorn.cron_job;
-    DROP TABLE untorn.cron_job";
+/// Moves the suspended jobs to `cron.job`. A job that connected to its own server keeps doing so.
+/// One whose ID is taken gets a new one, and one whose name is taken replaces the replica's.
+const MOVE_BACK: &str = include_str!("resume_jobs.sql");
 
 /// Returns the quoted name of the table that stores a source table's rows.
 pub(crate) async fn stored_in(sql: &mut Sql, table: &str) -> Result<String, Failure> {
@@ -58,11 +44,12 @@ pub(crate) async fn stored_in(sql: &mut Sql, table: &str) -> Result<String, Fail
     Ok(quoted(if is_suspended { "untorn.cron_job" } else { table }))
 }
 
-/// Creates `untorn.cron_job` if the server has pg_cron. `has_rows` is whether `cron.job` contains the
-/// sources' jobs.
+/// Creates `untorn.cron_job` if the server has pg_cron. `has_rows` is whether `cron.job` contains
+/// the sources' jobs.
 pub(crate) async fn suspend(sql: &mut Sql, has_rows: bool) -> Result<(), Failure> {
     let is_needed = format!(
-        "SELECT true FROM pg_catalog.pg_extension WHERE extname = 'pg_cron' AND NOT EXISTS ({IS_SUSPENDED})"
+        "SELECT true FROM pg_catalog.pg_extension WHERE extname = 'pg_cron' AND NOT EXISTS \
+         ({IS_SUSPENDED})"
     );
     if sql.text(&is_needed).await?.is_some() {
         let fill = if has_rows { format!("{MOVE_OUT}; {RELOAD}") } else { String::new() };
@@ -76,18 +63,15 @@ pub(crate) async fn suspend(sql: &mut Sql, has_rows: bool) -> Result<(), Failure
 
 /// Suspends the jobs that an earlier version has written to `cron.job`.
 pub(crate) async fn suspend_replicated(sql: &mut Sql) -> Result<(), Failure> {
-    if sql
-        .query("SELECT FROM untorn.relations WHERE name = $1", &[&quoted(TABLE)])
-        .await?
-        .is_empty()
-    {
+    let is_replicated = "SELECT FROM untorn.relations WHERE name = $1";
+    if sql.query(is_replicated, &[&quoted(TABLE)]).await?.is_empty() {
         return Ok(());
     }
     suspend(sql, true).await
 }
 
-/// Lets the jobs run once the open transaction commits. A failure must not prevent a promotion, so it is
-/// returned as a warning.
+/// Lets the jobs run once the open transaction commits. A failure must not prevent a promotion, so
+/// it is returned as a warning.
 pub(super) async fn resume(sql: &mut Sql) -> Result<Option<String>, Failure> {
     if sql.text(IS_SUSPENDED).await?.is_none() {
         return Ok(None);

@@ -1,5 +1,5 @@
-//! Fills `untorn.missing` with the changes that were received and not applied: those that a hold has
-//! queued, and those of the transactions that the leader still tracks.
+//! Fills `untorn.missing` with the changes that were received and not applied: those that a hold
+//! has queued, and those of the transactions that the leader still tracks.
 
 use super::statement::{Change, in_replay_order};
 use crate::error::ReplicaError;
@@ -19,9 +19,11 @@ use untorn_store::staging::{Cursor, StagedWrites, Staging};
 const COPY: &str =
     "COPY untorn.missing (transaction, source_id, state, committed_at, source, position,
     table_name, operation, columns, statement) FROM STDIN";
+
 /// The time of a transaction that no server is known to have committed.
 const NOT_COMMITTED: HybridTime = HybridTime::MIN;
 
+/// The transactions that a promoted replica lacks.
 pub(super) struct Missing<'a> {
     pub(super) staging: &'a dyn Staging,
     /// The position up to which the replica has applied the log.
@@ -50,11 +52,13 @@ impl Missing<'_> {
         if after.is_some() {
             return Ok(Some(held.into()));
         }
-        let as_decision = |t: &Transaction| {
-            let written = t.branches.iter().filter(|branch| !branch.tablets.is_empty());
-            let time = t.commit.as_ref().map_or(NOT_COMMITTED, |commit| commit.time);
+
+        // The queue is exhausted. The last batch has the transactions that never reached it.
+        let as_decision = |tracked: &Transaction| {
+            let written = tracked.branches.iter().filter(|branch| !branch.tablets.is_empty());
+            let time = tracked.commit.as_ref().map_or(NOT_COMMITTED, |commit| commit.time);
             let work = Work::Commit {
-                transaction: t.id,
+                transaction: tracked.id,
                 time,
                 branches: written.map(Branch::id).collect(),
                 tablets: Vec::new(),
@@ -64,7 +68,7 @@ impl Missing<'_> {
         let tracked = self
             .transactions
             .iter()
-            .filter(|t| t.decision.is_none_or(|decision| decision.position > queued));
+            .filter(|tracked| tracked.decision.is_none_or(|decision| decision.position > queued));
         Ok(Some(
             tracked
                 .map(as_decision)
@@ -73,6 +77,7 @@ impl Missing<'_> {
         ))
     }
 
+    /// Adds the numbers of missing committed and prepared transactions to `report`.
     pub(super) async fn count(&self, report: &mut Report) -> Result<(), TabletError> {
         let mut after = Some(self.after);
         while let Some(work) = self.next(&mut after).await? {
@@ -93,7 +98,11 @@ impl Missing<'_> {
         let names = Arc::new(Names {
             sources: self.sources.clone(),
             schemas: schemas.map(|schema| ((schema.table, schema.version), schema)).collect(),
-            source_ids: self.transactions.iter().map(|t| (t.id, t.source.to_string())).collect(),
+            source_ids: self
+                .transactions
+                .iter()
+                .map(|tracked| (tracked.id, tracked.source.to_string()))
+                .collect(),
         });
         sql.text("DELETE FROM untorn.missing").await?;
         let mut copy = sql.copy_in(COPY).await?;
@@ -105,11 +114,11 @@ impl Missing<'_> {
                 let decisions = Arc::clone(&work);
                 let describe =
                     move |staged: &mut [StagedWrites<'_>]| names.lines(&decisions, staged);
-                let lines;
-                (lines, at) = self
+                let (lines, next) = self
                     .staging
                     .read_versioned(Arc::clone(&work), at, work.len(), REPLICA_RUN_BYTES, describe)
                     .await?;
+                at = next;
                 sql.send_copy_data(&mut copy, lines.into()).await?;
             }
         }
@@ -127,6 +136,7 @@ impl Names {
                 continue;
             };
             let committed_at = (*time != NOT_COMMITTED).then(|| timestamp::utc(time.micros()));
+            // The cells of `common` and `own` are in the order of the columns in `COPY`.
             let common = [
                 Some(transaction.to_string()),
                 self.source_ids.get(transaction).cloned(),

@@ -1,14 +1,15 @@
-//! Promotes the servers. One transaction on each fences every untorn out and moves the [`sequences`].
-//! The first server's also stores the [`missing`] transactions and the report. It commits last, so an
-//! interrupted promotion is simply repeated.
+//! Promotes the servers. One transaction on each fences every untorn out and moves the
+//! [`sequences`]. The first server's also stores the [`missing`] transactions and the report. It
+//! commits last, so an interrupted promotion is simply repeated.
 //!
-//! It uses sessions of its own, because it must also work if the server belongs to a transaction log
-//! that is lost.
+//! It uses sessions of its own, because it must also work if the server belongs to a transaction
+//! log that is lost.
 
 mod guard;
 pub(crate) mod jobs;
 mod missing;
 mod next_value;
+mod prepare;
 pub(crate) mod sequences;
 pub mod side;
 mod statement;
@@ -30,12 +31,11 @@ use crate::state::large_transactions::LargeTransactions;
 use crate::state::sources::KnownSources;
 use crate::statements::row_index;
 use crate::tables::catalog_watch::CatalogWatches;
-use crate::tables::create::CREATED_COMMENT;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use prost::Message;
-use sequences::{Promotion, Readings};
-use std::collections::{BTreeMap, BTreeSet};
+use sequences::Readings;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use untorn_api::promotion::{
@@ -48,19 +48,9 @@ use untorn_pg_client::{Failure, Sql, Target};
 use untorn_schema::roles::{lock_out, undo_lock_out};
 use untorn_store::staging::Staging;
 
-/// What the applications may expect of a server and not find. $2 is whether untorn refreshes the views.
-const WARNINGS: &str = "
-    SELECT pg_catalog.format(text, pg_catalog.count(*), pg_catalog.min(c.oid::regclass::text))
-    FROM pg_catalog.pg_class c, LATERAL (VALUES
-        (relkind = 'm' AND NOT $2, 'materialized views need a refresh: %s, such as %s'),
-        (relkind = 'r' AND relpersistence = 'u', 'unlogged tables may be empty: %s, such as %s'),
-        (relkind = 'r' AND NOT relispartition AND pg_catalog.obj_description(c.oid, 'pg_class') = $1,
-            'tables that untorn created lack defaults, constraints and indexes: %s, such as %s')
-    ) AS w (applies, text)
-    WHERE applies AND relnamespace <> 'untorn'::regnamespace GROUP BY text ORDER BY text";
-
 /// Returns a row if changes are missing from a table that the replica does not have.
-const MISSES_UNKNOWN_TABLE: &str = "SELECT table_name FROM untorn.missing EXCEPT SELECT schemaname || '.' || tablename FROM pg_catalog.pg_tables";
+const MISSES_UNKNOWN_TABLE: &str = "SELECT table_name FROM untorn.missing
+    EXCEPT SELECT schemaname || '.' || tablename FROM pg_catalog.pg_tables";
 
 /// A session on one server.
 struct Session<'a> {
@@ -109,12 +99,30 @@ impl<'a> Session<'a> {
         self.check(result)
     }
 
+    /// Creates the promotion's tables, and lists the missing transactions if they are known.
+    async fn store_missing(
+        &mut self,
+        missing: Option<&missing::Missing<'_>>,
+    ) -> Result<(), Problem> {
+        self.text(include_str!("tables.sql")).await?;
+        if let Some(missing) = missing {
+            let stored = missing.store(&mut self.sql).await;
+            self.check(stored)?;
+        }
+        let has_unknown_table = self.text(MISSES_UNKNOWN_TABLE).await?.is_some();
+        let hidden = dump_roles::hide_values(&mut self.sql, has_unknown_table).await;
+        self.check(hidden)?;
+        Ok(())
+    }
+
+    /// Returns the report of an earlier promotion, if there was one.
     async fn stored_report(&mut self) -> Result<Option<Report>, Problem> {
         if self.text("SELECT pg_catalog.to_regclass('untorn.promotion')").await?.is_none() {
             return Ok(None);
         }
         let rows = self.sql.query("SELECT report FROM untorn.promotion", &[]).await;
-        let report = self.check(rows)?.first().map(|row| Report::decode(row.get::<_, &[u8]>(0)));
+        let report =
+            self.check(rows)?.first().map(|row| Report::decode(row.get::<_, &[u8]>("report")));
         report.transpose().map_err(|error| {
             self.target
                 .label()
@@ -123,31 +131,34 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Starts a transaction, during which nothing is applied.
+/// Starts a transaction and locks the progress row, so that nothing is applied until it ends.
 async fn lock_progress(sql: &mut Sql) -> Result<Progress, ReplicaError> {
     create_tables(sql).await?;
     sql.text("BEGIN").await?;
-    let query = "SELECT log_id, started, position, streams::text FROM untorn.progress FOR UPDATE";
+    let query = "SELECT log_id, started, position, streams::text AS streams
+        FROM untorn.progress FOR UPDATE";
     let row = sql.query(query, &[]).await?.pop().ok_or(ReplicaError::ProgressMoved)?;
-    let position = row.get::<_, bool>(1).then(|| LogPosition(from_bigint(row.get(2))));
+    let has_started: bool = row.get("started");
+    let position = has_started.then(|| LogPosition(from_bigint(row.get("position"))));
     Ok(Progress {
-        log_id: row.get(0),
+        log_id: row.get("log_id"),
         position,
-        streams: serde_json::from_str(row.get(3)).unwrap_or_default(),
+        streams: serde_json::from_str(row.get("streams")).unwrap_or_default(),
     })
 }
 
-/// Starts a transaction that blocks a promotion, but not replication. Returns whether the server has
-/// not been promoted.
+/// Starts a transaction that blocks a promotion, but not replication. Returns whether the server
+/// has not been promoted.
 pub(crate) async fn begin_before_promotion(sql: &mut Sql) -> Result<bool, Failure> {
     let lock =
         format!("BEGIN; SELECT true FROM untorn.progress WHERE format = {FORMAT} FOR KEY SHARE");
     Ok(sql.text(&lock).await?.is_some())
 }
 
-/// Lets the application connect and write, and its jobs run, in the open transaction. Returns warnings.
+/// Lets the application connect and write, and its jobs run, in the open transaction. Returns
+/// warnings.
 async fn open_for_writes(sql: &mut Sql) -> Result<Vec<String>, Failure> {
-    if let Some(switch) = guard::switch_sql(sql, false).await? {
+    if let Some(switch) = guard::switch_sql(sql, guard::Writes::Accepted).await? {
         sql.text(&switch).await?;
     }
     let mut warnings = Vec::from_iter(jobs::resume(sql).await?);
@@ -179,7 +190,8 @@ async fn store_report(sql: &mut Sql, report: &Report) -> Result<(), Failure> {
         sql.query(insert, &[&source.name, &through, &source.is_read_to_end]).await?;
     }
     let insert = "INSERT INTO untorn.promotion VALUES ($1::text::timestamptz, $2)";
-    sql.query(insert, &[&report.promoted_at, &report.encode_to_vec()]).await.map(drop)
+    sql.query(insert, &[&report.promoted_at, &report.encode_to_vec()]).await?;
+    Ok(())
 }
 
 /// Promotes the servers, and keeps what a promotion needs up to date.
@@ -215,7 +227,8 @@ impl Promoter {
         }
     }
 
-    /// Returns a session for each server, of which there is at least one, and their common progress.
+    /// Returns a session for each server, of which there is at least one, and their common
+    /// progress.
     async fn lock_servers(&self) -> Result<(Vec<Session<'_>>, Progress), Problem> {
         let mut sessions = Vec::new();
         let mut common = None;
@@ -285,13 +298,18 @@ impl Promotable for Promoter {
                 .map_err(|failure| catalog.problem(&failure))?;
             catalog.sql = Some(sql);
         }
+
         self.sequence_readings.note(source);
-        self.follower.iter().for_each(|follower| follower.sequences_changed.notify_one());
+        if let Some(follower) = &self.follower {
+            follower.sequences_changed.notify_one();
+        }
         Ok(())
     }
 
     fn waive_access(&self, duration: Duration) {
-        self.follower.iter().for_each(|follower| follower.waive_access(duration));
+        if let Some(follower) = &self.follower {
+            follower.waive_access(duration);
+        }
     }
 
     async fn promotion(&self) -> Result<Option<Report>, Problem> {
@@ -381,16 +399,19 @@ impl Promotable for Promoter {
         let Received { transactions, sources, last_copy, mut report } = received.await?;
         report.log_id.clone_from(&progress.log_id);
         let listed_after = self.listed_after(first, &progress).await?;
-        match (earlier, listed_after) {
-            (None, _) => {}
-            (Some(earlier), Some(_)) if action == PromoteAction::UpdateMissing => {
-                (report.promoted_at, report.sequences) = (earlier.promoted_at, earlier.sequences);
+
+        // A server that is already promoted keeps its report, except for the missing transactions.
+        if let Some(earlier) = earlier {
+            if action != PromoteAction::UpdateMissing {
+                return Ok(earlier);
             }
-            (Some(_), None) if action == PromoteAction::UpdateMissing => {
+            if listed_after.is_none() {
                 return Err(UNLISTED.into());
             }
-            (Some(earlier), _) => return Ok(earlier),
+            report.promoted_at = earlier.promoted_at;
+            report.sequences = earlier.sequences;
         }
+
         let missing = listed_after.map(|after| missing::Missing {
             staging: &*self.staging,
             after,
@@ -406,36 +427,24 @@ impl Promotable for Promoter {
             report.risks.push(UNLISTED.to_owned());
             for source in &mut report.sources {
                 let applied = progress.streams.get(&source.name).and_then(|at| parse_lsn(at));
-                (source.complete_through, source.is_read_to_end) = (applied.unwrap_or(0), false);
+                source.complete_through = applied.unwrap_or(0);
+                source.is_read_to_end = false;
             }
         }
-        let refreshes_views = self.follower.is_some() && self.options.refreshes_views;
-        if action != PromoteAction::UpdateMissing
-            && !prepare(
-                &mut sessions,
-                request,
-                refreshes_views,
-                self.servers.distribution().is_some(),
-                &self.sequence_readings,
-                &mut report,
-            )
-            .await?
-        {
-            return Ok(report);
+
+        if action != PromoteAction::UpdateMissing {
+            let goes_ahead = self.prepare(&mut sessions, request, &mut report).await?;
+            if !goes_ahead {
+                return Ok(report);
+            }
         }
-        let first = &mut sessions[0];
-        first.text(include_str!("tables.sql")).await?;
-        if let Some(missing) = &missing {
-            let stored = missing.store(&mut first.sql).await;
-            first.check(stored)?;
-        }
-        let has_unknown_table = first.text(MISSES_UNKNOWN_TABLE).await?.is_some();
-        let hidden = dump_roles::hide_values(&mut first.sql, has_unknown_table).await;
-        first.check(hidden)?;
+
+        sessions[0].store_missing(missing.as_ref()).await?;
         for session in &mut sessions {
             let warnings = hand_over(&mut session.sql, request).await;
             report.warnings.extend(session.check(warnings)?);
         }
+
         let first = &mut sessions[0];
         let stored = store_report(&mut first.sql, &report).await;
         first.check(stored)?;
@@ -446,10 +455,12 @@ impl Promotable for Promoter {
             "UPDATE untorn.progress SET format = {PROMOTED_FORMAT}, epoch = {}; COMMIT",
             i64::MAX
         );
+
+        // The first server commits last, because its report marks the promotion as complete.
         for session in sessions.iter_mut().rev() {
             session.text(&fence).await?;
         }
-        // Its transaction would delay the slot of the way back.
+        // The transaction of a view's refresh would delay the slot of the way back.
         if let Some(follower) = &self.follower
             && request.is_switchover
         {
@@ -461,77 +472,3 @@ impl Promotable for Promoter {
 
 const UNLISTED: &str = "the missing transactions cannot be listed, because a rebuild has begun, or \
      this data directory does not continue where the replica is";
-
-/// Completes the report. If the promotion goes ahead, moves the sequences and returns true.
-async fn prepare(
-    sessions: &mut [Session<'_>],
-    request: PromoteRequest,
-    refreshes_views: bool,
-    may_interleave: bool,
-    readings: &Readings,
-    report: &mut Report,
-) -> Result<bool, Problem> {
-    let action = request.action();
-    let is_shard = sessions.len() > 1;
-    let is_urgent = request.is_switchover && action != PromoteAction::Check;
-    if let [session] = sessions
-        && is_urgent
-        && report.is_lossless()
-    {
-        let is_set = sequences::set_exactly(&mut session.sql).await;
-        if session.check(is_set)? {
-            report.promoted_at = session.text("SELECT pg_catalog.now()").await?.unwrap_or_default();
-            return Ok(true);
-        }
-    }
-    let mut plans = Vec::new();
-    for session in &mut *sessions {
-        if !is_urgent {
-            let warnings = session.sql.query(WARNINGS, &[&CREATED_COMMENT, &refreshes_views]).await;
-            report
-                .warnings
-                .extend(session.check(warnings)?.iter().map(|row| row.get::<_, String>(0)));
-        }
-        let promotion = Promotion { report, margin: request.sequence_margin, is_shard, is_urgent };
-        let plan = sequences::plan(&mut session.sql, session.target, readings, promotion).await;
-        plans.push(session.check(plan)?);
-    }
-    if may_interleave {
-        let note = sequences::interleave(&mut plans);
-        if !is_urgent {
-            report.warnings.extend(note);
-        }
-    }
-    let mut all = Vec::from_iter(plans.iter().flatten());
-    all.sort_by_key(|planned| (&planned.sequence.name, planned.sequence.value));
-    let collides = |at: &usize| {
-        all[at + 1..].iter().take(plans.len()).any(|other| all[*at].collides_with(other))
-    };
-    let shared =
-        BTreeSet::from_iter((0..all.len()).filter(collides).map(|at| &*all[at].sequence.name));
-    if !shared.is_empty() {
-        let message = format!(
-            "these sequences would return the same values on several servers: {}; give each server \
-             its own MINVALUE and MAXVALUE, or its own remainder of INCREMENT",
-            Vec::from_iter(shared).join(", ")
-        );
-        if action != PromoteAction::AcceptLoss {
-            return Err(message.into());
-        }
-        report.warnings.push(message);
-    }
-    report.sequences = all.iter().map(|planned| planned.sequence.clone()).collect();
-    report.sequences.dedup();
-    report.warnings.dedup();
-    if action == PromoteAction::Check
-        || action == PromoteAction::WithoutLoss && !report.is_lossless()
-    {
-        return Ok(false);
-    }
-    for (session, plan) in sessions.iter_mut().zip(plans) {
-        let moved = sequences::set(&mut session.sql, &plan).await;
-        session.check(moved)?;
-        report.promoted_at = session.text("SELECT pg_catalog.now()").await?.unwrap_or_default();
-    }
-    Ok(true)
-}

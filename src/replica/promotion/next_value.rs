@@ -1,11 +1,17 @@
 //! Decides where a sequence continues.
+//!
+//! For example, the sources' sequences were last seen at 3 and 7. If no transaction was lost, the
+//! replica's continues after 7. Otherwise the sources may have used more values, so it skips a
+//! margin. An estimated margin grows with the sequence's highest known rate, but takes at most a
+//! quarter of the values that are left.
 
 use crate::limits::{SEQUENCE_JUMP_MAX, SEQUENCE_MARGIN_MIN, SEQUENCE_RATE_FACTOR};
 
-/// The highest values of `integer` and of JavaScript's integers. Applications store IDs in such places
-/// without any trace in the catalog, so an estimated margin never crosses them.
+/// The highest values of `integer` and of JavaScript's integers. Applications store IDs in such
+/// places without any trace in the catalog, so an estimated margin never crosses them.
 const COMMON_LIMITS: [i128; 2] = [(1 << 31) - 1, (1 << 53) - 1];
 
+/// A sequence's definition on the replica, and the values that it is known to have reached.
 pub(super) struct Sequence {
     pub(super) start: i64,
     pub(super) min: i64,
@@ -34,6 +40,7 @@ pub(super) enum Margin {
     Given(u64),
 }
 
+/// Where a sequence continues, and how many values that skips.
 pub(super) struct Continuation {
     /// The next value follows this one.
     pub(super) after: i64,
@@ -42,19 +49,19 @@ pub(super) struct Continuation {
 }
 
 impl Sequence {
-    /// Whether it could have returned the value, or the next one. Any other belongs to another server's
-    /// range, and cannot collide.
+    /// Whether it could have returned the value, or the next one. Any other belongs to another
+    /// server's range, and cannot collide.
     fn has(&self, value: i64) -> bool {
-        [value, value.saturating_add(self.step)]
-            .iter()
-            .any(|value| (self.min..=self.max).contains(value))
+        let range = self.min..=self.max;
+        range.contains(&value) || range.contains(&value.saturating_add(self.step))
     }
 
     pub(super) fn has_all_used_values(&self) -> bool {
         !self.used.is_empty() && self.used.iter().all(|value| self.has(*value))
     }
 
-    /// Negates the values of a descending sequence, so that every sequence can be treated as ascending.
+    /// Negates the values of a descending sequence, so that every sequence can be treated as
+    /// ascending.
     fn mirror(&self, value: i64) -> i128 {
         i128::from(value) * i128::from(self.step.signum())
     }
@@ -65,17 +72,20 @@ impl Sequence {
 
     /// Returns its first and last value, mirrored.
     fn ends(&self) -> [i128; 2] {
-        if self.step > 0 { [self.min, self.max] } else { [self.max, self.min] }
-            .map(|end| self.mirror(end))
+        let min = self.mirror(self.min);
+        let max = self.mirror(self.max);
+        if self.step > 0 { [min, max] } else { [max, min] }
     }
 
     /// Returns the last value that its columns can store, mirrored.
     fn limit(&self) -> i128 {
-        self.ends()[1].min((1 << (8 * self.column_bytes - 1)) - 1)
+        let [_, last] = self.ends();
+        let column_max = (1 << (8 * self.column_bytes - 1)) - 1;
+        last.min(column_max)
     }
 
-    /// Returns the used value that is furthest ahead, mirrored. In a cycle, that is the one before the
-    /// largest gap.
+    /// Returns the used value that is furthest ahead, mirrored. In a cycle, that is the one before
+    /// the largest gap.
     fn furthest(&self) -> Option<i128> {
         let mut known: Vec<_> = self
             .used
@@ -88,24 +98,26 @@ impl Sequence {
             return known.pop();
         }
         let [first, last] = self.ends();
+        // Repeating the lowest value one cycle later includes the gap that wraps around.
         known.push(known.first()? + last - first + 1);
         known.windows(2).max_by_key(|pair| pair[1] - pair[0]).map(|pair| pair[0])
     }
 
-    /// Returns the lowest and highest value of its columns that it may have returned. Applications put
-    /// placeholders far beyond those.
+    /// Returns the lowest and highest value of its columns that it may have returned. Applications
+    /// put placeholders far beyond those.
     pub(super) fn plausible_range(&self, growth: f64) -> [i64; 2] {
         let reach = ((growth * SEQUENCE_RATE_FACTOR) as i128).max(SEQUENCE_JUMP_MAX);
         let last = self
             .furthest()
             .map_or(i128::MAX, |used| used.saturating_add(reach))
             .min(self.limit() - 1);
-        let mut range = [self.ends()[0], last].map(|end| self.unmirror(end));
+        let [first, _] = self.ends();
+        let mut range = [self.unmirror(first), self.unmirror(last)];
         range.sort_unstable();
         range
     }
 
-    /// Returns `None` if it needs no change.
+    /// Decides where the sequence continues. Returns `None` if it needs no change.
     pub(super) fn continuation(&self, margin: Margin) -> Option<Continuation> {
         let step = self.mirror(self.step);
         let used = match margin {
@@ -128,6 +140,8 @@ impl Sequence {
                 (needed, needed.max(SEQUENCE_MARGIN_MIN * step).min(room / 4))
             }
         };
+
+        // The margin is rounded down to whole steps, so that the sequence stays in its series.
         let mut after = used + distance - distance % step;
         if let Some(current) = self.current
             && !(self.may_go_back || self.cycles)
@@ -135,9 +149,11 @@ impl Sequence {
             after = after.max(self.mirror(current));
         }
         if self.is_shard {
+            // Round up to the next value of this server's own series.
             let own = self.mirror(self.current.unwrap_or(self.start));
             after += (own - after).rem_euclid(step).min((limit - after).max(0));
         }
+
         let margin = (after - used) as u64;
         if wraps && after > last {
             after = first + (after - last - 1) / step * step;

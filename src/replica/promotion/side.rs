@@ -1,6 +1,7 @@
 //! One database of an installation with a prepared way back, which can be a primary or a replica.
 //!
-//! Every change may be repeated. untorn's writing role makes them, partly through the functions in `side.sql`.
+//! Every change may be repeated. untorn's writing role makes them, partly through the functions in
+//! `side.sql`.
 
 use super::way_back::forget_sql;
 use super::{guard, jobs, open_for_writes, problem_at, steps};
@@ -27,7 +28,8 @@ use untorn_schema::{Catalog, Describer, Selection};
 pub fn is_installed_sql(publication: &str) -> String {
     format!(
         "EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proname = 'set_publishing'
-             AND pronamespace = pg_catalog.to_regnamespace('untorn') AND pg_catalog.strpos(prosrc, {}) > 0)",
+             AND pronamespace = pg_catalog.to_regnamespace('untorn')
+             AND pg_catalog.strpos(prosrc, {}) > 0)",
         literal(&literal(publication))
     )
 }
@@ -35,23 +37,21 @@ pub fn is_installed_sql(publication: &str) -> String {
 /// Another session's transaction that has written.
 const WRITER: &str = "
     SELECT 'process ' || pid FROM pg_catalog.pg_stat_activity
-    WHERE datname = pg_catalog.current_database() AND backend_xid IS NOT NULL AND usename <> session_user";
+    WHERE datname = pg_catalog.current_database()
+      AND backend_xid IS NOT NULL AND usename <> session_user";
 
-/// The permanent tables that may have rows, each with the root of its partition tree. An extension decides itself
-/// which of its tables matter.
-const OCCUPIED: &str = "
-    SELECT n.nspname::text AS schema, c.relname::text AS name, rn.nspname::text AS root_schema, r.relname::text AS root
-    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-        JOIN pg_class r ON r.oid = coalesce(pg_partition_root(c.oid), c.oid) JOIN pg_namespace rn ON rn.oid = r.relnamespace
-    WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND c.oid >= 16384 AND n.nspname <> 'untorn'
-        AND c.oid NOT IN (SELECT objid FROM pg_depend WHERE deptype = 'e') AND pg_relation_size(c.oid) > 0";
+/// The permanent tables that may have rows, each with the root of its partition tree. An extension
+/// decides itself which of its tables matter.
+const OCCUPIED: &str = include_str!("occupied_tables.sql");
 
+/// The statements with which an administrator can end this database's prepared transactions.
 const PREPARED: &str = "
-    SELECT pg_catalog.string_agg(pg_catalog.format('ROLLBACK PREPARED %1$L; -- or COMMIT PREPARED %1$L;', gid), E'\\n')
+    SELECT pg_catalog.string_agg(
+        pg_catalog.format('ROLLBACK PREPARED %1$L; -- or COMMIT PREPARED %1$L;', gid), E'\\n')
     FROM pg_catalog.pg_prepared_xacts WHERE database = pg_catalog.current_database()";
 
-/// Returns what an administrator runs. The publication and the reader are those for this database as a primary.
-/// No name may need quotes.
+/// Returns what an administrator runs. The publication and the reader are those for this database
+/// as a primary. No name may need quotes.
 #[must_use]
 pub fn install_sql(writer: &str, publication: &str, reader: &str) -> String {
     include_str!("side.sql")
@@ -127,7 +127,7 @@ impl Side {
         result.map_err(|failure| self.target.label().problem(Kind::Other, failure.message))
     }
 
-    /// Returns the first column of the last row.
+    /// Runs statements, and returns the first column of the last row.
     pub async fn text(&mut self, statements: &str) -> Result<Option<String>, Problem> {
         self.check(self.sql.shared_text(statements).await)
     }
@@ -136,10 +136,12 @@ impl Side {
     async fn end<T>(&mut self, result: Result<T, Failure>) -> Result<T, Problem> {
         let ended = self.text(if result.is_ok() { "COMMIT" } else { "ROLLBACK" }).await;
         let value = self.check(result)?;
-        ended.map(|_| value)
+        ended?;
+        Ok(value)
     }
 
-    /// Keeps a second command out for as long as the session lasts. A killed one's session needs a moment to end.
+    /// Keeps a second command out for as long as the session lasts. A killed one's session needs a
+    /// moment to end.
     pub async fn claim(&mut self) -> Result<(), Problem> {
         let lock = format!("SELECT pg_advisory_lock(hashtextextended('{SWITCHOVER_NAME}', 0))");
         match self.sql.text(&lock).await {
@@ -155,18 +157,21 @@ impl Side {
         self.check(Direction::read(&self.sql).await)
     }
 
+    /// Stores the direction in this database.
     pub async fn record(
         &mut self,
         Direction { reversals, is_finished, needs_rebuild }: Direction,
     ) -> Result<(), Problem> {
         let record = format!(
             "DELETE FROM untorn.direction;
-             INSERT INTO untorn.direction (reversals, is_finished, needs_rebuild) VALUES ({reversals}, {is_finished}, {needs_rebuild})"
+             INSERT INTO untorn.direction (reversals, is_finished, needs_rebuild)
+             VALUES ({reversals}, {is_finished}, {needs_rebuild})"
         );
-        self.text(&record).await.map(drop)
+        self.text(&record).await?;
+        Ok(())
     }
 
-    /// Returns the same `Arc` while the schema is unchanged.
+    /// Describes the database's schema. Returns the same `Arc` while the schema is unchanged.
     pub async fn describe(&mut self) -> Result<Arc<Catalog>, Problem> {
         self.text("BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL lock_timeout = '300ms'")
             .await?;
@@ -203,7 +208,8 @@ impl Side {
         Ok(found)
     }
 
-    /// Moves a table into untorn's schema, where it neither follows nor is replicated. Returns its new name.
+    /// Moves a table into untorn's schema, where it neither follows nor is replicated. Returns its
+    /// new name.
     pub async fn set_aside(&mut self, quoted_name: &str) -> Result<String, Problem> {
         let oid = self
             .text(&format!("SELECT {}::regclass::oid", literal(quoted_name)))
@@ -213,7 +219,8 @@ impl Side {
         Ok(format!("untorn.missing_table_{oid}"))
     }
 
-    /// See [`untorn_schema::never_arrived`]. This must be the new primary.
+    /// Returns the former primary's tables that never arrived here. See
+    /// [`untorn_schema::never_arrived`]. This must be the new primary.
     pub async fn never_received(
         &mut self,
         former: &Catalog,
@@ -228,18 +235,19 @@ impl Side {
         Ok(self.text("SELECT to_regclass('untorn.promotion')").await?.is_some())
     }
 
-    /// Whether a promotion has ended replication to this server. It waits for one that is under way.
+    /// Whether a promotion has ended replication to this server. It waits for one that is under
+    /// way.
     pub async fn is_fenced(&mut self) -> Result<bool, Problem> {
         let format = self.text("SELECT format FROM untorn.progress FOR KEY SHARE").await?;
         Ok(format == Some(PROMOTED_FORMAT.to_string()))
     }
 
     pub async fn rejects_writes(&mut self) -> Result<bool, Problem> {
-        let switch = guard::switch_sql(&mut self.sql, true).await;
+        let switch = guard::switch_sql(&mut self.sql, guard::Writes::Rejected).await;
         Ok(self.check(switch)?.is_none())
     }
 
-    /// See [`lock_out::begin`].
+    /// Keeps the application's roles from connecting. See [`lock_out::begin`].
     pub async fn lock_out(&mut self) -> Result<(), Problem> {
         self.text("BEGIN").await?;
         let result = lock_out::begin(&mut self.sql).await;
@@ -253,10 +261,11 @@ impl Side {
 
     /// Ends all sessions but untorn's own. Some may still be exiting afterward.
     pub async fn end_sessions(&mut self) -> Result<(), Problem> {
-        self.text("SELECT untorn.end_sessions()").await.map(drop)
+        self.text("SELECT untorn.end_sessions()").await?;
+        Ok(())
     }
 
-    /// See [`lock_out::lift`].
+    /// Lets the application's roles connect again, and returns warnings. See [`lock_out::lift`].
     pub async fn lift_lock_out(&mut self) -> Result<Vec<String>, Problem> {
         self.text("BEGIN").await?;
         let result = lock_out::lift(&mut self.sql, false).await;
@@ -270,7 +279,8 @@ impl Side {
         self.check(result)
     }
 
-    /// See [`steps::run_ordinary`].
+    /// Runs the steps that need no administrator, and returns the remaining ones. See
+    /// [`steps::run_ordinary`].
     pub async fn run(&mut self, steps: &[Step]) -> Result<Vec<RemainingStep>, Problem> {
         let remaining = steps::run_ordinary(&mut self.sql, steps).await;
         self.check(remaining)
@@ -283,11 +293,13 @@ impl Side {
             literal(publication)
         );
         let mut steps = Vec::new();
+
         // The owner of another publication has chosen its tables.
         if self.text(&has_all).await?.is_none() {
             return Ok(steps);
         }
-        // A publication that is off needs no identities, and one that does not exist stands for all tables.
+        // A publication that is off needs no identities, and one that does not exist stands for all
+        // tables.
         let tables = self.check(identity::planned(&self.sql, "").await)?;
         for table in tables {
             let consequence =
@@ -305,11 +317,13 @@ impl Side {
     }
 
     pub async fn set_publishing(&mut self, is_on: bool) -> Result<(), Problem> {
-        self.text(&format!("SELECT untorn.set_publishing({is_on})")).await.map(drop)
+        self.text(&format!("SELECT untorn.set_publishing({is_on})")).await?;
+        Ok(())
     }
 
     pub async fn set_event_triggers(&mut self, is_on: bool) -> Result<(), Problem> {
-        self.text(&format!("SELECT untorn.set_event_triggers({is_on})")).await.map(drop)
+        self.text(&format!("SELECT untorn.set_event_triggers({is_on})")).await?;
+        Ok(())
     }
 
     /// Lets the application connect and write. Returns warnings.
@@ -319,9 +333,10 @@ impl Side {
         self.end(result).await
     }
 
-    /// Makes the tables reject writes that have the trigger for it, as after an earlier time as the replica.
+    /// Makes the existing guard triggers reject writes. A database has them if it was the replica
+    /// before.
     pub async fn close(&mut self) -> Result<(), Problem> {
-        let switch = guard::switch_sql(&mut self.sql, true).await;
+        let switch = guard::switch_sql(&mut self.sql, guard::Writes::Rejected).await;
         match self.check(switch)? {
             Some(switch) => self.text(&switch).await.map(drop),
             None => Ok(()),
@@ -335,7 +350,7 @@ impl Side {
         Err(problem.with_remedy("end each as its coordinator has decided").with_sql(statements))
     }
 
-    /// Makes these tables reject writes, and waits for the transactions that have been faster.
+    /// Makes these tables reject writes, and waits for the transactions that have already written.
     pub async fn guard(&mut self, tables: &BTreeSet<String>) -> Result<(), Problem> {
         self.close().await?;
         let names: Vec<String> = tables
@@ -344,10 +359,11 @@ impl Side {
             .map(|table| quoted(table))
             .collect();
         let guard = async {
-            let find = "SELECT to_regclass(name)::oid FROM unnest($1::text[]) AS name";
+            let find = "SELECT to_regclass(name)::oid AS oid FROM unnest($1::text[]) AS name";
             let rows = self.sql.query(find, &[&names]).await?;
-            let oids: Vec<u32> = rows.iter().filter_map(|row| row.get(0)).collect();
-            // Each trigger has a transaction of its own, and the next step's commit flushes them all.
+            let oids: Vec<u32> = rows.iter().filter_map(|row| row.get("oid")).collect();
+            // Each trigger has a transaction of its own, and the next step's commit flushes them
+            // all.
             self.sql.text("SET synchronous_commit = off").await?;
             let denied = guard::create_triggers(&mut self.sql, &oids).await;
             self.sql.text("SET synchronous_commit = on").await?;
@@ -361,6 +377,7 @@ impl Side {
                 .problem(Kind::Other, format!("untorn's role may not change table {table}"));
             return Err(problem.with_remedy("run `untorn init` again"));
         }
+
         let deadline = Instant::now() + WRITERS_WAIT_MAX;
         while let Some(writer) = self.text(WRITER).await? {
             if Instant::now() >= deadline {
@@ -374,14 +391,16 @@ impl Side {
         self.require_none_prepared().await
     }
 
-    /// Forgets an earlier time as the replica. Its next promotion will replace `untorn.missing`, so a list that has
-    /// rows is kept under a name with this number.
+    /// Forgets an earlier time as the replica. Its next promotion will replace `untorn.missing`, so
+    /// a list that has rows is kept under a name with this number.
     pub async fn reset(&mut self, number: u32) -> Result<(), Problem> {
         let keep = format!(
             "DO $$ BEGIN IF to_regclass('untorn.missing') IS NOT NULL THEN
-                 IF EXISTS (TABLE untorn.missing) THEN ALTER TABLE untorn.missing RENAME TO missing_{number}; END IF;
+                 IF EXISTS (TABLE untorn.missing) THEN
+                     ALTER TABLE untorn.missing RENAME TO missing_{number}; END IF;
              END IF; END $$"
         );
-        self.text(&format!("{}; {keep}", forget_sql("true"))).await.map(drop)
+        self.text(&format!("{}; {keep}", forget_sql("true"))).await?;
+        Ok(())
     }
 }

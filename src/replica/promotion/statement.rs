@@ -11,6 +11,7 @@ use untorn_store::format::{Raw, StoredOp, StoredWrite};
 /// A column, and its text or NULL.
 type Value<'a> = (&'a Column, Option<Vec<u8>>);
 
+/// A staged write, decoded with its table's schema.
 pub(super) struct Change<'a> {
     pub(super) schema: &'a TableSchema,
     op: StoredOp<'a>,
@@ -20,11 +21,14 @@ pub(super) struct Change<'a> {
     key: Vec<Value<'a>>,
 }
 
+/// Decodes a key. Returns `None` if it does not have this schema's number of key columns.
 fn key_values<'a>(schema: &'a TableSchema, key: Raw<'_>) -> Option<Vec<Value<'a>>> {
     let texts = Key(Bytes::copy_from_slice(key.0)).columns()?;
     let columns = schema.columns.iter().filter(|column| column.key);
-    (columns.clone().count() == texts.len())
-        .then(|| columns.zip(texts.into_iter().map(Some)).collect())
+    if columns.clone().count() != texts.len() {
+        return None;
+    }
+    Some(columns.zip(texts.into_iter().map(Some)).collect())
 }
 
 /// Formats each quoted column with its value as a literal.
@@ -39,8 +43,9 @@ fn list(
     values.iter().map(item).collect::<Vec<_>>().join(separator)
 }
 
-/// A change of a key is staged as the new row and then a delete. The delete must run first, or the old row
-/// would conflict with the new one in another unique index.
+/// Returns the writes in the order in which SQL can repeat them. A change of a key is staged as the
+/// new row and then a delete. The delete must run first, or the old row would conflict with the new
+/// one in another unique index.
 pub(super) fn in_replay_order<'a, 'b>(
     writes: &'b [StoredWrite<'a>],
 ) -> impl Iterator<Item = &'b StoredWrite<'a>> {
@@ -54,7 +59,8 @@ pub(super) fn in_replay_order<'a, 'b>(
 }
 
 impl<'a> Change<'a> {
-    /// `versions` are the table's, newest first.
+    /// Decodes a write, or returns `None` if it is unreadable. `versions` are the table's, newest
+    /// first.
     pub(super) fn of(
         write: &StoredWrite<'a>,
         mut versions: impl Iterator<Item = &'a TableSchema>,
@@ -104,6 +110,7 @@ impl<'a> Change<'a> {
         }
     }
 
+    /// Returns the values as a JSON object, keyed by column name.
     pub(super) fn json(&self) -> String {
         let values = self
             .values
@@ -112,6 +119,7 @@ impl<'a> Change<'a> {
         serde_json::Value::from_iter(values).to_string()
     }
 
+    /// Returns the statement that repeats the change, or a comment if there is none.
     pub(super) fn sql(&self) -> String {
         let table = quoted(&self.schema.name);
         let equal = |name, value| format!("{name} = {value}");
@@ -119,6 +127,7 @@ impl<'a> Change<'a> {
         let values = list(&self.values, ", ", |_, value| value);
         let insert =
             format!("INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE VALUES ({values})");
+
         // An identity column cannot be updated, not even to its own value.
         let changed: Vec<_> =
             self.values.iter().filter(|value| !self.key.contains(value)).cloned().collect();
@@ -144,7 +153,8 @@ impl<'a> Change<'a> {
                 // Not every type has `=`. The CASE gives the literal the column's type.
                 let same = list(&self.values, " AND ", |name, value| {
                     format!(
-                        "{name}::text IS NOT DISTINCT FROM (CASE WHEN false THEN {name} ELSE {value} END)::text"
+                        "{name}::text IS NOT DISTINCT FROM (CASE WHEN false THEN {name} ELSE \
+                         {value} END)::text"
                     )
                 });
                 format!(

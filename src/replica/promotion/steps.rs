@@ -1,5 +1,5 @@
-//! Runs the steps that turn a replica into a primary, or a primary into a replica. A step that fails stops no
-//! other, and is returned with its error.
+//! Runs the steps that turn a replica into a primary, or a primary into a replica. A step that
+//! fails stops no other, and is returned with its error.
 
 use crate::limits::{STEPS_AT_ONCE, STEPS_WAIT_MAX};
 use std::time::Instant;
@@ -8,7 +8,8 @@ use untorn_pg_client::settings::{ACT_AS_REPLICA, briefly};
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::failover::Step;
 
-/// Runs those that untorn's role may, and returns what is left to an administrator, in order.
+/// Runs the steps that need no administrator. Returns the failed ones, followed by those that need
+/// one.
 pub async fn run_ordinary(sql: &mut Sql, steps: &[Step]) -> Result<Vec<RemainingStep>, Failure> {
     let select = |needs_administrator: bool| -> Vec<RemainingStep> {
         let selected = steps.iter().filter(|step| step.needs_administrator == needs_administrator);
@@ -19,14 +20,15 @@ pub async fn run_ordinary(sql: &mut Sql, steps: &[Step]) -> Result<Vec<Remaining
     Ok(remaining)
 }
 
-/// Returns the steps that have failed. The session must be in no transaction.
+/// Runs these steps, and returns those that have failed. The session must be in no transaction.
 pub async fn run(sql: &mut Sql, steps: &[RemainingStep]) -> Result<Vec<RemainingStep>, Failure> {
     let mut failed = Vec::new();
     if steps.is_empty() {
         return Ok(failed);
     }
-    // The application's event triggers should not record these. A hosted service's administrator may be unable
-    // to prevent that.
+
+    // The application's event triggers should not record these. A hosted service's administrator
+    // may be unable to prevent that.
     sql.text(ACT_AS_REPLICA).await.ok();
     sql.adapt_to_citus().await?;
     let deadline = Instant::now() + STEPS_WAIT_MAX;
@@ -35,8 +37,10 @@ pub async fn run(sql: &mut Sql, steps: &[RemainingStep]) -> Result<Vec<Remaining
         if sql.text(&briefly(&together.join("\n"))).await.is_ok() {
             continue;
         }
+        // The chunk was rolled back as a whole, so its steps are repeated one by one.
         for step in chunk {
             while let Err(failure) = sql.text(&briefly(&step.sql)).await {
+                // An error without a SQLSTATE concerns the connection, not the step.
                 if failure.code.is_empty() {
                     return Err(failure);
                 }

@@ -26,14 +26,18 @@ pub async fn database_id(target: &Target) -> Result<String, Problem> {
     Ok(Session::open(target).await?.text(query).await?.unwrap_or_default())
 }
 
-/// Returns the transaction log that a server belongs to, if any, and the last entry that it applied.
+/// Returns the transaction log that a server belongs to, if any, and the last entry that it
+/// applied.
 pub async fn progress(target: &Target) -> Result<Option<(String, LogPosition)>, Problem> {
     let mut session = Session::open(target).await?;
     if session.text("SELECT pg_catalog.to_regclass('untorn.progress')").await?.is_none() {
         return Ok(None);
     }
     let rows = session.sql.query("SELECT log_id, position FROM untorn.progress", &[]).await;
-    Ok(session.check(rows)?.first().map(|row| (row.get(0), LogPosition(from_bigint(row.get(1))))))
+    let rows = session.check(rows)?;
+    let Some(row) = rows.first() else { return Ok(None) };
+    let position = LogPosition(from_bigint(row.get("position")));
+    Ok(Some((row.get("log_id"), position)))
 }
 
 pub async fn is_promoted(target: &Target) -> Result<bool, Problem> {
@@ -77,7 +81,8 @@ pub async fn require_all_rows(target: &Target, publication: &str) -> Result<(), 
 /// Checks that the existing rows are where the configuration would put them. Of a sharded table it
 /// reads the first rows in storage, and the lowest and highest key.
 ///
-/// `logins` can read the servers' tables. `is_exempt` takes the index of a server and the name of a table.
+/// `logins` can read the servers' tables. `is_exempt` takes the index of a server and the name of a
+/// table.
 pub async fn check_placement(
     servers: &Servers,
     logins: &[Target],
@@ -98,7 +103,7 @@ pub async fn check_placement(
                 continue;
             }
             let query = match sharding.column(table) {
-                // No index need begin with it.
+                // The distribution column may have no index, so its extremes are not looked up.
                 Some(column) if servers.distribution().is_some() => format!(
                     "SELECT {} FROM {name} LIMIT {PLACEMENT_SAMPLE_ROWS}",
                     quote(&column.name)
@@ -143,6 +148,7 @@ pub async fn check_undistributed(
     for target in logins {
         sessions.push(Session::open(target).await?);
     }
+
     let is_shared =
         |table| servers.sharding_as(table, true).is_ok_and(|sharding| sharding.is_everywhere());
     for table in tables.iter().filter(|table| !distribution.applies_to(table) && !is_shared(table))
@@ -153,18 +159,24 @@ pub async fn check_undistributed(
             checksums.insert(session.text(&checksum_sql(&name, table)).await?);
             if checksums.len() > 1 {
                 let message = format!(
-                    "table {name} lacks {}, and has other rows here than on {}, so the way back cannot place its changes",
+                    "table {name} lacks {}, and has other rows here than on {}, so the way back \
+                     cannot place its changes",
                     distribution.column,
                     logins[0].name()
                 );
-                return Err(session.target.label().problem(Kind::Other, message).with_remedy("add that column to it, or describe the tables in [[way_back.sharded]]; if only one server's rows count, list it in [[source.shared]]"));
+                let remedy = "add that column to it, or describe the tables in \
+                    [[way_back.sharded]]; if only one server's rows count, list it in \
+                    [[source.shared]]";
+                let problem = session.target.label().problem(Kind::Other, message);
+                return Err(problem.with_remedy(remedy));
             }
         }
     }
     Ok(())
 }
 
-/// Returns the statement that makes a server forget its time as a replica, if its progress meets a condition.
+/// Returns the statement that makes a server forget its time as a replica, if its progress meets a
+/// condition.
 pub(super) fn forget_sql(condition: &str) -> String {
     include_str!("forget.sql").replace(":condition", condition)
 }
@@ -172,14 +184,15 @@ pub(super) fn forget_sql(condition: &str) -> String {
 /// Lets a server that was once promoted become a replica again. `untorn.missing` stays.
 pub async fn forget_promotion(target: &Target) -> Result<(), Problem> {
     let forget = forget_sql(&format!("format = {PROMOTED_FORMAT}"));
-    Session::open(target).await?.text(&format!("{ACT_AS_REPLICA}; {forget}")).await.map(drop)
+    Session::open(target).await?.text(&format!("{ACT_AS_REPLICA}; {forget}")).await?;
+    Ok(())
 }
 
 /// Refuses a server on which a trigger or a rule would repeat what it has done at the source.
 pub async fn require_no_trigger_fires_twice(target: &Target) -> Result<(), Problem> {
     let catalog = Watch::of_replica(target.clone()).read().await;
-    let steps =
-        triggers_that_fire_twice(&*catalog.map_err(|failure| super::problem_at(target, failure))?);
+    let catalog = catalog.map_err(|failure| super::problem_at(target, failure))?;
+    let steps = triggers_that_fire_twice(&catalog);
     if steps.is_empty() {
         return Ok(());
     }
@@ -198,8 +211,8 @@ pub async fn require_schema_privileges(target: &Target) -> Result<(), Problem> {
     Err(target.label().problem(Kind::ReplicaPrivilege, message).with_sql(fixes))
 }
 
-/// Makes a former primary's objects follow those of the same names in these catalogs. `successor` is its former
-/// replica.
+/// Makes a former primary's objects follow those of the same names in these catalogs. `successor`
+/// is its former replica.
 pub async fn adopt_schema(
     target: &Target,
     catalogs: &SourceCatalogs,
@@ -216,7 +229,8 @@ pub async fn adopt_schema(
     let adopted =
         untorn_schema::adopt(&mut session.sql, catalogs, &mut successor.sql, history).await;
     session.check(adopted)?;
-    session.text("COMMIT").await.map(drop)
+    session.text("COMMIT").await?;
+    Ok(())
 }
 
 /// A time in which no published row of a server changes. A temporary slot watches its first part,
@@ -226,10 +240,12 @@ pub struct Standstill<'a> {
     writer: Session<'a>,
 }
 
+/// The SQL expression for the name of the temporary slot.
 const SLOT: &str = "('untorn_switchover_' || pg_catalog.pg_backend_pid())::name";
 
 impl<'a> Standstill<'a> {
-    /// Takes one database, as a user who may replicate and as one who may write.
+    /// Starts to watch a database for writes. `reader` may replicate from it, and `writer` may
+    /// write to it.
     pub async fn begin(reader: &'a Target, writer: &'a Target) -> Result<Self, Problem> {
         let mut reader = Session::open(reader).await?;
         let writer = Session::open(writer).await?;
@@ -241,7 +257,8 @@ impl<'a> Standstill<'a> {
         Ok(Self { reader, writer })
     }
 
-    /// Makes writers wait, and fails if one has been faster.
+    /// Locks the tables against writers. Fails if a published row has changed since the standstill
+    /// began.
     pub async fn lock(
         &mut self,
         publication: &str,
@@ -259,6 +276,7 @@ impl<'a> Standstill<'a> {
             }
             self.writer.text("ROLLBACK").await?;
         }
+
         // This flushes earlier asynchronous commits, which the slot would not see yet.
         self.reader.text("SELECT pg_catalog.pg_logical_emit_message(true, 'untorn', '')").await?;
         // A Relation message, with the schema's name at byte 6, precedes a table's first change.
@@ -277,14 +295,13 @@ impl<'a> Standstill<'a> {
                 .label()
                 .problem(Kind::Other, "rows were written during the switchover"));
         }
-        self.reader
-            .text(&format!("SELECT pg_catalog.pg_drop_replication_slot({SLOT})"))
-            .await
-            .map(drop)
+        self.reader.text(&format!("SELECT pg_catalog.pg_drop_replication_slot({SLOT})")).await?;
+        Ok(())
     }
 
     /// Lets writers continue. Succeeds only if the locks have lasted until now.
     pub async fn end(mut self) -> Result<(), Problem> {
-        self.writer.text("COMMIT").await.map(drop)
+        self.writer.text("COMMIT").await?;
+        Ok(())
     }
 }

@@ -1,0 +1,105 @@
+//! The step of a promotion that collects its warnings, decides whether it goes ahead, and moves the
+//! sequences.
+
+use super::sequences::{self, Planned, Promotion};
+use super::{Promoter, Session};
+use crate::tables::create::CREATED_COMMENT;
+use std::collections::BTreeSet;
+use untorn_api::promotion::{PromoteAction, PromoteRequest, Report};
+use untorn_core::problem::Problem;
+
+impl Promoter {
+    /// Completes the report. If the promotion goes ahead, moves the sequences and returns true.
+    pub(super) async fn prepare(
+        &self,
+        sessions: &mut [Session<'_>],
+        request: PromoteRequest,
+        report: &mut Report,
+    ) -> Result<bool, Problem> {
+        let refreshes_views = self.follower.is_some() && self.options.refreshes_views;
+        let readings = &self.sequence_readings;
+        let action = request.action();
+        let is_shard = sessions.len() > 1;
+        let is_urgent = request.is_switchover && action != PromoteAction::Check;
+
+        // The application waits during a switchover, so the simple case takes a shortcut.
+        if let [session] = sessions
+            && is_urgent
+            && report.is_lossless()
+        {
+            let is_set = sequences::set_exactly(&mut session.sql).await;
+            if session.check(is_set)? {
+                report.promoted_at =
+                    session.text("SELECT pg_catalog.now()").await?.unwrap_or_default();
+                return Ok(true);
+            }
+        }
+
+        let mut plans = Vec::new();
+        for session in &mut *sessions {
+            if !is_urgent {
+                let warnings = session
+                    .sql
+                    .query(include_str!("warnings.sql"), &[&CREATED_COMMENT, &refreshes_views])
+                    .await;
+                for row in session.check(warnings)? {
+                    report.warnings.push(row.get("warning"));
+                }
+            }
+            let promotion =
+                Promotion { report, margin: request.sequence_margin, is_shard, is_urgent };
+            let plan = sequences::plan(&mut session.sql, session.target, readings, promotion).await;
+            plans.push(session.check(plan)?);
+        }
+
+        if self.servers.distribution().is_some() {
+            let note = sequences::interleave(&mut plans);
+            if !is_urgent {
+                report.warnings.extend(note);
+            }
+        }
+
+        let mut all = Vec::from_iter(plans.iter().flatten());
+        all.sort_by_key(|planned| (&planned.sequence.name, planned.sequence.value));
+        let shared = colliding_names(&all, plans.len());
+        if !shared.is_empty() {
+            let message = format!(
+                "these sequences would return the same values on several servers: {}; give each \
+                 server its own MINVALUE and MAXVALUE, or its own remainder of INCREMENT",
+                Vec::from_iter(shared).join(", ")
+            );
+            if action != PromoteAction::AcceptLoss {
+                return Err(message.into());
+            }
+            report.warnings.push(message);
+        }
+
+        report.sequences = all.iter().map(|planned| planned.sequence.clone()).collect();
+        report.sequences.dedup();
+        report.warnings.dedup();
+        let refuses_loss = action == PromoteAction::WithoutLoss && !report.is_lossless();
+        if action == PromoteAction::Check || refuses_loss {
+            return Ok(false);
+        }
+
+        for (session, plan) in sessions.iter_mut().zip(plans) {
+            let moved = sequences::set(&mut session.sql, &plan).await;
+            session.check(moved)?;
+            report.promoted_at = session.text("SELECT pg_catalog.now()").await?.unwrap_or_default();
+        }
+        Ok(true)
+    }
+}
+
+/// Returns the sequences that would give the same value on two servers. `sorted` is ordered by
+/// name, so the plans for one sequence are neighbors.
+fn colliding_names<'a>(sorted: &[&'a Planned], server_count: usize) -> BTreeSet<&'a str> {
+    let mut names = BTreeSet::new();
+    for (index, planned) in sorted.iter().enumerate() {
+        let mut neighbors = sorted.iter().skip(index + 1).take(server_count);
+        if neighbors.any(|other| planned.collides_with(other)) {
+            names.insert(planned.sequence.name.as_str());
+        }
+    }
+    names
+}

@@ -1,0 +1,18 @@
+-- Returns those of the tables $1, their partitions and their ancestors that lack the trigger.
+WITH RECURSIVE below (part) AS (
+    SELECT pg_catalog.unnest($1::oid[])
+    UNION
+    SELECT c.oid FROM below
+    JOIN pg_catalog.pg_inherits ON inhparent = part
+    JOIN pg_catalog.pg_class c ON c.oid = inhrelid AND c.relispartition
+)
+SELECT part::regclass::text AS name
+FROM (
+    TABLE below
+    UNION
+    SELECT relid::oid
+    FROM pg_catalog.unnest($1::oid[]) AS t (oid), pg_catalog.pg_partition_ancestors(t.oid)
+) AS parts
+WHERE NOT EXISTS (
+    SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = part AND tgname = 'untorn_guard'
+)
