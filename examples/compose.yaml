@@ -4,7 +4,7 @@
 #   docker compose -f examples/compose.yaml exec untorn /untorn status --wait
 #   docker compose -f examples/compose.yaml exec reports psql -U postgres -c 'TABLE accounts'
 #
-# It requires Compose 2.23.1 or newer. The first command compiles untorn, which takes about ten
+# This file requires Compose 2.23.1 or newer. The first command compiles untorn, which takes about ten
 # minutes. `down --volumes` removes everything.
 
 x-server: &server
@@ -30,7 +30,7 @@ services:
     <<: *server
     configs: [{ source: shard-b, target: /docker-entrypoint-initdb.d/accounts.sql }]
   reports: *server
-  # Only this container gets the administrators' URLs. Each `up` runs it again.
+  # Only this container gets the administrators' URLs. Each `up` runs `init` again, which does only what is missing.
   init:
     <<: *untorn
     command: >-
@@ -40,7 +40,7 @@ services:
       --to reports=postgres://postgres@reports/postgres
     environment:
       <<: *environment
-      # The daemon's ports are in another container, so the final check leaves them out.
+      # The daemon's ports are in another container, so `init` must not check whether they are free.
       UNTORN_RUNS_ELSEWHERE: "true"
     healthcheck: { disable: true }
     depends_on:

@@ -60,6 +60,8 @@ done
 sql a "INSERT INTO accounts VALUES (1, 100)" && sql a "CREATE PUBLICATION untorn FOR TABLE accounts"
 sql b "INSERT INTO accounts VALUES (2, 100)" && sql b "CREATE PUBLICATION untorn FOR TABLE accounts"
 
+# This example writes its configuration by hand. docs/getting-started/quickstart.md uses `untorn init`,
+# which also creates the publications and the replica's tables.
 cat >"$dir/untorn.toml" <<TOML
 data_dir = "$dir/untorn"
 admin.listen = "127.0.0.1:$port"
@@ -88,6 +90,7 @@ TOML
 echo "== untorn copies the existing rows"
 "$untorn" run --config "$dir/untorn.toml" 2>"$dir/log" &
 daemon=$!
+# `status --wait` would wait forever for a daemon that has exited, so the loop watches both.
 "$untorn" status --wait >/dev/null 2>&1 &
 waiting=$!
 while kill -0 $waiting 2>/dev/null; do

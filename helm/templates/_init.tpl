@@ -102,7 +102,7 @@ Arguments: (dict "name" "UNTORN" "value" $config)
 {{- range regexFindAll $entry (dig "data" "untorn.toml" "" $secret | b64dec) -1 -}}
 {{- $name := regexReplaceAll $entry . "${1}" -}}
 {{- if not (has $name $names) -}}
-{{- fail (printf "init.sources: lacks %s, which untorn.toml in Secret %s has; to remove that source, see the chart's README" $name (include "untorn.init.name" $)) -}}
+{{- fail (printf "init.sources: lacks %s, which untorn.toml in Secret %s has; to remove that source, see docs/guides/kubernetes.md" $name (include "untorn.init.name" $)) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import servers
 import yaml
-from trial import Trial, access, create_namespace, daemons, get, readme, say, secret, sh, url_secret, write_values
+from trial import Trial, access, code_blocks, create_namespace, daemons, get, say, secret, sh, url_secret, write_values
 
 BOTH = "shard-a", "shard-b"
 INSTALL = "helm install untorn ./helm -f values.yaml"
@@ -23,8 +23,16 @@ SMALL = {"resources": {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits":
 
 
 def run_as_written(section):
-    for line in readme(section, "sh")[0].replace("\\\n", "").splitlines():
-        sh(line.replace("…", servers.PASSWORD))
+    """Runs the commands in a section of the Kubernetes guide, and returns their output."""
+    commands = "".join(code_blocks(section, "sh")).replace("\\\n", "").splitlines()
+    return "".join(sh(command.replace("…", servers.PASSWORD)) for command in commands)
+
+
+def assert_shown(section, output):
+    """Checks that `output` has each line that the section shows, where … stands for any text."""
+    for line in "".join(code_blocks(section, "text")).splitlines():
+        pattern = ".*".join(re.escape(part) for part in line.split("…"))
+        assert re.search(f"^{pattern} *$", output, re.M), f"the guide shows {line!r}, but the output is:\n{output}"
 
 
 def kill(pod):
@@ -34,14 +42,14 @@ def kill(pod):
 
 
 def manual(trial):
-    """The commands and values of the chart's README, as written."""
+    """The commands and values of the Kubernetes guide, as written."""
     trial.reports = trial.add(servers.administered("reports"), with_secret=False)
     a = trial.add(servers.source("shard-a", 0, 1000, by_hand=False), with_secret=False)
     a.sql("INSERT INTO accounts SELECT id + 100, balance FROM accounts")
     trial.start_transfers((a, 0), (a, 100))
-    values = readme("Install", "yaml")[0]
+    values = code_blocks("Install", "yaml")[0]
     Path("values.yaml").write_text(values)
-    run_as_written("Install")
+    assert_shown("Install", run_as_written("Install"))
     trial.replicates()
     pod = get("pod untorn-0")["spec"]
     assert not re.search(r"'(shard-a|reports)'", str(pod)), f"the pod refers to an administrator's Secret: {pod}"
@@ -101,7 +109,7 @@ def init(trial):
     Path("values.yaml").write_text(yaml.safe_dump(values))
     assert "lacks shard-c" in sh(UPGRADE, fails=True)
     Path("editor").write_text("""perl -0pi -e 's/\\[\\[source.servers]]\\nname = "shard-c"\\n(.+\\n)*//' "$1" """)
-    sh(f"EDITOR='bash editor'\n{readme('Upgrade', 'sh')[1]}")
+    sh(f"EDITOR='bash editor'\n{code_blocks('Remove a source', 'sh')[0]}")
     sh(f"{UPGRADE} --wait")
     trial.replicates()
     program, *_ = (f"/proc/{process}/root/untorn" for process in daemons(trial.name))
@@ -201,7 +209,7 @@ def tablets(trial):
     for name in "applier", "tablets":
         sh(f"kubectl create secret generic {name}-tls --type kubernetes.io/tls --from-file=ca.crt "
            f"--from-file=tls.crt=/input/tls/{name}.crt --from-file=tls.key=/input/tls/{name}.key")
-    tls = yaml.safe_load(readme("Network and TLS", "yaml")[0])
+    tls = yaml.safe_load(code_blocks("Network and TLS", "yaml", "helm/README.md")[0])
     write_values(*BOTH, shape="tablets", tabletServers={"replicas": 2, **SMALL}, **tls)
     sh(f"{INSTALL} --wait")
     trial.replicates()
@@ -381,7 +389,7 @@ def shell(trial):
     trial.reports = trial.add(servers.administered("reports"), with_secret=False)
     for number, name in enumerate(BOTH):
         trial.add(servers.source(name, 100 * number, 1000, by_hand=False), with_secret=False)
-    print(f"This directory has a copy of the chart, and ca.crt. The image is in the README's registry.\n"
+    print(f"This directory has a copy of the chart, and ca.crt. The image is in the guide's registry.\n"
           f"Every password is {servers.PASSWORD}. The servers:")
     for server in trial.servers:
         print(f"  {server.name}.example: psql -h {server.directory} -U postgres app")

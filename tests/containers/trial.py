@@ -45,9 +45,9 @@ def daemons(namespace):
             yield process
 
 
-def readme(section, language):
-    """The code blocks in a section of the chart's README."""
-    text = Path("helm/README.md").read_text().split(f"\n## {section}\n")[1].split("\n## ")[0]
+def code_blocks(section, language, page="docs/guides/kubernetes.md"):
+    """The code blocks in a section of a page of the manual."""
+    text = Path("/untorn", page).read_text().split(f"\n## {section}\n")[1].split("\n## ")[0]
     blocks = re.findall(rf"^```{language}\n(.*?)^```", text, re.M | re.S)
     assert blocks, f"the section {section} has no {language} block"
     return blocks

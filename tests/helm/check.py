@@ -590,15 +590,15 @@ def defaults(chart):
 
 
 def documented(chart, untorn):
-    """Checks the values and the pod name in the chart's README."""
+    """Checks the values and the pod name in the Kubernetes guide and the chart's README."""
     page = (Path(chart) / "README.md").read_text()
-    for block in re.findall(r"```yaml\n(.*?)```", page, re.S)[:2]:
-        values = yaml.safe_load(block)
+    guide = (Path(chart).parent / "docs/guides/kubernetes.md").read_text()
+    for text in (page, guide):
+        values = yaml.safe_load(re.search(r"```yaml\n(.*?)```", text, re.S)[1])
         lints(chart, values)
         kinds = check_rendering(helm.Chart.load(chart).render(values, name="untorn", namespace="n"), untorn)
     pod = f"{kinds['StatefulSet'][0]['metadata']['name']}-0"
-    for text in (page, (Path(chart).parent / "docs/getting-started/install.md").read_text()):
-        assert f"kubectl exec {pod} -- /untorn status" in text, f"the page does not use pod {pod}"
+    assert f"kubectl exec {pod} -- /untorn status" in guide, f"the guide does not use pod {pod}"
     # Every value in the README's table must exist in the chart.
     has = yaml.safe_load((Path(chart) / "values.yaml").read_text())
     for row in re.findall(r"^\| (`[^|]*)", page, re.M):
