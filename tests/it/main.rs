@@ -62,6 +62,7 @@ mod features;
 mod follow_schema;
 mod full_disk;
 mod green;
+mod guides;
 #[cfg(feature = "full")]
 mod helm;
 mod impact;
@@ -96,7 +97,6 @@ mod power_cut;
 mod processes;
 mod protocol;
 mod pullers;
-mod quick_start;
 mod released;
 mod replica_copies;
 mod replica_early;

@@ -19,9 +19,13 @@ struct Service {
     phrases: &'static [&'static str],
 }
 
-const ADMINISTRATOR: &str =
+pub const ADMINISTRATOR: &str =
     "CREATE ROLE admin LOGIN CREATEROLE CREATEDB REPLICATION; CREATE ROLE web;
     GRANT web TO admin WITH ADMIN OPTION";
+
+pub const RDS_ROLES: &str = "CREATE ROLE rds_superuser ROLE admin; CREATE ROLE rds_replication;
+    GRANT rds_replication, pg_read_all_data TO rds_superuser WITH ADMIN OPTION;
+    GRANT SET ON PARAMETER session_replication_role TO rds_superuser WITH GRANT OPTION";
 
 const APPLICATION: &str = "SET ROLE admin; CREATE EXTENSION citext; CREATE ROLE app; GRANT app TO admin;
     CREATE SCHEMA shop AUTHORIZATION app;
@@ -33,7 +37,7 @@ const APPLICATION: &str = "SET ROLE admin; CREATE EXTENSION citext; CREATE ROLE 
     CREATE TABLE shop.orders (id int PRIMARY KEY, buyer int REFERENCES shop.users);
     GRANT USAGE ON SCHEMA shop TO web; GRANT SELECT ON shop.orders TO web; INSERT INTO shop.users DEFAULT VALUES";
 
-fn as_administrator(server: &Postgres) -> String {
+pub fn as_administrator(server: &Postgres) -> String {
     server.url("shop").replace("postgres@", "admin@")
 }
 
@@ -110,9 +114,7 @@ async fn replicates_between_two_servers_of(service: Service) {
 #[tokio::test(flavor = "multi_thread")]
 async fn imitated_rds() {
     replicates_between_two_servers_of(Service {
-        roles: "CREATE ROLE rds_superuser ROLE admin; CREATE ROLE rds_replication;
-            GRANT rds_replication, pg_read_all_data TO rds_superuser WITH ADMIN OPTION;
-            GRANT SET ON PARAMETER session_replication_role TO rds_superuser WITH GRANT OPTION",
+        roles: RDS_ROLES,
         bypasses_row_security: true,
         objects: "",
         options: &[],

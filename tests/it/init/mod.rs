@@ -2,7 +2,7 @@
 
 mod database;
 mod failures;
-mod hosted;
+pub mod hosted;
 mod schema;
 mod shards;
 
