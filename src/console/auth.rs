@@ -90,10 +90,10 @@ impl Authenticator {
     /// password.
     pub(super) async fn verifier(&self, user: &str) -> Verifier {
         let file = self.users_file.clone().unwrap_or_default();
-        let users = spawn_blocking(move || access::read_users(&file))
-            .await
-            .map_err(|error| error.to_string())
-            .flatten();
+        let users = match spawn_blocking(move || access::read_users(&file)).await {
+            Ok(read) => read.map_err(|error| error.to_string()),
+            Err(error) => Err(error.to_string()),
+        };
         let users = users.inspect_err(|error| {
             tracing::warn!(error, "could not read console.users_file; rejecting all passwords")
         });

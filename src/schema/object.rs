@@ -240,7 +240,7 @@ pub(crate) const LOCKED: &str = "LOCKED";
 /// One server's description of an object, from a row of `describe.sql`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Object {
-    /// The statement that creates it, or the clause from which `steps` builds that.
+    /// The statement that creates it, or the clause from which `ddl` builds that.
     pub(crate) definition: String,
     /// The statement that drops it.
     pub(crate) removal: String,

@@ -23,7 +23,7 @@ fn text(bytes: &[u8]) -> &str {
 /// `--force` reopens the old primary, so it must never take effect as part of another request.
 #[test]
 fn switchover_rejects_force_without_unlock() {
-    for other in ["--check", "--lock-out", "--accept-gaps", "--to=west", "--yes"] {
+    for other in ["--check", "--lock-out", "--accept-gaps", "--to=west", "--back=b.toml", "--yes"] {
         assert_eq!(code(&untorn(&["switchover", "--force", other])), 2, "{other}");
     }
 }

@@ -57,7 +57,8 @@ pub struct SwitchoverArgs {
     /// writes again
     // clap does not require an option that conflicts with one that is present, so the conflicts of
     // `--unlock` are repeated here.
-    #[arg(long, requires = "unlock", conflicts_with_all = ["to", "lock_out", "check", "accept_gaps"])]
+    #[arg(long, requires = "unlock")]
+    #[arg(conflicts_with_all = ["to", "lock_out", "check", "accept_gaps", "back"])]
     force: bool,
     /// Switch over although the application may not work there
     #[arg(long)]

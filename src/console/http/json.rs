@@ -8,7 +8,7 @@ use crate::values::escaped_bytes;
 use crate::values::types::Type;
 use serde_json::{Value, json};
 use std::sync::Arc;
-use untorn_daemon::admin::scan::{self, JsonForm};
+use untorn_daemon::terminal::rows::{self, JsonForm};
 
 /// The memory that is counted for each object of a parsed request.
 const PARSED_OBJECT_BYTES: usize = 320;
@@ -82,7 +82,7 @@ impl Columns {
                 out.push(',');
             }
             match value {
-                Some(text) => scan::value(&String::from_utf8_lossy(text), *form, out),
+                Some(text) => rows::value(&String::from_utf8_lossy(text), *form, out),
                 None => out.push_str("null"),
             }
         }

@@ -5,7 +5,7 @@ use super::{array, numeric, time, utf8};
 use crate::error::{Result, SqlError, SqlState};
 use std::net::IpAddr;
 use untorn_core::pg_text::{float, scalar};
-use untorn_daemon::admin::status::Position;
+use untorn_daemon::status::Position;
 
 /// The conversions from text to binary, and back. They return `None` for a value that is not valid
 /// for the type.

@@ -5,7 +5,7 @@ use crate::daemon::Daemon;
 use crate::database::Values;
 use crate::error::Result;
 use crate::values::types::Type;
-use untorn_daemon::admin::status::{CopyPhase, StreamStatus};
+use untorn_daemon::status::{CopyPhase, StreamStatus};
 
 pub const COLUMNS: Columns = &[
     ("name", Type::TEXT),

@@ -6,7 +6,7 @@ use crate::database::Values;
 use crate::engine::Field;
 use crate::error::{Result, SqlError, SqlState};
 use crate::values::types::Type;
-use untorn_daemon::admin::explain::Explanation;
+use untorn_daemon::status::explain::Explanation;
 
 pub(super) const COLUMNS: Columns = &[
     ("transaction", Type::TEXT),

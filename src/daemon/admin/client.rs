@@ -60,7 +60,7 @@ impl AdminClient {
     pub async fn connect(daemon: impl Into<Address>) -> Result<Self, ClientError> {
         let daemon = daemon.into();
         let unreachable = |error| ClientError::Unreachable { url: daemon.to_string(), error };
-        let channel = daemon.connect().await.map_err(unreachable)?;
+        let channel = daemon.connect().await.map_err(|error| unreachable(error.to_string()))?;
         let service =
             AdminServiceClient::new(channel).max_decoding_message_size(GRPC_ROWS_BYTES_MAX);
         Ok(Self { service })

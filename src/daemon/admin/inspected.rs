@@ -85,7 +85,7 @@ impl Inspect for InspectedApplier {
     }
 
     async fn skip(&self, transaction: &str) -> Result<Skipped, String> {
-        self.inspector.skip(transaction).await
+        self.inspector.skip(transaction).await.map_err(|error| error.to_string())
     }
 
     fn applier(&self) -> Result<Inspector, NoApplier> {

@@ -45,7 +45,7 @@ impl Service {
         table: &str,
     ) -> Result<proto::SkipResponse, Status> {
         let accepted = match self.inspect.applier() {
-            Ok(applier) => applier.accept_table(table).await,
+            Ok(applier) => applier.accept_table(table).await.map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
         audit(peer, "skip", &format!("table {table}"), &accepted);

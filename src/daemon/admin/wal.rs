@@ -19,11 +19,12 @@ pub(super) async fn cut(
     let cut = applier.backup_cut(!request.no_archive_wait, deadline);
     // The cut reports its own timeout, unless one of its requests never returns. Calls from cron
     // must not pile up in that case.
-    let cut = timeout_at(deadline + CONNECT_TIMEOUT, cut).await;
-    let cut = cut.unwrap_or_else(|_| {
-        Err("the leader or a source server did not respond in time; see untorn status".into())
-    });
-    let cut = cut.map_err(Status::failed_precondition)?;
+    let Ok(cut) = timeout_at(deadline + CONNECT_TIMEOUT, cut).await else {
+        return Err(Status::failed_precondition(
+            "the leader or a source server did not respond in time; see untorn status",
+        ));
+    };
+    let cut = cut.map_err(|error| Status::failed_precondition(error.to_string()))?;
     let servers = cut.servers.into_iter().map(|ServerCut { name, cut, beyond }| proto::ServerCut {
         name,
         position: cut.position,
@@ -67,9 +68,7 @@ pub(super) async fn wait_for(
     let deadline = deadline(request.timeout_ms);
     for proto::ServerPosition { server, position } in request.positions {
         applier(inspect)?
-            .wait_for(&server, position, deadline)
-            .await
-            .map_err(Status::failed_precondition)?;
+            .wait_for(&server, position, deadline).await.map_err(|error| Status::failed_precondition(error.to_string()))?;
     }
     Ok(())
 }

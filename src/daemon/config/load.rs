@@ -59,7 +59,7 @@ impl Configuration {
         let bytes = std::fs::read(path).map_err(|error| {
             file_error(
                 format!("could not be read: {error}"),
-                "specify a file with --config, or create one: untorn config > untorn.toml",
+                "specify a file with --config, or create one with `untorn init` or `untorn config`",
             )
         })?;
         text::decode(bytes).map_err(|error| file_error(error.to_string(), "save it as UTF-8"))

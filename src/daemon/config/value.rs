@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio_postgres::config::Host;
-use untorn_pg_client::parameters::{HostAddress, Parameters};
+use untorn_pg_client::parameters::{HostAddress, Parameters, UrlError};
 
 /// Environment variables by name.
 pub type Vars = BTreeMap<String, String>;
@@ -122,7 +122,7 @@ pub struct PostgresParts {
 ///
 /// # Errors
 /// Says what is wrong, as the rest of a sentence about the URL ("has …"). Never repeats a password.
-pub fn postgres_url(url: &str, vars: &Vars) -> Result<PostgresParts, String> {
+pub fn postgres_url(url: &str, vars: &Vars) -> Result<PostgresParts, UrlError> {
     let parameters = Parameters::from_url(url, &|name| vars.get(name).cloned())?;
     let addresses = parameters.host_addresses()?;
     let is_local = |target: &HostAddress| match (&target.host, target.address) {

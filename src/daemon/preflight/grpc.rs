@@ -72,7 +72,7 @@ async fn request_stats(server: Address, name: &str) -> Result<(), CheckError> {
 /// response.
 async fn check_leader(url: &str, tls: Option<&ClientFiles>) -> Result<(), CheckError> {
     let channel = address(url, tls)?.connect().await;
-    let channel = channel.map_err(CheckError::Connection)?;
+    let channel = channel.map_err(|error| CheckError::Connection(error.to_string()))?;
     let mut client = TransactionServiceClient::new(channel);
     let request = client.get_transaction_record(GetTransactionRecordRequest::default());
     match timeout(RESPONSE_TIMEOUT, request).await? {

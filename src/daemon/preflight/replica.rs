@@ -28,7 +28,6 @@ impl ConnectReport {
             add_columns: config.add_columns,
             adopts_rows: config.adopts_rows,
             follows: config.follow_schema,
-            ..Default::default()
         };
         let placed = self.place_tables(config, tables);
         let has_several_servers = config.servers.len() > 1;

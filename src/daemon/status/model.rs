@@ -222,7 +222,7 @@ pub struct StreamStatus {
 /// Transaction counts by status.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct TransactionCounts {
-    /// `CREATED_COMMENT` or `PENDING`.
+    /// `CREATED` or `PENDING`.
     pub pending: u64,
     /// `WAITING_TO_COMMIT`.
     pub waiting_to_commit: u64,
