@@ -69,21 +69,27 @@ pub fn start<S: Store>(
     stores: Vec<(String, S)>,
     options: TabletOptions,
 ) -> Result<(Vec<Engine<S>>, Vec<Worker>)> {
+    let name = match stores.as_slice() {
+        [] => "tablet".to_owned(),
+        [(name, _)] => name.clone(),
+        _ => "tablets".to_owned(),
+    };
+
+    // The size of the cache is a budget for all of these tablets together.
+    let read_cache = options.read_cache / stores.len().max(1) as u64;
+    let options = TabletOptions { read_cache, ..options };
+
     let mut states = Vec::with_capacity(stores.len());
-    let mut name = String::from("tablet");
-    let options =
-        TabletOptions { read_cache: options.read_cache / stores.len().max(1) as u64, ..options };
-    for (tablet, store) in stores {
+    for (_, store) in stores {
         states.push(TabletState::open(store, options)?);
-        name = tablet;
-    }
-    if states.len() > 1 {
-        name = String::from("tablets");
     }
     let shared: Vec<_> = states.iter().map(|state| Arc::clone(&state.shared)).collect();
     let (queue, workers) = Queue::new(&name, states);
-    let engine = |(tablet, shared)| Engine { tablet, queue: queue.clone(), shared };
-    Ok((shared.into_iter().enumerate().map(engine).collect(), workers))
+    let mut engines = Vec::new();
+    for (tablet, shared) in shared.into_iter().enumerate() {
+        engines.push(Engine { tablet, queue: queue.clone(), shared });
+    }
+    Ok((engines, workers))
 }
 
 #[async_trait]
@@ -109,6 +115,7 @@ impl<S: Store> TabletLeader for Engine<S> {
     }
 
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored> {
+        // The reply lets the puller acknowledge these writes, which the source then never resends.
         let mut reply_when = ReplyWhen::Durable;
         if planted(Bug::ResponseBeforeSync) {
             reply_when = ReplyWhen::Now;
@@ -142,17 +149,18 @@ impl<S: Store> TabletLeader for Engine<S> {
 
     async fn read(&self, request: ReadRequest) -> Result<ReadPage> {
         self.wait_until_received(request.at.position).await?;
-        self.read_on_reader(request.key.is_none(), move |shared| read::page(shared, &request, None))
-            .await
+        let is_scan = request.key.is_none();
+        self.read_on_reader(is_scan, move |shared| read::page(shared, &request, None)).await
     }
 
     async fn read_packed(&self, request: ReadRequest) -> Result<PackedRows> {
         self.wait_until_received(request.at.position).await?;
         if let Some(page) = read::cached(&self.shared, &request) {
-            return self.queue.check().map(|()| page);
+            self.queue.check()?;
+            return Ok(page);
         }
-        self.read_on_reader(request.key.is_none(), move |shared| read::packed(shared, &request))
-            .await
+        let is_scan = request.key.is_none();
+        self.read_on_reader(is_scan, move |shared| read::packed(shared, &request)).await
     }
 
     async fn store_local(&self, batch: LocalBatch) -> Result {
@@ -170,7 +178,8 @@ impl<S: Store> TabletLeader for Engine<S> {
         }
         self.wait_until_received(position).await?;
         if let Some(page) = local_read::cached(&self.shared, &request) {
-            return self.queue.check().map(|()| page);
+            self.queue.check()?;
+            return Ok(page);
         }
         let is_scan = matches!(request.rows, LocalRows::Range { .. });
         self.read_on_reader(is_scan, move |shared| local_read::read(shared, &request)).await
@@ -186,6 +195,7 @@ impl<S: Store> TabletLeader for Engine<S> {
     }
 
     async fn sync(&self) -> Result<Applied> {
+        // The reply waits for a sync, so everything that was received is durable by then.
         let current = |state: &mut TabletState<S>| {
             let received = state.applied().received;
             Ok(Applied { received, applied: received })

@@ -27,24 +27,7 @@ use untorn_core::record::{BranchId, LogPosition, SourceTabletId, TableId};
 #[async_trait]
 impl<S: Store> StagedCopies for Engine<S> {
     async fn apply_to_copies(&self, mut work: Vec<Decided>) -> Result<bool> {
-        // A log entry becomes visible atomically, so the switches that make parts visible or hidden
-        // take effect after all its decisions.
-        work.sort_by_key(|Decided { position, work }| {
-            let rank = match work {
-                Work::TableSwitch { switch: TableSwitch::Started { .. }, .. } => 0,
-                Work::Commit { .. }
-                | Work::Discard { .. }
-                | Work::Left { .. }
-                | Work::Local(_)
-                | Work::Hold(_)
-                | Work::Alter(_) => 1,
-                Work::TableSwitch {
-                    switch: TableSwitch::Visible { .. } | TableSwitch::Hidden { .. },
-                    ..
-                } => 2,
-            };
-            (*position, rank)
-        });
+        work.sort_by_key(|decided| (decided.position, rank_in_entry(&decided.work)));
         self.call(ReplyWhen::Now, move |state| state.apply_to_copies(&work)).await
     }
 
@@ -116,7 +99,25 @@ impl<S: Store> StagedCopies for Engine<S> {
     }
 }
 
+/// Orders the decisions of one log entry. An entry becomes visible atomically, so the switches that
+/// make parts visible or hidden take effect after all its other decisions.
+fn rank_in_entry(work: &Work) -> u8 {
+    match work {
+        Work::TableSwitch { switch, .. } => match switch {
+            TableSwitch::Started { .. } => 0,
+            TableSwitch::Visible { .. } | TableSwitch::Hidden { .. } => 2,
+        },
+        Work::Commit { .. }
+        | Work::Discard { .. }
+        | Work::Left { .. }
+        | Work::Local(_)
+        | Work::Hold(_)
+        | Work::Alter(_) => 1,
+    }
+}
+
 impl<S: Store> TabletState<S> {
+    /// Applies decisions to the copies in progress, and returns whether any is still running.
     fn apply_to_copies(&mut self, work: &[Decided]) -> Result<bool> {
         self.copies.mark_staging();
         let mut step = Step::default();
@@ -158,6 +159,7 @@ impl<S: Store> TabletState<S> {
         Ok(self.copies.running().next().is_some())
     }
 
+    /// Turns a transaction's writes into versions, in the table parts that are being copied.
     fn commit_to_copies(
         &mut self,
         mut applying: ApplyContext<'_>,
@@ -176,6 +178,7 @@ impl<S: Store> TabletState<S> {
             // for its earlier writes.
             self.undo_writes(applying.step, applying.time, &present, &is_during_copy)?;
         }
+
         self.apply_writes(&mut applying, &present, &is_during_copy)?;
         if is_order_dependent {
             for (id, _) in &present {
@@ -185,6 +188,8 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
+    /// Deletes one batch of the versions that the switches up to `through` have made unnecessary.
+    /// Returns the key to continue from, or `None` at the end of the table.
     fn drop_copied(
         &mut self,
         table: TableId,

@@ -41,10 +41,12 @@ impl<S: Store> StagedDirectCopies for Engine<S> {
         let CopyId { table, stream, base } = copy;
         let check = move |state: &mut TabletState<S>| {
             let known = state.shared.truncations();
-            Ok(known.snapshot(table, stream, base).is_some()
-                && !known.switched_since(table, stream, base, through)
-                && (known.is_past(table, stream, base)
-                    || state.fencing.check_not_removed(stream).is_ok()))
+            let is_known = known.snapshot(table, stream, base).is_some();
+            if !is_known || known.switched_since(table, stream, base, through) {
+                return Ok(false);
+            }
+            Ok(known.is_past(table, stream, base)
+                || state.fencing.check_not_removed(stream).is_ok())
         };
         self.call(ReplyWhen::Now, check).await
     }
@@ -67,11 +69,14 @@ impl<S: Store> StagedDirectCopies for Engine<S> {
             for entry in shared.store.scan(Space::Versions, &from, &below) {
                 let (key, value) = entry?;
                 let key = version_key(key.as_ref())?;
-                if key.stream != stream || changed.last().is_some_and(|last| *last == key.row) {
+                // The versions of a row are adjacent, so only the last key can repeat.
+                let is_listed = changed.last().is_some_and(|last| *last == key.row);
+                if key.stream != stream || is_listed {
                     continue;
                 }
-                let version = decode::<StoredVersion<'_>>("a version", value.as_ref())?
-                    .stamp(key.time, stream);
+
+                let stored: StoredVersion<'_> = decode("a version", value.as_ref())?;
+                let version = stored.stamp(key.time, stream);
                 if (LogPosition(1)..=position).contains(&version.position)
                     && truncations.status(table, &version, at) == VersionStatus::Valid
                 {

@@ -38,9 +38,12 @@ impl HoldState {
     }
 }
 
+/// Reads the stored state of the hold.
 pub(super) fn state(store: &impl Read) -> Result<HoldState> {
-    let value = store.get(Space::Undecided, &KeyKind::Hold.single_key())?;
-    value.map_or(Ok(HoldState::default()), |value| decode("the hold", value.as_ref()))
+    match store.get(Space::Undecided, &KeyKind::Hold.single_key())? {
+        Some(value) => decode("the hold", value.as_ref()),
+        None => Ok(HoldState::default()),
+    }
 }
 
 #[async_trait]
@@ -103,6 +106,7 @@ impl<S: Store> HoldQueue for Engine<S> {
             for entry in shared.store.scan(Space::Undecided, &from, &below) {
                 let (key, value) = entry?;
                 let decided = held_decision(key.as_ref(), value.as_ref())?;
+                // The decisions of one log entry are never split, even beyond the limit.
                 let is_next_entry =
                     decisions.last().is_some_and(|last| last.position < decided.position);
                 if decisions.len() >= limit && is_next_entry {
@@ -120,6 +124,7 @@ impl<S: Store> HoldQueue for Engine<S> {
     }
 }
 
+/// Decodes a queued decision. Its key has the position after one byte for the kind.
 fn held_decision(key: &[u8], value: &[u8]) -> Result<Decided> {
     let position = key.get(1..).and_then(<[u8]>::first_chunk).copied().map(u64::from_be_bytes);
     let position = position
@@ -185,6 +190,7 @@ impl<S: Store> TabletState<S> {
         through: LogPosition,
         at_server: LogPosition,
     ) -> Result<HoldState> {
+        // Resent decisions are already in the queue or on the server.
         let known = state(&self.store)?.queued_through.max(at_server);
         let new = &work[work.partition_point(|decided| decided.position <= known)..];
         let mut batch = StoreBatch::default();
@@ -212,20 +218,23 @@ impl<S: Store> TabletState<S> {
                 );
             }
         }
+
         self.change_hold(batch, |hold| {
             hold.update(work);
             hold.queued_through = hold.queued_through.max(through);
         })
     }
 
+    /// Copies a transaction's writes to the queue. A full batch is written at once, so that a large
+    /// transaction need not fit into memory.
     fn queue_writes(&self, decided: &Decided, batch: &mut StoreBatch) -> Result {
         let Work::Commit { transaction, .. } = decided.work else { return Ok(()) };
         let mut at = Cursor::at(0);
         let mut number = 0;
         while at.decision == 0 {
-            let items;
-            (items, at) =
-                super::read_items(&self.shared, std::slice::from_ref(decided), at, 1, APPLY_BYTES)?;
+            let work = std::slice::from_ref(decided);
+            let (items, next) = super::read_items(&self.shared, work, at, work.len(), APPLY_BYTES)?;
+            at = next;
             for StagedWrites { stream, writes, .. } in decode_items(&items)? {
                 let key = keys::held_writes(decided.position, transaction, number);
                 batch.put(Space::Undecided, key, encode(&HeldWrites { stream, writes })?);
@@ -238,6 +247,7 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
+    /// Deletes one batch of the queue up to a position. Returns the key to continue from, if any.
     fn drop_held(&self, through: LogPosition, from: &[u8]) -> Result<Option<Vec<u8>>> {
         let mut batch = StoreBatch::default();
         let mut bytes = 0;
@@ -258,6 +268,7 @@ impl<S: Store> TabletState<S> {
                 batch.delete(Space::Undecided, key.as_ref().to_vec());
             }
         }
+
         if !batch.changes.is_empty() {
             self.store.write(batch)?;
         }

@@ -26,34 +26,32 @@ impl<S: Store> StagedChunks for Engine<S> {
     ) -> Result<(Visited, WrittenChunks)> {
         let shared = Arc::clone(&self.shared);
         let (stream, connection, xid) = transaction;
-        self.queue
-            .read(move || {
-                let key = |number| keys::chunk(stream, connection, xid, number);
-                let mut values = Vec::new();
-                let mut bytes = 0;
-                let mut progress = before;
-                for number in before.through + 1..=newest {
-                    progress.through = number;
-                    if let Some(value) = shared.store.get(Space::Undecided, &key(number))? {
-                        bytes += value.as_ref().len();
-                        values.push(value);
-                    }
-                    if bytes >= max_bytes {
-                        break;
-                    }
+        let read = move || {
+            let key = |number| keys::chunk(stream, connection, xid, number);
+            let mut values = Vec::new();
+            let mut bytes = 0;
+            let mut progress = before;
+            for number in before.through + 1..=newest {
+                progress.through = number;
+                if let Some(value) = shared.store.get(Space::Undecided, &key(number))? {
+                    bytes += value.as_ref().len();
+                    values.push(value);
                 }
-                progress.count += values.len();
-                let staged = |value| {
-                    let Chunk { writes, .. } = decode("a chunk", value)?;
-                    let mut staged = StagedWrites { decision: 0, stream, writes };
-                    staged.forget_delete_versions();
-                    Ok(staged)
-                };
-                let staged = values.iter().map(|value| staged(value.as_ref()));
-                let mut staged = staged.collect::<Result<Vec<_>>>()?;
-                Ok((visit(&mut staged)?, progress))
-            })
-            .await
+                if bytes >= max_bytes {
+                    break;
+                }
+            }
+            progress.count += values.len();
+            let mut staged = Vec::new();
+            for value in &values {
+                let Chunk { writes, .. } = decode("a chunk", value.as_ref())?;
+                let mut item = StagedWrites { decision: 0, stream, writes };
+                item.forget_delete_versions();
+                staged.push(item);
+            }
+            Ok((visit(&mut staged)?, progress))
+        };
+        self.queue.read(read).await
     }
 
     async fn has_only(
@@ -85,6 +83,7 @@ impl<S: Store> StagedChunks for Engine<S> {
                 else {
                     return Ok(false);
                 };
+                // The counts differ if a written chunk belongs to a rolled-back subtransaction.
                 let written = adopted.iter().filter(|number| **number <= chunks.through).count();
                 Ok((branch.stream, connection, xid) == transaction && written == chunks.count)
             })

@@ -88,12 +88,12 @@ impl<S: Store> StagedTransactions for Engine<S> {
     }
 
     async fn applied_at_server(&self) -> Result<LogPosition> {
-        let read_stored = |state: &mut TabletState<S>| match state
-            .store
-            .get(Space::Undecided, &KeyKind::AppliedAtServer.single_key())?
-        {
-            Some(value) => decode("the position applied at the server", value.as_ref()),
-            None => Ok(LogPosition::default()),
+        let read_stored = |state: &mut TabletState<S>| {
+            let key = KeyKind::AppliedAtServer.single_key();
+            match state.store.get(Space::Undecided, &key)? {
+                Some(value) => decode("the position applied at the server", value.as_ref()),
+                None => Ok(LogPosition::default()),
+            }
         };
         self.call(ReplyWhen::Now, read_stored).await
     }
@@ -103,36 +103,7 @@ impl<S: Store> StagedTransactions for Engine<S> {
     }
 
     async fn mark_transferred(&self, from: ReadPoint, uncopied: Vec<SourceTabletId>) -> Result {
-        let record = move |state: &mut TabletState<S>| {
-            let mut step = Step::default();
-            let truncations = state.shared.truncations();
-            let mut bases = BTreeMap::new();
-            for schema in state.schemas.all() {
-                bases.extend(
-                    uncopied.iter().map(|stream| ((schema.table, *stream), Some(HybridTime::MIN))),
-                );
-            }
-            bases.extend(
-                truncations
-                    .switches()
-                    .map(|(table, stream, switch)| ((table, stream), switch.base)),
-            );
-            for (part, base) in bases {
-                if let Some(base) = base
-                    && state.copies.get(part).is_none()
-                    && !state.copies.has_early(part)
-                {
-                    state.switch(
-                        &mut step,
-                        from.position,
-                        part,
-                        TableSwitch::Visible { base, time: from.time },
-                    )?;
-                }
-            }
-            state.write_step(&mut step)
-        };
-        self.call(ReplyWhen::Now, record).await
+        self.call(ReplyWhen::Now, move |state| state.mark_transferred(from, &uncopied)).await
     }
 
     async fn known_schemas(&self) -> Result<Vec<TableSchema>> {
@@ -166,8 +137,10 @@ fn is_small<S: Store>(shared: &Shared<S>, work: &[Decided]) -> bool {
     true
 }
 
+/// Some items, and the cursor after them.
 type StagedItems<T> = (Vec<StagedItem<T>>, Cursor);
 
+/// Decodes the writes of items, without copying their rows.
 fn decode_items<T: AsRef<[u8]>>(items: &[StagedItem<T>]) -> Result<Vec<StagedWrites<'_>>> {
     let mut staged = Vec::with_capacity(items.len());
     for &StagedItem { decision, stream, ref stored } in items {
@@ -191,6 +164,11 @@ fn decode_items<T: AsRef<[u8]>>(items: &[StagedItem<T>]) -> Result<Vec<StagedWri
     Ok(staged)
 }
 
+/// Reads the records and chunks of the commits from a cursor up to the decision `end`, and stops
+/// after about `max_bytes`.
+///
+/// The loops follow the fields of the cursor: decisions, their branches, each branch's records, and
+/// the chunks that a record adopts. So the next call can resume within any of them.
 fn read_items<S: Store>(
     shared: &Shared<S>,
     work: &[Decided],
@@ -220,6 +198,7 @@ fn read_items<S: Store>(
             while let Some(record) = shared.probe_record(branch, at.record)? {
                 if let ProvisionalRecord::Adopted { connection, xid, chunks } = record.read()? {
                     while let Some(&number) = chunks.get(at.chunk) {
+                        // The server may have received this chunk before the commit.
                         if at.is_written(branch, number) {
                             at.chunk += 1;
                             continue;
@@ -228,11 +207,8 @@ fn read_items<S: Store>(
                         let value =
                             shared.store.get(Space::Undecided, &key)?.ok_or_else(missing_chunk)?;
                         bytes += value.as_ref().len();
-                        items.push(StagedItem {
-                            decision,
-                            stream,
-                            stored: StagedValue::Chunk(value),
-                        });
+                        let stored = StagedValue::Chunk(value);
+                        items.push(StagedItem { decision, stream, stored });
                         at.chunk += 1;
                         if bytes >= max_bytes {
                             return Ok((items, at));
@@ -240,11 +216,8 @@ fn read_items<S: Store>(
                     }
                 } else {
                     bytes += record.len();
-                    items.push(StagedItem {
-                        decision,
-                        stream,
-                        stored: StagedValue::Record(record),
-                    });
+                    let stored = StagedValue::Record(record);
+                    items.push(StagedItem { decision, stream, stored });
                 }
                 at.record += 1;
                 at.chunk = 0;
@@ -261,6 +234,34 @@ fn read_items<S: Store>(
 }
 
 impl<S: Store> TabletState<S> {
+    /// Records a switch at `from` for each visible table part that is not being copied again.
+    fn mark_transferred(&mut self, from: ReadPoint, uncopied: &[SourceTabletId]) -> Result {
+        let truncations = self.shared.truncations();
+        let mut bases = BTreeMap::new();
+        for schema in self.schemas.all() {
+            for &stream in uncopied {
+                bases.insert((schema.table, stream), Some(HybridTime::MIN));
+            }
+        }
+
+        for (table, stream, switch) in truncations.switches() {
+            bases.insert((table, stream), switch.base);
+        }
+
+        let mut step = Step::default();
+        for (part, base) in bases {
+            let Some(base) = base else { continue };
+            let is_being_copied = self.copies.get(part).is_some() || self.copies.has_early(part);
+            if !is_being_copied {
+                let switch = TableSwitch::Visible { base, time: from.time };
+                self.switch(&mut step, from.position, part, switch)?;
+            }
+        }
+        self.write_step(&mut step)
+    }
+
+    /// Deletes the provisional records of decisions that are durable on the server, and stores the
+    /// positions that have been reached.
     fn delete_applied(
         &mut self,
         owner: Epoch,
@@ -284,6 +285,7 @@ impl<S: Store> TabletState<S> {
                 self.write_step(&mut step)?;
             }
         }
+
         let received =
             AppliedThrough { position: through.max(self.received.position), ..self.received };
         step.batch.put(Space::Undecided, KeyKind::Applied.single_key(), encode(&received)?);
@@ -294,6 +296,7 @@ impl<S: Store> TabletState<S> {
                 encode(&at_server)?,
             );
         }
+
         self.write_step(&mut step)?;
         self.received = received;
         self.shared.received.send_replace(received.position);

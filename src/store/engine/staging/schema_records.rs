@@ -37,7 +37,8 @@ impl<S: Store> SchemaRecords for Engine<S> {
             let mut records = BTreeMap::new();
             for entry in state.store.scan(Space::Undecided, &from, &below) {
                 let (key, value) = entry?;
-                records.insert(parse(key.as_ref())?.1, Bytes::copy_from_slice(value.as_ref()));
+                let (_, id) = parse(key.as_ref())?;
+                records.insert(id, Bytes::copy_from_slice(value.as_ref()));
             }
             Ok(records)
         };
@@ -49,7 +50,8 @@ impl<S: Store> SchemaRecords for Engine<S> {
             let mut batch = StoreBatch::default();
             for entry in scan(&state.store, KeyKind::SchemaRecord) {
                 let (key, _) = entry?;
-                if !servers.contains(parse(key.as_ref())?.0) {
+                let (server, _) = parse(key.as_ref())?;
+                if !servers.contains(server) {
                     batch.delete(Space::Undecided, key.as_ref().to_vec());
                 }
             }
