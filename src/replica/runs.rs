@@ -1,4 +1,11 @@
 //! Reads and prepares a run of staged writes, on the storage thread.
+//!
+//! A *run* is as much of a group's writes as fits into [`REPLICA_RUN_BYTES`]. Preparing it takes
+//! three steps: [`Relabeled`] gives enum labels their current names, [`NetEffect`] keeps the last
+//! write of each key, and [`Changes`] arranges the rows as statement parameters.
+//!
+//! The storage thread cannot query the server. If it meets a table that is not cached, the caller
+//! looks that up and prepares the run again.
 
 use crate::error::ReplicaError;
 use crate::limits::{HELD_GROUP_DECISIONS, REPLICA_RUN_BYTES};
@@ -37,9 +44,9 @@ pub(crate) enum Preparation {
 /// Whether a decision's transaction wrote to this tablet through several streams.
 fn has_several_streams(decided: &Decided) -> bool {
     match &decided.work {
-        Work::Commit { branches, .. } => branches
-            .iter()
-            .any(|branch| Some(branch.stream) != branches.first().map(|first| first.stream)),
+        Work::Commit { branches, .. } => {
+            branches.windows(2).any(|pair| pair[0].stream != pair[1].stream)
+        }
         Work::Discard { .. }
         | Work::TableSwitch { .. }
         | Work::Left { .. }

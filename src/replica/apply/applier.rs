@@ -88,6 +88,7 @@ impl Applier {
             drop_unused_records(&*self.staging, self.follower.as_deref()).await?;
             *server = ServerState { owner: Some(owner.clone()), ..ServerState::default() };
         }
+
         server.hold = self.staging.hold_state().await?;
         let mut session = self.connection.take_sessions(&mut server).await?;
         let owned = session.is_owned(&owner).await;
@@ -97,17 +98,8 @@ impl Applier {
             Ok(false) => server.session = Some(self.connection.take_sessions(&mut server).await?),
             Err(failure) => return Err(session.tablet_error(&failure)),
         }
-        let durable_position = self.staging.applied_at_server().await?;
-        if server.progress.position < durable_position {
-            let message = format!(
-                "the server is at transaction log position {}, but had durably reached \
-                 {durable_position}: it lost committed transactions, perhaps because it was \
-                 restored from a backup",
-                server.progress.position
-            );
-            let label = self.servers.targets().next().map(Target::label).unwrap_or_default();
-            return Err(TabletError::Refused(label.problem(Kind::ReplicaLost, message)));
-        }
+        self.check_nothing_lost(server.progress.position).await?;
+
         server.awaiting_cleanup.clear();
         // The response to a commit that changed the visible table parts may have been lost.
         self.tables.refresh_hidden_parts(&server);
@@ -119,6 +111,23 @@ impl Applier {
         server.is_copying = self.staging.is_copying().await?;
         self.connection.set_visible(server.visible_position());
         Ok(announced)
+    }
+
+    /// Refuses a server whose `position` is behind what it had durably applied. The staged records
+    /// up to there may have been deleted, so they cannot be applied again.
+    async fn check_nothing_lost(&self, position: LogPosition) -> Result<(), TabletError> {
+        let durable_position = self.staging.applied_at_server().await?;
+        if position >= durable_position {
+            return Ok(());
+        }
+
+        let message = format!(
+            "the server is at transaction log position {position}, but had durably reached \
+             {durable_position}: it lost committed transactions, perhaps because it was \
+             restored from a backup"
+        );
+        let label = self.servers.targets().next().map(Target::label).unwrap_or_default();
+        Err(TabletError::Refused(label.problem(Kind::ReplicaLost, message)))
     }
 
     /// Admits a new puller of a stream, and returns how far that stream is stored.
@@ -144,6 +153,7 @@ impl Applier {
                 follows: batch.follows,
             });
         }
+
         self.tables.await_rows(&batch.awaited);
         let through = batch.through;
         let applied = self
@@ -159,6 +169,7 @@ impl Applier {
             self.large_transactions.clear();
             server.adaptations = 0;
         }
+
         // After a failure the caller resends the batch, and the decisions that were already applied
         // are recognized then.
         applied?;
@@ -194,7 +205,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Applies a batch, or adapts a schema that follows to the rows that it has rejected.
+    /// Applies a batch. If the server rejects a row and the schema follows the sources, tries to
+    /// adapt the schema so that the next attempt succeeds.
     async fn apply_or_adapt(
         &self,
         server: &mut ServerState,
@@ -212,7 +224,10 @@ impl Applier {
                 follows: through,
             });
         }
-        if let (Err(error), Some(follower)) = (&mut applied, &self.follower) {
+
+        if let Err(error) = &mut applied
+            && let Some(follower) = &self.follower
+        {
             follower.advise_on_keys(error);
         }
         applied

@@ -25,6 +25,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use untorn_api::tablet::{ApplyBatch, TabletError};
 use untorn_core::coordinator::{Decided, Work};
+use untorn_core::record::LogPosition;
 use untorn_store::staging::Staging;
 
 /// Chooses how a batch of decisions is applied: in the staging store, through the queue of a hold,
@@ -68,6 +69,7 @@ impl BatchApplier {
         }
     }
 
+    /// Applies a batch in the way that the server's state allows.
     pub(super) async fn apply_batch(
         &self,
         server: &mut ServerState,
@@ -79,27 +81,40 @@ impl BatchApplier {
             // lost.
             server.session = Some(self.connection.take_sessions(server).await?);
         }
+
         if !server.progress.started {
             return self.initial.apply_before_first_cut(server, batch).await;
         }
-        let ApplyBatch { through, mut work, .. } = batch;
+        let ApplyBatch { through, work, .. } = batch;
         reset_left_streams(&self.sources, &self.connection, server, &work).await?;
         apply_to_copies(&*self.staging, server, &work).await?;
+
         // A direct copy may turn out to be lost, and then what follows it must be queued.
-        if server.is_held()
+        let must_queue = server.is_held()
             || has_alterations
             || !self.unaltered.is_empty()
             || work.iter().any(|decided| matches!(decided.work, Work::Hold(_)))
-            || shows_direct_copy(&*self.staging, &work).await?
-        {
+            || shows_direct_copy(&*self.staging, &work).await?;
+        if must_queue {
             return Box::pin(self.held.apply_held(server, work, through)).await;
         }
+        self.apply_directly(server, work, through).await
+    }
+
+    /// Applies decisions to the server without queuing them, and advances it to `through`.
+    async fn apply_directly(
+        &self,
+        server: &mut ServerState,
+        mut work: Vec<Decided>,
+        through: LogPosition,
+    ) -> Result<(), TabletError> {
         let mut parts = part_switches(&work);
         work.retain(|decided| !matches!(decided.work, Work::TableSwitch { .. }));
         self.remove_applied(server, &mut work, &mut parts);
         if work.is_empty() && parts.is_empty() {
             return Ok(());
         }
+
         server.skipped = discard_skipped(&server.to_skip, &mut work);
         let mut session = self.connection.take_sessions(server).await?;
         // A new session may have found a commit whose response was lost.
@@ -109,7 +124,10 @@ impl BatchApplier {
             let tried = batch.attempted(server.progress.position);
             return Err(self.failures.handle(server, session, &tried, error).await);
         }
+
         if !self.options.synchronous_commit {
+            // A crash of the server may still undo these commits, so their staged records must stay
+            // until it has flushed its WAL up to here.
             let lsns = session.first().wal_positions().await;
             let (flushed, written) = lsns.map_err(|failure| session.tablet_error(&failure))?;
             server.awaiting_cleanup.durable_at(
@@ -149,6 +167,7 @@ impl BatchApplier {
             Some(cleaned_up) => server.cleaned_up = cleaned_up?.applied,
             None => server.cleanup = Some(cleanup),
         }
+
         if server.awaiting_cleanup.len() > CLEANUP_BATCH_DECISIONS {
             // The cleanup is falling behind, and the staged data would keep growing.
             server.wait_for_cleanup().await?;

@@ -23,6 +23,18 @@ use untorn_core::coordinator::{Decided, ReadPoint, Work};
 use untorn_core::record::LogPosition;
 use untorn_store::staging::Staging;
 
+/// Turns the commits up to a rebuild into discards. The rows that they changed are not in the
+/// staging store, and the rebuild replaces them.
+fn discard_commits_through(decisions: &mut [Decided], rebuild_at: LogPosition) {
+    for Decided { position, work } in decisions {
+        if *position <= rebuild_at
+            && let Work::Commit { branches, .. } = work
+        {
+            *work = Work::Discard { branches: std::mem::take(branches) };
+        }
+    }
+}
+
 /// Applies decisions up to and including the first cut.
 pub(crate) struct InitialApplier {
     staging: Arc<dyn Staging>,
@@ -71,7 +83,7 @@ impl InitialApplier {
         let safe = batch.safe;
         let received = self.staging.received();
         let source_progress = source_progress(&self.sources.current(), &batch.work);
-        let newest = batch.work.iter().filter_map(|Decided { work, .. }| match work {
+        let commit_times = batch.work.iter().filter_map(|Decided { work, .. }| match work {
             Work::Commit { time, .. } => Some(*time),
             Work::TableSwitch { .. }
             | Work::Discard { .. }
@@ -80,29 +92,19 @@ impl InitialApplier {
             | Work::Hold(_)
             | Work::Alter(_) => None,
         });
-        let newest = newest.max();
+        let newest = commit_times.max();
         self.large_transactions.on_applied(&batch.work);
         if batch.work.iter().any(|decided| matches!(decided.work, Work::Hold(_))) {
             server.hold = self.staging.note_holds(&batch.work).await?;
         }
-        // The rows that these transactions changed are not in the staging store, and are being replaced.
-        for Decided { work, .. } in
-            batch.work.iter_mut().filter(|d| d.position <= server.hold.rebuild_at)
-        {
-            if let Work::Commit { branches, .. } = work {
-                *work = Work::Discard { branches: std::mem::take(branches) };
-            }
-        }
+        discard_commits_through(&mut batch.work, server.hold.rebuild_at);
         if received < batch.through {
             // If an earlier cut failed after this step, its decisions are resent.
             batch.work.retain(|decided| decided.position > received);
 
             // A safe point would start garbage collection, but a direct copy needs the deletes.
-            server.cleaned_up = self
-                .staging
-                .apply(ApplyBatch { follows: received, safe: None, ..batch })
-                .await?
-                .applied;
+            let remainder = ApplyBatch { follows: received, safe: None, ..batch };
+            server.cleaned_up = self.staging.apply(remainder).await?.applied;
         }
         let Some(safe) = safe else { return Ok(()) };
         let to = self.staging.received();
@@ -112,6 +114,7 @@ impl InitialApplier {
         {
             return Ok(());
         }
+
         let mut session = self.connection.take_sessions(server).await?;
         let reset = Box::pin(self.replacements.reset(&session.first().sql)).await;
         reset.map_err(|failure| session.tablet_error(&failure))?;
@@ -119,6 +122,7 @@ impl InitialApplier {
             server.session = Some(session);
             return Ok(());
         }
+
         // Record this before the server commits, not after: if the response is lost or this process
         // exits, this code does not run again. It has no visible effect until the server has
         // committed.
@@ -138,6 +142,7 @@ impl InitialApplier {
                 error => error,
             });
         }
+
         let overlaps =
             self.incomplete.refresh_overlaps(&mut session, &self.sources.current()).await;
         overlaps.map_err(|failure| session.tablet_error(&failure))?;

@@ -71,17 +71,17 @@ impl Cleaner {
         let mut done = BTreeSet::new();
         loop {
             let through = *durable.borrow_and_update();
-            let switches = self
-                .staging
-                .switches()
-                .into_iter()
-                .filter(|(_, _, switch)| switch.position <= through);
-            let switches = switches.map(|(table, stream, switch)| (table, stream, switch.position));
-            let due: Vec<_> = switches.filter(|switch| !done.contains(switch)).collect();
-            for table in due.iter().map(|(table, ..)| *table).collect::<BTreeSet<_>>() {
+            let mut due_tables = BTreeSet::new();
+            for (table, stream, switch) in self.staging.switches() {
+                let copy = (table, stream, switch.position);
+                if switch.position <= through && !done.contains(&copy) {
+                    done.insert(copy);
+                    due_tables.insert(table);
+                }
+            }
+            for table in due_tables {
                 drop_copied_rows(&*self.staging, table, through).await;
             }
-            done.extend(due);
             drop_held_decisions(&*self.staging, through).await;
             loop {
                 tokio::select! {
@@ -147,6 +147,7 @@ impl Cleaner {
     }
 }
 
+/// Deletes the queued decisions of holds up to a position, pausing between batches.
 async fn drop_held_decisions(staging: &dyn Staging, through: LogPosition) {
     let mut from = Vec::new();
     let mut started_at = Instant::now();
@@ -157,6 +158,7 @@ async fn drop_held_decisions(staging: &dyn Staging, through: LogPosition) {
     }
 }
 
+/// Deletes the staged rows of a table's copies up to a position, pausing between batches.
 async fn drop_copied_rows(staging: &dyn Staging, table: TableId, through: LogPosition) {
     let mut from = Vec::new();
     let mut started_at = Instant::now();

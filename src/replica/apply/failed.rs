@@ -69,7 +69,10 @@ impl FailureHandler {
                 (session.tablet_error(&failure), Some(failure))
             }
         };
-        self.follower.iter().for_each(|follower| follower.note_rejection(server_failure.clone()));
+        if let Some(follower) = &self.follower {
+            follower.note_rejection(server_failure.clone());
+        }
+
         self.tables.clear_cache();
         if session.roll_back().await.is_err() {
             return error;
@@ -86,11 +89,10 @@ impl FailureHandler {
                 // There is no advice if the table was rolled back with its copy.
                 let problem = problem.with_message(message).with_table(&info.schema.name);
                 let session = session.current_session();
-                let advised = match is_missing_label(&failure) {
-                    true => session.advise_labels(problem.clone(), values).await,
-                    false => {
-                        remedy::advise(&mut session.sql, problem.clone(), &failure, &info).await
-                    }
+                let advised = if is_missing_label(&failure) {
+                    session.advise_labels(problem.clone(), values).await
+                } else {
+                    remedy::advise(&mut session.sql, problem.clone(), &failure, &info).await
                 };
                 TabletError::Refused(advised.unwrap_or(problem))
             }
@@ -110,6 +112,7 @@ impl FailureHandler {
         if session.roll_back().await.is_ok() {
             server.session = Some(session);
         }
+
         // Any tables that were created in the meantime have been rolled back.
         self.tables.clear_cache();
         result
@@ -122,22 +125,16 @@ impl FailureHandler {
         failure: &Failure,
     ) -> TabletError {
         let error = session.tablet_error(failure);
-        let (TabletError::Refused(problem), "aclcheck_error") = (&error, &*failure.origin.routine)
-        else {
+        let TabletError::Refused(problem) = &error else { return error };
+        // PostgreSQL reports missing privileges on an object from this routine.
+        if failure.origin.routine != "aclcheck_error" {
             return error;
-        };
-        // The error does not name the table's schema.
-        let tables: Vec<String> = self
-            .staging
-            .known_schemas()
-            .await
-            .into_iter()
-            .flatten()
-            .map(|schema| schema.name)
-            .collect();
-        TabletError::Refused(
-            remedy::advise_grants(&mut session.current_session().sql, problem.clone(), &tables)
-                .await,
-        )
+        }
+
+        // The error does not name the table's schema, so all replicated tables are checked.
+        let schemas = self.staging.known_schemas().await.unwrap_or_default();
+        let tables: Vec<String> = schemas.into_iter().map(|schema| schema.name).collect();
+        let sql = &mut session.current_session().sql;
+        TabletError::Refused(remedy::advise_grants(sql, problem.clone(), &tables).await)
     }
 }

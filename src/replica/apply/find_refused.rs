@@ -6,7 +6,7 @@ use super::group::{Group, GroupCommit, GroupWriter};
 use crate::checks::remedy;
 use crate::error::{ReplicaError, SHARED_TRUNCATE, StatementError, is_refusal, sql_state};
 use crate::options::ReplicaOptions;
-use crate::rows::changes::{Changes, ColumnarRows};
+use crate::rows::changes::Changes;
 use crate::rows::coalesce::KeyWriters;
 use crate::rows::narrow_columns;
 use crate::runs::{PreparedRun, RunReader};
@@ -15,6 +15,7 @@ use crate::shared::Shared;
 use crate::state::tables::ReplicaTables;
 use crate::state::{RefusedTransaction, ServerState};
 use crate::statements::change::PutMode;
+use crate::tables::info::TableInfo;
 use crate::tables::types::{TypedValues, is_missing_label};
 use std::ops::Range;
 use std::sync::Arc;
@@ -66,11 +67,14 @@ impl RefusedRow {
         if failure.code == SHARED_TRUNCATE {
             let problem =
                 Problem::from(Details { kind: Kind::SharedTruncate, message: summary, ..details });
+            let remedy = "with replica.source_column = true this would work; skip it, and copy \
+                          the table again";
             return problem
-                .with_remedy("with replica.source_column = true this would work; skip it, and copy the table again")
+                .with_remedy(remedy)
                 .with_command(skip)
                 .with_recopy(&failure.origin.table);
         }
+
         let message =
             format!("{summary} (SQLSTATE {}), in the statement {statement}", failure.code);
         let problem = Problem::from(Details { message, ..details });
@@ -135,6 +139,7 @@ impl RefusalFinder {
             Err(ReplicaError::ProgressMoved | ReplicaError::Copy(..)) => return batch_error,
         };
         let Some(FirstRefused { index, refused, missing_from }) = found else { return batch_error };
+
         // Decisions at earlier positions must not be blocked by it. If they fail, the retry reports
         // that.
         let before = work.partition_point(|decided| {
@@ -148,6 +153,7 @@ impl RefusalFinder {
         TabletError::RefusedWrite(Box::new(refused))
     }
 
+    /// Commits the decisions in `range`, which precede the refused one, as one group.
     async fn apply_before(
         &self,
         server: &mut ServerState,
@@ -179,6 +185,11 @@ impl RefusalFinder {
         Ok(())
     }
 
+    /// Finds the first refused transaction, starting at index `from`.
+    ///
+    /// Each attempt writes `count` decisions. That number doubles after a success and shrinks after
+    /// a refusal, until a single decision is refused. Successful attempts stay in the open
+    /// transaction, because later decisions may depend on their rows.
     async fn first_refused(
         &self,
         session: &mut Sessions,
@@ -201,7 +212,8 @@ impl RefusalFinder {
             let run = match self.try_decisions(session, work, index..end).await {
                 Ok(None) => {
                     session.run_on_all("RELEASE whole").await?;
-                    (index, count) = (end, count * 2);
+                    index = end;
+                    count *= 2;
                     continue;
                 }
                 Ok(Some(_)) | Err(ReplicaError::Tablet(TabletError::Refused(_))) if count > 1 => {
@@ -211,7 +223,9 @@ impl RefusalFinder {
             };
             session.run_on_all("ROLLBACK TO whole; RELEASE whole").await?;
             // The attempt may have created tables or columns, and recorded writers.
-            (0..session.count()).for_each(|server| session.at(server).clear_caches());
+            for server in 0..session.count() {
+                session.at(server).clear_caches();
+            }
             self.tables.clear_cache();
             let Some(run) = run else {
                 count = count.div_ceil(4);
@@ -250,7 +264,8 @@ impl RefusalFinder {
             if let Some(refusal) = session.try_changes(changes).await? {
                 return Ok(Some(RefusedRun { start: at, key_count, refusal }));
             }
-            (at, writers) = (next, next_writers);
+            at = next;
+            writers = next_writers;
         }
         Ok(None)
     }
@@ -271,61 +286,75 @@ impl RefusalFinder {
             let keys = Some(from..from + batch_size);
             let PreparedRun { changes, .. } =
                 self.runs.prepare_run(session, work, at, index + 1, writers, keys).await?;
-            let first = changes.first_key();
-            let values = (batch_size == 1).then(|| typed_values(&changes));
-            let widening_sql = if batch_size == 1 {
-                narrow_columns::widening_sql(&changes)
-            } else {
-                String::new()
-            };
-            let table = changes
-                .first_changed()
-                .map(|table| (Arc::clone(&table.info), changes.stream_of(table)));
+            let suspect = (batch_size == 1).then(|| SuspectRow::of(&changes));
+
             session.run_on_all("SAVEPOINT few").await?;
-            match session.try_changes(changes).await? {
-                None => {
-                    session.run_on_all("RELEASE few").await?;
-                    from += batch_size;
-                }
-                Some(refusal) if batch_size == 1 => {
-                    session.run_on_all("ROLLBACK TO few").await?;
-                    let failure = &refusal.failure;
-                    let mut missing_from = None;
-                    let mut advice = session.label().problem(Kind::RowRefused, "");
-                    if let Some((info, stream)) = table {
-                        advice = remedy::advise(
-                            &mut session.current_session().sql,
-                            advice,
-                            failure,
-                            &info,
-                        )
-                        .await?;
-                        // A trigger that suppressed the row would also suppress it in a copy.
-                        let copy_would_help =
-                            sql_state(failure) == SqlState::NO_DATA && !info.may_suppress_rows;
-                        missing_from = stream
-                            .filter(|_| copy_would_help)
-                            .map(|stream| (info.schema.table, stream));
-                    }
-                    if let Some(values) = values.filter(|_| is_missing_label(failure)) {
-                        advice = session.current_session().advise_labels(advice, values).await?;
-                    }
-                    if narrow_columns::TOO_NARROW.contains(&sql_state(failure))
-                        && !widening_sql.is_empty()
-                    {
-                        advice = advice
-                            .with_remedy("the column is wider at the source")
-                            .with_sql(widening_sql);
-                    }
-                    return Ok(first.map(|key| RefusedRow { key, refusal, advice, missing_from }));
-                }
-                Some(_) => {
-                    session.run_on_all("ROLLBACK TO few").await?;
-                    batch_size = batch_size.div_ceil(2);
-                }
+            let Some(refusal) = session.try_changes(changes).await? else {
+                session.run_on_all("RELEASE few").await?;
+                from += batch_size;
+                continue;
+            };
+
+            session.run_on_all("ROLLBACK TO few").await?;
+            if let Some(suspect) = suspect {
+                return suspect.explain(session, refusal).await;
             }
+            batch_size = batch_size.div_ceil(2);
         }
         Ok(None)
+    }
+}
+
+/// What is needed to explain the refusal of a single row. It is collected before the attempt,
+/// which consumes the changes.
+struct SuspectRow {
+    key: Option<String>,
+    table: Option<Arc<TableInfo>>,
+    stream: Option<SourceTabletId>,
+    values: TypedValues,
+    /// The statements that widen the columns that are narrower than at the source, if any.
+    widening_sql: String,
+}
+
+impl SuspectRow {
+    fn of(changes: &Changes) -> Self {
+        let table = changes.first_changed();
+        Self {
+            key: changes.first_key(),
+            table: table.map(|table| Arc::clone(&table.info)),
+            stream: table.and_then(|table| changes.stream_of(table)),
+            values: typed_values(changes),
+            widening_sql: narrow_columns::widening_sql(changes),
+        }
+    }
+
+    /// Looks for a remedy on the server that has refused the row.
+    async fn explain(
+        self,
+        session: &mut Sessions,
+        refusal: StatementError,
+    ) -> Result<Option<RefusedRow>, ReplicaError> {
+        let failure = &refusal.failure;
+        let mut advice = session.label().problem(Kind::RowRefused, "");
+        let mut missing_from = None;
+        if let Some(info) = self.table {
+            let sql = &mut session.current_session().sql;
+            advice = remedy::advise(sql, advice, failure, &info).await?;
+            // A trigger that suppressed the row would also suppress it in a copy.
+            if sql_state(failure) == SqlState::NO_DATA && !info.may_suppress_rows {
+                missing_from = self.stream.map(|stream| (info.schema.table, stream));
+            }
+        }
+
+        if is_missing_label(failure) {
+            advice = session.current_session().advise_labels(advice, self.values).await?;
+        }
+        let is_too_narrow = narrow_columns::TOO_NARROW.contains(&sql_state(failure));
+        if is_too_narrow && !self.widening_sql.is_empty() {
+            advice =
+                advice.with_remedy("the column is wider at the source").with_sql(self.widening_sql);
+        }
+        Ok(self.key.map(|key| RefusedRow { key, refusal, advice, missing_from }))
     }
 }
 
@@ -352,23 +381,17 @@ impl Sessions {
 
 /// Returns the types and values of a single-row run.
 fn typed_values(changes: &Changes) -> TypedValues {
-    let rows = changes
-        .tables
-        .iter()
-        .chain(&changes.row_by_row)
-        .flat_map(|table| table.puts.iter().chain(&table.patches));
-    let values_of = |rows: &ColumnarRows| {
-        let cells = rows
-            .column_indexes()
-            .zip(&rows.texts)
-            .filter_map(|(index, texts)| Some((index, texts.get(0)?.to_vec())));
-        let typed = |(index, text): (usize, Vec<u8>)| {
-            (rows.info.columns[index].type_name.clone(), String::from_utf8(text))
-        };
-        cells
-            .map(typed)
-            .filter_map(|(type_name, text)| Some((type_name, text.ok()?)))
-            .collect::<Vec<_>>()
-    };
-    rows.flat_map(values_of).collect()
+    let mut values = Vec::new();
+    for table in changes.tables.iter().chain(&changes.row_by_row) {
+        for rows in table.puts.iter().chain(&table.patches) {
+            for (index, texts) in rows.column_indexes().zip(&rows.texts) {
+                if let Some(bytes) = texts.get(0)
+                    && let Ok(text) = std::str::from_utf8(bytes)
+                {
+                    values.push((rows.info.columns[index].type_name.clone(), text.to_owned()));
+                }
+            }
+        }
+    }
+    TypedValues::from_iter(values)
 }

@@ -2,7 +2,16 @@
 //! transaction.
 //!
 //! A group is sent in runs of bounded size. While the server executes one run, the next is read and
-//! prepared on the storage thread.
+//! prepared on the storage thread. In outline, a group of the log positions 11 to 20 becomes:
+//!
+//! ```text
+//! BEGIN
+//!   move the progress row from 10 to 20, if it still has this owner and position
+//!   DELETE, INSERT and UPDATE for each table of the first run
+//!   the same for each further run
+//!   swap in the copies that become visible at 20
+//! COMMIT
+//! ```
 
 use super::cleanup::Cleaner;
 use super::large_transactions::EarlyWriter;
@@ -84,29 +93,30 @@ impl GroupWriter {
     pub(super) async fn commit_group(
         &self,
         session: &mut Sessions,
-        Group { work, at, end, next_end, written }: Group<'_>,
+        group: Group<'_>,
         mut prefetched: Option<PreparedRun>,
         commit: GroupCommit,
         put_mode: PutMode,
     ) -> Result<AppliedGroup, ReplicaError> {
+        let Group { work, at, end, next_end, written } = group;
         if written.is_none() && session.have_triggers_changed().await? {
             // Tables with triggers are written differently.
             self.tables.clear_cache();
             prefetched = None;
         }
-        let mut rows = 0;
-        let mut run = match prefetched {
+
+        let run = match prefetched {
             Some(run) => run,
             None => {
                 self.runs.prepare_run(session, work, at, end, KeyWriters::default(), None).await?
             }
         };
         let GroupCommit { owner, from: progress, to, parts, skipped } = commit;
-        let source_progress = source_progress(
-            &self.sources.current(),
-            work.get(at.decision..end).unwrap_or_default(),
-        );
+        let source_progress = source_progress(&self.sources.current(), group.decisions());
         let advance = Advance::new(&owner, progress, to, source_progress);
+
+        // An ordinary group of one run takes a single round trip. If the server rejects that,
+        // nothing has changed, and the group is written statement by statement below.
         let has_only_rows = parts.is_empty() && skipped.is_empty() && put_mode == PutMode::Merge;
         if has_only_rows
             && run.next.decision >= end
@@ -121,6 +131,7 @@ impl GroupWriter {
                 return Ok(AppliedGroup { rows: run.changes.row_count(), next_run });
             }
         }
+
         if !session.begin(&advance).await? {
             session.roll_back().await?;
             return Err(ReplicaError::ProgressMoved);
@@ -128,17 +139,52 @@ impl GroupWriter {
         if let Some(written) = written {
             self.early.note_written_tables(session, written).await?;
         }
-        let next_run = loop {
+
+        let applied = self.write_runs(session, group, run, put_mode).await?;
+        if let Some(written) = written
+            && (written.follows_other_streams || self.sources.current().has_column)
+        {
+            written.refuse_shared(session).await?;
+        }
+
+        // The transaction that ends a hold restricts access after its last group.
+        let shows_copies = parts.iter().any(|part| part.is_visible) && !session.first().is_nested();
+        self.installer.swap_in_copies(session, parts, put_mode).await?;
+        if shows_copies && let Some(follower) = &self.follower {
+            Box::pin(follower.guard_copies(session)).await?;
+        }
+        record_skips(session, skipped).await?;
+        session.commit(&owner, to).await?;
+        if std::mem::take(&mut session.first().has_shared_new_keys) {
+            // An early transaction may have written such a key as if no other server had it.
+            self.large_transactions.clear();
+        }
+        Ok(applied)
+    }
+
+    /// Writes the runs of a group in the open transaction, beginning with `run`.
+    async fn write_runs(
+        &self,
+        session: &mut Sessions,
+        group: Group<'_>,
+        mut run: PreparedRun,
+        put_mode: PutMode,
+    ) -> Result<AppliedGroup, ReplicaError> {
+        let Group { work, end, next_end, .. } = group;
+        let mut rows = 0;
+        loop {
             let PreparedRun { changes, next, writers } = run;
             rows += changes.row_count();
-            if next.decision >= end {
+            let is_last_run = next.decision >= end;
+            if is_last_run {
                 let (changed, next_run) = tokio::join!(
                     session.apply_changes(changes, put_mode),
                     self.runs.prefetch(work, end, next_end)
                 );
                 changed?;
-                break next_run;
+                return Ok(AppliedGroup { rows, next_run });
             }
+
             let retry_writers = writers.clone();
             let (changed, built) = tokio::join!(
                 session.apply_changes(changes, put_mode),
@@ -147,37 +193,14 @@ impl GroupWriter {
             changed?;
             run = match built? {
                 Preparation::Ready(run) => run,
+                // Looking tables up needs the session, which was busy until now.
                 Preparation::UnknownTables(tables) => {
                     let policy = LookupPolicy::for_changes(self.options.missing);
                     self.tables.look_up(session, &tables, policy).await?;
                     self.runs.prepare_run(session, work, next, end, retry_writers, None).await?
                 }
             };
-        };
-        if let Some(written) = written
-            .filter(|written| written.follows_other_streams || self.sources.current().has_column)
-        {
-            written.refuse_shared(session).await?;
         }
-        // The transaction that ends a hold restricts access after its last group.
-        let shows_copies = parts.iter().any(|part| part.is_visible) && !session.first().is_nested();
-        self.installer.swap_in_copies(session, parts, put_mode).await?;
-        if shows_copies && let Some(follower) = &self.follower {
-            Box::pin(follower.guard_copies(session)).await?;
-        }
-        for Skip { position, transaction } in skipped {
-            let position = to_bigint(position.0);
-            let transaction = transaction.to_string();
-            let insert =
-                "INSERT INTO untorn.skipped (position, transaction, cause) VALUES ($1, $2, $3)";
-            session.first().execute(insert, &[&position, &transaction, &SKIP_CAUSE]).await?;
-        }
-        session.commit(&owner, to).await?;
-        if std::mem::take(&mut session.first().has_shared_new_keys) {
-            // An early transaction may have written such a key as if no other server had it.
-            self.large_transactions.clear();
-        }
-        Ok(AppliedGroup { rows, next_run })
     }
 
     /// Retries a group that failed with a uniqueness conflict, this time deleting its keys first.
@@ -231,14 +254,14 @@ impl GroupWriter {
             // A transaction that is written early may shorten the group, and the prefetched run
             // may extend beyond the new end.
             let end = self.large_transactions.group_end(batch.work, from, planned.end);
-            let first_run = planned.first_run.filter(|_| end == planned.end);
+            let first_run = if end == planned.end { planned.first_run } else { None };
 
             let next = batch.next_group(from, end, server.group_size);
             let applied = self.apply_group(server, session, &next, first_run).await?;
             server.group_size.learn(end - from, applied.rows);
             let have_tables_changed = self.note_group(server, session, &next).await?;
 
-            let first_run = applied.next_run.filter(|_| !have_tables_changed);
+            let first_run = if have_tables_changed { None } else { applied.next_run };
             prefetch = next.group.next_end.map(|end| Prefetch { end, first_run });
             from = end;
             batch.parts = next.later;
@@ -269,6 +292,7 @@ impl GroupWriter {
         self.retry_with_replace(session, group, GroupCommit::new(server, to, switches)?, done).await
     }
 
+    /// Writes the rest of a group in the early session that has its beginning, and commits there.
     async fn finish_early_group(
         &self,
         server: &mut ServerState,
@@ -327,6 +351,7 @@ impl GroupWriter {
             // The staged rows of these copies are no longer needed.
             server.copies_applied_at = Some(to);
         }
+
         server.remove_recorded_skips(to);
         self.cleaner.note_applied(server, group.decisions());
         // If this fails, the next session reads them.
@@ -367,15 +392,25 @@ impl<'a> DecisionBatch<'a> {
     fn next_group(&self, from: usize, end: usize, size: GroupSize) -> NextGroup<'a> {
         let &Self { work, parts, through } = self;
         // A part switch takes effect with the last group before it.
-        let at = parts.first().map(|part| part.position);
-        let at = at.filter(|at| work.get(end).is_none_or(|next| next.position > *at));
-        let (switches, later) =
-            parts.split_at(at.map_or(0, |at| parts.partition_point(|part| part.position <= at)));
-        let to = match at {
-            _ if end == work.len() && later.is_empty() => through,
-            Some(at) => at,
-            None => work.get(end.saturating_sub(1)).map_or(through, |decided| decided.position),
+        let switch_position = parts
+            .first()
+            .map(|part| part.position)
+            .filter(|position| work.get(end).is_none_or(|next| next.position > *position));
+        let switch_count = match switch_position {
+            Some(position) => parts.partition_point(|part| part.position <= position),
+            None => 0,
         };
+        let (switches, later) = parts.split_at(switch_count);
+
+        let is_last_group = end == work.len() && later.is_empty();
+        let to = if is_last_group {
+            through
+        } else if let Some(position) = switch_position {
+            position
+        } else {
+            work.get(end.saturating_sub(1)).map_or(through, |decided| decided.position)
+        };
+
         // Which parts are hidden after a switch is not known in advance, so no run is prepared
         // ahead.
         let next_end =
@@ -392,9 +427,7 @@ impl<'a> DecisionBatch<'a> {
     /// examined only once it is applied.
     pub(crate) fn attempted(&self, applied: LogPosition) -> Arc<[Decided]> {
         let next = self.parts.iter().find(|part| part.position > applied);
-        let end = next.map_or(self.work.len(), |part| {
-            self.work.partition_point(|d| d.position <= part.position)
-        });
+        let end = next.map_or(self.work.len(), |part| self.count_through(part.position));
         if end < self.work.len() { self.work[..end].into() } else { Arc::clone(self.work) }
     }
 
@@ -402,10 +435,15 @@ impl<'a> DecisionBatch<'a> {
     /// switch.
     fn group_end(&self, from: usize, parts: &[PartSwitch], size: GroupSize) -> usize {
         let end = size.end(self.work, from);
-        let before = |part: &PartSwitch| {
-            self.work.partition_point(|decided| decided.position <= part.position)
-        };
-        parts.first().map_or(end, |part| end.min(before(part)))
+        match parts.first() {
+            Some(part) => end.min(self.count_through(part.position)),
+            None => end,
+        }
+    }
+
+    /// Counts the decisions up to and including a position.
+    fn count_through(&self, position: LogPosition) -> usize {
+        self.work.partition_point(|decided| decided.position <= position)
     }
 }
 
@@ -471,6 +509,17 @@ impl GroupCommit {
             skipped,
         })
     }
+}
+
+/// Records skipped transactions in `untorn.skipped`, in the open transaction.
+async fn record_skips(session: &mut Sessions, skipped: Vec<Skip>) -> Result<(), Failure> {
+    let insert = "INSERT INTO untorn.skipped (position, transaction, cause) VALUES ($1, $2, $3)";
+    for Skip { position, transaction } in skipped {
+        let position = to_bigint(position.0);
+        let transaction = transaction.to_string();
+        session.first().execute(insert, &[&position, &transaction, &SKIP_CAUSE]).await?;
+    }
+    Ok(())
 }
 
 /// Whether a unique or exclusion constraint was violated, perhaps only because the conflicting row

@@ -1,9 +1,9 @@
 //! Holds: decisions are queued in the staging store, and the server stays at its last consistent
 //! point. When the hold ends, all of them are applied in one server transaction.
 //!
-//! That transaction is open only while the queue is applied, not during the whole hold, so it blocks
-//! neither VACUUM nor a migration for long. Its groups are ordinary ones, with savepoints in place
-//! of commits. If it fails, nothing has changed, and it is repeated from the queue.
+//! That transaction is open only while the queue is applied, not during the whole hold, so it
+//! blocks neither VACUUM nor a migration for long. Its groups are ordinary ones, with savepoints in
+//! place of commits. If it fails, nothing has changed, and it is repeated from the queue.
 
 use super::cleanup::Cleaner;
 use super::failed::FailureHandler;
@@ -100,6 +100,7 @@ impl HeldApplier {
             server.copies_applied_at = Some(server.progress.position);
             self.connection.sync_server(server).await?;
         }
+
         self.cleaner.note_applied(server, &work);
         server.note_durable();
         server.wait_for_cleanup().await?;
@@ -121,6 +122,7 @@ impl HeldApplier {
             server.session = Some(session);
             return Ok(());
         };
+
         // The groups record their progress here, because none of it counts before the commit.
         let mut trial = ServerState {
             owner: server.owner.clone(),
@@ -147,15 +149,17 @@ impl HeldApplier {
             server.alters_first |= !trial.copied_ahead.is_empty();
             return Err(error);
         }
-        (server.progress, server.to_skip) = (trial.progress, trial.to_skip);
+
+        server.progress = trial.progress;
+        server.to_skip = trial.to_skip;
         server.alters_first = false;
         server.needs_sync = !self.options.synchronous_commit;
         server.session = Some(session);
         Ok(())
     }
 
-    /// Returns the copies that no reader would see, because all parts of their table are replaced or leave
-    /// within the same span. The catalogs no longer describe them.
+    /// Returns the copies that no reader would see, because all parts of their table are replaced
+    /// or leave within the same span. The catalogs no longer describe them.
     fn transient_copies(&self, (from, to): Span) -> BTreeSet<(TableId, LogPosition)> {
         if self.follower.is_none() {
             return BTreeSet::new();
@@ -165,9 +169,15 @@ impl HeldApplier {
         let mut transient = BTreeSet::new();
         for of_table in switches.chunk_by(|(one, ..), (next, ..)| one == next) {
             let parts = of_table.chunk_by(|(_, one, _), (_, next, _)| one == next);
-            let settled_at = parts.filter_map(|part| Some(part.last()?.2.position)).min();
-            let within = of_table.iter().map(|(table, _, switch)| (*table, switch.position));
-            transient.extend(within.filter(|(_, at)| from < *at && Some(*at) < settled_at));
+            // This is the position of the earliest switch that is the last one of its part.
+            let settled_at =
+                parts.filter_map(|part| part.last()).map(|(.., switch)| switch.position).min();
+            let Some(settled_at) = settled_at else { continue };
+            for (table, _, switch) in of_table {
+                if from < switch.position && switch.position < settled_at {
+                    transient.insert((*table, switch.position));
+                }
+            }
         }
         transient
     }

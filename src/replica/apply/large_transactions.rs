@@ -142,10 +142,10 @@ impl EarlyWriter {
     async fn owner_once_applied(&self, stream: SourceTabletId, follows: OpId) -> Option<Owner> {
         let (owner, applied) = {
             let server = self.connection.lock().await;
-            let owner = server
-                .owner
-                .clone()
-                .filter(|_| server.progress.started && !server.is_copying && !server.is_held())?;
+            if !server.progress.started || server.is_copying || server.is_held() {
+                return None;
+            }
+            let owner = server.owner.clone()?;
             (owner, server.awaiting_cleanup.branches_through(stream, follows))
         };
         // Errors of the staging store are reported to its other callers.
@@ -188,6 +188,7 @@ impl EarlyWriter {
             *slot = existing;
             return;
         }
+
         let written = async {
             let mut open = match existing {
                 Some(open) => open,
@@ -201,6 +202,7 @@ impl EarlyWriter {
         }
     }
 
+    /// Opens the early session for a transaction.
     async fn open_early(
         &self,
         owner: &Owner,
@@ -259,6 +261,8 @@ impl EarlyWriter {
         Ok(())
     }
 
+    /// Prepares the next run of a transaction's chunks, looking up tables as needed. Also returns
+    /// which chunks will have been written after it.
     async fn run_of_chunks(
         &self,
         session: &mut Sessions,
@@ -277,6 +281,8 @@ impl EarlyWriter {
         }
     }
 
+    /// Prepares the next run without using the server. The inner error lists the tables that must
+    /// be looked up first.
     async fn build_from_chunks(
         &self,
         streamed: StreamedTransaction,
@@ -327,6 +333,7 @@ impl EarlyWriter {
             .and_modify(|pending| pending.is_due = true);
         let open = self.large_transactions.open.lock().await.take();
         self.large_transactions.pending().remove(&streamed);
+
         // Another large transaction may be ready by now.
         self.large_transactions.wake.notify_one();
         let EarlySession { written, mut session, tables, .. } =

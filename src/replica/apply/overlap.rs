@@ -1,10 +1,19 @@
 //! Applies consecutive groups of a backlog in several sessions.
 //!
-//! PostgreSQL cannot commit two sessions atomically, so each group stays one transaction, and they commit in order.
-//! Each session at once writes the rows that no earlier open group has. When its predecessor has committed, it writes
-//! the others, advances the progress row and commits. A reader thus sees the same states as with one session.
+//! PostgreSQL cannot commit two sessions atomically, so each group stays one transaction, and they
+//! commit in order. Each session at once writes the rows that no earlier open group has. When its
+//! predecessor has committed, it writes the others, advances the progress row and commits. A reader
+//! thus sees the same states as with one session.
 //!
-//! Only ordinary groups overlap. After an error, the later ones are rolled back, and the caller continues one by one.
+//! For example, if one group writes the keys `a` and `b`, and the next one `b` and `c`:
+//!
+//! ```text
+//! session 1:  BEGIN, write a and b, COMMIT
+//! session 2:  BEGIN, write c, wait ........ write b, COMMIT
+//! ```
+//!
+//! Only ordinary groups overlap. After an error, the later ones are rolled back, and the caller
+//! continues one by one.
 
 use super::cleanup::Cleaner;
 use super::group::DecisionBatch;
@@ -39,7 +48,16 @@ struct ReadGroup {
     changes: Changes,
 }
 
-/// Returns whether the group has committed. It has not if its predecessor has failed.
+/// What is recorded about a group once it has committed.
+struct SentGroup {
+    decisions: Range<usize>,
+    progress: ProgressRow,
+    rows: u64,
+}
+
+/// Writes a group, and commits it after its predecessor. Returns whether it has committed.
+///
+/// A group that fails drops `successor` without sending, so all later groups roll back too.
 async fn write_in_turn(
     session: &mut ReplicaSession,
     advance: Advance,
@@ -89,6 +107,8 @@ impl OverlapWriter {
         }
     }
 
+    /// Whether the decisions from index `from` on form several groups, and nothing requires them to
+    /// be applied in one session.
     pub(super) fn may_overlap(
         &self,
         server: &ServerState,
@@ -106,7 +126,8 @@ impl OverlapWriter {
             && self.large_transactions.find_early(batch.work).is_none()
     }
 
-    /// Applies groups for as long as they can overlap. Returns the index of the first decision that remains.
+    /// Applies groups for as long as they can overlap. Returns the index of the first decision that
+    /// remains.
     pub(super) async fn apply_overlapping(
         &self,
         server: &mut ServerState,
@@ -128,7 +149,8 @@ impl OverlapWriter {
         Ok(from)
     }
 
-    /// Reads one group for each session, and stops before one that is too large or has an unknown table.
+    /// Reads one group for each session, and stops before one that is too large or has an unknown
+    /// table.
     async fn read_groups(
         &self,
         batch: &DecisionBatch<'_>,
@@ -139,14 +161,11 @@ impl OverlapWriter {
         let mut groups = Vec::new();
         while from < work.len() && groups.len() < self.options.sessions {
             let end = size.end(work, from);
-            let Some(run) = self
-                .runs
-                .prefetch(work, from, Some(end))
-                .await
-                .filter(|run| run.next.decision >= end)
-            else {
+            let Some(run) = self.runs.prefetch(work, from, Some(end)).await else { break };
+            let needs_more_runs = run.next.decision < end;
+            if needs_more_runs {
                 break;
-            };
+            }
             let to = if end == work.len() { batch.through } else { work[end - 1].position };
             groups.push(ReadGroup { decisions: from..end, to, changes: run.changes });
             from = end;
@@ -154,7 +173,8 @@ impl OverlapWriter {
         groups
     }
 
-    /// Returns the end of the last group that has committed.
+    /// Writes the leading ordinary groups concurrently, each in its own session. Returns the end of
+    /// the last group that has committed.
     async fn commit_groups(
         &self,
         server: &mut ServerState,
@@ -169,7 +189,11 @@ impl OverlapWriter {
             ordinary += 1;
         }
         groups.truncate(ordinary);
-        let Some(target) = self.servers.targets().next().filter(|_| ordinary > 0) else {
+        if groups.is_empty() {
+            return Ok(None);
+        }
+
+        let Some(target) = self.servers.targets().next() else {
             return Ok(None);
         };
         let mut assistants =
@@ -190,7 +214,7 @@ impl OverlapWriter {
                 source_progress(&self.sources.current(), &batch.work[decisions.clone()]),
             );
             progress = ProgressRow { started: true, position: to };
-            sent.push((decisions, progress, changes.row_count()));
+            sent.push(SentGroup { decisions, progress, rows: changes.row_count() });
             let (successor, committed) = oneshot::channel();
             writes.push(write_in_turn(
                 writer,
@@ -202,7 +226,8 @@ impl OverlapWriter {
         }
 
         let mut reached = None;
-        for (result, (decisions, progress, rows)) in join_all(writes).await.into_iter().zip(sent) {
+        let results = join_all(writes).await;
+        for (result, SentGroup { decisions, progress, rows }) in results.into_iter().zip(sent) {
             if !matches!(result, Ok(true)) {
                 server.assistants.pause();
                 return match result {
@@ -210,7 +235,8 @@ impl OverlapWriter {
                         Ok(reached)
                     }
                     Err(failure) if reached.is_none() => Err(failure.into()),
-                    // Only the progress row can tell whether the assistant has committed (rule "known outcome").
+                    // Only the progress row can tell whether the assistant has committed
+                    // (rule "known outcome").
                     _ => Err(ReplicaError::ProgressMoved),
                 };
             }

@@ -90,27 +90,36 @@ impl ReleaseWriter {
             Box::pin(self.copy_migrations.create_new_tables(session, span, &trial.transient))
                 .await?;
         }
+
         session.end_nested_group().await?;
         while trial.progress.position < to {
             let mut work = self
                 .staging
                 .held_decisions(trial.progress.position, to, HELD_GROUP_DECISIONS)
                 .await?;
-            let last = work.last().filter(|_| work.len() >= HELD_GROUP_DECISIONS);
-            let through = last.map_or(to, |last| last.position);
+            let through = match work.last() {
+                // The limit was reached, so more decisions may be queued.
+                Some(last) if work.len() >= HELD_GROUP_DECISIONS => last.position,
+                _ => to,
+            };
+
             let mut parts = part_switches(&work);
             parts.retain(|part| {
-                let is_lost = omitted.contains(&(part.table, part.position));
-                !(part.is_visible
-                    && (is_lost
-                        || upserts.is_superseded(part)
-                        || trial.transient.contains(&(part.table, part.position))))
+                if !part.is_visible {
+                    return true;
+                }
+                let copy = (part.table, part.position);
+                !omitted.contains(&copy)
+                    && !upserts.is_superseded(part)
+                    && !trial.transient.contains(&copy)
             });
             work.retain(|decided| !matches!(decided.work, Work::TableSwitch { .. }));
             trial.skipped = discard_skipped(&trial.to_skip, &mut work);
             let batch = DecisionBatch { work: &work.into(), parts: &parts, through };
-            let applied = self.groups.apply_groups(trial, session, batch).await;
-            applied.inspect_err(|_| *attempted = batch.attempted(trial.progress.position))?;
+            if let Err(error) = self.groups.apply_groups(trial, session, batch).await {
+                *attempted = batch.attempted(trial.progress.position);
+                return Err(error);
+            }
             trial.awaiting_cleanup.clear();
         }
         upserts.finish(session).await?;

@@ -16,8 +16,8 @@ use untorn_core::pg_text::lsn::lsn;
 use untorn_core::record::SourceTabletId;
 use untorn_pg_client::literal;
 
-/// Resets the positions of the streams that leave with these decisions. Positions otherwise only increase, but a
-/// server that joins under the same name may be at a lower one.
+/// Resets the positions of the streams that leave with these decisions. Positions otherwise only
+/// increase, but a server that joins under the same name may be at a lower one.
 pub(super) async fn reset_left_streams(
     sources: &KnownSources,
     connection: &Connection,
@@ -31,13 +31,14 @@ pub(super) async fn reset_left_streams(
         };
         let Owner { log_id, epoch, .. } = server.owner()?;
         let reset = format!(
-                "SET LOCAL synchronous_commit = on;
-                 UPDATE untorn.progress SET streams = streams || pg_catalog.jsonb_build_object({name}, '0/0')
+            "SET LOCAL synchronous_commit = on;
+                 UPDATE untorn.progress
+             SET streams = streams || pg_catalog.jsonb_build_object({name}, '0/0')
                  WHERE streams ? {name} AND log_id = {} AND epoch = {} AND position < {}",
-                literal(&log_id),
-                to_bigint(epoch.0),
-                to_bigint(decided.position.0)
-            );
+            literal(&log_id),
+            to_bigint(epoch.0),
+            to_bigint(decided.position.0)
+        );
         let mut session = connection.take_sessions(server).await?;
         let result = session.run_on_all(&reset).await;
         result.map_err(|failure| session.tablet_error(&failure))?;
@@ -56,10 +57,15 @@ pub(super) fn source_progress(sources: &Sources, work: &[Decided]) -> String {
             *end = (*end).max(branch.opened.term);
         }
     }
-    let advanced = ends.into_iter().filter_map(|(stream, end)| {
-        Some((sources.names.get(sources.live.get(&stream)?)?.clone(), lsn(end).into()))
-    });
-    serde_json::Value::Object(advanced.collect()).to_string()
+    let mut advanced = serde_json::Map::new();
+    for (stream, end) in ends {
+        if sources.live.contains(&stream)
+            && let Some(name) = sources.names.get(&stream)
+        {
+            advanced.insert(name.clone(), lsn(end).into());
+        }
+    }
+    serde_json::Value::Object(advanced).to_string()
 }
 
 #[cfg(test)]

@@ -17,6 +17,8 @@ pub struct Array {
 
 /// The size of the array header: dimensions, NULL flag, element type, length and lower bound.
 const HEADER_BYTES: usize = 20;
+/// The offset of the last byte of the header's NULL flag, which is a big-endian 32-bit integer.
+const NULL_FLAG_OFFSET: usize = 7;
 
 impl Default for Array {
     fn default() -> Self {
@@ -33,7 +35,7 @@ impl Array {
         match text {
             None => {
                 self.bytes.put_i32(-1);
-                self.bytes[7] = 1;
+                self.bytes[NULL_FLAG_OFFSET] = 1;
             }
             Some(text) => {
                 let length = i32::try_from(text.len()).map_err(|_| {
@@ -86,7 +88,7 @@ impl Array {
     /// Whether any value is NULL.
     #[must_use]
     pub fn has_null(&self) -> bool {
-        self.bytes[7] == 1
+        self.bytes[NULL_FLAG_OFFSET] == 1
     }
 
     /// Returns one value. This takes linear time, so it is for occasional use.
@@ -108,6 +110,7 @@ impl ToSql for Array {
             out.put_slice(value);
             return Ok(IsNull::No);
         }
+
         let dimensions = u32::from(self.length > 0);
         // Reserve space for the following data too, so that the buffer of a large message does not
         // double in size.

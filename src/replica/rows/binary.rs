@@ -66,10 +66,13 @@ pub fn write(ty: &Type, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
         Type::UUID => {
             let before = out.len();
             hex(text.bytes().filter(|&digit| digit != b'-'), out)?;
-            (out.len() == before + 16).then_some(())?;
+            if out.len() != before + 16 {
+                return None;
+            }
         }
         Type::BYTEA => hex(text.strip_prefix("\\x")?.bytes(), out)?,
         Type::JSONB => {
+            // The binary format of `jsonb` is a version number, followed by the text.
             out.put_u8(1);
             out.put_slice(text.as_bytes());
         }
@@ -96,7 +99,9 @@ fn has_zone(timestamp: &str) -> bool {
 fn hex(mut digits: impl Iterator<Item = u8>, out: &mut Vec<u8>) -> Option<()> {
     let value = |digit: u8| char::from(digit).to_digit(16);
     while let Some(high) = digits.next() {
-        out.put_u8(u8::try_from(value(high)? << 4 | value(digits.next()?)?).ok()?);
+        let low = digits.next()?;
+        let byte = value(high)? * 16 + value(low)?;
+        out.put_u8(u8::try_from(byte).ok()?);
     }
     Some(())
 }
@@ -114,12 +119,15 @@ fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     {
         return None;
     }
+
     let integer_digits = integer.len().div_ceil(NUMERIC_DIGITS);
     let digits = integer_digits + decimals.len().div_ceil(NUMERIC_DIGITS);
     out.put_i16(i16::try_from(digits).ok()?);
     out.put_i16(i16::try_from(integer_digits).ok()? - 1);
     out.put_u16(sign);
     out.put_i16(i16::try_from(decimals.len()).ok()?);
+
+    // The groups of four digits are aligned at the decimal point, so both ends get zeros.
     let padding = (NUMERIC_DIGITS - integer.len() % NUMERIC_DIGITS) % NUMERIC_DIGITS;
     let zeros = std::iter::repeat(b'0');
     let mut all =

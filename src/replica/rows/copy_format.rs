@@ -20,26 +20,28 @@ pub fn line<'a>(cells: impl Iterator<Item = Option<&'a [u8]>>, out: &mut Vec<u8>
             out.push(b'\t');
         }
         match cell {
-            Some(mut text) => {
-                while let Some((&special, rest)) =
-                    text.get(plain_prefix_len(text)..).and_then(<[u8]>::split_first)
-                {
-                    out.extend(&text[..text.len() - rest.len() - 1]);
-                    let escaped = match special {
-                        b'\n' => b'n',
-                        b'\r' => b'r',
-                        b'\t' => b't',
-                        other => other,
-                    };
-                    out.extend([b'\\', escaped]);
-                    text = rest;
-                }
-                out.extend(text);
-            }
+            Some(text) => escape(text, out),
             None => out.extend(b"\\N"),
         }
     }
     out.push(b'\n');
+}
+
+/// Appends a value, with a backslash sequence for each byte that is special in the text format.
+fn escape(mut text: &[u8], out: &mut Vec<u8>) {
+    loop {
+        let (plain, rest) = text.split_at(plain_prefix_len(text));
+        out.extend(plain);
+        let Some((&special, rest)) = rest.split_first() else { return };
+        let escaped = match special {
+            b'\n' => b'n',
+            b'\r' => b'r',
+            b'\t' => b't',
+            other => other,
+        };
+        out.extend([b'\\', escaped]);
+        text = rest;
+    }
 }
 
 /// Returns the number of leading bytes that need no escaping. Most values have no special bytes, so

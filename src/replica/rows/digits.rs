@@ -1,8 +1,8 @@
 //! Rejects values that a column would silently round or pad, if the schema follows.
 //!
-//! A source can allow more digits after the decimal point without a rewrite, and its rows may arrive
-//! before that definition. The rejection makes the follower widen the column first, so the existing
-//! rows stay exact and need no copy.
+//! A source can allow more digits after the decimal point without a rewrite, and its rows may
+//! arrive before that definition. The rejection makes the follower widen the column first, so the
+//! existing rows stay exact and need no copy.
 
 use crate::tables::info::TableInfo;
 use tokio_postgres::error::SqlState;
@@ -34,9 +34,13 @@ impl Digits {
 
     /// Returns the checked digits of a table's column.
     pub(crate) fn of_column(info: &TableInfo, index: usize) -> Option<Self> {
-        Self::of(info.exact_types.get(index).filter(|_| info.follows_source)?)
+        if !info.follows_source {
+            return None;
+        }
+        Self::of(info.exact_types.get(index)?)
     }
 
+    /// Whether the column would store this value with the same digits.
     pub(crate) fn preserves(self, text: &[u8]) -> bool {
         let fraction = text.iter().skip_while(|byte| **byte != b'.').skip(1);
         let count = fraction.take_while(|byte| byte.is_ascii_digit()).count();

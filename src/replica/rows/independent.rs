@@ -37,13 +37,16 @@ fn conflicts_only_by_key(info: &TableInfo) -> bool {
 impl WrittenKeys {
     /// Divides the next group, and records its keys.
     pub(crate) fn divide(&mut self, tables: Vec<TableChanges>) -> Divided {
-        let is_first = !std::mem::replace(&mut self.has_groups, true);
+        let is_first = !self.has_groups;
+        self.has_groups = true;
         let mut divided = Divided::default();
         for mut table in tables {
             let id = table.info.schema.table;
             if self.unrecorded.contains(&id)
                 || !table.rows().all(|rows| conflicts_only_by_key(&rows.info))
             {
+                // Any of these rows may conflict with an earlier group's, so all of them must wait
+                // unless there is no earlier group.
                 self.unrecorded.insert(id);
                 let side = if is_first { &mut divided.independent } else { &mut divided.dependent };
                 side.push(table);
@@ -96,6 +99,7 @@ impl WrittenKeys {
         if !is_written.contains(&true) {
             return None;
         }
+
         let written = rows.subset(&is_written).with_binary();
         *rows = rows.without(&is_written);
         Some(written)

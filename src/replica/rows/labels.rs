@@ -1,5 +1,5 @@
-//! Gives the enum labels in a run of writes their current names. That precedes coalescing, because a
-//! label may be part of a key.
+//! Gives the enum labels in a run of writes their current names. That precedes coalescing, because
+//! a label may be part of a key.
 
 use super::coalesce::{CellRef, RunError, corrupt, decode_row, decode_version};
 use crate::state::table_parts::TableParts;
@@ -35,6 +35,7 @@ fn labels_of(
     Some((info, info.labels.as_ref().filter(|labels| labels.stream == stream)?))
 }
 
+/// Returns the encoded row of an operation, if it has one.
 fn row_of<'a>(op: &StoredOp<'a>) -> Option<&'a [u8]> {
     match *op {
         StoredOp::Put(row)
@@ -45,7 +46,8 @@ fn row_of<'a>(op: &StoredOp<'a>) -> Option<&'a [u8]> {
     }
 }
 
-/// Rules out most writes without decoding them. Quotes and backslashes are escaped in nested values.
+/// Rules out most writes without decoding them. Quotes and backslashes are escaped in nested
+/// values.
 fn may_have_former_name(write: &StoredWrite<'_>, labels: &Labels) -> bool {
     let from = match write.op {
         StoredOp::Fill { from: Some(from), .. } => from.0,
@@ -61,7 +63,8 @@ fn may_have_former_name(write: &StoredWrite<'_>, labels: &Labels) -> bool {
 /// Whether a write that may have a former name has one. If its row cannot be read yet, it counts.
 fn has_former_name(
     write: &StoredWrite<'_>,
-    (newest, labels): (&TableInfo, &Labels),
+    newest: &TableInfo,
+    labels: &Labels,
     cache: &TableCache,
 ) -> bool {
     let differs =
@@ -73,6 +76,7 @@ fn has_former_name(
     if differs(write.key.0) || from.is_some_and(|from| differs(from.0)) {
         return true;
     }
+
     let Some(bytes) = row_of(&write.op) else { return false };
     let Ok(row) = decode_row(bytes) else { return true };
     let Some(info) = cache.get(&(write.table, row.version)) else { return true };
@@ -84,12 +88,14 @@ fn has_former_name(
     })
 }
 
+/// Returns a column's value with the current names of its labels.
 fn translate(labels: &Labels, column: &Column, text: &[u8]) -> Vec<u8> {
     let translated =
         str::from_utf8(text).ok().and_then(|text| labels.translate(&column.name, text));
     translated.map_or_else(|| text.to_vec(), String::into_bytes)
 }
 
+/// Translates each column of an encoded key. A key with other columns than the table's is kept.
 fn translate_key(info: &TableInfo, labels: &Labels, key: &[u8]) -> Key {
     let key = Key(Bytes::copy_from_slice(key));
     let Some(texts) = key.columns().filter(|texts| texts.len() == info.key.len()) else {
@@ -104,7 +110,8 @@ fn translate_key(info: &TableInfo, labels: &Labels, key: &[u8]) -> Key {
 fn translate_write(
     at: (usize, usize),
     write: &StoredWrite<'_>,
-    (newest, labels): (&TableInfo, &Labels),
+    newest: &TableInfo,
+    labels: &Labels,
     cache: &TableCache,
 ) -> Result<Translated, RunError> {
     let from = match write.op {
@@ -115,7 +122,8 @@ fn translate_write(
         let key = translate_key(newest, labels, write.key.0);
         return Ok(Translated { at, key, row: Vec::new(), from });
     };
-    let id = (write.table, decode_version(bytes)?);
+    let version = decode_version(bytes)?;
+    let id = (write.table, version);
     let info = cache.get(&id).ok_or_else(|| RunError::UnknownTables(vec![id]))?;
     let columns = &info.schema.columns;
     let cell = |(index, cell): (usize, &CellRef<'_>)| match (cell, columns.get(index)) {
@@ -126,19 +134,20 @@ fn translate_write(
     };
     let cells: Vec<Cell> = decode_row(bytes)?.cells.iter().enumerate().map(cell).collect();
     let key = if Key::has_content(write.key.0) {
+        // The key of a row without a primary key begins with a hash of its values.
         let content = Key::of_content(&labels.stream.to_string(), columns, &cells);
         let origin = &write.key.0[Key::routing_part(write.key.0).len()..];
         Key([&content.0[..], origin].concat().into())
     } else {
         translate_key(info, labels, write.key.0)
     };
-    let row = encode_row(&Row { schema_version: id.1, cells }).map_err(corrupt)?;
+    let row = encode_row(&Row { schema_version: version, cells }).map_err(corrupt)?;
     Ok(Translated { at, key, row, from })
 }
 
 impl Relabeled {
-    /// Returns `None` if the run has no former name. Tables that are not cached are left alone, because
-    /// the run is prepared again once they are.
+    /// Returns `None` if the run has no former name. Tables that are not cached are left alone,
+    /// because the run is prepared again once they are.
     pub fn of(
         staged: &[StagedWrites<'_>],
         cache: &TableCache,
@@ -150,9 +159,9 @@ impl Relabeled {
         let mut parts = BTreeSet::new();
         for StagedWrites { stream, writes, .. } in staged {
             for write in writes {
-                if let Some(found @ (_, labels)) = labels_of(cache, write.table, *stream)
+                if let Some((newest, labels)) = labels_of(cache, write.table, *stream)
                     && may_have_former_name(write, labels)
-                    && has_former_name(write, found, cache)
+                    && has_former_name(write, newest, labels, cache)
                 {
                     parts.insert((write.table, *stream));
                 }
@@ -162,14 +171,16 @@ impl Relabeled {
         if parts.is_empty() {
             return Ok(None);
         }
-        // Rows without a key are matched by a hash, which all of the part's writes must compute alike.
+
+        // Rows without a key are matched by a hash, which all of the part's writes must compute
+        // alike.
         let mut all = Vec::new();
         for (item, StagedWrites { stream, writes, .. }) in staged.iter().enumerate() {
             for (index, write) in writes.iter().enumerate() {
                 if parts.contains(&(write.table, *stream))
-                    && let Some(found) = labels_of(cache, write.table, *stream)
+                    && let Some((newest, labels)) = labels_of(cache, write.table, *stream)
                 {
-                    all.push(translate_write((item, index), write, found, cache)?);
+                    all.push(translate_write((item, index), write, newest, labels, cache)?);
                 }
             }
         }

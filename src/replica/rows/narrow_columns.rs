@@ -58,6 +58,8 @@ impl SilentLimit {
     }
 }
 
+/// Whether a value is too long for `varchar(limit)` and ends with a space. PostgreSQL cuts excess
+/// spaces off without an error.
 fn loses_spaces(text: &[u8], limit: usize) -> bool {
     text.len() > limit
         && text.ends_with(b" ")

@@ -8,8 +8,10 @@ use untorn_core::record::TableId;
 use untorn_store::format::{StoredOp, StoredWrite};
 use untorn_store::staging::StagedWrites;
 
+/// Schema versions, each with its table.
 pub type Versions = BTreeSet<(TableId, u32)>;
 
+/// Which staged writes a run includes.
 #[derive(Default)]
 pub enum Selection {
     #[default]
@@ -30,6 +32,7 @@ pub fn version_of(write: &StoredWrite<'_>) -> Option<u32> {
 }
 
 impl Selection {
+    /// Removes the writes that are not selected.
     pub fn apply(&self, staged: &mut StagedWrites<'_>) {
         let is_in = |versions: &Versions, write: &StoredWrite<'_>| {
             version_of(write).is_some_and(|version| versions.contains(&(write.table, version)))

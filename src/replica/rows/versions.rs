@@ -46,16 +46,21 @@ impl Versions {
 
     /// Returns the index of the version that a write replaces.
     fn replaced_by(&self, origin: Origin) -> Option<usize> {
-        let of = |stream| self.0.iter().position(|version| version.stream == stream);
-        let named = of(Some(origin.stream));
+        let index_of = |stream| self.0.iter().position(|version| version.stream == stream);
+        if let Some(own) = index_of(Some(origin.stream)) {
+            return Some(own);
+        }
         if origin.is_inserted {
-            return named;
+            return None;
+        }
+        if let Some(anonymous) = index_of(None) {
+            return Some(anonymous);
         }
         // A row can pass to another server without an insert, as in a Citus shard that is moved.
-        named.or_else(|| of(None)).or((self.0.len() == 1).then_some(0))
+        (self.0.len() == 1).then_some(0)
     }
 
-    /// Returns `false` if the write is a patch of a row that does not exist.
+    /// Applies a write. Returns `false` if it is a patch of a row that does not exist.
     #[must_use]
     pub fn apply(&mut self, Write { origin, action, values }: Write) -> bool {
         let old = self.replaced_by(origin).map(|index| self.0.remove(index));

@@ -1,7 +1,12 @@
-//! Applies a run to the servers.
+//! Applies a run to the servers, statement by statement. Unlike [`super::pipeline`], this handles
+//! every case, because it can look at each result before it continues.
+//!
+//! Rows whose key has changed are completed first, while their old rows still exist. Each table
+//! then gets its deletes, its *puts* (complete rows) and its *patches* (rows with unchanged cells
+//! that the source did not send), in that order.
 
 use super::source_column::Scope;
-use super::sql::{delete, existing_keys, insert, insert_empty, parameters, select, update};
+use super::sql::{delete, existing_keys, insert, insert_empty, parameters, select, update, upsert};
 use super::write_method::COPY_ROWS_MIN;
 use crate::error::{SHARED_TRUNCATE, StatementError};
 use crate::rows::changes::{Changes, ColumnarRows, MovedRow, TableChanges};
@@ -26,6 +31,13 @@ pub enum PutMode {
     /// Deletes every key of the run first, then inserts all rows. This is needed if the values of
     /// another unique index move between rows, because it never lets two rows have the same value.
     Replace,
+}
+
+/// What an INSERT does with a row whose key exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnConflict {
+    Fail,
+    Update,
 }
 
 impl Sessions {
@@ -54,7 +66,7 @@ impl Sessions {
     ) -> Result<(), StatementError> {
         for table in tables.iter_mut().filter(|table| !table.moved.is_empty()) {
             for mut row in std::mem::take(&mut table.moved) {
-                let key = Key::from_columns(row.from.iter().map(Vec::as_slice));
+                let key = row.old_key();
                 let from = self.server_with_key(&row, &key, table.server).await?;
                 if from != table.server && row.is_unplaced() {
                     continue;
@@ -99,7 +111,9 @@ impl Sessions {
     /// Splits the changes by server.
     pub(crate) fn by_server(&self, changes: Vec<TableChanges>) -> Vec<Vec<TableChanges>> {
         let mut tables: Vec<Vec<TableChanges>> = (0..self.count()).map(|_| Vec::new()).collect();
-        changes.into_iter().for_each(|table| tables[table.server].push(table));
+        for table in changes {
+            tables[table.server].push(table);
+        }
         tables
     }
 }
@@ -111,6 +125,7 @@ impl ReplicaSession {
         mut tables: Vec<TableChanges>,
         put_mode: PutMode,
     ) -> Result<(), StatementError> {
+        // A function in a CHECK constraint may read other tables, so those are written first.
         tables.sort_by_key(|table| table.info.has_check_functions);
         let same_table = |one: &TableChanges, next: &TableChanges| {
             // The effects on a table without a key depend on each other.
@@ -122,8 +137,8 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Applies the changes to one table, which may be split by source server. All deletes come first,
-    /// because a unique value may move between servers. Moved rows must already be complete.
+    /// Applies the changes to one table, which may be split by source server. All deletes come
+    /// first, because a unique value may move between servers. Moved rows must already be complete.
     async fn change_table(
         &mut self,
         by_source: &mut [TableChanges],
@@ -165,18 +180,22 @@ impl ReplicaSession {
         } else {
             self.note_writers(&table.info, &table.streams).await?;
         }
+
         // Process one schema version at a time, because versions have different columns.
-        for moved in
-            table.moved.chunk_by(|one, next| one.info.schema.version == next.info.schema.version)
-        {
-            table.puts.extend(
-                moved.first().and_then(|first| ColumnarRows::from_moved(&first.info, moved)),
-            );
+        let versions =
+            table.moved.chunk_by(|one, next| one.info.schema.version == next.info.schema.version);
+        for moved in versions {
+            if let Some(first) = moved.first()
+                && let Some(rows) = ColumnarRows::from_moved(&first.info, moved)
+            {
+                table.puts.push(rows);
+            }
         }
         check_values(table).map_err(StatementError::at("INSERT"))?;
         if table.truncated {
             self.truncate(table).await?;
         }
+
         if let Some(key) = &table.overlap {
             self.note_overlap(&table.info, key).await?;
         }
@@ -188,6 +207,7 @@ impl ReplicaSession {
             };
             self.claim(&table.info, stream, deleted).await?;
         }
+
         if let Some(deletes) = &table.deletes {
             self.check_inserted_keys(deletes).await?;
             let statement = delete(deletes);
@@ -197,7 +217,9 @@ impl ReplicaSession {
                 return Err(not_locked(statement));
             }
         }
+
         if put_mode == PutMode::Replace {
+            // The old rows are about to be deleted, so their unchanged cells must be read first.
             for patch in std::mem::take(&mut table.patches) {
                 table.puts.push(self.merge_patch(patch).await?);
             }
@@ -206,12 +228,14 @@ impl ReplicaSession {
                 self.run(&delete(rows), &parameters(rows, rows.info.key.iter().copied())).await?;
             }
         }
+
         for rows in &table.removes {
             self.remove(rows).await?;
         }
         Ok(())
     }
 
+    /// Writes a table's puts and patches.
     async fn write_rows(
         &mut self,
         table: &TableChanges,
@@ -222,6 +246,7 @@ impl ReplicaSession {
             self.claim(info, stream, puts.iter().chain(patches).collect()).await?;
         }
         for rows in puts {
+            // Separately, the old rows can use UPDATE and the new ones COPY.
             if rows.count >= COPY_ROWS_MIN
                 && let Some([old, new]) = rows.split_old_and_new()
             {
@@ -231,6 +256,7 @@ impl ReplicaSession {
                 self.write_puts(rows, put_mode).await?;
             }
         }
+
         for patch in patches {
             let statement = update(patch);
             let found = self.run(&statement, &parameters(patch, patch.column_indexes())).await?;
@@ -241,6 +267,7 @@ impl ReplicaSession {
         Ok(())
     }
 
+    /// Writes complete rows with the cheapest statement that works.
     async fn write_puts(
         &mut self,
         rows: &ColumnarRows,
@@ -251,11 +278,17 @@ impl ReplicaSession {
             let statement = insert_empty(&info.quoted, rows.count);
             return self.sql.text(&statement).await.map(drop).map_err(StatementError::at("INSERT"));
         }
+
+        if put_mode == PutMode::Replace {
+            // `delete_rows` has freed the keys.
+            return self.insert_rows(rows, OnConflict::Fail).await;
+        }
         // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to
         // their own shards with COPY.
-        if put_mode == PutMode::Replace || info.has_citus {
-            return self.insert_rows(rows, put_mode == PutMode::Merge).await;
+        if info.has_citus {
+            return self.insert_rows(rows, OnConflict::Update).await;
         }
+
         // A successful COPY proves that none of the keys existed.
         if self.try_copy(rows).await? {
             return Ok(());
@@ -264,12 +297,15 @@ impl ReplicaSession {
             self.check_inserted_keys(rows).await?;
             return self.merge_rows(rows).await;
         }
+
         if self.is_early() {
-            // Another session may insert one of the keys at any time, and only an INSERT notices that.
+            // Another session may insert one of the keys at any time, and only an INSERT notices
+            // that.
             let inserted = rows.inserted();
             self.merge_rows(&rows.without(&inserted)).await?;
-            return self.insert_rows(&rows.subset(&inserted), false).await;
+            return self.insert_rows(&rows.subset(&inserted), OnConflict::Fail).await;
         }
+
         match self.share_inserted_keys(rows).await? {
             Some(shared) => self.merge_rows(&rows.without(&shared)).await,
             None => self.merge_rows(rows).await,
@@ -281,15 +317,19 @@ impl ReplicaSession {
         if rows.count == 0 || self.try_update(rows).await? {
             return Ok(());
         }
-        self.insert_rows(rows, true).await
+        self.insert_rows(rows, OnConflict::Update).await
     }
 
     async fn insert_rows(
         &mut self,
         rows: &ColumnarRows,
-        merges: bool,
+        on_conflict: OnConflict,
     ) -> Result<(), StatementError> {
-        let statement = insert(rows, merges && !rows.info.key.is_empty());
+        let statement = if on_conflict == OnConflict::Update && !rows.info.key.is_empty() {
+            upsert(rows)
+        } else {
+            insert(rows)
+        };
         let found = self.run(&statement, &parameters(rows, rows.column_indexes())).await?;
         if self.must_lock(&rows.info) && found < rows.count {
             return Err(not_locked(statement));
@@ -330,6 +370,7 @@ impl ReplicaSession {
             self.forget_displaced(info, &own).await?;
             return self.delete_scope(info, &own).await;
         }
+
         self.has_writers(info.schema.table).await.map_err(StatementError::at("untorn.writers"))?;
         if self.writer_count(info.schema.table) > 1 {
             let message = format!(
@@ -344,6 +385,7 @@ impl ReplicaSession {
         self.delete_scope(info, &Scope::All).await
     }
 
+    /// Executes a statement, and returns the number of affected rows. An error includes its text.
     pub(crate) async fn run(
         &mut self,
         statement: &str,
@@ -387,17 +429,12 @@ impl ReplicaSession {
         let mut rows = Vec::with_capacity(patch.count as usize);
         for (row_index, key) in patch.keys().enumerate() {
             let from = key.columns().unwrap_or_default();
-            let known_cells = patch.included.iter().scan(0, |next, given| {
-                let column = given.then(|| patch.texts[*next].get(row_index).map(<[u8]>::to_vec));
-                *next += usize::from(*given);
-                Some(column)
-            });
-            let mut row = MovedRow {
-                info: patch.info.clone(),
-                cells: known_cells.collect(),
-                from,
-                origin: None,
-            };
+            let mut cells = vec![None; patch.included.len()];
+            for (index, texts) in patch.column_indexes().zip(&patch.texts) {
+                cells[index] = Some(texts.get(row_index).map(<[u8]>::to_vec));
+            }
+            // A patch is completed like a row that has moved from its own key.
+            let mut row = MovedRow { info: patch.info.clone(), cells, from, origin: None };
             if self.complete_moved_row(&mut row).await? {
                 rows.push(row);
             }

@@ -6,7 +6,7 @@
 use super::change::PutMode;
 use super::sql::{delete, existing_keys, insert, parameters, same_key, update};
 use crate::error::StatementError;
-use crate::rows::changes::{ColumnarRows, TableChanges};
+use crate::rows::changes::{ColumnarRows, MovedRow, TableChanges};
 use crate::rows::narrow_columns::check_values;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
@@ -41,7 +41,7 @@ struct RowStatement<'a> {
 impl<'a> RowStatement<'a> {
     fn sql(&self) -> String {
         match self.action {
-            RowAction::Insert => insert(self.rows, false),
+            RowAction::Insert => insert(self.rows),
             RowAction::Update => update(self.rows),
             RowAction::Delete => delete(self.rows),
         }
@@ -77,6 +77,7 @@ impl Sessions {
             deferred
                 .map_err(|failure| StatementError { failure, statement: statement.to_owned() })?;
         }
+
         let mut rest = VecDeque::from(changes);
         while !rest.is_empty() {
             let count = if put_mode == PutMode::Replace {
@@ -100,6 +101,7 @@ impl Sessions {
 }
 
 impl ReplicaSession {
+    /// Executes changes that [`independent_prefix_len`] has batched, on this server.
     async fn change_each(
         &mut self,
         mut changes: Vec<TableChanges>,
@@ -122,21 +124,24 @@ impl ReplicaSession {
             }
             self.skip_delete_of_equal_key(change).await?;
         }
+
         let keyed = keyed_puts(&changes);
         let exists = self.rows_exist(&keyed).await?;
         let mut shares_keys = false;
-        for (rows, _) in
-            keyed.iter().zip(&exists).filter(|(rows, is_there)| **is_there && rows.has_inserted())
-        {
-            self.check_inserted_keys(rows).await?;
-            shares_keys |= self.may_share_keys(&rows.info);
+        for (rows, &key_exists) in keyed.iter().zip(&exists) {
+            if key_exists && rows.has_inserted() {
+                self.check_inserted_keys(rows).await?;
+                shares_keys |= self.may_share_keys(&rows.info);
+            }
         }
+
         for change in &changes {
             shares_keys |= self.has_shared_keys(change.info.schema.table).await?;
         }
         if !shares_keys {
             return self.execute_changes(&changes, exists, put_mode).await;
         }
+
         // What a write to a shared key changes depends on the earlier ones.
         for mut change in changes {
             self.resolve_shared_keys(&mut change, true).await?;
@@ -148,6 +153,8 @@ impl ReplicaSession {
         Ok(())
     }
 
+    /// Executes one statement for each row, in a pipeline.
+    ///
     /// `exists` says for each of the [`keyed_puts`] whether the table has its key.
     async fn execute_changes(
         &mut self,
@@ -176,15 +183,14 @@ impl ReplicaSession {
                 all.extend(put.chain(patched).chain(deleted));
             }
         }
+
         let found = self.run_pipelined(&all).await?;
-        let is_missing = |statement: &RowStatement<'_>, found: u64| {
-            statement.is_patch && found == 0 && !statement.rows.info.may_lack_rows()
-        };
-        let missing =
-            all.iter().zip(found).find(|(statement, found)| is_missing(statement, *found));
-        if let Some((statement, _)) = missing {
-            return Err(self.missing_row_error(statement.rows, statement.sql()).await);
+        for (statement, row_count) in all.iter().zip(found) {
+            if statement.is_patch && row_count == 0 && !statement.rows.info.may_lack_rows() {
+                return Err(self.missing_row_error(statement.rows, statement.sql()).await);
+            }
         }
+
         for change in changes {
             self.restore_after(change).await?;
         }
@@ -197,7 +203,8 @@ impl ReplicaSession {
         &mut self,
         change: &mut TableChanges,
     ) -> Result<(), StatementError> {
-        let (Some(old), Some(new)) = (&change.deletes, change.puts.first()) else { return Ok(()) };
+        let Some(old) = &change.deletes else { return Ok(()) };
+        let Some(new) = change.puts.first() else { return Ok(()) };
         if change.info.ambiguous_keys.is_empty() {
             return Ok(());
         }
@@ -208,8 +215,9 @@ impl ReplicaSession {
         let found = self.query(&statement, &as_parameters(&texts)).await;
         if !found.map_err(|failure| StatementError { failure, statement })?.is_empty() {
             change.deletes = None;
-            let origins = change.puts.iter_mut().flat_map(|rows| &mut rows.origins);
-            origins.for_each(|origin| origin.is_inserted = false);
+            for origin in change.puts.iter_mut().flat_map(|rows| &mut rows.origins) {
+                origin.is_inserted = false;
+            }
         }
         Ok(())
     }
@@ -247,6 +255,7 @@ impl ReplicaSession {
             };
             prepared.push((statement, row.parameters()));
         }
+
         let results = self.sql.execute_pipelined(&prepared).await;
         let results =
             results.map_err(|failure| StatementError { failure, statement: String::new() })?;
@@ -258,6 +267,7 @@ impl ReplicaSession {
     }
 }
 
+/// Returns the puts to tables that have a key.
 fn keyed_puts(changes: &[TableChanges]) -> Vec<&ColumnarRows> {
     let puts = changes.iter().flat_map(|change| &change.puts);
     puts.filter(|rows| !rows.info.key.is_empty()).collect()
@@ -289,14 +299,8 @@ fn independent_prefix_len<'a>(changes: impl Iterator<Item = &'a TableChanges>) -
             ambiguous_deletes.insert(info.schema.table);
         }
         let with_table = |key: Key| (info.schema.table, key);
-        let from = moved.iter().map(|row| Key::from_columns(row.from.iter().map(Vec::as_slice)));
-        let to = moved.iter().map(|row| {
-            let cells =
-                row.info.key.iter().map(|&index| row.cells.get(index).cloned().flatten().flatten());
-            Key::from_columns(
-                cells.map(Option::unwrap_or_default).collect::<Vec<_>>().iter().map(Vec::as_slice),
-            )
-        });
+        let from = moved.iter().map(MovedRow::old_key);
+        let to = moved.iter().map(MovedRow::new_key);
         let looked_up: Vec<_> = puts
             .iter()
             .flat_map(ColumnarRows::keys)

@@ -1,9 +1,9 @@
 //! Detects that two source servers had the same key.
 //!
-//! Unless each server's row is kept ([`super::shared_keys`], [`super::source_column`]), the last write
-//! wins, and a delete from either server removes the row. The evidence is an INSERT whose key already
-//! exists: it is recorded in `untorn.key_overlaps` by the same transaction, and stays there until a
-//! copy replaces the table.
+//! Unless each server's row is kept ([`super::shared_keys`], [`super::source_column`]), the last
+//! write wins, and a delete from either server removes the row. The evidence is an INSERT whose key
+//! already exists: it is recorded in `untorn.key_overlaps` by the same transaction, and stays there
+//! until a copy replaces the table.
 
 use super::change::not_locked;
 use super::sql::{delete, existing_keys, parameters};
@@ -47,13 +47,15 @@ impl ReplicaSession {
             let inserted = subset.as_ref().unwrap_or(rows);
             let exist = self.find_rows(inserted, &existing_keys(inserted)).await?;
             let of_inserted = mask.iter_mut().filter(|is_inserted| **is_inserted);
-            of_inserted.zip(exist).for_each(|(is_found, exists)| *is_found = exists);
+            for (is_found, exists) in of_inserted.zip(exist) {
+                *is_found = exists;
+            }
         }
         Ok(mask)
     }
 
-    /// Records an overlap if any key that a source inserted already exists. Call it before these rows are
-    /// written.
+    /// Records an overlap if any key that a source inserted already exists. Call it before these
+    /// rows are written.
     pub(crate) async fn check_inserted_keys(
         &mut self,
         rows: &ColumnarRows,
@@ -97,8 +99,8 @@ impl ReplicaSession {
         if self.writer_count(info.schema.table) < 2 || info.sources.is_some() {
             return Ok(());
         }
-        let statement = "INSERT INTO untorn.key_overlaps VALUES ($1, $2, pg_catalog.left($3, 200)) ON \
-             CONFLICT DO NOTHING";
+        let statement = "INSERT INTO untorn.key_overlaps \
+                         VALUES ($1, $2, pg_catalog.left($3, 200)) ON CONFLICT DO NOTHING";
         if self.is_early() {
             // An earlier transaction that is not applied yet may still delete the row.
             return Err(not_locked(statement.to_owned()));
@@ -129,10 +131,14 @@ impl Sessions {
             }
             problems.extend(session.differing_versions(sources).await?);
             for row in session.query("SELECT name, key FROM untorn.key_overlaps", &[]).await? {
-                problems.insert(row.get(0), problem(row.get(0), row.get(1)));
+                let table: &str = row.get("name");
+                problems.insert(table.to_owned(), problem(table, row.get("key")));
             }
         }
-        self.iter_mut().for_each(|session| session.are_overlaps_known = true);
+
+        for session in self.iter_mut() {
+            session.are_overlaps_known = true;
+        }
         Ok(Some(problems))
     }
 }

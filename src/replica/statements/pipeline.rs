@@ -1,13 +1,15 @@
 //! Commits an ordinary group in one round trip.
 //!
-//! BEGIN, the progress row, the rows and COMMIT are sent together, so nobody looks at a result before the server
-//! commits. Each statement therefore checks its own row count, and raises an error that aborts the transaction. That
-//! includes the update of the progress row, so a replaced owner's group fails as a whole (rule "fencing").
+//! BEGIN, the progress row, the rows and COMMIT are sent together, so nobody looks at a result
+//! before the server commits. Each statement therefore checks its own row count, and raises an
+//! error that aborts the transaction. That includes the update of the progress row, so a replaced
+//! owner's group fails as a whole (rule "fencing").
 //!
-//! The statements assume that an inserted key is new, and that an updated one exists. If the server rejects one, the
-//! group is repeated statement by statement in [`super::change`], which handles every case.
+//! The statements assume that an inserted key is new, and that an updated one exists. If the server
+//! rejects one, the group is repeated statement by statement in [`super::change`], which handles
+//! every case.
 
-use super::sql::{delete, insert, parameters, update};
+use super::sql::{delete, insert, parameters, update, upsert};
 use super::write_method::{COPY_ROWS_MIN, UPDATE_ROWS_MIN};
 use crate::error::is_refusal;
 use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
@@ -19,17 +21,19 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use untorn_pg_client::Failure;
 
-/// If this is canceled, each later statement is a transaction of its own. Without the setting, all of them fail.
+/// Begins the transaction. If it is canceled, each later statement would commit on its own. They
+/// all check `untorn.in_group`, so that they fail instead.
 const BEGIN: &str = "BEGIN; SET LOCAL untorn.in_group = on";
 
 const COMMIT: &str = "SET CONSTRAINTS ALL IMMEDIATE; COMMIT";
 
-/// How each statement between them begins.
+/// The beginning of each statement between BEGIN and COMMIT.
 pub(crate) const PREFIX: &str = "WITH written AS";
 
 /// With more new rows in one table, COPY saves more time than its round trips take.
 const INSERTED_ROWS_MAX: usize = 1024;
 
+/// One statement of a pipeline.
 struct Write<'a> {
     sql: String,
     parameters: Vec<&'a (dyn ToSql + Sync)>,
@@ -49,22 +53,25 @@ impl<'a> Write<'a> {
     /// Writes complete rows, which are all new or all old.
     fn put(rows: &'a ColumnarRows) -> Self {
         if rows.are_new() {
-            Self::new(insert(rows, false), rows)
+            Self::new(insert(rows), rows)
         } else if rows.count >= UPDATE_ROWS_MIN && rows.info.has_values() && rows.info.marks_inserts
         {
             Self::update(rows)
         } else {
-            Self::new(insert(rows, true), rows)
+            Self::new(upsert(rows), rows)
         }
     }
 
-    /// Returns the statement with its check, which takes the row count as one more parameter. SQL has no other
-    /// way to raise an error than an invalid cast.
+    /// Returns the statement with its check, which takes the row count as one more parameter. SQL
+    /// has no other way to raise an error than an invalid cast.
     fn checked_sql(&self) -> String {
         format!(
             "{PREFIX} ({} RETURNING 1)
-             SELECT pg_catalog.concat('untorn will repeat this transaction; rows found: ', pg_catalog.count(*))::int
-             FROM written HAVING pg_catalog.count(*) < ${} OR pg_catalog.current_setting('untorn.in_group') <> 'on'",
+             SELECT pg_catalog.concat(
+                 'untorn will repeat this transaction; rows found: ', pg_catalog.count(*))::int
+             FROM written
+             HAVING pg_catalog.count(*) < ${}
+                 OR pg_catalog.current_setting('untorn.in_group') <> 'on'",
             self.sql,
             self.parameters.len() + 1
         )
@@ -96,7 +103,8 @@ impl ReplicaSession {
             || table.puts.iter().any(|rows| self.may_be_new(rows))
     }
 
-    /// Whether these changes may be passed to [`Self::commit_pipelined`]. The session usually knows that without a query.
+    /// Whether these changes may be passed to [`Self::commit_pipelined`]. The session usually knows
+    /// that without a query.
     pub(crate) async fn can_pipeline(&mut self, changes: &Changes) -> Result<bool, Failure> {
         Ok(!changes.tables.iter().any(|table| self.has_many_new_rows(table))
             && self.needs_no_results(changes).await?)
@@ -110,7 +118,9 @@ impl ReplicaSession {
         {
             return Ok(false);
         }
-        // A table has several entries while its servers' keys differ, and then all deletes must come first.
+
+        // A table has several entries while its servers' keys differ, and then all deletes must
+        // come first.
         if changes
             .tables
             .windows(2)
@@ -118,6 +128,7 @@ impl ReplicaSession {
         {
             return Ok(false);
         }
+
         for TableChanges { info, streams, deletes, .. } in &changes.tables {
             let table = info.schema.table;
             if !self.relations.contains(&table)
@@ -140,7 +151,8 @@ impl ReplicaSession {
         Ok(true)
     }
 
-    /// Returns `false` if the server has rejected the group, in which case nothing has changed.
+    /// Writes and commits a group. Returns `false` if the server has rejected the group, in which
+    /// case nothing has changed.
     ///
     /// # Errors
     /// Any other failure. If it is one of the connection, the outcome is unknown.
@@ -161,35 +173,48 @@ impl ReplicaSession {
         &mut self,
         mut tables: Vec<TableChanges>,
     ) -> Result<(), Failure> {
-        let mut copied = Vec::new();
-        // The copied rows come last, and a CHECK function may need them.
-        let may_copy = !tables.iter().any(|table| table.info.has_check_functions);
-        for table in tables.iter_mut().filter(|table| may_copy && self.has_many_new_rows(table)) {
-            for rows in std::mem::take(&mut table.puts) {
-                for rows in rows.split_old_and_new().map_or_else(|| vec![rows], Vec::from) {
-                    let is_copied =
-                        rows.are_new() && rows.count >= COPY_ROWS_MIN || self.may_be_new(&rows);
-                    if is_copied { copied.push(rows) } else { table.puts.push(rows) }
-                }
-            }
-        }
+        let copied = self.take_rows_to_copy(&mut tables);
         self.send_pipeline(BEGIN, None, &tables).await?;
+
         for rows in &copied {
             if self.try_copy(rows).await.map_err(|error| error.failure)? {
                 continue;
             }
-            if !rows.are_new() {
-                self.run(&insert(rows, true), &parameters(rows, rows.column_indexes()))
-                    .await
-                    .map_err(|error| error.failure)?;
-            } else {
-                return Err(Failure::new(
-                    SqlState::DATA_EXCEPTION.code(),
-                    "the server rejected a new row",
-                ));
+            if rows.are_new() {
+                let message = "the server rejected a new row";
+                return Err(Failure::new(SqlState::DATA_EXCEPTION.code(), message));
             }
+            // It was only a guess that these rows are new.
+            let parameters = parameters(rows, rows.column_indexes());
+            self.run(&upsert(rows), &parameters).await.map_err(|error| error.failure)?;
         }
         Ok(())
+    }
+
+    /// Removes and returns the puts for which COPY is faster than a statement in the pipeline.
+    fn take_rows_to_copy(&self, tables: &mut [TableChanges]) -> Vec<ColumnarRows> {
+        // The copied rows come last, and a CHECK function may need them.
+        if tables.iter().any(|table| table.info.has_check_functions) {
+            return Vec::new();
+        }
+
+        let mut copied = Vec::new();
+        for table in tables.iter_mut().filter(|table| self.has_many_new_rows(table)) {
+            for puts in std::mem::take(&mut table.puts) {
+                let parts = match puts.split_old_and_new() {
+                    Some(halves) => Vec::from(halves),
+                    None => vec![puts],
+                };
+                for rows in parts {
+                    if (rows.are_new() && rows.count >= COPY_ROWS_MIN) || self.may_be_new(&rows) {
+                        copied.push(rows);
+                    } else {
+                        table.puts.push(rows);
+                    }
+                }
+            }
+        }
+        copied
     }
 
     /// Commits the transaction of [`Self::begin_with`], with the rest of its group.
@@ -201,7 +226,8 @@ impl ReplicaSession {
         self.send_pipeline("", Some(advance), tables).await
     }
 
-    /// Commits only with an `advance`.
+    /// Sends `begin` and the statements for these changes together. With an `advance`, it also
+    /// updates the progress row and commits.
     async fn send_pipeline(
         &mut self,
         begin: &str,
@@ -214,11 +240,15 @@ impl ReplicaSession {
         let mut tables: Vec<_> = tables.iter().map(|table| (table, split(table))).collect();
         tables.sort_by_key(|(table, _)| table.info.has_check_functions);
 
-        let mut writes = Vec::from_iter(advance.map(|advance| Write {
-            sql: Advance::SQL.to_owned(),
-            parameters: advance.parameters(),
-            rows: 1,
-        }));
+        let mut writes = Vec::new();
+        if let Some(advance) = advance {
+            writes.push(Write {
+                sql: Advance::SQL.to_owned(),
+                parameters: advance.parameters(),
+                rows: 1,
+            });
+        }
+
         for (table, splits) in &tables {
             writes.extend(table.deletes.iter().map(|keys| Write::new(delete(keys), keys)));
             for (rows, split) in table.puts.iter().zip(splits) {
@@ -236,8 +266,7 @@ impl ReplicaSession {
             parameters.push(&write.rows);
             statements.push((self.prepared(&write.checked_sql()).await?, parameters));
         }
-        self.sql
-            .execute_between(begin, &statements, if advance.is_some() { COMMIT } else { "" })
-            .await
+        let end = if advance.is_some() { COMMIT } else { "" };
+        self.sql.execute_between(begin, &statements, end).await
     }
 }

@@ -47,6 +47,7 @@ impl ReplicaSession {
         if rows.info.columns.is_empty() {
             return self.remove_empty(rows).await.map_err(StatementError::at("DELETE"));
         }
+
         let all_columns: Vec<usize> = (0..rows.info.columns.len()).collect();
         let (missing, statement) = self.remove_by(rows, &all_columns).await?;
         if !missing.contains(&true) || rows.info.awaits_copy {
@@ -56,6 +57,7 @@ impl ReplicaSession {
         let is_altered = |index: &usize| info.added.contains(index) || info.retyped.contains(index);
         let unaltered: Vec<usize> =
             all_columns.iter().filter(|index| !is_altered(index)).copied().collect();
+
         // An early transaction may have waited for the transaction that deleted the row, so it
         // fails here and is applied again.
         if unaltered.len() < all_columns.len() && !self.is_early() {
@@ -65,6 +67,7 @@ impl ReplicaSession {
             // Rows that still do not match are removed by the next copy.
             return Ok(());
         }
+
         let trigger = if info.may_suppress_rows {
             " (a trigger or rule on this server may have changed or suppressed it)"
         } else {
@@ -78,14 +81,15 @@ impl ReplicaSession {
         Err(StatementError { failure: Failure::new(SqlState::NO_DATA.code(), message), statement })
     }
 
-    /// Deletes rows that have no columns. They are all alike, unless another server's rows have values.
+    /// Deletes rows that have no columns. They are all alike, unless another server's rows have
+    /// values.
     async fn remove_empty(&mut self, rows: &ColumnarRows) -> Result<(), Failure> {
         let info = &rows.info;
         let count = rows.count;
         if self.all_writers_of(info.schema.table).await?.len() > 1 {
             let message = format!(
-                "a row of {} was deleted at a source where the table has no columns, and cannot be told \
-                 from the rows of other sources",
+                "a row of {} was deleted at a source where the table has no columns, and \
+                 cannot be told from the rows of other sources",
                 info.quoted
             );
             return Err(Failure::new(SqlState::NO_DATA.code(), message));
@@ -127,8 +131,8 @@ impl ReplicaSession {
             if index.is_some() {
                 return self.query(&statement, &parameters).await;
             }
-            // Allow sequential scans: an unselective index would be scanned once per given row, and the
-            // planner assumes that there are few of those.
+            // Allow sequential scans: an unselective index would be scanned once per given row, and
+            // the planner assumes that there are few of those.
             let before = self.allow_scans(info, true).await?;
             let found = self.query(&statement, &parameters).await?;
             let read = self.allow_scans(info, false).await? - before;
@@ -138,7 +142,7 @@ impl ReplicaSession {
         let found = Box::pin(found).await.map_err(StatementError::at(&statement))?;
         let mut missing = vec![true; rows.count as usize];
         for row in found {
-            let number: i64 = row.get(0);
+            let number: i64 = row.get("number");
             if let Some(missing) =
                 usize::try_from(number - 1).ok().and_then(|number| missing.get_mut(number))
             {
@@ -190,24 +194,43 @@ fn statement(rows: &ColumnarRows, columns: &[usize], row_index: Option<&RowIndex
             column_list(&compared, given_column)
         )
     };
-    let added = info.added.iter().filter(|index| !columns.contains(index));
-    let added_condition = |&index: &usize| {
+    let mut conditions = candidates;
+    for &index in info.added.iter().filter(|index| !columns.contains(index)) {
         let name = &info.columns[index].name;
-        format!(" AND (h.{name} IS NULL OR h.{name}::text IN (SELECT c{index}::text FROM gone))")
-    };
-    let own = info.sources.iter().map(|_| format!(" AND h.{COLUMN} = {CURRENT}"));
-    let added_conditions: String = added.map(added_condition).chain(own).collect();
+        conditions += &format!(
+            " AND (h.{name} IS NULL OR h.{name}::text IN (SELECT c{index}::text FROM gone))"
+        );
+    }
+
+    if info.sources.is_some() {
+        conditions += &format!(" AND h.{COLUMN} = {CURRENT}");
+    }
+
+    // `gone` has the rows that the source deleted, and `found` the table's candidates. If a row was
+    // deleted twice and is stored three times, only `nth` 1 and 2 are on both sides and form pairs.
     let table = &info.relation_expr;
     format!(
-        "WITH given AS (SELECT u.number, {given} FROM unnest({arrays}) WITH ORDINALITY AS u({names}, number)),
-         gone AS (SELECT *, ROW({given_list})::text AS content, row_number() OVER (PARTITION BY ROW({given_list})::text) AS nth FROM given),
-         found AS (SELECT h.tableoid AS part, h.ctid AS at, ROW({stored_list})::text AS content,
-                          row_number() OVER (PARTITION BY ROW({stored_list})::text ORDER BY length(ROW(h.*)::text)) AS nth
-                   FROM {table} AS h WHERE {candidates}{added_conditions}),
-         pair AS (SELECT max(number) AS number, max(part) AS part, max(at) AS at
-                  FROM (SELECT content, nth, number, NULL::oid AS part, NULL::tid AS at FROM gone
-                        UNION ALL SELECT content, nth, NULL, part, at FROM found) AS side
-                  GROUP BY content, nth HAVING count(*) = 2)
-         DELETE FROM {table} AS t USING pair WHERE t.tableoid = pair.part AND t.ctid = pair.at RETURNING pair.number"
+        "WITH given AS (
+             SELECT u.number, {given}
+             FROM unnest({arrays}) WITH ORDINALITY AS u({names}, number)
+         ), gone AS (
+             SELECT *, ROW({given_list})::text AS content,
+                    row_number() OVER (PARTITION BY ROW({given_list})::text) AS nth
+             FROM given
+         ), found AS (
+             SELECT h.tableoid AS part, h.ctid AS at, ROW({stored_list})::text AS content,
+                    row_number() OVER (PARTITION BY ROW({stored_list})::text
+                                       ORDER BY length(ROW(h.*)::text)) AS nth
+             FROM {table} AS h
+             WHERE {conditions}
+         ), pair AS (
+             SELECT max(number) AS number, max(part) AS part, max(at) AS at
+             FROM (SELECT content, nth, number, NULL::oid AS part, NULL::tid AS at FROM gone
+                   UNION ALL SELECT content, nth, NULL, part, at FROM found) AS side
+             GROUP BY content, nth HAVING count(*) = 2
+         )
+         DELETE FROM {table} AS t USING pair
+         WHERE t.tableoid = pair.part AND t.ctid = pair.at
+         RETURNING pair.number"
     )
 }

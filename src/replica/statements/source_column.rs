@@ -3,11 +3,11 @@
 //! The column's default reads a session variable, so the ordinary statements fill it without naming
 //! it. Each server's changes are applied separately.
 //!
-//! While a row moves, two servers have its key, and their streams arrive in any order. The table can
-//! store only one of the rows, so the other is *displaced* to `untorn.displaced_rows`. Before a server's
-//! changes are applied, it *claims* their keys: other servers' rows are displaced, and its own return.
-//! After a delete, a displaced row takes the free key. No order of the streams loses a row. A displaced
-//! row is a problem only while it differs from the table's.
+//! While a row moves, two servers have its key, and their streams arrive in any order. The table
+//! can store only one of the rows, so the other is *displaced* to `untorn.displaced_rows`. Before a
+//! server's changes are applied, it *claims* their keys: other servers' rows are displaced, and its
+//! own return. After a delete, a displaced row takes the free key. No order of the streams loses a
+//! row. A displaced row is a problem only while it differs from the table's.
 
 use super::change::not_locked;
 use super::sql::{KeyJoin, key_condition, key_hash, key_join, key_of, parameters};
@@ -28,7 +28,8 @@ pub(crate) const COLUMN: &str = "untorn_source";
 /// The server whose changes the session is applying. NULL in the sessions of other clients.
 pub(crate) const CURRENT: &str = "NULLIF(pg_catalog.current_setting('untorn.source', true), '')";
 
-/// The entry in `columns` that marks a displaced row as equal to the table's. No column has this name.
+/// The entry in `columns` that marks a displaced row as equal to the table's. No column has this
+/// name.
 const EQUAL: &str = "''";
 
 /// Some of a table's rows.
@@ -88,7 +89,8 @@ fn displaced_value(column: &str, type_name: &str) -> String {
     format!("(d.columns ->> {})::{type_name}", literal(column))
 }
 
-/// Returns the keys if they find their displaced rows. An equal key with another text has another hash.
+/// Returns the keys if they find their displaced rows. An equal key with another text has another
+/// hash.
 fn hashed(keys: &ColumnarRows) -> Option<&ColumnarRows> {
     keys.info.ambiguous_keys.is_empty().then_some(keys)
 }
@@ -133,21 +135,17 @@ impl ReplicaSession {
                 .with_remedy(remedy),
             );
         }
+
         // A partition has the columns of its root.
         let root = info.ancestors.last().map_or_else(|| table.clone(), |root| quoted(root));
-        let query = "SELECT EXISTS (
-                SELECT FROM pg_catalog.pg_attrdef
-                JOIN pg_catalog.pg_attribute ON attrelid = adrelid AND attnum = adnum
-                WHERE adrelid = pg_catalog.to_regclass($1) AND attname = $3
-                    AND pg_catalog.pg_get_expr(adbin, adrelid) LIKE '%untorn.source%'),
-                pg_catalog.pg_has_role(relowner, 'USAGE')
-            FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($2)";
+        let query = include_str!("source_column.sql");
         let found = self.query(query, &[table, &root, &COLUMN]).await?;
-        let (exists, is_owned) =
-            found.first().map_or((false, false), |row| (row.get(0), row.get(1)));
+        let exists = found.first().is_some_and(|row| row.get("has_column"));
+        let is_owned = found.first().is_some_and(|row| row.get("is_owned"));
         if exists {
             return Ok(());
         }
+
         let alter = format!(
             "ALTER TABLE {root} ADD COLUMN IF NOT EXISTS {COLUMN} text;\n\
              ALTER TABLE {root} ALTER COLUMN {COLUMN} SET DEFAULT {CURRENT};"
@@ -157,6 +155,7 @@ impl ReplicaSession {
         if !policy.is_full_copy() && self.has_writers(info.schema.table).await? {
             return refuse(lacks.with_recopy(&info.schema.name));
         }
+
         if !is_owned || self.is_early() {
             return refuse(lacks);
         }
@@ -177,7 +176,8 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Prepares for a stream's changes to these rows: afterward their keys have only its server's rows.
+    /// Prepares for a stream's changes to these rows: afterward their keys have only its server's
+    /// rows.
     pub(crate) async fn claim(
         &mut self,
         info: &TableInfo,
@@ -195,6 +195,7 @@ impl ReplicaSession {
         if writers.iter().all(|writer| *writer == stream) {
             return Ok(());
         }
+
         if self.is_early() {
             return Err(not_locked(COLUMN.to_owned()));
         }
@@ -216,6 +217,7 @@ impl ReplicaSession {
         if self.run(&format!("SELECT FROM {table} AS t, {foreign}"), &keys).await? == 0 {
             return Ok(());
         }
+
         let stored = self.stored_columns(info).await?;
         let pairs: Vec<String> = stored
             .iter()
@@ -226,6 +228,7 @@ impl ReplicaSession {
         let hash = key_hash(&key);
         let key = key.join(", ");
         let pairs = pairs.join(", ");
+
         // Not one statement, because a table with rules cannot be changed in a WITH query.
         let save = format!(
             "INSERT INTO untorn.displaced_rows
@@ -239,7 +242,8 @@ impl ReplicaSession {
         self.run(&format!("DELETE FROM {table} AS t USING {foreign}"), &keys).await.map(drop)
     }
 
-    /// Gives the keys that these changes have freed to displaced rows, and compares those that remain.
+    /// Gives the keys that these changes have freed to displaced rows, and compares those that
+    /// remain.
     pub(crate) async fn restore_after(
         &mut self,
         changes: &TableChanges,
@@ -256,6 +260,7 @@ impl ReplicaSession {
         {
             return Ok(());
         }
+
         if let Some(keys) = &changes.deletes {
             self.restore(&keys.info, hashed(keys), &live).await?;
         }
@@ -276,7 +281,10 @@ impl ReplicaSession {
         if self.writer_count(info.schema.table) < 2 || !self.has_displaced(info, &wanted).await? {
             return Ok(());
         }
-        wanted.extend(keys.map(|keys| format!(" AND {}", has_one_of(keys))));
+
+        if let Some(keys) = keys {
+            wanted += &format!(" AND {}", has_one_of(keys));
+        }
         let mut stored = self.stored_columns(info).await?;
         stored.retain(|(name, _)| info.source_columns().any(|own| own == name));
         let is_equal = |(name, value): &(String, String)| {
@@ -284,7 +292,8 @@ impl ReplicaSession {
         };
         let toggle = format!(
             "UPDATE untorn.displaced_rows AS d SET columns = CASE WHEN d.columns ? {EQUAL}
-                 THEN d.columns - {EQUAL} ELSE d.columns || pg_catalog.jsonb_build_object({EQUAL}, 'equal') END
+                 THEN d.columns - {EQUAL}
+                 ELSE d.columns || pg_catalog.jsonb_build_object({EQUAL}, 'equal') END
              WHERE {wanted} AND (d.columns ? {EQUAL}) <> EXISTS ({}{})",
             row_with_key(info),
             String::from_iter(stored.iter().map(is_equal))
@@ -323,7 +332,10 @@ impl ReplicaSession {
         if !self.has_displaced(info, &wanted).await? {
             return Ok(());
         }
-        wanted.extend(keys.map(|keys| format!(" AND {}", has_one_of(keys))));
+        if let Some(keys) = keys {
+            wanted += &format!(" AND {}", has_one_of(keys));
+        }
+
         let has_key = row_with_key(info);
         let stored = self.stored_columns(info).await?;
         let (names, values): (Vec<_>, Vec<_>) =
@@ -348,22 +360,16 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Returns each column that is not generated, with the expression for its value in a displaced row.
-    /// Another server may have more columns than `info`, and the table may gain some meanwhile.
+    /// Returns each column that is not generated, with the expression for its value in a displaced
+    /// row. Another server may have more columns than `info`, and the table may gain some
+    /// meanwhile.
     async fn stored_columns(
         &mut self,
         info: &TableInfo,
     ) -> Result<Vec<(String, String)>, StatementError> {
-        let query = "SELECT attname::text, pg_catalog.format(
-                'CASE WHEN d.columns ? %1$L THEN (d.columns ->> %1$L)::%2$s ELSE (%3$s)::%2$s END',
-                attname, pg_catalog.format_type(atttypid, atttypmod),
-                coalesce(pg_catalog.pg_get_expr(adbin, adrelid), pg_catalog.format('d.columns ->> %L', attname)))
-            FROM pg_catalog.pg_attribute
-            LEFT JOIN pg_catalog.pg_attrdef ON adrelid = attrelid AND adnum = attnum
-            WHERE attrelid = pg_catalog.to_regclass($1)
-                AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
+        let query = include_str!("stored_columns.sql");
         let rows = self.query(query, &[&info.quoted]).await.map_err(StatementError::at(query))?;
-        Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+        Ok(rows.iter().map(|row| (row.get("name"), row.get("displaced_value"))).collect())
     }
 
     pub(crate) async fn delete_scope(
@@ -391,30 +397,39 @@ impl ReplicaSession {
         &mut self,
         sources: &Sources,
     ) -> Result<TableProblems, Failure> {
-        // Steps from one table to the next in the index, because a table may have millions.
-        let query = format!("WITH RECURSIVE tables(name) AS (
-                SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
-                UNION ALL SELECT (SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
-                    WHERE table_name > name) FROM tables WHERE name IS NOT NULL)
-            SELECT name, source, pg_catalog.left(key, 200) FROM tables, LATERAL (
-                SELECT source, key FROM untorn.displaced_rows
-                WHERE table_name = name AND source = ANY ($1) AND NOT columns ? {EQUAL} LIMIT 1) AS d");
-        let rows = self.query(&query, &[&sources.live_names().collect::<Vec<_>>()]).await?;
-        let problem = |row: &tokio_postgres::Row| {
-            let table: &str = row.get(0);
-            let server: &str = row.get(1);
-            let key: &str = row.get(2);
+        // The query steps from one table name to the next in the index, because a table may have
+        // millions of displaced rows.
+        let query = format!(
+            "WITH RECURSIVE tables(name) AS (
+                 SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
+                 UNION ALL
+                 SELECT (SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
+                         WHERE table_name > name)
+                 FROM tables WHERE name IS NOT NULL)
+             SELECT name, source, pg_catalog.left(key, 200) AS key
+             FROM tables, LATERAL (
+                 SELECT source, key FROM untorn.displaced_rows
+                 WHERE table_name = name AND source = ANY ($1) AND NOT columns ? {EQUAL}
+                 LIMIT 1) AS d"
+        );
+        let live_names: Vec<_> = sources.live_names().collect();
+
+        let mut problems = TableProblems::new();
+        for row in self.query(&query, &[&live_names]).await? {
+            let table: &str = row.get("name");
+            let server: &str = row.get("source");
+            let key: &str = row.get("key");
             let message = format!(
                 "table {table} lacks the row {key} of {server}, because another source server has \
                  a different row with the same key"
             );
-            let remedy = "at the sources, make the rows equal or delete one, or name the server whose \
-                 rows count in [[source.shared]]; until then, untorn.displaced_rows keeps the row";
-            (
-                table.to_owned(),
-                Problem::new(Kind::KeyOverlap, message).with_table(table).with_remedy(remedy),
-            )
-        };
-        Ok(rows.iter().map(problem).collect())
+            let remedy = "at the sources, make the rows equal or delete one, or name the server \
+                          whose rows count in [[source.shared]]; until then, \
+                          untorn.displaced_rows keeps the row";
+            let problem =
+                Problem::new(Kind::KeyOverlap, message).with_table(table).with_remedy(remedy);
+            problems.insert(table.to_owned(), problem);
+        }
+        Ok(problems)
     }
 }

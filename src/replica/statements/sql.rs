@@ -1,6 +1,18 @@
 //! Builds the SQL of the statements, each of which takes many rows as arrays.
+//!
+//! There is one array parameter per column, so one prepared statement serves any number of rows.
+//! For a table `items (id int8 PRIMARY KEY, name text)`, [`update`] builds this statement, shown
+//! without quotes and schema names:
+//!
+//! ```sql
+//! UPDATE items AS t SET name = u.c1::text
+//! FROM (SELECT unnest($1::int8[]) AS c0, unnest($2::text[]) AS c1) AS u
+//! WHERE t.id = u.c0::int8
+//! ```
+//!
+//! In all statements, `t` is the table and `u` has the given rows. The column `cN` of `u` is the
+//! one at index N in the table's schema.
 
-use crate::rows::array::Array;
 use crate::rows::changes::ColumnarRows;
 use crate::tables::info::{ColumnInfo, TableInfo};
 use tokio_postgres::types::ToSql;
@@ -20,7 +32,9 @@ pub(crate) fn parameters(
 pub(crate) struct Unnested {
     /// The array parameters, each cast to its array type.
     pub(crate) arrays: Vec<String>,
+    /// The names of the columns of `u`, such as `c0, c2`.
     pub(crate) names: String,
+    /// Each column's index in the schema, and the expression for its value, such as `u.c0::int8`.
     columns: Vec<(usize, String)>,
     /// Whether there is a single row, as there always is when changes are executed one by one. Its
     /// values then appear directly in the statement, because a join that was planned while the
@@ -35,42 +49,56 @@ impl Unnested {
         if self.is_single_row {
             return "(SELECT) AS u".to_owned();
         }
-        let column = |(array, (index, _)): (&String, &(usize, String))| match info.has_citus {
-            // Citus refuses to run a cast on its workers if it may depend on settings, so this one
-            // runs on the coordinator.
-            true => format!("unnest({array})::{} AS c{index}", info.columns[*index].type_name),
-            false => format!("unnest({array}) AS c{index}"),
-        };
-        let columns: Vec<String> = self.arrays.iter().zip(&self.columns).map(column).collect();
+        let mut columns = Vec::new();
+        for (array, (index, _)) in self.arrays.iter().zip(&self.columns) {
+            if info.has_citus {
+                // Citus refuses to run a cast on its workers if it may depend on settings, so this
+                // one runs on the coordinator.
+                let type_name = &info.columns[*index].type_name;
+                columns.push(format!("unnest({array})::{type_name} AS c{index}"));
+            } else {
+                columns.push(format!("unnest({array}) AS c{index}"));
+            }
+        }
         format!("(SELECT {}) AS u", columns.join(", "))
     }
 }
 
+/// Builds the fragments for those of these columns that the rows include.
 pub(crate) fn unnested(rows: &ColumnarRows, indexes: impl Iterator<Item = usize>) -> Unnested {
-    let sent: Vec<(usize, &Array)> =
-        indexes.filter_map(|index| Some((index, rows.parameter(index)?))).collect();
     let is_single_row = rows.info.is_order_sensitive && rows.count == 1;
-    let array = |(number, (_, array)): (usize, &(usize, &Array))| {
-        format!("${number}::pg_catalog.{}", array.element_type().name())
-    };
-    let placeholders: Vec<String> = (1..).zip(&sent).map(array).collect();
-    let value = |((index, _), placeholder): (&(usize, &Array), &String)| {
-        let value = if is_single_row { placeholder.clone() } else { format!("u.c{index}") };
-        (*index, format!("{value}::{}", rows.info.columns[*index].type_name))
-    };
-    let columns: Vec<(usize, String)> = sent.iter().zip(&placeholders).map(value).collect();
-    let arrays = placeholders.into_iter().map(|given| given + "[]").collect();
-    let names: Vec<String> = columns.iter().map(|(index, _)| format!("c{index}")).collect();
+    let mut arrays = Vec::new();
+    let mut names = Vec::new();
+    let mut columns = Vec::new();
+    for index in indexes {
+        let Some(array) = rows.parameter(index) else { continue };
+        let number = arrays.len() + 1;
+        let placeholder = format!("${number}::pg_catalog.{}", array.element_type().name());
+        let type_name = &rows.info.columns[index].type_name;
+        let value = if is_single_row {
+            format!("{placeholder}::{type_name}")
+        } else {
+            format!("u.c{index}::{type_name}")
+        };
+
+        arrays.push(placeholder + "[]");
+        names.push(format!("c{index}"));
+        columns.push((index, value));
+    }
     Unnested { arrays, names: names.join(", "), columns, is_single_row }
 }
 
+/// Builds the condition that the row `t` has a key. `columns` has the indexes of columns with the
+/// expressions for their values; those outside the key are ignored.
 pub(crate) fn key_condition(info: &TableInfo, columns: &[(usize, String)]) -> String {
-    let equal = |(index, value): &(usize, String)| {
-        let nth = info.key.iter().position(|key| key == index)?;
+    let mut conditions = Vec::new();
+    for (index, value) in columns {
+        let Some(nth) = info.key.iter().position(|key| key == index) else { continue };
         let (cast, operator) = &info.key_operators[nth];
-        Some(format!("t.{}{cast} {operator} {value}{cast}", info.columns[*index].name))
-    };
-    columns.iter().filter_map(equal).collect::<Vec<_>>().join(" AND ")
+        let name = &info.columns[*index].name;
+        conditions.push(format!("t.{name}{cast} {operator} {value}{cast}"));
+    }
+    conditions.join(" AND ")
 }
 
 /// The SQL fragments that find rows by their keys. The table's alias is `t`.
@@ -101,15 +129,14 @@ pub(crate) fn delete(rows: &ColumnarRows) -> String {
 /// Builds a query that returns a row if two keys, each given as text, are equal on the server.
 pub(crate) fn same_key(info: &TableInfo) -> String {
     let key_len = info.key.len();
-    let equal = (1..).zip(&info.key).zip(&info.key_operators).map(
-        |((number, &index), (cast, operator))| {
-            let value = |number| {
-                format!("${number}::pg_catalog.text::{}{cast}", info.columns[index].type_name)
-            };
-            format!("{} {operator} {}", value(number), value(number + key_len))
-        },
-    );
-    format!("SELECT WHERE {}", equal.collect::<Vec<_>>().join(" AND "))
+    let mut conditions = Vec::new();
+    for (nth, (&index, (cast, operator))) in info.key.iter().zip(&info.key_operators).enumerate() {
+        let type_name = &info.columns[index].type_name;
+        let left = format!("${}::pg_catalog.text::{type_name}{cast}", nth + 1);
+        let right = format!("${}::pg_catalog.text::{type_name}{cast}", key_len + nth + 1);
+        conditions.push(format!("{left} {operator} {right}"));
+    }
+    format!("SELECT WHERE {}", conditions.join(" AND "))
 }
 
 /// Returns the key columns of the table with this alias.
@@ -131,7 +158,8 @@ pub(crate) fn numbered(rows: &ColumnarRows, indexes: impl Iterator<Item = usize>
     format!("unnest({}) WITH ORDINALITY AS u({names}, number)", arrays.join(", "))
 }
 
-/// Builds a query that returns the numbers of the rows whose keys exist. It ends with its condition.
+/// Builds a query that returns the numbers of the rows whose keys exist. It ends with its
+/// condition.
 pub(crate) fn existing_keys(rows: &ColumnarRows) -> String {
     format!(
         "SELECT u.number FROM {} AS t, {} WHERE {}",
@@ -146,36 +174,42 @@ pub(crate) fn insert_empty(table: &str, count: u64) -> String {
     format!("INSERT INTO {table} SELECT FROM pg_catalog.generate_series(1, {count})")
 }
 
-pub(crate) fn insert(rows: &ColumnarRows, merge: bool) -> String {
+/// Builds an INSERT of complete rows, which fails if a key exists.
+pub(crate) fn insert(rows: &ColumnarRows) -> String {
     let info = &rows.info;
     let unnested = unnested(rows, rows.column_indexes());
     let from = unnested.table_expression(info);
     let columns = &unnested.columns;
     let names: Vec<&str> = info.columns.iter().map(|column| column.name.as_str()).collect();
     let values: Vec<&str> = columns.iter().map(|(_, value)| value.as_str()).collect();
-    let conflict = if merge {
-        let key: Vec<&str> = info.key.iter().map(|&index| names[index]).collect();
-        let others = names.iter().enumerate().filter(|(index, _)| !info.key.contains(index));
-        let set: Vec<String> =
-            others.map(|(_, name)| format!("{name} = excluded.{name}")).collect();
-        let action = if set.is_empty() {
-            "NOTHING".into()
-        } else {
-            format!("UPDATE SET {}", set.join(", "))
-        };
-        format!(" ON CONFLICT ({}) DO {action}", key.join(", "))
-    } else {
-        String::new()
-    };
     // Without the alias, a table named `excluded` would be ambiguous in ON CONFLICT.
     format!(
-        "INSERT INTO {} AS t ({}) OVERRIDING SYSTEM VALUE SELECT {} FROM {from}{conflict}",
+        "INSERT INTO {} AS t ({}) OVERRIDING SYSTEM VALUE SELECT {} FROM {from}",
         info.quoted,
         names.join(", "),
         values.join(", ")
     )
 }
 
+/// Builds an INSERT of complete rows that updates those whose keys exist.
+pub(crate) fn upsert(rows: &ColumnarRows) -> String {
+    let info = &rows.info;
+    let key: Vec<&str> = info.key.iter().map(|&index| info.columns[index].name.as_str()).collect();
+    let mut assignments = Vec::new();
+    for (index, ColumnInfo { name, .. }) in info.columns.iter().enumerate() {
+        if !info.key.contains(&index) {
+            assignments.push(format!("{name} = excluded.{name}"));
+        }
+    }
+    let action = if assignments.is_empty() {
+        "NOTHING".to_owned()
+    } else {
+        format!("UPDATE SET {}", assignments.join(", "))
+    };
+    format!("{} ON CONFLICT ({}) DO {action}", insert(rows), key.join(", "))
+}
+
+/// Builds an UPDATE by key of the columns that the rows include.
 pub(crate) fn update(rows: &ColumnarRows) -> String {
     let info = &rows.info;
     let unnested = unnested(rows, rows.column_indexes());
@@ -189,6 +223,7 @@ pub(crate) fn update(rows: &ColumnarRows) -> String {
         })
         .map(|(index, value)| format!("{} = {value}", info.columns[*index].name))
         .collect();
+
     // Even an empty patch must verify that the row exists. Prefer a non-key column, because the
     // server may refuse an update of the key.
     let set = if set.is_empty() {

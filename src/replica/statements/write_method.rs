@@ -1,6 +1,7 @@
 //! Faster alternatives to an upsert. If all rows are new, COPY costs the server a third as much. If
 //! all rows exist, an UPDATE looks each one up once instead of twice. The source's INSERT or UPDATE
-//! says which to expect. It can be wrong, as when another server has the key, so each method reports whether it worked.
+//! says which to expect. It can be wrong, as when another server has the key, so each method
+//! reports whether it worked.
 
 use super::sql::{parameters, update};
 use crate::error::{StatementError, is_refusal};
@@ -11,14 +12,16 @@ use crate::sessions::session::ReplicaSession;
 use crate::tables::info::{ColumnInfo, TableInfo};
 use bytes::Bytes;
 use tokio_postgres::types::Type;
-use untorn_pg_client::literal;
+use untorn_pg_client::{Failure, literal};
 
-/// Fewer rows are not worth the savepoint.
+/// The minimum number of rows for COPY. Fewer are not worth the savepoint.
 pub(super) const COPY_ROWS_MIN: u64 = 64;
 
-/// An UPDATE that was planned while its table was small may scan the table, whereas an upsert never does.
+/// The minimum number of rows for UPDATE. An UPDATE that was planned while its table was small may
+/// scan the table, whereas an upsert never does.
 pub(super) const UPDATE_ROWS_MIN: u64 = 64;
-/// A wrong guess leaves an error in the server's log, so only a backlog is worth one.
+/// The minimum number of rows that are guessed to be new. A wrong guess leaves an error in the
+/// server's log, so only a backlog is worth one.
 const GUESSED_ROWS_MIN: u64 = 1024;
 
 /// The number of rows per COPY message.
@@ -26,6 +29,7 @@ const ROWS_PER_MESSAGE: u64 = 256;
 /// The maximum number of savepoints in an early transaction; the server caches only 64
 /// subtransactions. Beyond this limit, a failed COPY aborts the transaction.
 const SAVEPOINTS_MAX: u32 = 48;
+
 impl ReplicaSession {
     /// Tries to write the rows with an UPDATE, and returns whether all of them existed. If not, the
     /// existing ones have been updated anyway.
@@ -41,7 +45,8 @@ impl ReplicaSession {
         Ok(found == rows.count)
     }
 
-    /// If the source does not say, many rows are taken for new until that has been wrong for their table.
+    /// Whether to guess that the rows are new. If the source does not mark its inserts, many rows
+    /// are taken for new until that has been wrong for their table.
     pub(super) fn may_be_new(&self, rows: &ColumnarRows) -> bool {
         !rows.info.marks_inserts
             && rows.count >= GUESSED_ROWS_MIN
@@ -58,58 +63,72 @@ impl ReplicaSession {
             rows.info.columns.iter().map(|column| column.name.as_str()).collect();
         let text_copy = format!("COPY {} ({}) FROM STDIN", rows.info.quoted, names.join(", "));
         let refused = |failure| StatementError { failure, statement: text_copy.clone() };
+
         // An early transaction stays open for a long time, and many savepoints in it slow down
         // every reader on the server.
-        let no_savepoint = self.is_early() && self.savepoints >= SAVEPOINTS_MAX;
-        let values = binary_columns(rows);
+        let has_savepoint = !self.is_early() || self.savepoints < SAVEPOINTS_MAX;
         let mut preamble = String::new();
-        if !no_savepoint {
-            self.savepoints += u32::from(self.is_early());
+        if has_savepoint {
+            if self.is_early() {
+                self.savepoints += 1;
+            }
             preamble += "SAVEPOINT copied;";
         }
-        if values.is_some() {
+
+        let mut binary = binary_columns(rows);
+        if binary.is_some() {
             preamble += &type_check_sql(&rows.info);
         }
         let types_match = self.sql.text(&preamble).await.map_err(refused)?;
-        let values = values.filter(|_| types_match.as_deref() == Some("t"));
-        let done = async {
-            let is_binary = values.is_some();
-            let statement =
-                if is_binary { format!("{text_copy} (FORMAT binary)") } else { text_copy.clone() };
-            let mut copy = self.sql.copy_in(&statement).await?;
-            let columns = values.unwrap_or_else(|| rows.texts.iter().collect());
-            let mut columns: Vec<_> = columns.into_iter().map(Array::cells).collect();
-            if is_binary {
-                self.sql
-                    .send_copy_data(&mut copy, Bytes::from_static(copy_format::BINARY_HEADER))
-                    .await?;
-            }
-            for _ in 0..rows.count.div_ceil(ROWS_PER_MESSAGE) {
-                // The server parses one message while the next is being encoded.
-                self.sql.send_copy_data(&mut copy, next_message(&mut columns, is_binary)).await?;
-            }
-            if is_binary {
-                self.sql
-                    .send_copy_data(&mut copy, Bytes::from_static(copy_format::BINARY_TRAILER))
-                    .await?;
-            }
-            self.sql.finish_copy(&mut copy).await
-        };
-        let done = done.await;
-        if no_savepoint && done.is_ok() {
-            return Ok(true);
+        if types_match.as_deref() != Some("t") {
+            binary = None;
         }
-        if let Err(failure) = &done
-            && (no_savepoint || !is_refusal(failure))
-        {
-            return Err(refused(failure.clone()));
+
+        match self.send_puts_by_copy(&text_copy, rows, binary).await {
+            Ok(()) => {
+                if has_savepoint {
+                    self.sql.text("RELEASE copied").await.map_err(refused)?;
+                }
+                Ok(true)
+            }
+            Err(failure) if has_savepoint && is_refusal(&failure) => {
+                // This stops `may_be_new` from guessing again for this table.
+                self.updated_tables.insert(rows.info.schema.table);
+                self.sql.text("ROLLBACK TO copied").await.map_err(refused)?;
+                Ok(false)
+            }
+            Err(failure) => Err(refused(failure)),
         }
-        if done.is_err() {
-            self.updated_tables.insert(rows.info.schema.table);
+    }
+
+    /// Runs the statement `text_copy` for the rows, in binary format if `binary` has their columns.
+    async fn send_puts_by_copy(
+        &mut self,
+        text_copy: &str,
+        rows: &ColumnarRows,
+        binary: Option<Vec<&Array>>,
+    ) -> Result<(), Failure> {
+        let is_binary = binary.is_some();
+        let options = if is_binary { " (FORMAT binary)" } else { "" };
+        let mut copy = self.sql.copy_in(&format!("{text_copy}{options}")).await?;
+        let columns = binary.unwrap_or_else(|| rows.texts.iter().collect());
+        let mut columns: Vec<_> = columns.into_iter().map(Array::cells).collect();
+
+        if is_binary {
+            let header = Bytes::from_static(copy_format::BINARY_HEADER);
+            self.sql.send_copy_data(&mut copy, header).await?;
         }
-        let end = if done.is_ok() { "RELEASE copied" } else { "ROLLBACK TO copied" };
-        self.sql.text(end).await.map_err(refused)?;
-        Ok(done.is_ok())
+        for _ in 0..rows.count.div_ceil(ROWS_PER_MESSAGE) {
+            // The server parses one message while the next is being encoded.
+            self.sql.send_copy_data(&mut copy, next_message(&mut columns, is_binary)).await?;
+        }
+
+        if is_binary {
+            let trailer = Bytes::from_static(copy_format::BINARY_TRAILER);
+            self.sql.send_copy_data(&mut copy, trailer).await?;
+        }
+        self.sql.finish_copy(&mut copy).await?;
+        Ok(())
     }
 }
 

@@ -4,9 +4,10 @@
 //! lists all [versions](crate::rows::versions), each with the values in which it differs from that
 //! row. Equal versions thus store no values, and a migration of the row applies to all of them.
 //!
-//! The writes to these keys are taken out of a run before it is applied. [`resolve`] applies them to
-//! the versions, and what it leaves visible takes their place in the run. So the table still gets one
-//! change per key, and its unique indexes and triggers never see a version that stays hidden.
+//! The writes to these keys are taken out of a run before it is applied. [`resolve`] applies them
+//! to the versions, and what it leaves visible takes their place in the run. So the table still
+//! gets one change per key, and its unique indexes and triggers never see a version that stays
+//! hidden.
 //!
 //! A key becomes shared when a server inserts it although the table has it. Other writes are looked
 //! up only in tables that have shared keys.
@@ -45,8 +46,9 @@ impl ReplicaSession {
         info.keeps_versions() && (self.is_early() || self.writer_count(info.schema.table) > 1)
     }
 
-    /// Replaces the writes to shared keys with the changes to the visible rows. Unless `checks_inserts`
-    /// is set, the keys that only become shared are left to [`Self::share_inserted_keys`].
+    /// Replaces the writes to shared keys with the changes to the visible rows. Unless
+    /// `checks_inserts` is set, the keys that only become shared are left to
+    /// [`Self::share_inserted_keys`].
     pub(super) async fn resolve_shared_keys(
         &mut self,
         table: &mut TableChanges,
@@ -60,6 +62,7 @@ impl ReplicaSession {
             }
             return Ok(());
         }
+
         // A row that the same run has inserted and deleted never reaches the table.
         if let Some(deletes) = table.deletes.as_mut().filter(|rows| rows.has_inserted()) {
             *deletes = deletes.without(&deletes.inserted());
@@ -94,6 +97,7 @@ impl ReplicaSession {
         if taken.is_empty() {
             return Ok(());
         }
+
         let mut visible = Box::pin(self.resolve(&taken)).await?;
         table.puts.extend(visible.puts);
         visible.deletes.extend(table.deletes.iter().flat_map(ColumnarRows::keys));
@@ -102,7 +106,8 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Writes those of the inserted rows whose keys another server has. Returns which they are, if any.
+    /// Writes those of the inserted rows whose keys another server has. Returns which they are, if
+    /// any.
     pub(super) async fn share_inserted_keys(
         &mut self,
         rows: &ColumnarRows,
@@ -146,6 +151,7 @@ impl ReplicaSession {
         if !row.info.keeps_versions() || !self.has_shared_keys(table).await? {
             return Ok(());
         }
+
         let differences = format!(
             "(SELECT differences FROM untorn.shared_keys AS s
               WHERE {} AND (stream = {} OR stream IS NULL) ORDER BY stream NULLS LAST LIMIT 1)",
@@ -174,5 +180,7 @@ fn first_key(table: &TableChanges) -> Option<Key> {
 }
 
 fn include(mask: &mut [bool], more: Vec<bool>) {
-    mask.iter_mut().zip(more).for_each(|(is_included, is_more)| *is_included |= is_more);
+    for (is_included, is_more) in mask.iter_mut().zip(more) {
+        *is_included |= is_more;
+    }
 }

@@ -31,7 +31,8 @@ impl ReplicaSession {
         Ok(tables.contains(&i64::from(table.0)))
     }
 
-    /// Deletes the versions of a table whose rows are being replaced, or that no server has any more.
+    /// Deletes the versions of a table whose rows are being replaced, or that no server has any
+    /// more.
     pub(crate) async fn forget_shared_keys(
         &mut self,
         table: TableId,
@@ -77,7 +78,8 @@ pub(crate) async fn rename_column(
     (from, to): (&str, &str),
 ) -> Result<(), Failure> {
     let rename = "UPDATE untorn.shared_keys
-        SET differences = (differences - $2::text) || pg_catalog.jsonb_build_object($3::text, differences -> $2)
+        SET differences = (differences - $2::text)
+            || pg_catalog.jsonb_build_object($3::text, differences -> $2)
         WHERE differences IS NOT NULL AND table_name = ANY ($1) AND differences ? $2";
     sql.query(rename, &[&tables, &from, &to]).await.map(drop)
 }

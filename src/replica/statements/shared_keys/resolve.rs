@@ -11,7 +11,6 @@ use crate::statements::sql::{key_join, key_of, numbered, parameters};
 use crate::tables::info::{ColumnInfo, TableInfo};
 use indexmap::IndexMap;
 use std::sync::Arc;
-use tokio_postgres::Row;
 use untorn_core::record::{Column, Key, SourceTabletId};
 use untorn_pg_client::{literal, quote};
 
@@ -74,15 +73,16 @@ fn in_all_columns<'a>(rows: &'a ColumnarRows, all: &TableInfo) -> Vec<Vec<CellRe
         let mut sent = rows.column_indexes().zip(&rows.texts);
         if let Some((_, texts)) = sent.find(|(own, _)| rows.info.schema.columns[*own].name == *name)
         {
-            widened
-                .iter_mut()
-                .zip(texts.cells())
-                .for_each(|(row, text)| row[index] = CellRef::of(text));
+            for (row, text) in widened.iter_mut().zip(texts.cells()) {
+                row[index] = CellRef::of(text);
+            }
         } else if rows.info.absent.contains(name) {
             // As in any other new row of a server that lacks this column.
-            let inserted =
-                widened.iter_mut().zip(&rows.origins).filter(|(_, origin)| origin.is_inserted);
-            inserted.for_each(|(row, _)| row[index] = CellRef::Null);
+            for (row, origin) in widened.iter_mut().zip(&rows.origins) {
+                if origin.is_inserted {
+                    row[index] = CellRef::Null;
+                }
+            }
         }
     }
     widened
@@ -128,6 +128,7 @@ impl ReplicaSession {
                 puts.extend(after);
             }
         }
+
         self.replace_records(&info, &outdated, &records).await?;
         let rows = puts.iter().map(|values| (CellRef::of_texts(values), None));
         let rows = ColumnarRows::from_cells(&info, rows).ok_or_else(too_long)?;
@@ -154,6 +155,7 @@ impl ReplicaSession {
                 add(&column.name, &info.columns[index].type_name, &info.exact_types[index]);
             }
         }
+
         let query = include_str!("columns.sql");
         let stored =
             self.query(query, &[&info.quoted, &Vec::from_iter(info.source_columns())]).await;
@@ -163,8 +165,8 @@ impl ReplicaSession {
         Ok(Arc::new(all))
     }
 
-    /// Returns the writes with their values as the server prints them, and their distinct keys in the
-    /// same order. Equal keys may have different texts, so the text of the table's row counts.
+    /// Returns the writes with their values as the server prints them, and their distinct keys in
+    /// the same order. Equal keys may have different texts, so the text of the table's row counts.
     async fn group_writes(
         &mut self,
         info: &Arc<TableInfo>,
@@ -175,6 +177,7 @@ impl ReplicaSession {
             let widened = in_all_columns(rows, info).into_iter().zip(&rows.origins);
             sent.extend(widened.map(|(cells, origin)| (*action, *origin, cells)));
         }
+
         let rows = sent.iter().map(|(.., cells)| (cells.clone(), None));
         let rows = ColumnarRows::from_cells(info, rows).ok_or_else(too_long)?;
         let given = key_join(&rows);
@@ -230,18 +233,20 @@ impl ReplicaSession {
         );
         let found = self.query(&query, &parameters(keys, info.key.iter().copied())).await;
         let mut found = found.map_err(StatementError::at(&query))?.into_iter().peekable();
-        let version = |row: Row| {
-            let stream = row.get::<_, Option<i64>>("stream").and_then(|id| id.try_into().ok());
-            Version { stream: stream.map(SourceTabletId), values: row.get("texts") }
-        };
-        let versions_of = |number: i64| {
-            let own =
-                std::iter::from_fn(|| found.next_if(|row| row.get::<_, i64>("number") == number));
-            Versions(own.map(version).collect())
-        };
-        Ok((1..).take(keys.count as usize).map(versions_of).collect())
+        let mut versions_by_key = Vec::new();
+        for number in (1..).take(keys.count as usize) {
+            let mut versions = Vec::new();
+            while let Some(row) = found.next_if(|row| row.get::<_, i64>("number") == number) {
+                let stream: Option<i64> = row.get("stream");
+                let stream = stream.and_then(|id| id.try_into().ok()).map(SourceTabletId);
+                versions.push(Version { stream, values: row.get("texts") });
+            }
+            versions_by_key.push(Versions(versions));
+        }
+        Ok(versions_by_key)
     }
 
+    /// Deletes the stored versions of the `outdated` keys, and inserts the new records.
     async fn replace_records(
         &mut self,
         info: &TableInfo,
@@ -257,6 +262,7 @@ impl ReplicaSession {
             self.shared_tables = None;
             self.are_overlaps_known = false;
         }
+
         if !keys.is_empty() {
             let name = &info.schema.name;
             self.run(
@@ -271,6 +277,7 @@ impl ReplicaSession {
     }
 }
 
+/// Applies the writes to one key to its versions, in the order of the run.
 fn apply_in_order(
     info: &TableInfo,
     key: &str,
@@ -282,6 +289,7 @@ fn apply_in_order(
         None => writes.first()?.values[index].clone()?,
     };
     let known_key: Vec<Value> = info.key.iter().copied().map(key_values).collect();
+
     // A stream that changes only the text of a key sends the new one before it deletes the old one.
     let is_first =
         |write: &Write| write.action == Action::Delete && !info.ambiguous_keys.is_empty();
@@ -292,6 +300,7 @@ fn apply_in_order(
             return Err(StatementError { failure, statement: String::new() });
         }
     }
+
     // The versions are found by the text of the visible row's key, so that must stay.
     if versions.0.len() > 1 {
         for version in &mut versions.0 {

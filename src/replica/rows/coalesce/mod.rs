@@ -1,5 +1,20 @@
 //! Pure code that reduces a run of writes to the last write of each key. The lost ordering is not
 //! observable, because the whole run becomes visible atomically.
+//!
+//! A source does not send the large values that an update leaves unchanged, shown as `_` here. They
+//! are taken from an earlier write in the run if there is one:
+//!
+//! | writes | [`RowEffect`] on key 1 |
+//! |---|---|
+//! | insert `(1, a, x)`, update to `(1, b, y)` | `Put (1, b, y)` |
+//! | insert `(1, a, x)`, update to `(1, b, _)` | `Merged (1, b, x)` |
+//! | update to `(1, b, _)` | `Patch (1, b, _)` |
+//! | update key 2 to `(1, b, _)` | `Moved (1, b, _)` from key 2 |
+//! | insert `(1, a, x)`, delete key 1 | `Delete` |
+
+mod key_writers;
+
+pub use key_writers::KeyWriters;
 
 use crate::tables::info::{TableCache, TableInfo, newest};
 use indexmap::IndexMap;
@@ -124,8 +139,10 @@ impl<'a> TableEffect<'a> {
                 None
             }
             Entry::Occupied(mut entry) => {
+                // Only the key's first write in the run tells whether it existed before.
                 let (_, Origin { is_inserted, .. }) = *entry.get();
-                Some(entry.insert((effect, Origin { is_inserted, ..origin })).0)
+                let (former, _) = entry.insert((effect, Origin { is_inserted, ..origin }));
+                Some(former)
             }
         }
     }
@@ -154,12 +171,16 @@ impl<'a> TableEffect<'a> {
     ) -> Result<(), RunError> {
         let key = write.key.0;
         match write.op {
-            StoredOp::Put(row) => drop(self.set(stream, key, RowEffect::Put(row.0), false)),
+            StoredOp::Put(row) => {
+                self.set(stream, key, RowEffect::Put(row.0), false);
+            }
             StoredOp::Insert(row) => match self.set(stream, key, RowEffect::Put(row.0), true) {
                 None | Some(RowEffect::Delete) => {}
                 Some(_) => self.overlap = Some(key),
             },
-            StoredOp::Delete => drop(self.set(stream, key, RowEffect::Delete, false)),
+            StoredOp::Delete => {
+                self.set(stream, key, RowEffect::Delete, false);
+            }
             StoredOp::Remove(row) => self.removed.push((key, row.0)),
             StoredOp::Truncate => {
                 self.keys.clear();
@@ -168,34 +189,44 @@ impl<'a> TableEffect<'a> {
             }
             StoredOp::Fill { row, from } => {
                 let from = from.map_or(key, |from| from.0);
-                self.apply_patch((stream, write.table), key, (row.0, from), cache)?;
+                self.apply_patch(stream, write, decode_row(row.0)?, from, cache)?;
             }
         }
         Ok(())
     }
 
     /// Adds a row whose unchanged cells come from an earlier write in the run, or else from the
-    /// server's row.
+    /// server's row. `from` is the key that has those cells.
     fn apply_patch(
         &mut self,
-        (stream, table): (SourceTabletId, TableId),
-        key: &'a [u8],
-        (bytes, from): (&'a [u8], &'a [u8]),
+        stream: SourceTabletId,
+        write: &StoredWrite<'a>,
+        mut new: RowRef<'a>,
+        from: &'a [u8],
         cache: &TableCache,
     ) -> Result<(), RunError> {
-        let mut new = decode_row(bytes)?;
+        let table = write.table;
+        let key = write.key.0;
         let base = self.keys.get(&self.key_of(stream, from)).map(|(effect, _)| effect);
-        if base == Some(&RowEffect::Delete) || base.is_none() && self.truncated {
+        let is_base_deleted = match base {
+            Some(effect) => *effect == RowEffect::Delete,
+            None => self.truncated,
+        };
+        if is_base_deleted {
             return match newest(cache, table) {
                 None => Err(RunError::UnknownTables(vec![(table, new.version)])),
                 Some(info) if info.may_lack_rows() => Ok(()),
-                Some(_) => Err(RunError::Tablet(TabletError::Refused(format!(
-                    "a write of stream {stream} to table {table} leaves cells unchanged, but the \
-                     row {:?} that has their values no longer exists",
-                    Key(bytes::Bytes::copy_from_slice(from))
-                ).into()))),
+                Some(_) => {
+                    let from = Key(bytes::Bytes::copy_from_slice(from));
+                    let message = format!(
+                        "a write of stream {stream} to table {table} leaves cells unchanged, but \
+                         the row {from:?} that has their values no longer exists"
+                    );
+                    Err(RunError::Tablet(TabletError::Refused(message.into())))
+                }
             };
         }
+
         let effect = match base.cloned() {
             Some(base) => {
                 if let Some(old) = base.resulting_row()? {
@@ -239,8 +270,10 @@ impl<'a> TableEffect<'a> {
 
     /// Whether the effect is exactly one put, under a key other than `key`.
     fn is_put_of_other_key(&self, key: &[u8]) -> bool {
-        let put = self.keys.first().filter(|_| self.keys.len() == 1);
-        put.is_some_and(|((put, _), (effect, _))| {
+        if self.keys.len() != 1 {
+            return false;
+        }
+        self.keys.first().is_some_and(|((put, _), (effect, _))| {
             *put != key && matches!(effect, RowEffect::Put(_) | RowEffect::Moved { .. })
         })
     }
@@ -267,7 +300,8 @@ impl<'a> TableEffect<'a> {
 /// The net effect of a run of writes, by table.
 #[derive(Default)]
 pub struct NetEffect<'a> {
-    /// If rows record their source server, or the sources' keys differ, each stream has an effect of its own.
+    /// If rows record their source server, or the sources' keys differ, each stream has an effect
+    /// of its own.
     pub tables: BTreeMap<(TableId, Option<SourceTabletId>), TableEffect<'a>>,
     /// Effects on keyless tables under earlier schema versions, applied first and in order. Once a
     /// table is altered, the content of its rows is encoded differently.
@@ -276,86 +310,6 @@ pub struct NetEffect<'a> {
     /// after everything else. An update that changes a key is one effect, which includes the delete
     /// of the old key.
     pub row_by_row: Vec<(TableId, TableEffect<'a>)>,
-}
-
-/// For the current multi-stream transaction: the keys that it has put and not deleted, each with
-/// the stream that put it. Its streams are processed one after another, and such a row has moved to
-/// that stream, so other streams' writes to the key are ignored. A table that keeps each stream's
-/// version needs no such rule.
-#[derive(Clone, Default, Debug)]
-pub struct KeyWriters {
-    decision: usize,
-    keys: FxHashMap<(TableId, Key), SourceTabletId>,
-    /// In tables whose sources' keys differ: the rows that it has put, under each other stream's key.
-    /// Within a run deletes come first, so only those of earlier runs matter.
-    moved_earlier: FxHashSet<(TableId, SourceTabletId, Key)>,
-    moved_now: Vec<(TableId, SourceTabletId, Key)>,
-}
-
-impl KeyWriters {
-    /// Starts a decision, discarding the keys of the previous one.
-    fn begin(&mut self, decision: usize) {
-        if self.decision != decision {
-            *self = Self { decision, ..Self::default() };
-        }
-    }
-
-    /// Like [`Self::record_write`], for a table whose sources' keys differ.
-    fn record_mixed_write(
-        &mut self,
-        stream: SourceTabletId,
-        write: &StoredWrite<'_>,
-        cache: &TableCache,
-    ) -> Result<bool, RunError> {
-        let table = write.table;
-        if self.moved_earlier.contains(&(
-            table,
-            stream,
-            Key(bytes::Bytes::copy_from_slice(write.key.0)),
-        )) {
-            return Ok(false);
-        }
-        let StoredOp::Insert(row) = write.op else { return Ok(true) };
-        let RowRef { version, cells } = decode_row(row.0)?;
-        let info = cache
-            .get(&(table, version))
-            .ok_or_else(|| RunError::UnknownTables(vec![(table, version)]))?;
-        let text = |name: &String| match info
-            .schema
-            .columns
-            .iter()
-            .zip(&cells)
-            .find(|(column, _)| column.name == *name)
-        {
-            Some((_, CellRef::Text(text))) => Some(*text),
-            _ => None,
-        };
-        for (&other, key) in info
-            .stream_keys
-            .iter()
-            .filter(|(other, key)| **other != stream && !key.columns.is_empty())
-        {
-            let texts: Option<Vec<_>> = key.columns.iter().map(text).collect();
-            self.moved_now.extend(texts.map(|texts| (table, other, Key::from_columns(texts))));
-        }
-        Ok(true)
-    }
-
-    /// Records a stream's write, and returns whether it takes effect.
-    fn record_write(&mut self, stream: SourceTabletId, write: &StoredWrite<'_>) -> bool {
-        let row_key = (write.table, Key(bytes::Bytes::copy_from_slice(write.key.0)));
-        match write.op {
-            StoredOp::Delete if self.keys.get(&row_key).is_some_and(|by| *by != stream) => false,
-            StoredOp::Delete => {
-                self.keys.remove(&row_key);
-                true
-            }
-            StoredOp::Put(_) | StoredOp::Insert(_) | StoredOp::Fill { .. } => {
-                *self.keys.entry(row_key).or_insert(stream) == stream
-            }
-            StoredOp::Truncate | StoredOp::Remove(_) => true,
-        }
-    }
 }
 
 /// Why a run cannot be prepared.
@@ -390,9 +344,10 @@ fn fill<'a>(
     let is_same_version = new.version == old.version;
     let new_info = info_of(new.version)?;
     let old_info = info_of(old.version)?;
-    for (index, cell) in
-        new.cells.iter_mut().enumerate().filter(|(_, cell)| **cell == CellRef::Unchanged)
-    {
+    for (index, cell) in new.cells.iter_mut().enumerate() {
+        if *cell != CellRef::Unchanged {
+            continue;
+        }
         let from =
             if is_same_version { Some(index) } else { same_column(new_info, index, old_info) };
         if let Some(found) = from.and_then(|from| old.cells.get(from)) {
@@ -426,11 +381,14 @@ impl<'a> RowEffect<'a> {
         })
     }
 
+    /// Returns the effect of writing `row` on top of this one. Cells that are still unchanged come
+    /// from the same row on the server as before.
     fn with(self, row: RowRef<'a>) -> Self {
-        let is_complete = !row.cells.contains(&CellRef::Unchanged);
+        if !row.cells.contains(&CellRef::Unchanged) {
+            return Self::Merged(row);
+        }
         match self {
-            Self::Moved { from, .. } if !is_complete => Self::Moved { row, from },
-            _ if is_complete => Self::Merged(row),
+            Self::Moved { from, .. } => Self::Moved { row, from },
             _ => Self::Patch(row),
         }
     }
@@ -456,9 +414,9 @@ impl<'a> NetEffect<'a> {
         let mixed = cache.values().filter(|info| info.has_mixed_keys());
         let mixed: BTreeSet<TableId> = mixed.map(|info| info.schema.table).collect();
         for StagedWrites { decision, stream, writes } in staged {
-            let several = !by_source && is_multi_stream(*decision);
+            let spans_streams = !by_source && is_multi_stream(*decision);
             let first = net.row_by_row.len();
-            if several {
+            if spans_streams {
                 writers.begin(*decision);
             }
             for write in writes {
@@ -468,17 +426,19 @@ impl<'a> NetEffect<'a> {
                 let is_apart = by_source || mixed.contains(&write.table);
                 let table = net.tables.entry((write.table, is_apart.then_some(*stream)));
                 let table = table.or_insert_with(|| TableEffect::new(write.table, cache));
-                let several = several && !table.keeps_versions;
+                let may_move_rows = spans_streams && !table.keeps_versions;
                 if let Some(before) = table.change_version(*stream, write)? {
                     net.before.push((write.table, before));
                 }
                 if !table.streams.contains(stream) {
                     table.streams.insert(*stream);
                 }
-                let takes_effect = match (several, is_apart) {
-                    (false, _) => true,
-                    (true, false) => writers.record_write(*stream, write),
-                    (true, true) => writers.record_mixed_write(*stream, write, cache)?,
+                let takes_effect = if !may_move_rows {
+                    true
+                } else if is_apart {
+                    writers.record_mixed_write(*stream, write, cache)?
+                } else {
+                    writers.record_write(*stream, write)
                 };
                 if !takes_effect {
                     continue;
@@ -486,7 +446,7 @@ impl<'a> NetEffect<'a> {
                 // A transaction on several source servers may move a row between them, so its
                 // delete may still follow.
                 let write = &match write.op {
-                    StoredOp::Insert(row) if several => {
+                    StoredOp::Insert(row) if may_move_rows => {
                         StoredWrite { op: StoredOp::Put(row), ..*write }
                     }
                     _ => *write,
@@ -498,9 +458,13 @@ impl<'a> NetEffect<'a> {
                 }
             }
         }
-        writers.moved_earlier.extend(writers.moved_now.drain(..));
+        writers.end_run();
         let all = net.before.iter_mut().map(|(_, table)| table).chain(net.tables.values_mut());
-        all.filter(|table| !table.removed.is_empty()).for_each(TableEffect::cancel_removed);
+        for table in all {
+            if !table.removed.is_empty() {
+                table.cancel_removed();
+            }
+        }
         Ok(net)
     }
 
@@ -513,15 +477,15 @@ impl<'a> NetEffect<'a> {
         write: &StoredWrite<'a>,
         cache: &TableCache,
     ) -> Result<(), RunError> {
-        match (write.op, &mut self.row_by_row[first..]) {
-            (StoredOp::Delete, [.., (table, put)])
-                if *table == write.table && put.is_put_of_other_key(write.key.0) =>
-            {
-                put.set(stream, write.key.0, RowEffect::Delete, false);
-            }
-            _ => {
-                self.row_by_row.push((write.table, TableEffect::from_write(stream, write, cache)?))
-            }
+        // A change of a key arrives as a put of the new key, followed by a delete of the old one.
+        if matches!(write.op, StoredOp::Delete)
+            && let Some((table, previous)) = self.row_by_row[first..].last_mut()
+            && *table == write.table
+            && previous.is_put_of_other_key(write.key.0)
+        {
+            previous.set(stream, write.key.0, RowEffect::Delete, false);
+        } else {
+            self.row_by_row.push((write.table, TableEffect::from_write(stream, write, cache)?));
         }
         Ok(())
     }
