@@ -1,9 +1,12 @@
-//! Lets the application's owners run `pg_dump`, which fails unless they can read untorn's own tables too.
+//! Lets the application's owners run `pg_dump`, which fails unless they can read untorn's own
+//! tables too.
 //!
-//! Some of those contain replicated values. So only an owner who can read every row of every other table
-//! gets the privilege, and loses it when that changes. Nobody else could dump the database anyway.
+//! Some of those contain replicated values. So only an owner who can read every row of every other
+//! table gets the privilege, and loses it when that changes. Nobody else could dump the database
+//! anyway.
 //!
-//! Once the database uses row security, so do those tables. `pg_dump` then needs `--exclude-schema=untorn`.
+//! Once the database uses row security, so do those tables. `pg_dump` then needs
+//! `--exclude-schema=untorn`.
 
 use untorn_pg_client::{Failure, Sql, row_security};
 
@@ -28,8 +31,8 @@ pub(crate) async fn hide_values(sql: &mut Sql, is_unsure: bool) -> Result<(), Fa
     Ok(())
 }
 
-/// Updates the privileges, in the open transaction. Returns a warning if that fails, because neither
-/// replication nor a promotion depends on it.
+/// Updates the privileges, in the open transaction. Returns a warning if that fails, because
+/// neither replication nor a promotion depends on it.
 pub(crate) async fn update(sql: &mut Sql) -> Result<Option<String>, Failure> {
     let Err(failure) = sql.attempt(include_str!("dump_roles.sql")).await? else { return Ok(None) };
     Ok(Some(format!(

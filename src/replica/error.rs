@@ -51,7 +51,7 @@ pub(crate) fn is_transient(failure: &Failure) -> bool {
 
 /// Converts a server error to a problem, as far as that is possible without querying the server.
 pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem {
-    let Failure { code, message, origin } = failure;
+    let Failure { code, message, .. } = failure;
     let unavailable =
         |what: &str| server.problem(Kind::ReplicaUnavailable, format!("{what}{message}"));
     let with_sqlstate = format!("{message} (SQLSTATE {code})");
@@ -67,34 +67,35 @@ pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem
         SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN | SqlState::CANNOT_CONNECT_NOW => {
             unavailable("the server is restarting: ")
         }
-        SqlState::INVALID_PASSWORD | SqlState::INVALID_AUTHORIZATION_SPECIFICATION => unavailable(
-            "the server rejected the login: ",
-        )
-        .with_remedy(
-            "check the user, the password in the URL, password_file or PGPASSFILE, and pg_hba.conf",
-        ),
+        SqlState::INVALID_PASSWORD | SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
+            let remedy = "check the user, the password in the URL, password_file or PGPASSFILE, \
+                          and pg_hba.conf";
+            unavailable("the server rejected the login: ").with_remedy(remedy)
+        }
         SqlState::QUERY_CANCELED
         | SqlState::T_R_SERIALIZATION_FAILURE
         | SqlState::OBJECT_IN_USE => unavailable(""),
         _ if is_transient(failure) => server.problem(Kind::ReplicaUnavailable, with_sqlstate),
-        SqlState::INSUFFICIENT_PRIVILEGE
-            if ["check_enable_rls", "ExecWithCheckOptions"].contains(&&*origin.routine) =>
-        {
-            server
-                .problem(Kind::ReplicaPrivilege, message)
-                .with_sql(format!("ALTER ROLE {} BYPASSRLS;", quote(role)))
-        }
-        SqlState::INSUFFICIENT_PRIVILEGE if origin.routine == "CheckMyDatabase" => {
-            // The message quotes the database's name without escaping it.
-            let database = message.split('"').nth(1).unwrap_or_default();
-            let grant =
-                format!("GRANT CONNECT ON DATABASE {} TO {};", quote(database), quote(role));
-            server.problem(Kind::ReplicaPrivilege, message).with_sql(grant)
-        }
         SqlState::INSUFFICIENT_PRIVILEGE => {
-            server.problem(Kind::ReplicaPrivilege, message).with_sql(grants(role))
+            server.problem(Kind::ReplicaPrivilege, message).with_sql(privilege_sql(failure, role))
         }
         _ => server.problem(Kind::RowRefused, with_sqlstate),
+    }
+}
+
+/// Returns the SQL that gives a role the privilege that it was denied. All such errors have the
+/// same SQLSTATE, so they are told apart by the routine of PostgreSQL that reports them.
+fn privilege_sql(failure: &Failure, role: &str) -> String {
+    match failure.origin.routine.as_str() {
+        "check_enable_rls" | "ExecWithCheckOptions" => {
+            format!("ALTER ROLE {} BYPASSRLS;", quote(role))
+        }
+        "CheckMyDatabase" => {
+            // The message quotes the database's name without escaping it.
+            let database = failure.message.split('"').nth(1).unwrap_or_default();
+            format!("GRANT CONNECT ON DATABASE {} TO {};", quote(database), quote(role))
+        }
+        _ => grants(role),
     }
 }
 
@@ -114,13 +115,16 @@ pub(crate) fn tablet_error(failure: &Failure, server: &Server, role: &str) -> Ta
 pub fn grants(role: &str) -> String {
     let role = quote(role);
     format!(
-        "CREATE SCHEMA IF NOT EXISTS untorn;\nALTER SCHEMA untorn OWNER TO {role};\nGRANT ALL ON \
-         ALL TABLES IN SCHEMA untorn TO {role};\nGRANT SET ON PARAMETER session_replication_role \
-         TO {role};\nGRANT USAGE ON SCHEMA public TO {role};\nGRANT SELECT, INSERT, UPDATE, \
-         DELETE ON ALL TABLES IN SCHEMA public TO {role};\nGRANT USAGE ON ALL SEQUENCES IN \
-         SCHEMA public TO {role};\n-- the same for every other schema with replicated tables; \
-         untorn check --connect says what is missing then\n-- where tables have row security: \
-         ALTER ROLE {role} BYPASSRLS;"
+        "CREATE SCHEMA IF NOT EXISTS untorn;\n\
+         ALTER SCHEMA untorn OWNER TO {role};\n\
+         GRANT ALL ON ALL TABLES IN SCHEMA untorn TO {role};\n\
+         GRANT SET ON PARAMETER session_replication_role TO {role};\n\
+         GRANT USAGE ON SCHEMA public TO {role};\n\
+         GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role};\n\
+         GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {role};\n\
+         -- the same for every other schema with replicated tables; \
+         untorn check --connect says what is missing then\n\
+         -- where tables have row security: ALTER ROLE {role} BYPASSRLS;"
     )
 }
 
@@ -131,6 +135,7 @@ pub struct StatementError {
     pub statement: String,
 }
 
+/// The error with which a server has rejected the rows of a table's copy.
 #[derive(Debug)]
 pub(crate) struct RefusedCopy {
     pub(crate) info: Arc<TableInfo>,

@@ -35,14 +35,14 @@
 //!    bounded.
 //! 4. **Applied** (`statements`). Deletes, complete rows, and updates of rows whose large values
 //!    were not sent each become one statement over arrays sorted by key. Many new rows are written
-//!    with COPY, and many old ones with UPDATE. An ordinary group is sent with its COMMIT, in one round trip.
-//!    `session_replication_role = replica` prevents triggers and foreign keys from firing a second
-//!    time. If a unique index rejects a row, the whole group is retried with its keys deleted
-//!    first, because values may have moved between rows. While the server executes one run, the
-//!    next run (or the first run of the next group) is prepared. The groups of a backlog
-//!    overlap in several sessions (`apply::overlap`). A large transaction is written in
-//!    a separate session while it is still arriving. If the server's triggers or rules fire on a
-//!    table, each change is executed individually, in the source's order.
+//!    with COPY, and many old ones with UPDATE. An ordinary group is sent with its COMMIT, in one
+//!    round trip. `session_replication_role = replica` prevents triggers and foreign keys from
+//!    firing a second time. If a unique index rejects a row, the whole group is retried with its
+//!    keys deleted first, because values may have moved between rows. While the server executes one
+//!    run, the next run (or the first run of the next group) is prepared. The groups of a backlog
+//!    overlap in several sessions (`apply::overlap`). A large transaction is written in a separate
+//!    session while it is still arriving. If the server's triggers or rules fire on a table, each
+//!    change is executed individually, in the source's order.
 //! 5. **Copies** (`copies`) of tables that are added or recopied while the replica is in use are
 //!    staged invisibly, and swapped in by the group that ends at their log position.
 //! 6. **Cleaned up** (`apply`). Once the server's commit is durable, the staged records are

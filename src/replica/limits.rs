@@ -6,19 +6,21 @@ use untorn_api::limits::APPLY_BATCH_DECISIONS;
 /// Maximum transactions that are grouped into one transaction on a PostgreSQL replica (more if one
 /// log entry decides more): all that it is sent at once.
 pub const REPLICA_GROUP_DECISIONS: usize = 2 * APPLY_BATCH_DECISIONS;
+
 /// Target number of rows changed by one transaction on a PostgreSQL replica, estimated from the
 /// previous ones. It is a tenth of a second of work, so that readers do not lag much, and few
 /// enough that most updates find space on their own page.
 pub const REPLICA_GROUP_ROWS: usize = 1 << 13;
-/// Decisions per group when a hold ends. The server cannot prune a row's old versions within that one
-/// transaction, so each group makes the next slower.
+
+/// Decisions per group when a hold ends. The server cannot prune a row's old versions within that
+/// one transaction, so each group makes the next slower.
 pub const HELD_GROUP_DECISIONS: usize = 1 << 14;
 
 /// Rows from which a table is compared with its new copy, so that only the differences are written.
 pub const COMPARED_ROWS_MIN: usize = 1000;
 
-/// Tables that one transaction compares. Each takes several entries in the server's lock table, which
-/// has 6,400 by default. Further tables are rewritten.
+/// Tables that one transaction compares. Each takes several entries in the server's lock table,
+/// which has 6,400 by default. Further tables are rewritten.
 pub const COMPARED_TABLES_MAX: usize = 250;
 
 /// Bytes of writes that are prepared for a PostgreSQL replica at once. Two such runs are in memory,
@@ -26,108 +28,141 @@ pub const COMPARED_TABLES_MAX: usize = 250;
 /// is written before its end.
 pub const REPLICA_RUN_BYTES: usize = 4 << 20;
 
-/// The least number of values that a promotion skips after a loss. It covers a burst that began after the
-/// last reading.
+/// The least number of values that a promotion skips after a loss. It covers a burst that began
+/// after the last reading.
 pub const SEQUENCE_MARGIN_MIN: i128 = 1_000_000;
-/// How far a sequence may have moved since it was last read, whatever its rate: half of `integer`'s range.
+
+/// How far a sequence may have moved since it was last read, whatever its rate: half of `integer`'s
+/// range.
 pub const SEQUENCE_JUMP_MAX: i128 = 1 << 30;
+
 /// How much faster than ever before a source may have used a sequence since it was last read.
 pub const SEQUENCE_RATE_FACTOR: f64 = 10.0;
+
 /// The least time between two advances of the sequences of a schema that follows.
 pub const SEQUENCES_ADVANCE_EVERY: Duration = Duration::from_secs(5);
 
 /// How long reading a source's schema may take.
 pub const SCHEMA_READ_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Interval between attempts to create an object. The rows that violated a constraint may be gone.
 pub const SCHEMA_RETRY_AFTER: Duration = Duration::from_secs(600);
+
 /// How many schemas from the streams are kept for a replica that has yet to reach them.
 pub const NOTED_SCHEMAS_MAX: usize = 256;
+
 /// Interval between attempts to change a role. Another database may have stopped using it.
 pub const ROLES_RETRY_AFTER: Duration = Duration::from_secs(60);
-/// How long a change that polling has found may wait for its migration, before access is restricted.
+
+/// How long a change that polling has found may wait for its migration, before access is
+/// restricted.
 pub const ACCESS_POLL_GRACE: Duration = Duration::from_secs(2);
+
 /// How often in a row the schema is adapted to rejected rows before the rejection is reported.
 pub const SCHEMA_ADAPTATIONS_MAX: u32 = 100;
+
 /// Rows of each table and server that a switchover compares with the sharding rule.
 pub const PLACEMENT_SAMPLE_ROWS: usize = 10_000;
 
-/// Default of `replica.direct_copy_from`. A smaller table is staged in less time than it takes to create one.
+/// Default of `replica.direct_copy_from`. A smaller table is staged in less time than it takes to
+/// create one.
 pub const DIRECT_COPY_FROM_BYTES: u64 = 1 << 20;
-/// That size doubles with every this many copy tables, because one transaction may lock them all.
+
+/// The size from which tables are copied directly doubles with every this many copy tables, because
+/// one transaction may lock them all.
 pub const COPY_TABLES_PER_DOUBLING: usize = 40;
+
 /// Sessions that load copy tables, for all sources together.
 pub const COPY_SESSIONS_MAX: usize = 8;
 
 /// How long a transaction that writes rows waits for a lock. It gives up before the default
-/// `deadlock_timeout` could make a user who begins to wait for it meanwhile the victim of a deadlock.
+/// `deadlock_timeout` could make a user who begins to wait for it meanwhile the victim of a
+/// deadlock.
 pub const WRITE_LOCK_TIMEOUT_MS: u64 = 800;
-/// Interval at which an attempt to get a lock is observed. It fits several times into one.
+
+/// Interval at which an attempt to get a lock is observed. Even the shortest attempt is observed
+/// several times.
 pub const LOCK_OBSERVE_INTERVAL: Duration = Duration::from_millis(15);
+
 /// The least time between two checks whether a lock is still held, and so between two attempts.
 pub const LOCK_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The least time after which an attempt is repeated although its blockers are still there.
 pub const LOCK_RETRY_ANYWAY: Duration = Duration::from_secs(60);
+
 /// Work that is not attempted for this long no longer waits. It exceeds every retry delay.
 pub const LOCK_CONFLICT_EXPIRES: Duration = Duration::from_secs(30);
+
 /// How often a migration tries to get its locks before its rows become visible without it.
 pub const MIGRATION_LOCK_ATTEMPTS: u32 = 5;
 
 /// Reading this many rows to delete one from a table without a key counts as a scan.
 pub const SCAN_ROWS_PER_DELETE: i64 = 100;
-/// Reading fewer rows than this never does, because it takes less than a millisecond.
+
+/// Reading fewer rows than this never counts as a scan, because it takes less than a millisecond.
 pub const SCAN_ROWS_MIN: i64 = 5_000;
-/// The number of such scans after which the table gets an index, which costs about as much as they did.
+
+/// The number of such scans after which the table gets an index, which costs about as much as they
+/// did.
 pub const SCANS_BEFORE_INDEX: u32 = 3;
-/// The largest dropped table whose rows are deleted while its migration is postponed. Deleting more would
-/// delay the other tables, so a larger one is truncated, which waits for its readers.
+
+/// The largest dropped table whose rows are deleted while its migration is postponed. Deleting more
+/// would delay the other tables, so a larger one is truncated, which waits for its readers.
 pub const DELETED_TABLE_BYTES_MAX: u64 = 4 << 20;
+
 /// The copied rows with shared keys that are read back from the server at once, and held in memory.
 pub const SHARED_ROWS_AT_ONCE: usize = 1_000;
 
-/// How long a materialized view whose refresh has failed is left alone, unless a source refreshes it again.
+/// How long a materialized view whose refresh has failed is left alone, unless a source refreshes
+/// it again.
 pub const VIEW_RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// How many steps of a promotion share a transaction. A server has room for about 6,000 locks by default.
+/// How many steps of a promotion share a transaction. A server has room for about 6,000 locks by
+/// default.
 pub const STEPS_AT_ONCE: usize = 200;
 
-/// How long those steps are repeated while readers' locks are in their way.
+/// How long the steps of a promotion are repeated while readers' locks are in their way.
 pub const STEPS_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// How long a former primary's open transactions may keep it from becoming the replica.
 pub const WRITERS_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// How long new values of the sources' sequences wait before the replica's are advanced. A promotion that has read
-/// them would otherwise have to wait for that.
+/// How long new values of the sources' sequences wait before the replica's are advanced. A
+/// promotion that has read them would otherwise have to wait for that.
 pub const SEQUENCES_ADVANCE_DELAY: Duration = Duration::from_secs(1);
 
-/// How many triggers that reject writes are created in one round trip. `join_all` polls up to 30 futures together, as
-/// a session requires.
+/// How many triggers that reject writes are created in one round trip. `join_all` polls up to 30
+/// futures together, as a session requires.
 pub const GUARDS_PIPELINED: usize = 25;
 
-/// For how long the last poll of a source's publication also serves as a poll of its schema. That one is repeated
-/// every two seconds while the stream is open.
+/// For how long the last poll of a source's publication also serves as a poll of its schema. That
+/// one is repeated every two seconds while the stream is open.
 pub const OBSERVATION_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// An estimate of the locks that putting one copy in its table's place takes, beyond one for each relation.
+/// An estimate of the locks that putting one copy in its table's place takes, beyond one for each
+/// relation.
 pub const LOCKS_PER_REPLACEMENT: i64 = 10;
 
-/// How often replacing is tried despite lost connections. Its concurrent builds may be what crashes the server.
+/// How often replacing the tables with their copies is tried despite lost connections. Its
+/// concurrent builds may be what crashes the server.
 pub const REPLACEMENT_ATTEMPTS_MAX: u32 = 3;
 
 /// Indexes of a first copy that are built concurrently. Each build may use `maintenance_work_mem`.
 pub const INDEX_BUILDS_AT_ONCE: usize = 4;
 
-/// The first cut waits for readers about as long as writing the rows again would take, within these bounds.
+/// The first cut waits for readers about as long as writing the rows again would take, within these
+/// bounds.
 pub const READERS_WAIT_BYTES_PER_SECOND: u64 = 100 << 20;
 pub const READERS_WAIT_MIN: Duration = Duration::from_secs(3);
 pub const READERS_WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// The default and the maximum of `replica.apply_sessions`. Each session has up to two runs in memory.
+/// The default and the maximum of `replica.apply_sessions`. Each session has up to two runs in
+/// memory.
 pub const APPLY_SESSIONS: usize = 4;
 pub const APPLY_SESSIONS_MAX: usize = 8;
 
-/// How often overlapping begins within one batch. The first group may only have had to look up its tables, but each
-/// further attempt would read groups in vain.
+/// How often overlapping begins within one batch. The first group may only have had to look up its
+/// tables, but each further attempt would read groups in vain.
 pub const OVERLAP_ATTEMPTS_MAX: u32 = 2;
 
 /// How long groups are applied one by one after overlapping them has failed.
@@ -136,6 +171,7 @@ pub const ASSISTANTS_PAUSE: Duration = Duration::from_secs(5);
 /// How long the additional sessions stay open after a backlog.
 pub const ASSISTANTS_IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// The staged records of fewer applied decisions are left to the next sync, which comes within a second. A lone commit
-/// would otherwise wake the store's writer once more, and cause another entry in the transaction log.
+/// The staged records of fewer applied decisions are left to the next sync, which comes within a
+/// second. A lone commit would otherwise wake the store's writer once more, and cause another entry
+/// in the transaction log.
 pub const CLEANUP_DECISIONS_MIN: usize = 16;

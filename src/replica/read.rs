@@ -62,45 +62,16 @@ impl SnapshotReader {
         at: LogPosition,
         keys: Option<&[Key]>,
     ) -> Result<Box<dyn TabletSnapshot>, TabletError> {
-        let mut visible = self.connection.watch_visible();
-        let waited = tokio::time::timeout(
-            Duration::from_millis(READ_WAIT_MS),
-            visible.wait_for(|visible| *visible >= at),
-        );
-        let position = match waited.await {
-            Ok(Ok(position)) => *position,
-            _ => {
-                return Err(TabletError::Indeterminate(
-                    format!(
-                        "{}: timed out at transaction log position {} while waiting for {at}; \
-                         see `untorn status` for the cause",
-                        self.servers.label(),
-                        self.connection.visible()
-                    )
-                    .into(),
-                ));
-            }
-        };
+        let position = self.wait_until_visible(at).await?;
         // Only the servers know whether a table has been distributed yet.
         let sharding = self.servers.sharding_as(&schema, true)?;
-        let columns: Vec<String> =
-            schema.columns.iter().map(|column| quote(&column.name)).collect();
-        let key = schema.columns.iter().zip(&columns).filter(|(column, _)| column.key);
-        let key: Vec<String> = key.map(|(_, quoted)| quoted.clone()).collect();
-        let order =
-            if key.is_empty() { String::new() } else { format!(" ORDER BY {}", key.join(", ")) };
-        let filter =
-            keys.map_or_else(String::new, |keys| format!(" WHERE {}", key_condition(&key, keys)));
-        let columns = columns.join(", ");
+
         let mut per_server = Vec::new();
         let mut lock_session = None;
-        // It is set if every server should have all rows.
+        // The checksum query is set if every server should have all rows.
         let mut checksum = None;
-        for target in sharding
-            .servers_to_read()
-            .iter()
-            .filter_map(|server| self.servers.targets().nth(*server))
-        {
+        for &server in sharding.servers_to_read() {
+            let Some(target) = self.servers.targets().nth(server) else { continue };
             let label = target.label();
             let role = target.user().to_owned();
             let failed = |failure| tablet_error(&failure, &label, &role);
@@ -108,90 +79,124 @@ impl SnapshotReader {
             let mut sql = target.sql_with(&[settings::QUALIFIED_NAMES]).await.map_err(failed)?;
             let table = jobs::stored_in(&mut sql, &schema.name).await.map_err(failed)?;
             if keys.is_some() {
-                let compared = schema
-                    .columns
-                    .iter()
-                    .filter(|column| column.key)
-                    .map(|column| &column.name[..]);
-                settings::add_operator_schemas(&mut sql, &table, &compared.collect::<Vec<_>>())
-                    .await
-                    .map_err(failed)?;
+                let key = schema.columns.iter().filter(|column| column.key);
+                let key: Vec<&str> = key.map(|column| column.name.as_str()).collect();
+                settings::add_operator_schemas(&mut sql, &table, &key).await.map_err(failed)?;
             }
             if citus_version(&sql).await.map_err(failed)?.is_some() {
-                citus::block_commits(lock_session.insert(target.sql().await.map_err(failed)?))
-                    .await
-                    .map_err(failed)?;
+                // Citus has no snapshot across its nodes, so commits must wait for the read.
+                let session = lock_session.insert(target.sql().await.map_err(failed)?);
+                citus::block_commits(session).await.map_err(failed)?;
             }
+
             let relation = read_relation_expr(&mut sql, &table).await.map_err(failed)?;
-            let select = format!("SELECT {columns} FROM {relation}{filter}{order}");
-            if self.servers.distribution().is_some()
-                && recorded_rules(&mut sql)
-                    .await
-                    .map_err(failed)?
-                    .get(&schema.table)
-                    .is_some_and(|rule| rule == EVERYWHERE)
-            {
-                checksum = Some(checksum_sql(&relation, &schema));
+            if self.servers.distribution().is_some() {
+                let rules = recorded_rules(&mut sql).await.map_err(failed)?;
+                if rules.get(&schema.table).is_some_and(|rule| rule == EVERYWHERE) {
+                    checksum = Some(checksum_sql(&relation, &schema));
+                }
             }
-            let schema = schema.clone();
-            let copy = None;
-            let partial = BytesMut::new();
+
             per_server.push(ServerSnapshot {
                 sql,
                 label,
                 role,
-                schema,
+                schema: schema.clone(),
                 position,
-                select,
-                copy,
-                partial,
+                select: select_sql(&schema, &relation, keys),
+                copy: None,
+                partial: BytesMut::new(),
                 is_finished: false,
             });
             if checksum.is_some() && keys.is_some() {
                 break;
             }
         }
+
+        let recorded = self.begin_consistently(&mut per_server, &schema.name).await?;
+        if per_server.len() > 1
+            && let Some(query) = checksum
+        {
+            require_equal(&per_server, &query).await?;
+            per_server.truncate(1);
+        }
+
+        // The progress row does not record the entries that change no rows.
+        let position = position.max(recorded);
+        let mut snapshots =
+            ServerSnapshots { per_server: per_server.into(), position, first: None };
+        if lock_session.is_some() {
+            // Citus reads all shards before it sends the first row, so commits need not be blocked
+            // after that.
+            snapshots.first = Some(snapshots.next().await?);
+        }
+        Ok(Box::new(snapshots))
+    }
+
+    /// Waits until readers see at least the position `at`, and returns the one that they see.
+    async fn wait_until_visible(&self, at: LogPosition) -> Result<LogPosition, TabletError> {
+        let mut visible = self.connection.watch_visible();
+        let reached = visible.wait_for(|visible| *visible >= at);
+        let timeout = Duration::from_millis(READ_WAIT_MS);
+        if let Ok(Ok(position)) = tokio::time::timeout(timeout, reached).await {
+            return Ok(*position);
+        }
+
+        let message = format!(
+            "{}: timed out at transaction log position {} while waiting for {at}; \
+             see `untorn status` for the cause",
+            self.servers.label(),
+            self.connection.visible()
+        );
+        Err(TabletError::Indeterminate(message.into()))
+    }
+
+    /// Begins the snapshots, repeatedly until all have the same position, and returns that.
+    async fn begin_consistently(
+        &self,
+        snapshots: &mut [ServerSnapshot],
+        table: &str,
+    ) -> Result<LogPosition, TabletError> {
         let deadline = Instant::now() + Duration::from_millis(READ_WAIT_MS);
         loop {
-            let positions = try_join_all(per_server.iter_mut().map(ServerSnapshot::begin)).await?;
+            let positions = try_join_all(snapshots.iter_mut().map(ServerSnapshot::begin)).await?;
             if positions.windows(2).all(|pair| pair[0] == pair[1]) {
-                if per_server.len() > 1
-                    && let Some(query) = checksum
-                {
-                    require_equal(&per_server, &query).await?;
-                    per_server.truncate(1);
-                }
-                // The progress row does not record the entries that change no rows.
                 let recorded = positions.first().and_then(|text| text.as_ref()?.parse().ok());
-                let position = position.max(LogPosition(recorded.unwrap_or(0)));
-                let mut snapshots =
-                    ServerSnapshots { per_server: per_server.into(), position, first: None };
-                if lock_session.is_some() {
-                    // Citus reads all shards before it sends the first row, so commits need not be
-                    // blocked after that.
-                    snapshots.first = Some(snapshots.next().await?);
-                }
-                return Ok(Box::new(snapshots));
+                return Ok(LogPosition(recorded.unwrap_or(0)));
             }
+
             // Only some servers had committed a joint commit, so their snapshots are inconsistent.
             if Instant::now() > deadline {
-                return Err(TabletError::Indeterminate(
-                    format!(
-                        "{}: could not take a consistent snapshot of table {}, because joint \
-                         commits are too frequent",
-                        self.servers.label(),
-                        schema.name
-                    )
-                    .into(),
-                ));
+                let message = format!(
+                    "{}: could not take a consistent snapshot of table {table}, because joint \
+                     commits are too frequent",
+                    self.servers.label()
+                );
+                return Err(TabletError::Indeterminate(message.into()));
             }
             tokio::time::sleep(RETRY_DELAY).await;
-            try_join_all(per_server.iter_mut().map(ServerSnapshot::end)).await?;
+            try_join_all(snapshots.iter_mut().map(ServerSnapshot::end)).await?;
         }
     }
 }
 
-/// Lets the first server's rows stand for those of all.
+/// Builds the query for a table's rows in key order: all of them, or those with these keys.
+fn select_sql(schema: &TableSchema, relation: &str, keys: Option<&[Key]>) -> String {
+    let columns: Vec<String> = schema.columns.iter().map(|column| quote(&column.name)).collect();
+    let key_columns = schema.columns.iter().filter(|column| column.key);
+    let key_columns: Vec<String> = key_columns.map(|column| quote(&column.name)).collect();
+
+    let mut select = format!("SELECT {} FROM {relation}", columns.join(", "));
+    if let Some(keys) = keys {
+        select += &format!(" WHERE {}", key_condition(&key_columns, keys));
+    }
+    if !key_columns.is_empty() {
+        select += &format!(" ORDER BY {}", key_columns.join(", "));
+    }
+    select
+}
+
+/// Checks that all servers have the same checksum, so that the first one's rows can stand for all.
 async fn require_equal(snapshots: &[ServerSnapshot], checksum: &str) -> Result<(), TabletError> {
     let mut first = None;
     for ServerSnapshot { sql, label, role, schema, .. } in snapshots {
@@ -232,10 +237,11 @@ impl TabletSnapshot for ServerSnapshots {
             return Ok(rows);
         }
         while let Some(snapshot) = self.per_server.front_mut() {
-            match snapshot.next().await? {
-                rows if rows.is_empty() => self.per_server.pop_front(),
-                rows => return Ok(rows),
-            };
+            let rows = snapshot.next().await?;
+            if !rows.is_empty() {
+                return Ok(rows);
+            }
+            self.per_server.pop_front();
         }
         Ok(Vec::new())
     }

@@ -1,12 +1,12 @@
 //! Waiting for a lock without making readers queue (rule "give way").
 //!
-//! Readers queue behind a request for an exclusive lock, and wait for those that its transaction already has.
-//! So a transaction that runs DDL waits only briefly, and is rolled back if that is not enough. The server's
-//! error does not say who was in the way, so a second session watches the next attempt. After that, untorn
-//! requests nothing until those transactions have ended.
+//! Readers queue behind a request for an exclusive lock, and wait for those that its transaction
+//! already has. So a transaction that runs DDL waits only briefly, and is rolled back if that is
+//! not enough. The server's error does not say who was in the way, so a second session watches the
+//! next attempt. After that, untorn requests nothing until those transactions have ended.
 //!
-//! Short queries that always overlap would stop replication for good. So the timeout doubles whenever a
-//! somewhat longer wait would have been enough.
+//! Short queries that always overlap would stop replication for good. So the timeout doubles
+//! whenever a somewhat longer wait would have been enough.
 
 mod observer;
 
@@ -26,7 +26,8 @@ use untorn_pg_client::login::Session;
 use untorn_pg_client::{Failure, Sql, Target};
 use untorn_schema::GiveWay;
 
-/// The session that detects a deadlock is its victim. This also makes an autovacuum give way at once.
+/// Makes this session check for deadlocks before any other. The session that detects a deadlock is
+/// its victim. This also makes an autovacuum give way at once.
 pub(crate) const DETECT_DEADLOCKS_FIRST: &str =
     "SELECT pg_catalog.set_config('deadlock_timeout', '1ms', false)
     WHERE pg_catalog.has_parameter_privilege('deadlock_timeout', 'SET')";
@@ -65,13 +66,16 @@ pub(crate) struct LockWait {
     conflict: Mutex<Option<Conflict>>,
 }
 
+/// What is known about the lock that the last attempts have failed on.
 #[derive(Clone)]
 struct Conflict {
     since: Instant,
     problem: Problem,
     /// For each server, whom the last attempt waited for.
     blockers: Vec<Vec<Blocker>>,
+    /// The lock timeout of the next attempt.
     timeout_ms: u64,
+    /// Until then, an attempt fails without asking the servers.
     check_at: Instant,
     /// When to try although they are still there, because the work may no longer need that lock.
     retry_at: Instant,
@@ -111,7 +115,8 @@ impl LockWait {
             .filter(|conflict| conflict.check_at.elapsed() < LOCK_CONFLICT_EXPIRES)
     }
 
-    /// Runs the work, unless it is known to be blocked. The caller repeats this after a lock conflict.
+    /// Runs the work, unless it is known to be blocked. The caller repeats this after a lock
+    /// conflict.
     pub(crate) async fn attempt<T>(
         &self,
         worker: Worker,
@@ -132,6 +137,7 @@ impl LockWait {
         if Instant::now() < known.check_at {
             return Err(TabletError::Indeterminate(known.problem));
         }
+
         let result = Box::pin(self.attempt_again(&mut known, worker, work)).await;
         *self.conflict.lock() = conflict(&result).map(|problem| Conflict {
             problem: problem.clone(),
@@ -141,6 +147,7 @@ impl LockWait {
         result
     }
 
+    /// Repeats the work once the known blockers are gone, and observes whom it waits for now.
     async fn attempt_again<T>(
         &self,
         known: &mut Conflict,
@@ -155,10 +162,12 @@ impl LockWait {
                 opened.map_err(|failure| tablet_error(&failure, &target.label(), target.user()))?,
             );
         }
+
         for observer in &mut observers {
             observer.cancel_autovacuum().await;
             let released = observer.require_released().await;
-            if Instant::now() < known.retry_at && !(cancels && observer.has_only_readers()) {
+            let can_cancel_blockers = cancels && observer.has_only_readers();
+            if Instant::now() < known.retry_at && !can_cancel_blockers {
                 released?;
             }
         }
@@ -175,6 +184,8 @@ impl LockWait {
         if conflict(&result).is_some() {
             // An attempt may have kept other tables locked for as long as it ran.
             known.retry_at = Instant::now() + LOCK_RETRY_ANYWAY.max(started_at.elapsed() * 20);
+            // The timeout doubles only if the blockers end within the longest one. If they do not,
+            // waiting longer would not have helped, and `until_released` returns an error.
             let waited = std::mem::replace(&mut known.timeout_ms, BRIEF_LOCK_TIMEOUT_MS);
             let deadline = Instant::now() + Duration::from_millis(WRITE_LOCK_TIMEOUT_MS - waited);
             for observer in &mut observers {

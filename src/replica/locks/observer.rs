@@ -14,38 +14,10 @@ use untorn_pg_client::{Failure, Sql, Target};
 /// The number of blockers that a message names.
 const NAMED_MAX: usize = 3;
 
-/// Reading `pg_locks` is expensive, so that happens only while the session waits.
-const BLOCKERS: &str = "
-    WITH locks AS MATERIALIZED (SELECT *, (locktype, database, relation, page, tuple, transactionid, classid, objid)::text AS tag FROM pg_locks),
-    waiting AS MATERIALIZED (
-        SELECT pid, pg_blocking_pids(pid) AS blockers
-        FROM pg_stat_get_activity(coalesce($1, (SELECT backend FROM untorn.progress), 0)) WHERE wait_event_type = 'Lock')
-    SELECT virtualtransaction, l.pid, relation, bool_and(mode IN ('AccessShareLock', 'RowShareLock'))
-    FROM waiting, locks l
-    WHERE EXISTS (TABLE waiting) AND coalesce(l.pid, 0) = ANY (blockers)
-        AND tag IN (SELECT tag FROM locks JOIN waiting USING (pid) WHERE NOT granted)
-    GROUP BY 1, 2, 3";
+const BLOCKERS: &str = include_str!("blockers.sql");
+const DESCRIPTIONS: &str = include_str!("descriptions.sql");
 
-/// Those of the given transactions that still have their locks, oldest first, each with its description,
-/// what it has locked, the statement that ends it, and its ID.
-const DESCRIPTIONS: &str = "
-    WITH locks AS MATERIALIZED (TABLE pg_locks),
-    held AS (
-        SELECT DISTINCT virtualtransaction, pid, b.relation FROM unnest($1::text[], $2::oid[]) AS b (virtualtransaction, relation)
-        JOIN locks l USING (virtualtransaction) WHERE b.relation IS NULL OR l.relation = b.relation)
-    SELECT CASE WHEN h.pid IS NULL THEN format('the prepared transaction %L of user %s', gid, owner)
-            ELSE format('process %s (%s)', h.pid, concat_ws(', ', coalesce('user ' || usename, 'autovacuum'),
-                'application ' || quote_literal(nullif(a.application_name, '')), s.state,
-                'its query began ' || ceil(extract(epoch FROM clock_timestamp() - s.query_start)) || ' s ago',
-                'its transaction ' || ceil(extract(epoch FROM clock_timestamp() - s.xact_start)) || ' s ago')) END,
-        coalesce(relation::regclass::text, 'a row or another object'),
-        coalesce('SELECT pg_terminate_backend(' || h.pid || ')', 'COMMIT PREPARED or ROLLBACK PREPARED'), h.virtualtransaction
-    FROM held h LEFT JOIN pg_stat_activity a USING (pid) LEFT JOIN :activity(coalesce(h.pid, 0)) s ON true
-    LEFT JOIN LATERAL (
-        SELECT gid, owner FROM locks x JOIN pg_prepared_xacts p ON p.transaction = x.transactionid
-        WHERE x.virtualtransaction = h.virtualtransaction) p ON true
-    ORDER BY s.xact_start, h.pid";
-
+/// A transaction that the worker has waited for.
 #[derive(Clone)]
 pub(super) struct Blocker {
     /// Its virtual transaction ID.
@@ -76,7 +48,8 @@ impl<'a> Observer<'a> {
         let mut sql = target
             .sql_with(&[("search_path", ""), ("lock_timeout", AUTOVACUUM_LOCK_TIMEOUT)])
             .await?;
-        let query = "SELECT true WHERE has_function_privilege(to_regproc('untorn.cancel_blocker'), 'EXECUTE')
+        let query = "SELECT true
+            WHERE has_function_privilege(to_regproc('untorn.cancel_blocker'), 'EXECUTE')
             AND has_function_privilege(to_regproc('untorn.activity'), 'EXECUTE')";
         let has_functions = sql.text(query).await?.is_some();
         // The attempt may be over before a new session has loaded its caches.
@@ -88,20 +61,24 @@ impl<'a> Observer<'a> {
         self.blockers.iter().all(|blocker| blocker.is_reader && blocker.process.is_some())
     }
 
-    /// An autovacuum gives way only to a session that has waited for `deadlock_timeout`. This one can wait
-    /// that long, because no query queues behind its request.
+    /// Makes any autovacuum among the blockers stop, by requesting its lock.
+    ///
+    /// An autovacuum gives way only to a session that has waited for `deadlock_timeout`. This one
+    /// can wait that long, because no query queues behind its request.
     pub(super) async fn cancel_autovacuum(&mut self) {
         let sql = &mut self.sql;
-        let query = "SELECT $2::oid::regclass::text FROM pg_stat_get_activity(coalesce($1, 0)) WHERE usesysid IS NULL";
+        let query = "SELECT $2::oid::regclass::text AS table_name
+                     FROM pg_stat_get_activity(coalesce($1, 0)) WHERE usesysid IS NULL";
         for Blocker { process, relation, .. } in
             self.blockers.iter().filter(|blocker| !blocker.is_reader)
         {
             // After any error, the vacuum is reported like another blocker.
             let rows = sql.query(query, &[process, relation]).await.unwrap_or_default();
-            if let Some(table) = rows.first().and_then(|row| row.get::<_, Option<&str>>(0)) {
-                sql.text(&format!("LOCK ONLY {table} IN SHARE UPDATE EXCLUSIVE MODE; SELECT"))
-                    .await
-                    .ok();
+            let table: Option<&str> = rows.first().and_then(|row| row.get("table_name"));
+            if let Some(table) = table {
+                // LOCK needs a transaction block, which a second statement creates implicitly.
+                let lock = format!("LOCK ONLY {table} IN SHARE UPDATE EXCLUSIVE MODE; SELECT");
+                let _ = sql.text(&lock).await;
             }
         }
     }
@@ -117,25 +94,23 @@ impl<'a> Observer<'a> {
         while let Ok(rows) = self.sql.query_cached(BLOCKERS, &[&worker]).await {
             if !rows.is_empty() {
                 let blocker = |row: &tokio_postgres::Row| Blocker {
-                    transaction: row.get(0),
-                    process: row.get(1),
-                    relation: row.get(2),
-                    is_reader: row.get(3),
+                    transaction: row.get("virtualtransaction"),
+                    process: row.get("pid"),
+                    relation: row.get("relation"),
+                    is_reader: row.get("is_reader"),
                 };
                 *self.blockers = rows.iter().map(blocker).collect();
                 if cancels && self.has_only_readers() && self.refusal.is_none() {
-                    self.refusal = self
-                        .cancel_readers(&mut canceled)
-                        .await
-                        .err()
-                        .map(|failure| failure.message);
+                    let result = self.cancel_readers(&mut canceled).await;
+                    self.refusal = result.err().map(|failure| failure.message);
                 }
             }
             tokio::time::sleep(LOCK_OBSERVE_INTERVAL).await;
         }
     }
 
-    /// Cancels their queries. A transaction that is idle or survives that loses its connection at the next call.
+    /// Cancels the blockers' queries. A transaction that is idle or survives that loses its
+    /// connection at the next call.
     async fn cancel_readers(&mut self, canceled: &mut BTreeSet<String>) -> Result<(), Failure> {
         let cancel = if self.has_functions {
             "SELECT untorn.cancel_blocker($1, $2)"
@@ -146,7 +121,13 @@ impl<'a> Observer<'a> {
             let terminate = !canceled.insert(transaction.clone());
             self.sql.query_cached(cancel, &[process, &terminate]).await?;
             let server = self.target.name();
-            warn!(parent: None, server, process, terminate, "canceled a reader that blocked replication");
+            warn!(
+                parent: None,
+                server,
+                process,
+                terminate,
+                "canceled a reader that blocked replication"
+            );
         }
         Ok(())
     }
@@ -163,32 +144,33 @@ impl<'a> Observer<'a> {
         }
     }
 
-    /// Forgets the blockers that have released their locks, and fails with a description of any others.
+    /// Forgets the blockers that have released their locks, and fails with a description of any
+    /// others.
     pub(super) async fn require_released(&mut self) -> Result<(), TabletError> {
         let server = self.target.label();
         let transactions: Vec<_> =
             self.blockers.iter().map(|blocker| &blocker.transaction).collect();
         let relations: Vec<_> = self.blockers.iter().map(|blocker| blocker.relation).collect();
         let activity = if self.has_functions { "untorn.activity" } else { "pg_stat_get_activity" };
-        let rows = self
-            .sql
-            .query(&DESCRIPTIONS.replace(":activity", activity), &[&transactions, &relations])
-            .await;
+        let query = DESCRIPTIONS.replace(":activity", activity);
+        let rows = self.sql.query(&query, &[&transactions, &relations]).await;
         let rows = rows.map_err(|failure| tablet_error(&failure, &server, self.target.user()))?;
-        self.blockers
-            .retain(|blocker| rows.iter().any(|row| row.get::<_, &str>(3) == blocker.transaction));
+        let remaining: Vec<&str> = rows.iter().map(|row| row.get("virtualtransaction")).collect();
+        self.blockers.retain(|blocker| remaining.contains(&blocker.transaction.as_str()));
         let Some(oldest) = rows.first() else { return Ok(()) };
 
-        let text = |row: &tokio_postgres::Row, column: usize| {
+        let text = |row: &tokio_postgres::Row, column: &str| {
             row.try_get::<_, String>(column).unwrap_or_default()
         };
-        let mut names: Vec<String> = rows.iter().take(NAMED_MAX).map(|row| text(row, 0)).collect();
+        let mut names: Vec<String> =
+            rows.iter().take(NAMED_MAX).map(|row| text(row, "description")).collect();
         if rows.len() > NAMED_MAX {
             names.push(format!("{} more", rows.len() - NAMED_MAX));
         }
+
         let message = format!(
             "untorn needs a lock on {}, which is held by {}",
-            text(oldest, 1),
+            text(oldest, "locked_object"),
             names.join(", and ")
         );
         let alternative = match (&self.refusal, self.cancel_after) {
@@ -199,9 +181,12 @@ impl<'a> Observer<'a> {
             (None, Some(delay)) => format!("; untorn cancels readers after {delay:?}"),
             (None, None) => "; replica.cancel_readers_after limits such waits".to_owned(),
         };
+
         // It is not the problem's SQL, which scripts may run without asking.
-        let remedy =
-            format!("wait for its transaction, or end it with {}{alternative}", text(oldest, 2));
+        let remedy = format!(
+            "wait for its transaction, or end it with {}{alternative}",
+            text(oldest, "end_statement")
+        );
         let problem = server.problem(Kind::ReplicaUnavailable, message).with_remedy(remedy);
         Err(TabletError::Indeterminate(
             Details { is_lock_conflict: true, ..problem.into_details() }.into(),

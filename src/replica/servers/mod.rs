@@ -3,7 +3,7 @@
 mod partition_hash;
 pub mod sharding;
 
-use sharding::{HashKind, Sharding};
+use sharding::{HashKind, Sharding, ShardingError};
 use untorn_api::tablet::TabletError;
 use untorn_core::record::{TableSchema, split_table_name, table_name};
 use untorn_pg_client::Target;
@@ -30,7 +30,8 @@ pub struct Sharded {
     pub hash: HashKind,
 }
 
-/// One rule for all tables: those with a column are spread over all servers, and the others are on every server.
+/// One rule for all tables: those with a column are spread over all servers, and the others are on
+/// every server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Distribution {
     pub column: String,
@@ -68,6 +69,7 @@ pub struct PlacementError {
     pub remedy: String,
 }
 
+/// Whether a table's name matches a pattern, in which the schema and the table may each have a `*`.
 fn matches(pattern: &str, table: &str) -> bool {
     let part_matches = |pattern: &str, name: &str| match pattern.split_once('*') {
         Some((before, after)) => {
@@ -75,15 +77,15 @@ fn matches(pattern: &str, table: &str) -> bool {
         }
         None => pattern == name,
     };
-    let parts = split_table_name(pattern).zip(split_table_name(table));
-    parts.is_some_and(|(pattern, table)| {
-        part_matches(&pattern.0, &table.0) && part_matches(pattern.1, table.1)
-    })
+    let Some((schema_pattern, name_pattern)) = split_table_name(pattern) else { return false };
+    let Some((schema, name)) = split_table_name(table) else { return false };
+    part_matches(&schema_pattern, &schema) && part_matches(name_pattern, name)
 }
 
 impl Placement {
-    /// Returns where a table's rows belong: everywhere if it is shared, otherwise on the servers that list it, otherwise on those
-    /// that list its schema, otherwise on the server for all remaining tables.
+    /// Returns where a table's rows belong: everywhere if it is shared, otherwise on the servers
+    /// that list it, otherwise on those that list its schema, otherwise on the server for all
+    /// remaining tables.
     pub fn sharding_of(&self, schema: &TableSchema) -> Result<Sharding, PlacementError> {
         self.sharding_as(
             schema,
@@ -91,7 +93,8 @@ impl Placement {
         )
     }
 
-    /// `is_distributed` matters only with a [`Distribution`]. It must be the same for all versions of a table.
+    /// `is_distributed` matters only with a [`Distribution`]. It must be the same for all versions
+    /// of a table.
     fn sharding_as(
         &self,
         schema: &TableSchema,
@@ -107,13 +110,14 @@ impl Placement {
             }
             let names: Vec<&str> = self.servers.iter().map(|(name, _)| name.as_str()).collect();
             return Sharding::distributed(schema, &names, column, *hash).map_err(
-                |(what, remedy)| PlacementError {
+                |ShardingError { what, remedy }| PlacementError {
                     key: "replica.distribution_hash".to_owned(),
                     what,
                     remedy: remedy.into(),
                 },
             );
         }
+
         let wildcard = split_table_name(table).map(|(schema, _)| table_name(&schema, "*"));
         for name in std::iter::once(table).chain(&wildcard) {
             let lists_table = |(_, tables): &(String, ServerTables)| match tables {
@@ -129,6 +133,7 @@ impl Placement {
                 return self.sharded(index, schema);
             }
         }
+
         let rest = self.servers.iter().position(|(_, tables)| *tables == ServerTables::Rest);
         rest.map(Sharding::unsharded).ok_or_else(|| PlacementError {
             key: self.key.clone(),
@@ -146,14 +151,16 @@ impl Placement {
             |server: usize| self.servers.get(server).map(|(name, _)| (server, name.as_str()));
         let servers: Vec<(usize, &str)> =
             servers.iter().filter_map(|server| name(*server)).collect();
-        Sharding::sharded(schema, &servers, from_keys, *hash).map_err(|(what, remedy)| {
-            let keyless = schema.columns.iter().all(|column| !column.key);
-            let key = format!(
-                "replica.sharded[{index}].{}",
-                if keyless || from_keys.is_empty() { "tables" } else { "from_keys" }
-            );
-            PlacementError { key, what, remedy: remedy.into() }
-        })
+        Sharding::sharded(schema, &servers, from_keys, *hash).map_err(
+            |ShardingError { what, remedy }| {
+                let keyless = schema.columns.iter().all(|column| !column.key);
+                let key = format!(
+                    "replica.sharded[{index}].{}",
+                    if keyless || from_keys.is_empty() { "tables" } else { "from_keys" }
+                );
+                PlacementError { key, what, remedy: remedy.into() }
+            },
+        )
     }
 }
 
@@ -179,7 +186,8 @@ impl Servers {
         self.placement.distribution.as_ref()
     }
 
-    /// Like [`Self::sharding`], whether or not this version of the table has the distribution column.
+    /// Like [`Self::sharding`], whether or not this version of the table has the distribution
+    /// column.
     pub(crate) fn sharding_as(
         &self,
         schema: &TableSchema,

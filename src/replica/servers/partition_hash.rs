@@ -35,17 +35,15 @@ impl HashedType {
             }
             Self::Uuid => {
                 let digits = text.iter().filter_map(|byte| char::from(*byte).to_digit(16));
-                lookup3(
-                    &digits
-                        .fold(0, |value: u128, digit| value << 4 | u128::from(digit))
-                        .to_be_bytes(),
-                )
+                let value = digits.fold(0, |value: u128, digit| value << 4 | u128::from(digit));
+                lookup3(&value.to_be_bytes())
             }
         };
         hash.wrapping_add(COMBINED)
     }
 }
 
+/// Reads up to 12 bytes as three little-endian words, padded with zeros.
 fn words(bytes: &[u8]) -> [u32; 3] {
     let mut words = [0; 3];
     for (index, byte) in bytes.iter().enumerate() {
@@ -54,21 +52,41 @@ fn words(bytes: &[u8]) -> [u32; 3] {
     words
 }
 
-fn lookup3(bytes: &[u8]) -> u64 {
-    let add =
-        |state: [u32; 3], words: [u32; 3]| [0, 1, 2].map(|at| state[at].wrapping_add(words[at]));
-    let mut state = [(0x9E37_79B9_u32 + 3_923_095).wrapping_add(bytes.len() as u32); 3];
-    let blocks = bytes.chunks_exact(12);
-    let mut tail = words(blocks.remainder());
-    tail[2] <<= 8;
-    for block in std::iter::once(SEED).chain(blocks.map(words)) {
-        state = [4, 6, 8, 16, 19, 4].into_iter().fold(add(state, block), |[a, b, c], bits| {
-            [b, c.wrapping_add(b), a.wrapping_sub(c) ^ c.rotate_left(bits)]
-        });
+/// Adds a block to the state, word by word.
+fn add(state: [u32; 3], block: [u32; 3]) -> [u32; 3] {
+    std::array::from_fn(|index| state[index].wrapping_add(block[index]))
+}
+
+/// Computes the `mix` macro of lookup3. Its six steps differ only in the number of bits and in the
+/// roles of the words, so each step here passes the roles on.
+fn mix(mut state: [u32; 3]) -> [u32; 3] {
+    for bits in [4, 6, 8, 16, 19, 4] {
+        let [a, b, c] = state;
+        state = [b, c.wrapping_add(b), a.wrapping_sub(c) ^ c.rotate_left(bits)];
     }
-    let [b, c, _] =
-        [14, 11, 25, 16, 4, 14, 24].into_iter().fold(add(state, tail), |[a, b, c], bits| {
-            [b, (c ^ b).wrapping_sub(b.rotate_left(bits)), a]
-        });
+    state
+}
+
+/// Computes PostgreSQL's `hash_bytes_extended` with the seed for partitions.
+fn lookup3(bytes: &[u8]) -> u64 {
+    let initial = (0x9E37_79B9_u32 + 3_923_095).wrapping_add(bytes.len() as u32);
+    let mut state = mix(add([initial; 3], SEED));
+
+    let mut blocks = bytes.chunks_exact(12);
+    for block in &mut blocks {
+        state = mix(add(state, words(block)));
+    }
+
+    let mut tail = words(blocks.remainder());
+    // PostgreSQL leaves the lowest byte of the last word unused.
+    tail[2] <<= 8;
+    state = add(state, tail);
+
+    // This is the `final` macro. After its seven steps, the roles have moved on by one word.
+    for bits in [14, 11, 25, 16, 4, 14, 24] {
+        let [a, b, c] = state;
+        state = [b, (c ^ b).wrapping_sub(b.rotate_left(bits)), a];
+    }
+    let [b, c, _] = state;
     u64::from(b) << 32 | u64::from(c)
 }

@@ -19,6 +19,14 @@ const INTEGER_TYPES: [&str; 3] = ["int2", "int4", "int8"];
 const TEXT_ORDERED_TYPES: [&str; 7] =
     ["text", "varchar", "bpchar", "uuid", "date", "timestamp", "timestamptz"];
 
+/// Why a table cannot be sharded as configured, and how to fix that.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{what}; {remedy}")]
+pub struct ShardingError {
+    pub what: String,
+    pub remedy: &'static str,
+}
+
 /// How rows are sharded in the absence of ranges.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HashKind {
@@ -74,7 +82,7 @@ impl HashKind {
         }
     }
 
-    fn rule_for(self, table: &str, column: &Column) -> Result<ShardRule, (String, &'static str)> {
+    fn rule_for(self, table: &str, column: &Column) -> Result<ShardRule, ShardingError> {
         let Column { name, type_name, .. } = column;
         let remedy = match (self, HashedType::named(type_name)) {
             (Self::Sha256, _) => return Ok(ShardRule::Hash),
@@ -87,8 +95,52 @@ impl HashKind {
             }
             (Self::Modulo, _) => "hash = \"modulo\" requires an integer",
         };
-        Err((format!("column {name} of table {table} has type {type_name}"), remedy))
+        let what = format!("column {name} of table {table} has type {type_name}");
+        Err(ShardingError { what, remedy })
     }
+}
+
+/// Returns the rule for ranges of a column, given the lower bound of each server but the first.
+fn range_rule(
+    table: &str,
+    column: &Column,
+    from_keys: &[String],
+) -> Result<ShardRule, ShardingError> {
+    let key = &column.name;
+    let type_name = column.type_name.as_str();
+    let not_ascending = || ShardingError {
+        what: format!(
+            "{from_keys:?} are not ascending values of column {key} ({type_name}) of table {table}"
+        ),
+        remedy: "sort them; text is compared byte by byte, as under COLLATE \"C\"",
+    };
+
+    if INTEGER_TYPES.contains(&type_name) {
+        let bounds: Result<Vec<i64>, _> = from_keys.iter().map(|from| from.parse()).collect();
+        let Ok(bounds) = bounds else {
+            let what = format!(
+                "{from_keys:?} are not all integers, as column {key} ({type_name}) of table \
+                 {table} requires"
+            );
+            return Err(ShardingError { what, remedy: "specify values of that column" });
+        };
+        if !bounds.is_sorted_by(|a, b| a < b) {
+            return Err(not_ascending());
+        }
+        return Ok(ShardRule::IntegerRanges(bounds));
+    }
+
+    if !TEXT_ORDERED_TYPES.contains(&type_name) {
+        let what = format!(
+            "column {key} of table {table} has type {type_name}, which cannot be sharded by range"
+        );
+        return Err(ShardingError { what, remedy: "omit from_keys to shard it by hash" });
+    }
+
+    if !from_keys.is_sorted_by(|a, b| a < b) {
+        return Err(not_ascending());
+    }
+    Ok(ShardRule::TextRanges(from_keys.to_vec()))
 }
 
 fn parse_integer(text: &[u8]) -> Option<i64> {
@@ -183,7 +235,7 @@ impl Sharding {
         servers: &[&str],
         name: &str,
         hash: HashKind,
-    ) -> Result<Self, (String, &'static str)> {
+    ) -> Result<Self, ShardingError> {
         let index = schema.columns.iter().position(|column| column.name == name);
         let in_key = schema
             .columns
@@ -212,54 +264,22 @@ impl Sharding {
         servers: &[(usize, &str)],
         from_keys: &[String],
         hash: HashKind,
-    ) -> Result<Self, (String, &'static str)> {
+    ) -> Result<Self, ShardingError> {
         let name = &schema.name;
         let Some(column) = schema.columns.iter().find(|column| column.key) else {
             let message = format!("table {name} has no primary key, so its rows cannot be sharded");
-            return Err((message, "list it in `tables` of one server"));
+            return Err(ShardingError {
+                what: message,
+                remedy: "list it in `tables` of one server",
+            });
         };
-        let key = &column.name;
-        let type_name = column.type_name.as_str();
         let is_hashed = hash != HashKind::Sha256 || from_keys.is_empty();
         let by = if is_hashed {
             hash.rule_for(name, column)?
-        } else if INTEGER_TYPES.contains(&type_name) {
-            let numbers: Result<Vec<i64>, _> = from_keys.iter().map(|from| from.parse()).collect();
-            ShardRule::IntegerRanges(numbers.map_err(|_| {
-                let message = format!(
-                    "{from_keys:?} are not all integers, as column {key} ({type_name}) of table \
-                     {name} requires"
-                );
-                (message, "specify values of that column")
-            })?)
-        } else if TEXT_ORDERED_TYPES.contains(&type_name) {
-            ShardRule::TextRanges(from_keys.to_vec())
         } else {
-            let message = format!(
-                "column {key} of table {name} has type {type_name}, which cannot be sharded by \
-                 range"
-            );
-            return Err((message, "omit from_keys to shard it by hash"));
+            range_rule(name, column, from_keys)?
         };
-        let is_ascending = match &by {
-            ShardRule::IntegerRanges(from) => from.is_sorted_by(|a, b| a < b),
-            ShardRule::TextRanges(from) => from.is_sorted_by(|a, b| a < b),
-            ShardRule::Unsharded
-            | ShardRule::Everywhere
-            | ShardRule::Hash
-            | ShardRule::Modulo
-            | ShardRule::PartitionHash(_) => true,
-        };
-        if !is_ascending {
-            let message = format!(
-                "{from_keys:?} are not ascending values of column {key} ({type_name}) of table \
-                 {name}"
-            );
-            return Err((
-                message,
-                "sort them; text is compared byte by byte, as under COLLATE \"C\"",
-            ));
-        }
+
         let names: Vec<&str> = servers.iter().map(|(_, name)| *name).collect();
         let rule = if is_hashed {
             format!("by {} over {}", hash.description(), names.join(", "))
@@ -302,7 +322,8 @@ impl Sharding {
         let ShardColumn::InKey(index) = self.column else { return 0 };
         // Text never contains a zero byte. One, and the byte after it, terminate each column.
         let part = key.split(|byte| *byte == 0).nth(index).unwrap_or_default();
-        self.shard_of_value(part.get(usize::from(index > 0)..).unwrap_or_default())
+        let text = if index == 0 { part } else { part.get(1..).unwrap_or_default() };
+        self.shard_of_value(text)
     }
 
     /// Returns the index in [`Self::servers`] for this text of [`Self::column`].
@@ -357,7 +378,7 @@ mod tests {
         let servers =
             if from_keys.is_empty() { &servers[..] } else { &servers[..=from_keys.len()] };
         Sharding::sharded(&schema(type_name, true), servers, &from_keys, HashKind::Sha256)
-            .map_err(|(what, _)| what)
+            .map_err(|error| error.what)
     }
 
     fn server_of(sharding: &Sharding, id: &str) -> usize {
@@ -409,6 +430,6 @@ mod tests {
             &[],
             HashKind::Sha256,
         );
-        assert!(keyless.unwrap_err().0.contains("has no primary key"));
+        assert!(keyless.unwrap_err().what.contains("has no primary key"));
     }
 }

@@ -5,6 +5,7 @@ use tokio_postgres::types::ToSql;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::literal;
 
+/// The values with which one group compares and sets the progress row.
 pub(crate) struct Advance {
     log_id: String,
     epoch: i64,
@@ -16,8 +17,9 @@ pub(crate) struct Advance {
 }
 
 impl Advance {
-    /// It matches no row if the server has another owner or position. Nothing may be written then.
-    /// The sources' positions only increase, because an old PREPARE may commit after later transactions.
+    /// The UPDATE statement. It matches no row if the server has another owner or position. Nothing
+    /// may be written then. The sources' positions only increase, because an old PREPARE may commit
+    /// after later transactions.
     pub(crate) const SQL: &str = include_str!("advance.sql");
 
     pub(crate) fn new(owner: &Owner, from: ProgressRow, to: LogPosition, sources: String) -> Self {

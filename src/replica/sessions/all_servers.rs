@@ -58,6 +58,7 @@ impl Sessions {
                 break;
             }
         }
+
         let mut all: Vec<ReplicaSession> = Vec::new();
         let mut common: Option<ProgressRow> = None;
         for (session, progress) in opened.into_iter().collect::<Result<Vec<_>, _>>()? {
@@ -78,6 +79,7 @@ impl Sessions {
             common = Some(progress);
             all.push(session);
         }
+
         let progress =
             common.ok_or_else(|| TabletError::Refused("the replica has no server".into()))?;
         // The number of a decided joint commit is never reused.
@@ -239,6 +241,9 @@ impl Sessions {
         let id = JointCommitId { epoch: owner.epoch, number };
         self.joint_commit = Some(id);
         self.has_prepared_parts = true;
+
+        // In the first phase, any server may still refuse. Nothing is decided yet, so the parts of
+        // the others can be rolled back.
         let prepared =
             join_all(self.all.iter_mut().map(|session| session.prepare_transaction(id))).await;
         if prepared.iter().any(Result::is_err) {
@@ -251,6 +256,8 @@ impl Sessions {
         }
         self.first_error(prepared)?;
 
+        // From here on, only the log knows the outcome. After an error, the parts stay prepared
+        // until the sessions are reopened.
         commit_log.decide(owner.tablet, id, to).await?;
         let committed =
             join_all(self.all.iter_mut().map(|session| session.commit_prepared(id))).await;
@@ -259,8 +266,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Starts a transaction that spans groups. Until [`Sessions::commit_nested`], committing or rolling
-    /// back a group affects only a savepoint.
+    /// Starts a transaction that spans groups. Until [`Sessions::commit_nested`], committing or
+    /// rolling back a group affects only a savepoint.
     pub(crate) async fn begin_nesting(&mut self) -> Result<(), Failure> {
         self.run_on_all("BEGIN; SAVEPOINT done").await?;
         for session in &mut self.all {
@@ -275,6 +282,7 @@ impl Sessions {
         self.run_on_all("RELEASE done; SAVEPOINT done").await
     }
 
+    /// Commits the transaction that [`Sessions::begin_nesting`] has started.
     pub(crate) async fn commit_nested(
         &mut self,
         owner: &Owner,
@@ -332,16 +340,14 @@ impl ReplicaSession {
     }
 
     async fn commit_prepared(&mut self, id: JointCommitId) -> Result<(), Failure> {
-        self.sql
-            .text(&format!("COMMIT PREPARED {}", literal(&gid(&self.gid_prefix, id))))
-            .await
-            .map(|_| ())
+        let gid = literal(&gid(&self.gid_prefix, id));
+        self.sql.text(&format!("COMMIT PREPARED {gid}")).await?;
+        Ok(())
     }
 
     async fn roll_back_prepared(&mut self, id: JointCommitId) -> Result<(), Failure> {
-        self.sql
-            .text(&format!("ROLLBACK PREPARED {}", literal(&gid(&self.gid_prefix, id))))
-            .await
-            .map(|_| ())
+        let gid = literal(&gid(&self.gid_prefix, id));
+        self.sql.text(&format!("ROLLBACK PREPARED {gid}")).await?;
+        Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! The sessions that write a backlog beside the owner's. Each commits only together with the progress row, and a new
-//! owner terminates them (rule "fencing").
+//! The sessions that write a backlog beside the owner's. Each commits only together with the
+//! progress row, and a new owner terminates them (rule "fencing").
 
 use super::session::ReplicaSession;
 use crate::limits::{ASSISTANTS_IDLE_MAX, ASSISTANTS_PAUSE};
@@ -8,6 +8,7 @@ use std::time::Instant;
 use tracing::debug;
 use untorn_pg_client::Target;
 
+/// A pool of assistant sessions, which are opened on demand.
 #[derive(Default)]
 pub(crate) struct Assistants {
     idle: Vec<ReplicaSession>,
@@ -34,11 +35,9 @@ impl Assistants {
     ) -> Vec<ReplicaSession> {
         let mut sessions = std::mem::take(&mut self.idle);
         sessions.retain_mut(|session| session.sql.is_alive());
-        for result in join_all(
-            (sessions.len()..count).map(|_| ReplicaSession::open_assistant(target, durable)),
-        )
-        .await
-        {
+        let missing = sessions.len()..count;
+        let opening = missing.map(|_| ReplicaSession::open_assistant(target, durable));
+        for result in join_all(opening).await {
             match result {
                 Ok(session) => sessions.push(session),
                 Err(failure) => {

@@ -13,17 +13,19 @@ const COMMIT: &str =
     "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_catalog.pg_advisory_xact_lock(1970173039, 2); COMMIT";
 const BLOCK_COMMITS: &str = "SELECT pg_catalog.pg_advisory_lock_shared(1970173039, 2)";
 
-/// Citus needs a statement's array values to plan it. And unless the coordinator's commit is flushed
-/// before the workers commit, a crash could undo it alone.
+/// Citus needs a statement's array values to plan it. And unless the coordinator's commit is
+/// flushed before the workers commit, a crash could undo it alone.
 const SETTINGS: &str = "SET plan_cache_mode = force_custom_plan; SET synchronous_commit = on";
 
+/// Returns a message if a worker still has a prepared part of a transaction, or does not answer.
 const UNFINISHED: &str = "
     SELECT pg_catalog.format('the Citus worker %s:%s %s', nodename, nodeport, CASE WHEN success
-               THEN 'has not ended ' || result || '; Citus does that within citus.recover_2pc_interval, or at once by SELECT \
-                    recover_prepared_transactions();'
-               ELSE 'does not answer: ' || result END)
+        THEN 'has not ended ' || result || '; Citus does that within citus.recover_2pc_interval, \
+              or at once by SELECT recover_prepared_transactions();'
+        ELSE 'does not answer: ' || result END)
     FROM pg_catalog.pg_dist_local_group, pg_catalog.run_command_on_workers(pg_catalog.format(
-        'SELECT min(gid) FROM pg_prepared_xacts WHERE owner = current_user AND database = current_database() AND gid ^@ %L',
+        'SELECT min(gid) FROM pg_prepared_xacts \
+         WHERE owner = current_user AND database = current_database() AND gid ^@ %L',
         'citus_' || groupid || '_'))
     WHERE NOT success OR result <> '' LIMIT 1";
 
@@ -54,9 +56,11 @@ impl CitusSession {
         // Send this as a separate message, because Citus forwards the whole message text to the
         // workers.
         let for_workers = format!(
-            "SET LOCAL citus.propagate_set_commands = local; SET LOCAL session_replication_role = replica;
+            "SET LOCAL citus.propagate_set_commands = local;
+             SET LOCAL session_replication_role = replica;
              SET LOCAL row_security = off; SET LOCAL lock_timeout = '{lock_timeout}';
-             SET LOCAL citus.propagate_set_commands = none");
+             SET LOCAL citus.propagate_set_commands = none"
+        );
         sql.text(&for_workers).await.map(drop)
     }
 
@@ -72,11 +76,13 @@ pub async fn block_commits(sql: &mut Sql) -> Result<(), Failure> {
     check_finished(sql).await
 }
 
+/// Fails unless all workers have ended their parts of earlier transactions.
 async fn check_finished(sql: &mut Sql) -> Result<(), Failure> {
-    // This SQLSTATE is treated as transient.
-    sql.text(UNFINISHED)
-        .await?
-        .map_or(Ok(()), |message| Err(Failure::new(SqlState::OBJECT_IN_USE.code(), message)))
+    match sql.text(UNFINISHED).await? {
+        // This SQLSTATE is treated as transient.
+        Some(message) => Err(Failure::new(SqlState::OBJECT_IN_USE.code(), message)),
+        None => Ok(()),
+    }
 }
 
 /// Whether Citus manages the table with this quoted name.

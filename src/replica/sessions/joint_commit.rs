@@ -1,5 +1,5 @@
-//! Resolves the parts of a joint commit that a crash has left prepared. It is pure. All servers take each of these
-//! steps at the same time:
+//! Resolves the parts of a joint commit that a crash has left prepared. In a joint commit, all
+//! servers take each of these steps at the same time:
 //!
 //! 1. Every server prepares its part (PREPARE TRANSACTION). If one refuses or is lost, all are
 //!    rolled back.
@@ -35,10 +35,12 @@ pub fn outcome(
     last: Option<JointCommitId>,
     owner: Epoch,
 ) -> PreparedOutcome {
-    match last {
-        _ if prepared.epoch > owner => PreparedOutcome::Newer,
-        Some(last) if last == prepared => PreparedOutcome::Committed,
-        _ => PreparedOutcome::RolledBack,
+    if prepared.epoch > owner {
+        PreparedOutcome::Newer
+    } else if last == Some(prepared) {
+        PreparedOutcome::Committed
+    } else {
+        PreparedOutcome::RolledBack
     }
 }
 

@@ -45,6 +45,7 @@ impl PositionSessions {
                 sql.map_err(|failure| format!("{}: {}", target.label(), failure.message))?,
             ));
         }
+
         let (owner, applied) = applied.await.ok_or("the replica is being taken over")?;
         let log_id = literal(&owner.log_id);
         let epoch = to_bigint(owner.epoch.0);
@@ -84,8 +85,10 @@ impl PositionTable for PositionSessions {
         let servers = literal(&serde_json::Value::from_iter(servers).to_string());
         let write = format!(
             "WITH owned AS ({}),
-                  updated AS (UPDATE untorn.positions SET servers = {servers} FROM owned RETURNING true),
-                  inserted AS (INSERT INTO untorn.positions SELECT {servers} FROM owned WHERE NOT EXISTS (TABLE updated))
+                  updated AS (UPDATE untorn.positions SET servers = {servers}
+                              FROM owned RETURNING true),
+                  inserted AS (INSERT INTO untorn.positions SELECT {servers} FROM owned
+                               WHERE NOT EXISTS (TABLE updated))
              TABLE owned",
             self.ownership_query
         );

@@ -144,18 +144,13 @@ impl ReplicaSession {
     /// Whether the active triggers or rules have changed since the last check. The server is
     /// queried only periodically.
     pub async fn have_triggers_changed(&mut self) -> Result<bool, Failure> {
-        let hash_query = "SELECT pg_catalog.hashtextextended(coalesce(pg_catalog.string_agg(acts, ',' ORDER BY acts), ''), 0)
-                    FROM (SELECT tgrelid::text || tgenabled::text || tgtype::text FROM pg_catalog.pg_trigger
-                          WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal
-                          UNION ALL SELECT ev_class::text || ev_enabled::text || ev_type::text FROM pg_catalog.pg_rewrite
-                          WHERE ev_type <> '1') AS t (acts)";
-        if self
-            .triggers_checked
-            .is_some_and(|(checked_at, _)| checked_at.elapsed() < TRIGGER_POLL_INTERVAL)
+        if let Some((checked_at, _)) = self.triggers_checked
+            && checked_at.elapsed() < TRIGGER_POLL_INTERVAL
         {
             return Ok(false);
         }
-        let hash = self.query(hash_query, &[]).await?.first().map_or(0, |row| row.get(0));
+        let rows = self.query(include_str!("triggers_hash.sql"), &[]).await?;
+        let hash = rows.first().map_or(0, |row| row.get("hash"));
         let before = self.triggers_checked.replace((Instant::now(), hash));
         Ok(before.is_none_or(|(_, before)| before != hash))
     }
@@ -191,7 +186,7 @@ impl ReplicaSession {
         Ok(Self::new(sql, target, String::new()))
     }
 
-    /// Must be called outside of a transaction.
+    /// Sets how long DDL waits for a lock. It must be called outside of a transaction.
     pub(crate) async fn set_ddl_lock_timeout(&mut self, milliseconds: u64) -> Result<(), Failure> {
         if self.ddl_lock_timeout_ms != milliseconds {
             self.sql.text(&format!("SET {DDL_LOCK_TIMEOUT} = {milliseconds}")).await?;
@@ -203,8 +198,9 @@ impl ReplicaSession {
     /// Whether another session is waiting for a lock that this session's transaction holds.
     pub async fn is_blocking_others(&mut self) -> Result<bool, Failure> {
         let waits = "SELECT EXISTS (SELECT FROM pg_catalog.pg_locks WHERE NOT granted
-                         AND pg_catalog.pg_backend_pid() = ANY (pg_catalog.pg_blocking_pids(pid)))";
-        Ok(self.query(waits, &[]).await?.first().is_some_and(|row| row.get(0)))
+                         AND pg_catalog.pg_backend_pid() = ANY (pg_catalog.pg_blocking_pids(pid))
+                     ) AS is_blocking";
+        Ok(self.query(waits, &[]).await?.first().is_some_and(|row| row.get("is_blocking")))
     }
 
     /// The server's label for messages.
@@ -219,8 +215,8 @@ impl ReplicaSession {
         &self.role
     }
 
-    /// Starts a transaction and advances the progress row. Returns `false` if the row has another position or
-    /// owner, in which case nothing may be written.
+    /// Starts a transaction and advances the progress row. Returns `false` if the row has another
+    /// position or owner, in which case nothing may be written.
     pub(crate) async fn begin(&mut self, advance: &Advance) -> Result<bool, Failure> {
         self.filled.clear();
         let begin = match self.mode {
@@ -235,6 +231,7 @@ impl ReplicaSession {
                 "BEGIN; ".to_owned()
             }
         };
+
         // Use a single round trip: on a busy machine, another one costs more than planning this
         // statement again.
         let statements = format!("{begin}{} RETURNING true", advance.to_sql());
@@ -278,6 +275,7 @@ impl ReplicaSession {
 
     /// Makes all earlier commits durable. Needed when commits are asynchronous.
     pub async fn sync(&mut self) -> Result<(), Failure> {
+        // A commit flushes the WAL only if its transaction has written something.
         let statement = "BEGIN; SET LOCAL synchronous_commit = on; \
                          UPDATE untorn.progress SET position = position; COMMIT";
         self.sql.text(statement).await.map(|_| ())
@@ -286,12 +284,12 @@ impl ReplicaSession {
     /// Returns the server's WAL flush and insert positions. Everything committed so far is durable
     /// once the WAL is flushed up to that insert position.
     pub async fn wal_positions(&mut self) -> Result<(u64, u64), Failure> {
-        let query = "SELECT (pg_catalog.pg_current_wal_flush_lsn() - '0/0'::pg_lsn)::int8,
-                            (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::int8";
+        let query =
+            "SELECT (pg_catalog.pg_current_wal_flush_lsn() - '0/0'::pg_lsn)::int8 AS flushed,
+                    (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::int8 AS written";
         let rows = self.query(query, &[]).await?;
-        Ok(rows
-            .first()
-            .map_or((0, u64::MAX), |row| (from_bigint(row.get(0)), from_bigint(row.get(1)))))
+        let Some(row) = rows.first() else { return Ok((0, u64::MAX)) };
+        Ok((from_bigint(row.get("flushed")), from_bigint(row.get("written"))))
     }
 
     /// Rolls back the open transaction, if any.
@@ -300,14 +298,15 @@ impl ReplicaSession {
     /// The session is lost.
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
         self.clear_caches();
-        self.sql
-            .text(if self.is_nested() { "ROLLBACK TO done" } else { "ROLLBACK" })
-            .await
-            .map(|_| ())
+        let statement = if self.is_nested() { "ROLLBACK TO done" } else { "ROLLBACK" };
+        self.sql.text(statement).await?;
+        Ok(())
     }
 
-    /// A prepared statement fails once the types of its columns have changed. Those of a pipeline state all their
-    /// types, and the server plans them again by itself.
+    /// Drops the cached statements, except those of pipelines.
+    ///
+    /// A prepared statement fails once the types of its columns have changed. Those of a pipeline
+    /// state all their types, and the server plans them again by itself.
     pub(crate) fn forget_statements(&mut self) {
         self.statements.retain(|sql, _| sql.starts_with(pipeline::PREFIX));
     }
@@ -367,7 +366,9 @@ impl ReplicaSession {
     ) -> Result<(), Failure> {
         let delete = "DELETE FROM untorn.writers WHERE table_id = $1 AND stream = $2";
         self.execute(delete, &[&i64::from(table.0), &i64::from(stream.0)]).await?;
-        self.writers.iter_mut().for_each(|writers| _ = writers.remove(&(table, stream)));
+        if let Some(writers) = &mut self.writers {
+            writers.remove(&(table, stream));
+        }
         Ok(())
     }
 
@@ -378,7 +379,8 @@ impl ReplicaSession {
         rule: &str,
     ) -> Result<(), Failure> {
         let upsert = "INSERT INTO untorn.sharded (table_id, name, rule) VALUES ($1, $2, $3)
-                    ON CONFLICT (table_id) DO UPDATE SET name = excluded.name, rule = excluded.rule";
+                    ON CONFLICT (table_id) DO UPDATE
+                    SET name = excluded.name, rule = excluded.rule";
         self.execute(upsert, &[&i64::from(schema.table.0), &schema.name, &rule]).await.map(|_| ())
     }
 
@@ -388,7 +390,7 @@ impl ReplicaSession {
         let rows = self
             .query("SELECT rule FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)])
             .await?;
-        Ok(rows.first().map(|row| row.get(0)))
+        Ok(rows.first().map(|row| row.get("rule")))
     }
 
     /// Whether any stream has written to a table on this server.
@@ -401,29 +403,23 @@ impl ReplicaSession {
     pub async fn all_writers_of(&mut self, table: TableId) -> Result<Vec<SourceTabletId>, Failure> {
         self.load_writers().await?;
         let all = (table, SourceTabletId(0))..=(table, SourceTabletId(u32::MAX));
-        Ok(self
-            .writers
-            .iter()
-            .flat_map(|writers| writers.range(all.clone()))
-            .map(|(_, stream)| *stream)
-            .collect())
+        let Some(writers) = &self.writers else { return Ok(Vec::new()) };
+        Ok(writers.range(all).map(|(_, stream)| *stream).collect())
     }
 
     /// Deletes the bookkeeping for a table whose rows have all been removed, in the open
     /// transaction.
     pub async fn clear_writers_of(&mut self, table: TableId) -> Result<(), Failure> {
-        self.execute("DELETE FROM untorn.writers WHERE table_id = $1", &[&i64::from(table.0)])
-            .await?;
-        self.execute("DELETE FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)])
-            .await?;
-        self.execute("DELETE FROM untorn.unlogged WHERE table_id = $1", &[&i64::from(table.0)])
-            .await?;
-        self.execute("DELETE FROM untorn.key_overlaps WHERE table_id = $1", &[&i64::from(table.0)])
-            .await?;
+        let id = i64::from(table.0);
+        self.execute("DELETE FROM untorn.writers WHERE table_id = $1", &[&id]).await?;
+        self.execute("DELETE FROM untorn.sharded WHERE table_id = $1", &[&id]).await?;
+        self.execute("DELETE FROM untorn.unlogged WHERE table_id = $1", &[&id]).await?;
+        self.execute("DELETE FROM untorn.key_overlaps WHERE table_id = $1", &[&id]).await?;
+
         self.are_overlaps_known = false;
-        self.writers
-            .iter_mut()
-            .for_each(|writers| writers.retain(|(written, _)| *written != table));
+        if let Some(writers) = &mut self.writers {
+            writers.retain(|(written, _)| *written != table);
+        }
         Ok(())
     }
 

@@ -97,7 +97,7 @@ pub(crate) const LOCK_TIMEOUT: &str = "5s";
 /// The `application_name` of early sessions, by which a new owner finds and terminates them.
 pub(crate) const EARLY_APPLICATION_NAME: &str = "untorn early";
 
-/// The same for assistants.
+/// The `application_name` of assistants, which a new owner terminates too.
 pub(crate) const ASSISTANT_APPLICATION_NAME: &str = "untorn assistant";
 /// How long to wait for a previous owner's backend to exit.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -148,7 +148,10 @@ pub(crate) async fn take_over(
         return Err(TabletError::Refused(empty.into()).into());
     };
     check_owner(sql, owner, label, &row).await?;
-    if let (Some(backend), Some(started)) = (row.get::<_, Option<i32>>(4), row.get(5))
+
+    // The position is certain only once no commit of the previous owner can be in flight.
+    if let Some(backend) = row.get::<_, Option<i32>>("backend")
+        && let Some(started) = row.get("backend_start")
         && !terminate_backend(sql, backend, started).await?
     {
         let text = format!(
@@ -164,12 +167,14 @@ pub(crate) async fn take_over(
             return Err(TabletError::Refused(no_prepared_transactions(label)).into());
         }
     }
+
     if owner.resets {
         reset(sql, owner, &row).await?;
     }
-    let taken = "UPDATE untorn.progress SET epoch = $1, backend = pg_catalog.pg_backend_pid(), backend_start =
-             (SELECT backend_start FROM pg_catalog.pg_stat_activity WHERE pid = pg_catalog.pg_backend_pid())
-         WHERE log_id = $2 AND epoch <= $1 RETURNING started, position";
+    let taken = "UPDATE untorn.progress SET epoch = $1, backend = pg_catalog.pg_backend_pid(),
+            backend_start = (SELECT backend_start FROM pg_catalog.pg_stat_activity
+                             WHERE pid = pg_catalog.pg_backend_pid())
+        WHERE log_id = $2 AND epoch <= $1 RETURNING started, position";
     let taken = sql.query(taken, &[&to_bigint(owner.epoch.0), &owner.log_id]).await?;
     let row = taken.first().ok_or(ReplicaError::ProgressMoved)?;
     crate::promotion::jobs::suspend_replicated(sql).await?;
@@ -184,15 +189,20 @@ pub(crate) async fn take_over(
         }
         created => created?,
     }
-    Ok(ProgressRow { started: row.get(0), position: LogPosition(from_bigint(row.get(1))) })
+    Ok(ProgressRow {
+        started: row.get("started"),
+        position: LogPosition(from_bigint(row.get("position"))),
+    })
 }
 
+/// Creates the schema `untorn` and those of its tables that are missing.
 pub(crate) async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
     // Even with IF NOT EXISTS, CREATE SCHEMA requires the privilege to create a schema.
     let no_schema = "SELECT pg_catalog.to_regnamespace('untorn') IS NULL";
     if sql.text(no_schema).await?.as_deref() == Some("t") {
         sql.text("CREATE SCHEMA untorn").await?;
     }
+
     let no_tables = "SELECT pg_catalog.to_regclass('untorn.progress') IS NULL
                          OR pg_catalog.to_regclass('untorn.writers') IS NULL
                          OR pg_catalog.to_regclass('untorn.sharded') IS NULL
@@ -220,6 +230,7 @@ async fn progress_row(sql: &mut Sql, owner: &Owner) -> Result<Option<Row>, Failu
         // decided earlier.
         return Ok(Some(row));
     }
+
     let log_id = &owner.log_id;
     let tablet = i64::from(owner.tablet.0);
     let epoch = to_bigint(owner.epoch.0);
@@ -227,7 +238,8 @@ async fn progress_row(sql: &mut Sql, owner: &Owner) -> Result<Option<Row>, Failu
         // Another owner may insert it concurrently. If its row exists, ON CONFLICT alone would wait
         // for any transaction that is updating it.
         "INSERT INTO untorn.progress (format, log_id, tablet, epoch, started, position)
-         SELECT $1::int, $2::text, $3::bigint, $4::bigint, false, 0 WHERE NOT EXISTS (SELECT FROM untorn.progress) ON CONFLICT DO NOTHING",
+         SELECT $1::int, $2::text, $3::bigint, $4::bigint, false, 0
+         WHERE NOT EXISTS (SELECT FROM untorn.progress) ON CONFLICT DO NOTHING",
         &[&FORMAT, log_id, &tablet, &epoch],
     )
     .await?;
@@ -241,13 +253,14 @@ async fn check_owner(
     label: &Server,
     row: &Row,
 ) -> Result<(), ReplicaError> {
-    let log_id: String = row.get(0);
-    let tablet: i64 = row.get(1);
-    let epoch: i64 = row.get(2);
-    let format: i32 = row.get(3);
+    let log_id: String = row.get("log_id");
+    let tablet: i64 = row.get("tablet");
+    let epoch: i64 = row.get("epoch");
+    let format: i32 = row.get("format");
     if format == PROMOTED_FORMAT {
         return Err(TabletError::Refused(promoted(label)).into());
     }
+
     if format > FORMAT {
         let newer = format!(
             "{label}: untorn.progress has format {format}, but this version of untorn reads \
@@ -255,6 +268,7 @@ async fn check_owner(
         );
         return Err(TabletError::Refused(newer.into()).into());
     }
+
     if log_id != owner.log_id || tablet != i64::from(owner.tablet.0) {
         let connected = sql.text(OWNER_BACKEND).await?;
         if owner.resets && connected.is_none() {
@@ -280,6 +294,7 @@ async fn check_owner(
         };
         return Err(TabletError::Refused(other).into());
     }
+
     if from_bigint(epoch) > owner.epoch.0 {
         return Err(TabletError::Fenced { epoch: Epoch(from_bigint(epoch)) }.into());
     }
@@ -288,31 +303,34 @@ async fn check_owner(
 
 /// Returns the problem for a server that cannot prepare transactions.
 pub(crate) fn no_prepared_transactions(server: &Server) -> Problem {
-    (server.problem(
-        Kind::Other,
-        "the replica has several servers, but max_prepared_transactions is 0 on this one",
-    ))
-    .with_remedy("change it, and restart the server")
-    .with_sql("ALTER SYSTEM SET max_prepared_transactions = 10;")
+    let message = "the replica has several servers, but max_prepared_transactions is 0 on this one";
+    server
+        .problem(Kind::Other, message)
+        .with_remedy("change it, and restart the server")
+        .with_sql("ALTER SYSTEM SET max_prepared_transactions = 10;")
 }
 
 /// Binds the server to this owner's log, as it is before the first cut. The replicated rows stay.
 async fn reset(sql: &mut Sql, owner: &Owner, progress: &Row) -> Result<(), Failure> {
-    // A prepared transaction keeps the progress row locked. This log's own are resolved as it decided.
+    // A prepared transaction keeps the progress row locked. This log's own are resolved as it
+    // decided.
     let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts
                     WHERE database = current_database() AND gid LIKE 'untorn %'";
-    let previous_log: &str = progress.get(0);
-    let rows =
-        if previous_log == owner.log_id { Vec::new() } else { sql.query(prepared, &[]).await? };
-    for row in rows {
-        sql.text(&format!("ROLLBACK PREPARED {}", literal(row.get(0)))).await?;
+    let previous_log: &str = progress.get("log_id");
+    if previous_log != owner.log_id {
+        for row in sql.query(prepared, &[]).await? {
+            sql.text(&format!("ROLLBACK PREPARED {}", literal(row.get("gid")))).await?;
+        }
     }
+
     let log_id = literal(&owner.log_id);
     let tablet = owner.tablet.0;
     let epoch = to_bigint(owner.epoch.0);
     sql.text(&format!(
         "UPDATE untorn.progress
-         SET log_id = {log_id}, tablet = {tablet}, epoch = {epoch}, started = false, position = 0, streams = '{{}}' WHERE format = {FORMAT};
+         SET log_id = {log_id}, tablet = {tablet}, epoch = {epoch},
+             started = false, position = 0, streams = '{{}}'
+         WHERE format = {FORMAT};
          DELETE FROM untorn.writers; DELETE FROM untorn.relations; DELETE FROM untorn.sharded;
          DELETE FROM untorn.unlogged; TRUNCATE untorn.skipped; DELETE FROM untorn.key_overlaps;
          DELETE FROM untorn.displaced_rows; DELETE FROM untorn.shared_keys"
@@ -330,11 +348,11 @@ async fn resolve_prepared(
     gid_prefix: &str,
     owner: Epoch,
 ) -> Result<(), ReplicaError> {
-    let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts WHERE database = current_database() ORDER \
-         BY prepared";
+    let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts
+                    WHERE database = current_database() ORDER BY prepared";
     let mut statements = Vec::new();
     for row in sql.query(prepared, &[]).await? {
-        let gid: String = row.get(0);
+        let gid: String = row.get("gid");
         let Some(found) = joint_commit::parse_gid(gid_prefix, &gid) else { continue };
         statements.push(match joint_commit::outcome(found, leftovers.last, owner) {
             PreparedOutcome::Newer => return Err(TabletError::Fenced { epoch: found.epoch }.into()),
@@ -353,11 +371,16 @@ pub(crate) const OWNER_BACKEND: &str =
     "SELECT pid FROM pg_catalog.pg_stat_activity a, untorn.progress p
     WHERE a.pid = p.backend AND a.backend_start = p.backend_start";
 
+/// Returns the problem for a server that has been promoted.
 pub(crate) fn promoted(server: &Server) -> Problem {
-    server.problem(Kind::ReplicaPromoted, "the replica was promoted, so replication has ended").with_remedy("once the sources respond, run `untorn rejoin`; without a way back, run `untorn promote --update-missing`, and then uninstall untorn")
+    let message = "the replica was promoted, so replication has ended";
+    let remedy = "once the sources respond, run `untorn rejoin`; without a way back, run \
+                  `untorn promote --update-missing`, and then uninstall untorn";
+    server.problem(Kind::ReplicaPromoted, message).with_remedy(remedy)
 }
 
-/// Terminates leftover early sessions and assistants. Their writes are applied again from the staged data.
+/// Terminates leftover early sessions and assistants. Their writes are applied again from the
+/// staged data.
 const TERMINATE_EARLY: &str =
     "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
      WHERE application_name IN ($1, $2) AND datname = current_database() AND usename = current_user
@@ -385,7 +408,8 @@ async fn terminate_backend(
 /// The settings of every writing session. With `row_security` off, the server refuses a statement
 /// from which a policy would silently hide rows. Plans are cached, possibly while a table is small,
 /// and must still use an index, so sequential scans are disabled. That inflates the cost of the
-/// unavoidable ones, for which the server would then start parallel workers, however small the table.
+/// unavoidable ones, for which the server would then start parallel workers, however small the
+/// table.
 pub(crate) fn settings(lock_timeout: &str, durable: bool) -> String {
     let synchronous = if durable { "on" } else { "off" };
     format!(
@@ -409,9 +433,10 @@ pub(crate) fn from_bigint(number: i64) -> u64 {
 
 /// Creates `untorn.wait_for`, unless this version's definition already exists.
 async fn create_wait_for(sql: &mut Sql) -> Result<(), Failure> {
-    let is_current =
-        "SELECT FROM pg_catalog.pg_proc WHERE proname = 'wait_for' AND pronamespace = 'untorn'::pg_catalog.regnamespace
-         AND pg_catalog.strpos($1, prosrc) > 0 AND pg_catalog.to_regclass('untorn.positions') IS NOT NULL";
+    let is_current = "SELECT FROM pg_catalog.pg_proc
+        WHERE proname = 'wait_for' AND pronamespace = 'untorn'::pg_catalog.regnamespace
+          AND pg_catalog.strpos($1, prosrc) > 0
+          AND pg_catalog.to_regclass('untorn.positions') IS NOT NULL";
     if sql.query(is_current, &[&WAIT_FOR]).await?.is_empty() {
         sql.text(WAIT_FOR).await?;
     }

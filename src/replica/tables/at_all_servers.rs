@@ -29,7 +29,8 @@ pub(crate) fn checksum_sql(relation: &str, schema: &TableSchema) -> String {
         Vec::from_iter(schema.columns.iter().map(|column| untorn_pg_client::quote(&column.name)))
             .join(", ");
     format!(
-        "SELECT pg_catalog.sum(pg_catalog.hashtextextended(ROW({columns})::text COLLATE \"C\", 0)) FROM {relation}"
+        "SELECT pg_catalog.sum(pg_catalog.hashtextextended(ROW({columns})::text COLLATE \"C\", 0))
+         FROM {relation}"
     )
 }
 
@@ -55,9 +56,9 @@ impl Sessions {
                 continue;
             }
             let rule = replica.shard_rule(schema.table).await?;
-            if sharding.servers().contains(&server)
-                && (has_distribution && policy.is_full_copy() || rule.as_deref() == sharding.rule())
-            {
+            let is_redistributed = has_distribution && policy.is_full_copy();
+            let has_same_rule = rule.as_deref() == sharding.rule();
+            if sharding.servers().contains(&server) && (is_redistributed || has_same_rule) {
                 policy.old_rows =
                     if policy.is_full_copy() { OldRows::Replaced } else { OldRows::Kept };
                 continue;
@@ -79,6 +80,7 @@ impl Sessions {
                 replica.label().problem(Kind::TableDefinition, message).with_remedy(remedy);
             return Err(TabletError::Refused(problem.with_table(&schema.name)).into());
         }
+
         // A copy needs the columns of the newest version, but a delete needs only the key columns.
         if version == 0 && !policy.is_copy() {
             policy.missing.add_columns = false;
@@ -92,6 +94,7 @@ impl Sessions {
             policy.missing.add_columns = false;
             found = self.look_up_on_servers(&sharding, &key, policy, lineage).await.or(found);
         }
+
         let info = found.map_err(|error| match error {
             TableLookupError::Server(failure) => ReplicaError::from(failure),
             TableLookupError::Mismatch(mismatch) => {
@@ -118,15 +121,13 @@ impl Sessions {
                 jobs::suspend(&mut replica.sql, has_rows).await?;
             }
             let label = replica.label().clone();
-            let found =
-                find(&mut replica.sql, schema, policy, lineage).await.map_err(
-                    |error| match error {
-                        TableLookupError::Mismatch(problem) => {
-                            TableLookupError::Mismatch(problem.at(&label))
-                        }
-                        server => server,
-                    },
-                )?;
+            let found = match find(&mut replica.sql, schema, policy, lineage).await {
+                Ok(found) => found,
+                Err(TableLookupError::Mismatch(problem)) => {
+                    return Err(TableLookupError::Mismatch(problem.at(&label)));
+                }
+                Err(error) => return Err(error),
+            };
             let Some((info, other)) = &mut first else {
                 first = Some((found, label));
                 continue;
@@ -147,6 +148,7 @@ impl Sessions {
                     label.problem(Kind::ColumnType, message).with_sql(sql),
                 ));
             }
+            // The same statements go to all servers, so they must suit the most demanding one.
             info.has_other_unique |= found.has_other_unique;
             info.is_order_sensitive |= found.is_order_sensitive;
             info.has_check_functions |= found.has_check_functions;
@@ -158,6 +160,7 @@ impl Sessions {
                 info.relation_expr.clone_from(&info.quoted);
             }
         }
+
         let not_placed = || {
             TableLookupError::Mismatch(
                 format!("table {} is not placed on any server", schema.name).into(),

@@ -1,10 +1,12 @@
-//! Watches one replica server's catalog. A table is read again when its catalog rows change, and so is the
-//! description of a schema that follows.
+//! Watches one replica server's catalog. A table is read again when its catalog rows change, and so
+//! is the description of a schema that follows.
 
 use super::layout::{Attribute, Layout, StoredLayout};
 use crate::dump_roles;
 use crate::error::problem;
 use std::collections::{BTreeMap, HashSet};
+use tokio_postgres::Row;
+use untorn_core::definition::column_types::ColumnTypes;
 use untorn_core::problem::Problem;
 use untorn_core::record::table_name;
 use untorn_pg_client::catalog_changes::{Fingerprints, Observation};
@@ -14,31 +16,16 @@ use untorn_pg_client::{Failure, Sql, Target};
 use untorn_schema::Describer;
 use untorn_schema::roles::PolledRoles;
 
-const TABLES: &str = "
-    SELECT c.oid, n.nspname::text, c.relname::text, c.relkind = 'p',
-           (SELECT ARRAY[s.nspname::text, p.relname::text] FROM pg_catalog.pg_inherits
-            JOIN pg_catalog.pg_class p ON p.oid = inhparent JOIN pg_catalog.pg_namespace s ON s.oid = p.relnamespace
-            WHERE c.relispartition AND inhrelid = c.oid),
-           ARRAY(SELECT attname::text FROM pg_catalog.pg_attribute
-                 WHERE c.relkind = 'p' AND attrelid = c.oid AND attnum > 0 AND attnotnull AND NOT attisdropped) AS required,
-           coalesce((SELECT p.relfilenode FROM pg_catalog.pg_inherits JOIN pg_catalog.pg_class p ON p.oid = inhrelid
-                     WHERE c.relkind = 'p' AND inhparent = c.oid ORDER BY p.oid LIMIT 1), c.relfilenode),
-           coalesce(a.names, '{}'), coalesce(a.numbers, '{}'), coalesce(a.xmins, '{}'),
-           coalesce(k.names, '{}') AS checks, coalesce(k.definitions, '{}') AS check_definitions
-    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace, LATERAL (
-        SELECT pg_catalog.array_agg(attname::text), pg_catalog.array_agg(attnum), pg_catalog.array_agg(xmin::text::int8)
-        FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) a (names, numbers, xmins), LATERAL (
-        SELECT pg_catalog.array_agg(conname::text), pg_catalog.array_agg(coalesce(pg_catalog.pg_get_constraintdef(oid), ''))
-        FROM pg_catalog.pg_constraint WHERE c.relkind = 'p' AND conrelid = c.oid AND contype = 'c') k (names, definitions)
-    WHERE c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
-        AND ($1::oid[] IS NULL OR c.oid = ANY ($1))";
+const TABLES: &str = include_str!("watched_tables.sql");
 
-/// The names of all stored layouts, and those of the tables $1.
+/// Returns the names of all stored layouts, and the layouts of the tables $1, or all if it is NULL.
 const LAYOUTS: &str = "
-    SELECT ARRAY(SELECT name FROM untorn.layouts), coalesce(pg_catalog.array_agg(name), '{}'),
-        coalesce(pg_catalog.array_agg(layout), '{}')
+    SELECT ARRAY(SELECT name FROM untorn.layouts) AS all_names,
+           coalesce(pg_catalog.array_agg(name), '{}') AS names,
+           coalesce(pg_catalog.array_agg(layout), '{}') AS layouts
     FROM untorn.layouts WHERE $1::text[] IS NULL OR name = ANY ($1)";
 
+/// A table as it was last read from the catalog.
 pub(crate) struct WatchedTable {
     pub(crate) layout: Layout,
     pub(crate) is_partitioned: bool,
@@ -50,6 +37,35 @@ pub(crate) struct WatchedTable {
     pub(crate) checks: BTreeMap<String, String>,
 }
 
+impl WatchedTable {
+    /// Reads a row of [`TABLES`].
+    fn from_row(row: &Row, types: ColumnTypes) -> Self {
+        let names: Vec<String> = row.get("column_names");
+        let numbers: Vec<i16> = row.get("column_numbers");
+        let xmins: Vec<i64> = row.get("column_xmins");
+        let attributes =
+            numbers.into_iter().zip(xmins).map(|(number, xmin)| Attribute { number, xmin });
+        let columns = names.into_iter().zip(attributes).collect();
+
+        let parent: Option<Vec<&str>> = row.get("parent");
+        let parent = match parent.as_deref() {
+            Some([schema, name]) => Some(table_name(schema, name)),
+            _ => None,
+        };
+
+        let checks: Vec<String> = row.get("checks");
+        let definitions: Vec<String> = row.get("check_definitions");
+        Self {
+            layout: Layout { oid: row.get("oid"), file: row.get("file"), types, columns },
+            is_partitioned: row.get("is_partitioned"),
+            parent,
+            required: row.get("required"),
+            checks: checks.into_iter().zip(definitions).collect(),
+        }
+    }
+}
+
+/// The description of a server's whole schema, which is kept only if that follows the sources.
 pub(crate) struct WatchedSchema {
     pub(crate) describer: Describer,
     pub(crate) roles: PolledRoles,
@@ -70,13 +86,16 @@ pub(crate) struct CatalogWatch {
     pub(crate) target: Target,
     /// A separate session, because the one that applies changes may be busy for hours.
     pub(crate) sql: Option<Sql>,
+    /// The server's activity at the last refresh. While it is unchanged, nothing is read. It is
+    /// `None` after a failure, so that the next refresh tries again.
     wal: Option<String>,
     fingerprints: Fingerprints,
     /// See [`Observation::roles`].
     roles: Option<String>,
     /// Whether the catalog has changed since the last call of [`Self::check`].
     has_changed: bool,
-    /// Why `tables` is outdated. A lock may keep either them or the schema from being read, and the other is still needed.
+    /// Why `tables` is outdated. A lock may keep either them or the schema from being read, and the
+    /// other is still needed.
     failure: Option<Failure>,
     /// `None` unless the schema follows.
     pub(crate) schema: Option<WatchedSchema>,
@@ -92,7 +111,6 @@ pub(crate) struct CatalogWatch {
 impl CatalogWatch {
     pub(crate) fn new(target: Target) -> Self {
         target.watcher().include_roles();
-        let (tables, stored_layouts, changed_layouts) = Default::default();
         Self {
             target,
             sql: None,
@@ -102,9 +120,9 @@ impl CatalogWatch {
             has_changed: false,
             failure: None,
             schema: None,
-            tables,
-            stored_layouts,
-            changed_layouts,
+            tables: BTreeMap::new(),
+            stored_layouts: BTreeMap::new(),
+            changed_layouts: BTreeMap::new(),
         }
     }
 
@@ -130,7 +148,8 @@ impl CatalogWatch {
         Ok(!rows.is_empty())
     }
 
-    /// Like [`Self::refresh`], and returns whether the catalog has changed since the last call of this method.
+    /// Like [`Self::refresh`], and returns whether the catalog has changed since the last call of
+    /// this method.
     pub(crate) async fn check(&mut self) -> Result<bool, Failure> {
         self.refresh().await?;
         if let Some(failure) = self.failure.take() {
@@ -150,6 +169,7 @@ impl CatalogWatch {
             self.sql = Some(sql);
             return Ok(());
         }
+
         let observation = self.target.watcher().begin(&sql).await?;
         sql.text("SAVEPOINT tables").await?;
         self.failure = self.read_changed_tables(&mut sql, &observation).await.err();
@@ -158,6 +178,7 @@ impl CatalogWatch {
         if self.failure.is_some() {
             wal = None;
         }
+
         if let Some(WatchedSchema { describer, roles, failure }) = &mut self.schema {
             roles.update(&mut sql, &observation).await?;
             *failure = describer.catch_up(&mut sql, &self.target, &observation).await.err();
@@ -210,54 +231,50 @@ impl CatalogWatch {
     /// Reads the tables of these OIDs, or all.
     async fn read(&mut self, sql: &mut Sql, only: Option<Vec<u32>>) -> Result<(), Failure> {
         let tables = sql.query(TABLES, &[&only]).await?;
-        let oids: Vec<u32> = tables.iter().map(|row| row.get(0)).collect();
+        let oids: Vec<u32> = tables.iter().map(|row| row.get("oid")).collect();
         let mut types = read_column_types(sql, &oids).await?;
-        let watched = tables.iter().map(|row| {
-            let names: Vec<String> = row.get(7);
-            let numbers: Vec<i16> = row.get(8);
-            let xmins: Vec<i64> = row.get(9);
-            let attributes =
-                numbers.into_iter().zip(xmins).map(|(number, xmin)| Attribute { number, xmin });
-            let parent = row
-                .get::<_, Option<Vec<&str>>>(4)
-                .and_then(|name| Some(table_name(name.first()?, name.get(1)?)));
-            let layout = Layout {
-                oid: row.get(0),
-                file: row.get(6),
-                types: types.remove(&row.get(0)).unwrap_or_default(),
-                columns: names.into_iter().zip(attributes).collect(),
-            };
-            let checks: Vec<String> = row.get("checks");
-            let definitions: Vec<String> = row.get("check_definitions");
-            let table = WatchedTable {
-                layout,
-                is_partitioned: row.get(3),
-                parent,
-                required: row.get("required"),
-                checks: checks.into_iter().zip(definitions).collect(),
-            };
-            (table_name(row.get(1), row.get(2)), table)
-        });
-        let watched: BTreeMap<String, WatchedTable> = watched.collect();
+        let mut watched = BTreeMap::new();
+        for (row, oid) in tables.iter().zip(&oids) {
+            let name = table_name(row.get("schema_name"), row.get("name"));
+            let column_types = types.remove(oid).unwrap_or_default();
+            watched.insert(name, WatchedTable::from_row(row, column_types));
+        }
         let names = only.as_ref().map(|_| Vec::from_iter(watched.keys()));
         let stored = sql.query(LAYOUTS, &[&names]).await?;
 
-        let only: Option<HashSet<u32>> = only.map(HashSet::from_iter);
-        self.tables
-            .retain(|_, table| only.as_ref().is_some_and(|only| !only.contains(&table.layout.oid)));
+        // A requested table that the query did not return has been dropped.
+        if let Some(requested) = only {
+            let requested: HashSet<u32> = requested.into_iter().collect();
+            self.tables.retain(|_, table| !requested.contains(&table.layout.oid));
+        } else {
+            self.tables.clear();
+        }
         self.tables.extend(watched);
+
         if let Some(row) = stored.first() {
-            // A migration deletes the layouts of the tables that it replaces.
-            let all = HashSet::<&str>::from_iter(row.get::<_, Vec<&str>>(0));
-            self.stored_layouts.retain(|name, _| all.contains(&**name));
-            let layouts = row.get::<_, Vec<String>>(1).into_iter().zip(row.get::<_, Vec<&str>>(2));
-            let parse = |(name, layout)| Some((name, serde_json::from_str(layout).ok()?));
-            self.stored_layouts.extend(layouts.filter_map(parse));
+            self.update_stored_layouts(row);
         }
         self.changed_layouts.clear();
         Ok(())
     }
 
+    /// Updates `stored_layouts` from the result of [`LAYOUTS`].
+    fn update_stored_layouts(&mut self, row: &Row) {
+        // A migration deletes the layouts of the tables that it replaces.
+        let all_names: Vec<&str> = row.get("all_names");
+        let all_names: HashSet<&str> = all_names.into_iter().collect();
+        self.stored_layouts.retain(|name, _| all_names.contains(name.as_str()));
+
+        let names: Vec<String> = row.get("names");
+        let layouts: Vec<&str> = row.get("layouts");
+        for (name, json) in names.into_iter().zip(layouts) {
+            if let Ok(layout) = serde_json::from_str(json) {
+                self.stored_layouts.insert(name, layout);
+            }
+        }
+    }
+
+    /// Writes the changed layouts to `untorn.layouts`.
     pub(crate) async fn save_layouts(&mut self) -> Result<(), Failure> {
         if self.changed_layouts.is_empty() {
             return Ok(());
@@ -265,7 +282,8 @@ impl CatalogWatch {
         let names: Vec<String> = self.changed_layouts.keys().cloned().collect();
         let layouts =
             self.changed_layouts.values().map(serde_json::to_string).collect::<Result<Vec<_>, _>>();
-        let store = "INSERT INTO untorn.layouts SELECT * FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[]))
+        let store = "INSERT INTO untorn.layouts
+            SELECT * FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[]))
                      ON CONFLICT (name) DO UPDATE SET layout = excluded.layout";
         let mut sql = self.take_session().await?;
         sql.query(store, &[&names, &layouts.map_err(Failure::connection)?]).await?;

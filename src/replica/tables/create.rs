@@ -1,5 +1,6 @@
 //! Creates the tables, columns and keys that a server lacks if that is enabled, and otherwise
-//! reports the SQL that does. This decides what may be created, and the planner writes the statements.
+//! reports the SQL that does. This decides what may be created, and the planner writes the
+//! statements.
 
 use super::catalog::{CatalogTable, read_table};
 use super::find::{Lineage, TableLookupError, mismatch};
@@ -28,14 +29,11 @@ pub async fn resolve_types(
     columns: &[&Column],
 ) -> Result<BTreeMap<String, Option<String>>, Failure> {
     let names: Vec<&str> = columns.iter().map(|column| &*column.type_name).collect();
-    let query = "SELECT name, EXISTS (SELECT FROM pg_catalog.pg_type WHERE typname = name AND pg_catalog.pg_type_is_visible(oid)),
-                        (SELECT pg_catalog.min(typnamespace::regnamespace::text) FROM pg_catalog.pg_type
-                         WHERE typname = name HAVING pg_catalog.count(*) = 1)
-                 FROM pg_catalog.unnest($1::text[]) name";
+    let query = include_str!("resolve_types.sql");
     let resolve = |row: &tokio_postgres::Row| {
-        let name: String = row.get(0);
-        let is_visible: bool = row.get(1);
-        let schema: Option<String> = row.get(2);
+        let name: String = row.get("name");
+        let is_visible: bool = row.get("is_visible");
+        let schema: Option<String> = row.get("only_schema");
         let in_sql = if is_visible {
             Some(type_in_sql(&name))
         } else {
@@ -46,11 +44,12 @@ pub async fn resolve_types(
     Ok(sql.query(query, &[&names]).await?.iter().map(resolve).collect())
 }
 
-/// Adds columns to an outline, with the server's names for their types. A missing type is an error if
-/// its definition is known, or if the column is about to be created.
+/// Adds columns to an outline, with the server's names for their types. A missing type is an error
+/// if its definition is known, or if the column is about to be created.
 async fn outline_columns(
     sql: &mut Sql,
-    (outline, quoted): (&mut Outline, &str),
+    outline: &mut Outline,
+    quoted: &str,
     columns: &[&Column],
     lineage: &Lineage<'_>,
     will_create: bool,
@@ -72,6 +71,7 @@ async fn outline_columns(
             Problem::new(Kind::TypeMissing, message).with_remedy("create them as at the source");
         return Err(TableLookupError::Mismatch(problem.with_sql(create.join("\n"))));
     }
+
     for Column { name, type_name, .. } in columns {
         let found = lineage.types.get(name).or_else(|| types.get(type_name)?.as_ref());
         outline.add_column(&quote(name), &found.cloned().unwrap_or_else(|| type_in_sql(type_name)));
@@ -102,8 +102,9 @@ pub(super) async fn table(
     let (namespace, _) = parts(&schema.name);
     let columns: Vec<&Column> = schema.columns.iter().collect();
     let mut wanted = Outline::new(&name);
-    outline_columns(sql, (&mut wanted, &name), &columns, lineage, policy.missing.create_tables)
+    outline_columns(sql, &mut wanted, &name, &columns, lineage, policy.missing.create_tables)
         .await?;
+
     // Rows with another key may have NULL in this one, so it becomes a provisional index.
     let is_unsettled =
         policy.missing.follows && policy.missing.add_columns && lineage.has_other_keys;
@@ -111,6 +112,7 @@ pub(super) async fn table(
     if !key.is_empty() && !is_unsettled {
         wanted.add_primary_key(None, &key);
     }
+
     let mut manual = wanted.clone();
     let mut has_parent = false;
     if let Some(partition) = &lineage.partition
@@ -123,6 +125,7 @@ pub(super) async fn table(
             wanted = manual.clone();
         }
     }
+
     let manual_sql = manual_table_sql(sql, manual, &namespace, &name).await?;
     let absent = |what: &str| {
         Problem::new(Kind::TableMissing, format!("table {name} {what}")).with_sql(&manual_sql)
@@ -133,6 +136,7 @@ pub(super) async fn table(
                 .with_recopy(&schema.name),
         ));
     }
+
     if !policy.missing.create_tables {
         let mut problem = absent("does not exist");
         if !has_parent && let Some(parent) = partitions::find_possible_parent(sql, schema).await? {
@@ -140,6 +144,7 @@ pub(super) async fn table(
         }
         return Err(TableLookupError::Mismatch(problem));
     }
+
     // Even with IF NOT EXISTS, CREATE SCHEMA requires the privilege to create a schema.
     let find_schema = "SELECT FROM pg_catalog.pg_namespace WHERE nspname = $1";
     if namespace != "public" && sql.query(find_schema, &[&&*namespace]).await?.is_empty() {
@@ -198,17 +203,21 @@ pub(super) async fn alter(
     policy: LookupPolicy,
     lineage: &Lineage<'_>,
 ) -> Result<bool, TableLookupError> {
-    let changes = [
-        change_columns(sql, schema, name, table, policy, lineage).await?,
-        change_key(schema, name, table, policy),
-    ];
-    let script = |runner| changes.each_ref().map(|one| one.statements(runner)).concat().join("\n");
+    let column_change = change_columns(sql, schema, name, table, policy, lineage).await?;
+    let key_change = change_key(schema, name, table, policy);
+    let script = |runner| {
+        let mut statements = column_change.statements(runner);
+        statements.extend(key_change.statements(runner));
+        statements.join("\n")
+    };
+
     // untorn must not mark a column as provisional that somebody else has just added.
     let executed =
         script(if policy.missing.follows { Runner::Untorn } else { Runner::Administrator });
     if executed.is_empty() {
         return Ok(false);
     }
+
     let message = format!(
         "table {name} lacks columns that the source has, and the role, which does not own it, \
          may not add them"
@@ -218,6 +227,7 @@ pub(super) async fn alter(
     Ok(true)
 }
 
+/// Plans to add the columns that the table lacks, and to allow NULL in those that are not sent.
 async fn change_columns(
     sql: &mut Sql,
     schema: &TableSchema,
@@ -232,8 +242,15 @@ async fn change_columns(
     let absent: Vec<&Column> =
         schema.columns.iter().filter(|column| !table.columns.contains_key(&column.name)).collect();
     if !absent.is_empty() {
-        let outline = (&mut change.wanted, name);
-        outline_columns(sql, outline, &absent, lineage, policy.missing.add_columns).await?;
+        outline_columns(
+            sql,
+            &mut change.wanted,
+            name,
+            &absent,
+            lineage,
+            policy.missing.add_columns,
+        )
+        .await?;
         let manual = change.statements(Runner::Administrator).join("\n");
         if policy.keeps_old_rows()
             && absent.iter().any(|column| lineage.in_all_versions.contains(&&*column.name))
@@ -257,6 +274,7 @@ async fn change_columns(
             return Err(mismatch(Kind::ColumnMissing, message, manual));
         }
     }
+
     if policy.missing.follows {
         for column in absent {
             change.wanted.add_column_comment(&quote(&column.name), PROVISIONAL_COMMENT);
@@ -265,16 +283,19 @@ async fn change_columns(
     // Columns that the source has dropped or renamed must become nullable. This excludes version 0,
     // which may lack any non-key column.
     if policy.missing.add_columns && table.is_owned && schema.version > 0 {
-        let blocks_inserts = |column: &&&str| {
-            table.columns.get(**column).is_some_and(|found| found.is_required && !found.is_primary)
-        };
-        for column in lineage.retired.iter().filter(blocks_inserts) {
-            change.found.add_not_null(&quote(column));
+        for &column in &lineage.retired {
+            if let Some(found) = table.columns.get(column)
+                && found.is_required
+                && !found.is_primary
+            {
+                change.found.add_not_null(&quote(column));
+            }
         }
     }
     Ok(change)
 }
 
+/// Plans a unique index on this version's key, if the table lacks one and the policy allows it.
 fn change_key(
     schema: &TableSchema,
     name: &str,
@@ -292,6 +313,7 @@ fn change_key(
     if key.is_empty() || table.partitioned || has_index {
         return change;
     }
+
     let may_empty = policy.may_empty();
     let may_replace_key = table.created_by_untorn && may_empty;
     if policy.missing.follows && policy.missing.add_columns {
@@ -306,6 +328,7 @@ fn change_key(
         }
         return change;
     }
+
     if may_empty && policy.replaces_rows() {
         change.deletion = Some(format!("DELETE FROM {};", relation_expr(name, false)));
     }

@@ -123,6 +123,7 @@ pub async fn find(
             problem.with_remedy(format!("exclude it: exclude = [\"{}\"]", schema.name)),
         ));
     }
+
     let mut found = read_table(sql, &quoted).await?;
     if found.is_none()
         && policy.keeps_old_rows()
@@ -131,6 +132,7 @@ pub async fn find(
         found = read_table(sql, &name).await?;
         quoted = name;
     }
+
     if found.is_none() {
         create::table(sql, schema, policy, lineage).await?;
         found = read_table(sql, &quoted).await?;
@@ -147,6 +149,7 @@ pub async fn find(
             problem.with_remedy("rename it, and create the table"),
         ));
     }
+
     if create::alter(sql, schema, &quoted, &table, policy, lineage).await? {
         table = read_table(sql, &quoted).await?.unwrap_or(table);
     }
@@ -175,6 +178,7 @@ pub(crate) fn mismatched_types(schema: &TableSchema, table: &CatalogTable) -> Ve
     schema.columns.iter().filter_map(mismatched).collect()
 }
 
+/// Checks that a table can store the rows of this schema version, and describes how to write them.
 fn table_info(
     schema: &TableSchema,
     quoted: String,
@@ -198,28 +202,27 @@ fn table_info(
         );
         return Err(mismatch(Kind::TableDefinition, message, fix));
     }
+
     let key: Vec<usize> =
         (0..schema.columns.len()).filter(|&index| schema.columns[index].key).collect();
-    let numbers: BTreeSet<i16> = key
-        .iter()
-        .filter_map(|&index| table.columns.get(&schema.columns[index].name))
-        .map(|found| found.number)
-        .collect();
-    key.iter().try_for_each(|&index| check_key_column(&schema.columns[index], &quoted, table))?;
-    let arbiter = arbiter(schema, &quoted, table, (&key, &numbers))?;
-    let equal = |index: &usize| {
-        let found = table.columns.get(&schema.columns[*index].name);
-        let operator = found
-            .and_then(|found| arbiter?.get(&found.number).cloned())
-            .unwrap_or_else(|| "=".into());
-        (found.map_or_else(String::new, |found| found.comparison_cast.clone()), operator)
-    };
-    let key_operators = key.iter().map(equal).collect();
-    let is_ambiguous = |index: &usize| {
-        let found = table.columns.get(&schema.columns[*index].name);
-        found.is_none_or(|found| !CANONICAL_TEXT_TYPES.contains(&&*found.base_type))
-    };
-    let ambiguous_keys = key.iter().copied().filter(is_ambiguous).collect();
+    let numbers: BTreeSet<i16> = key.iter().map(|&index| written[index].number).collect();
+    for &index in &key {
+        check_key_column(&schema.columns[index], &quoted, table)?;
+    }
+    let arbiter = arbiter(schema, &quoted, table, &key, &numbers)?;
+
+    let mut key_operators = Vec::new();
+    let mut ambiguous_keys = Vec::new();
+    for &index in &key {
+        let column = written[index];
+        let operator = arbiter.and_then(|operators| operators.get(&column.number));
+        let operator = operator.map_or("=", String::as_str);
+        key_operators.push((column.comparison_cast.clone(), operator.to_owned()));
+        if !CANONICAL_TEXT_TYPES.contains(&column.base_type.as_str()) {
+            ambiguous_keys.push(index);
+        }
+    }
+
     let integer_key = key
         .first()
         .is_some_and(|&index| INTEGERS.contains(&schema.columns[index].type_name.as_str()));
@@ -273,7 +276,11 @@ fn written_columns<'a>(
             mismatch(Kind::ColumnMissing, format!("table {quoted} lacks column {name}"), "")
         })?;
         let is_updated = !column.key && has_key;
-        match found.make_writable.as_ref().filter(|_| is_updated || !found.is_identity) {
+        if found.is_identity && !is_updated {
+            // Inserts override the identity, so only an update would be rejected.
+            return Ok(found);
+        }
+        match &found.make_writable {
             None => Ok(found),
             Some(fix) => Err(mismatch(
                 Kind::TableDefinition,
@@ -307,6 +314,7 @@ fn check_key_column(
         );
         return Err(mismatch(Kind::TableDefinition, message, sql));
     }
+
     if !stays_distinct(&column.type_name, replica_type) {
         let name = quote(&column.name);
         let source_type = type_in_sql(&column.type_name);
@@ -327,7 +335,8 @@ fn arbiter<'a>(
     schema: &TableSchema,
     quoted: &str,
     table: &'a CatalogTable,
-    (key, numbers): (&[usize], &BTreeSet<i16>),
+    key: &[usize],
+    numbers: &BTreeSet<i16>,
 ) -> Result<Option<&'a BTreeMap<i16, String>>, TableLookupError> {
     let arbiter = table.arbiters.iter().find(|arbiter| arbiter.keys().eq(numbers));
     let is_key = |name: &String| key.iter().any(|&index| schema.columns[index].name == *name);

@@ -60,7 +60,8 @@ pub struct TableInfo {
     pub added: Vec<usize>,
     /// The names of the columns that only other versions of the source's table have.
     pub absent: BTreeSet<String>,
-    /// Each column's value in the rows that lack it, unless that is NULL. It may be empty if none has one.
+    /// Each column's value in the rows that lack it, unless that is NULL. It may be empty if none
+    /// has one.
     pub fills: Vec<Option<String>>,
     /// Set if its rows may have former names of enum labels.
     pub labels: Option<Labels>,
@@ -114,7 +115,8 @@ impl TableInfo {
         })
     }
 
-    /// Whether two sources may put the same key on different servers, where no index would notice it.
+    /// Whether two sources may put the same key on different servers, where no index would notice
+    /// it.
     pub(crate) fn may_hide_overlap(&self) -> bool {
         self.sharding.is_outside_key() && self.has_several_sources
     }
@@ -149,8 +151,9 @@ impl TableInfo {
     /// Whether its sources currently identify rows by different columns.
     #[must_use]
     pub fn has_mixed_keys(&self) -> bool {
-        let keys = || self.stream_keys.values().map(|key| &key.columns);
-        keys().min() != keys().max()
+        let mut keys = self.stream_keys.values();
+        let Some(first) = keys.next() else { return false };
+        keys.any(|key| key.columns != first.columns)
     }
 
     /// Whether each stream's version of a key is kept. That needs the same key on all of them.
@@ -165,7 +168,8 @@ impl TableInfo {
         own.chain(&self.absent).map(String::as_str)
     }
 
-    /// Returns the values that complete a row with this many cells. Some are missing if it is corrupt.
+    /// Returns the values that complete a row with this many cells. Some are missing if it is
+    /// corrupt.
     pub fn fills_after(&self, cells: usize) -> impl Iterator<Item = &str> {
         self.fills.iter().skip(cells).map_while(Option::as_deref)
     }
@@ -190,6 +194,7 @@ impl TableInfo {
         for column in &self.schema.columns {
             self.absent.remove(&column.name);
         }
+
         for (index, column) in self.schema.columns.iter().enumerate() {
             let found = |version: &'a TableSchema| {
                 version.columns.iter().find(|known| known.name == column.name)

@@ -37,18 +37,18 @@ impl Layout {
     /// Whether this column may contain values other than those that untorn wrote under the layout
     /// `before`.
     pub(crate) fn is_column_replaced(&self, before: &Self, column: &str) -> bool {
-        let (Some(now), Some(then)) = (self.columns.get(column), before.columns.get(column)) else {
-            return false;
-        };
+        let Some(now) = self.columns.get(column) else { return false };
+        let Some(then) = before.columns.get(column) else { return false };
+
+        let is_recreated = self.oid != before.oid || now.number != then.number;
         // VACUUM FULL changes only the file, and SET NOT NULL only the attribute.
-        self.oid != before.oid
-            || now.number != then.number
-            || self.file != before.file && now.xmin != then.xmin
+        let is_rewritten = self.file != before.file && now.xmin != then.xmin;
+        is_recreated || is_rewritten
     }
 }
 
-/// Deletes the stored layouts of tables that the open transaction changes. Otherwise that would look
-/// like somebody else's migration, and cause a copy.
+/// Deletes the stored layouts of tables that the open transaction changes. Otherwise that would
+/// look like somebody else's migration, and cause a copy.
 pub(crate) async fn forget_layouts(sql: &Sql, tables: &[impl AsRef<str>]) -> Result<(), Failure> {
     let names: Vec<&str> = tables.iter().map(AsRef::as_ref).collect();
     sql.query_cached("DELETE FROM untorn.layouts WHERE name = ANY ($1)", &[&names]).await.map(drop)

@@ -12,15 +12,12 @@ pub(crate) async fn find_possible_parent(
     sql: &mut Sql,
     schema: &TableSchema,
 ) -> Result<Option<String>, Failure> {
-    let query = "SELECT pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname)
-                 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-                 WHERE c.relkind = 'p' AND (SELECT pg_catalog.array_agg(a.attname::text ORDER BY a.attname::text COLLATE \"C\")
-                                            FROM pg_catalog.pg_attribute a
-                                            WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped) = $1
-                 ORDER BY n.nspname <> $2, c.oid LIMIT 1";
+    let (namespace, _) = parts(&schema.name);
     let mut names: Vec<&str> = schema.columns.iter().map(|column| &*column.name).collect();
     names.sort_unstable();
-    Ok(sql.query(query, &[&names, &&*parts(&schema.name).0]).await?.first().map(|row| row.get(0)))
+
+    let rows = sql.query(include_str!("possible_parent.sql"), &[&names, &&*namespace]).await?;
+    Ok(rows.first().map(|row| row.get("quoted_name")))
 }
 
 /// Returns the hint for a missing table that may be a partition of `parent`.

@@ -23,8 +23,10 @@ impl ReplicaSession {
         }
         let upsert = format!(
             "INSERT INTO untorn.relations (table_id, name, relation, made)
-             SELECT $1, $2, c.oid, a.xmin::text FROM pg_catalog.pg_class c {JOIN_CREATION} WHERE c.oid = pg_catalog.to_regclass($2)
-             ON CONFLICT (table_id) DO UPDATE SET name = excluded.name, relation = excluded.relation, made = excluded.made"
+             SELECT $1, $2, c.oid, a.xmin::text FROM pg_catalog.pg_class c {JOIN_CREATION}
+             WHERE c.oid = pg_catalog.to_regclass($2)
+             ON CONFLICT (table_id) DO UPDATE
+             SET name = excluded.name, relation = excluded.relation, made = excluded.made"
         );
         self.execute(&upsert, &[&i64::from(info.schema.table.0), &info.quoted]).await?;
         self.relations.insert(info.schema.table);
@@ -34,8 +36,10 @@ impl ReplicaSession {
     /// Whether the table's rows were replicated under a name that no longer exists.
     pub(crate) async fn was_renamed(&mut self, info: &TableInfo) -> Result<bool, Failure> {
         let renamed = format!(
-            "SELECT FROM untorn.relations r JOIN pg_catalog.pg_class c ON c.oid = r.relation {JOIN_CREATION}
-             WHERE c.oid = pg_catalog.to_regclass($1) AND a.xmin::text = r.made AND pg_catalog.to_regclass(r.name) IS NULL"
+            "SELECT FROM untorn.relations r
+             JOIN pg_catalog.pg_class c ON c.oid = r.relation {JOIN_CREATION}
+             WHERE c.oid = pg_catalog.to_regclass($1) AND a.xmin::text = r.made
+               AND pg_catalog.to_regclass(r.name) IS NULL"
         );
         Ok(!self.query(&renamed, &[&info.quoted]).await?.is_empty())
     }
@@ -45,9 +49,10 @@ impl ReplicaSession {
 pub(crate) async fn current_name(sql: &mut Sql, table: TableId) -> Result<Option<String>, Failure> {
     let name = format!(
         "SELECT pg_catalog.quote_ident(n.nspname) || '.' || pg_catalog.quote_ident(c.relname)
+                AS quoted_name
          FROM untorn.relations r JOIN pg_catalog.pg_class c ON c.oid = r.relation {JOIN_CREATION}
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
          WHERE r.table_id = $1 AND a.xmin::text = r.made"
     );
-    Ok(sql.query(&name, &[&i64::from(table.0)]).await?.first().map(|row| row.get(0)))
+    Ok(sql.query(&name, &[&i64::from(table.0)]).await?.first().map(|row| row.get("quoted_name")))
 }

@@ -21,28 +21,18 @@ pub struct ComposedType {
 /// Types, keyed by unqualified name.
 pub type Types = BTreeMap<String, ComposedType>;
 
-const COMPOSED_TYPES: &str = "
-    SELECT t.typname::text, pg_catalog.format('%I.%I', n.nspname, t.typname), p.composite, p.part, p.added
-    FROM (SELECT enumtypid AS type, false AS composite, enumsortorder::float8 AS place, enumlabel::text AS part,
-                 pg_catalog.format('ADD VALUE %L', enumlabel) || coalesce(
-                     pg_catalog.format(' AFTER %L', pg_catalog.lag(enumlabel) OVER labels),
-                     pg_catalog.format(' BEFORE %L', pg_catalog.lead(enumlabel) OVER labels), '') AS added
-          FROM pg_catalog.pg_enum WINDOW labels AS (PARTITION BY enumtypid ORDER BY enumsortorder)
-          UNION ALL
-          SELECT c.reltype, true, a.attnum, a.attname::text,
-                 pg_catalog.format('ADD ATTRIBUTE %I %s', a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod))
-          FROM pg_catalog.pg_class c JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid
-          WHERE c.relkind = 'c' AND a.attnum > 0 AND NOT a.attisdropped) AS p
-    JOIN pg_catalog.pg_type t ON t.oid = p.type JOIN pg_catalog.pg_namespace n ON n.oid = t.typnamespace
-    ORDER BY t.oid, p.place";
+const COMPOSED_TYPES: &str = include_str!("composed_types.sql");
 
 /// Reads a server's enum and composite types.
 pub(crate) async fn read_types(sql: &mut Sql) -> Result<Types, Failure> {
     let mut types = Types::new();
     for row in sql.query(COMPOSED_TYPES, &[]).await? {
-        let new_type =
-            || ComposedType { quoted: row.get(1), composite: row.get(2), members: Vec::new() };
-        types.entry(row.get(0)).or_insert_with(new_type).members.push((row.get(3), row.get(4)));
+        let composed = types.entry(row.get("name")).or_insert_with(|| ComposedType {
+            quoted: row.get("quoted_name"),
+            composite: row.get("composite"),
+            members: Vec::new(),
+        });
+        composed.members.push((row.get("part"), row.get("added")));
     }
     Ok(types)
 }
@@ -61,17 +51,25 @@ pub async fn types(target: &Target) -> Result<Types, String> {
 /// Reports what the server's version of a type lacks. It is an error if all values are refused
 /// until that is fixed.
 pub(crate) fn missing_members(type_name: &str, source: &Types, server: &Types) -> Option<Finding> {
+    // The name of an array type is that of its elements, with a leading underscore.
     let find = |types: &'_ Types| {
         types.get(type_name).or_else(|| types.get(type_name.strip_prefix('_')?)).cloned()
     };
     let expected = find(source)?;
     let actual = find(server)?;
-    let is_missing =
-        |(member, _): &&(String, String)| actual.members.iter().all(|(known, _)| known != member);
-    let missing: Vec<&(String, String)> = expected.members.iter().filter(is_missing).collect();
-    let names: Vec<&str> = missing.iter().map(|(member, _)| member.as_str()).collect();
-    let sql: Vec<String> =
-        missing.iter().map(|(_, added)| format!("ALTER TYPE {} {added};", actual.quoted)).collect();
+    let mut names = Vec::new();
+    let mut sql = Vec::new();
+    for (member, action) in &expected.members {
+        if actual.members.iter().all(|(known, _)| known != member) {
+            names.push(member.as_str());
+            sql.push(format!("ALTER TYPE {} {action};", actual.quoted));
+        }
+    }
+
+    if names.is_empty() {
+        return None;
+    }
+
     let kind = if expected.composite { "attributes" } else { "labels" };
     let text = format!(
         "type {} lacks {kind} that the source has (if it renamed them, rename them here, too), \
@@ -79,11 +77,7 @@ pub(crate) fn missing_members(type_name: &str, source: &Types, server: &Types) -
         actual.quoted,
         names.join(", ")
     );
-    (!missing.is_empty()).then(|| Finding {
-        is_error: expected.composite,
-        text,
-        sql: sql.join("\n"),
-    })
+    Some(Finding { is_error: expected.composite, text, sql: sql.join("\n") })
 }
 
 /// Values in text form, and the type of each, as two parallel arrays.
@@ -112,17 +106,11 @@ impl ReplicaSession {
         problem: Problem,
         TypedValues { types, texts }: TypedValues,
     ) -> Result<Problem, Failure> {
-        let query = "SELECT DISTINCT pg_catalog.format('ALTER TYPE %s ADD VALUE %L;', v.type, v.text)
-                     FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[])) AS v (type, text)
-                     JOIN pg_catalog.pg_type t ON t.oid = pg_catalog.to_regtype(v.type) AND t.typtype = 'e'
-                     WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_enum e WHERE e.enumtypid = t.oid AND e.enumlabel = v.text)
-                     ORDER BY 1";
-        let found = self.query(query, &[&types, &texts]).await?;
+        let rows = self.query(include_str!("missing_labels.sql"), &[&types, &texts]).await?;
+        let statements: Vec<&str> = rows.iter().map(|row| row.get("statement")).collect();
         let remedy = "the source's type has labels that are missing here (if it renamed them, \
                       rename them here, too)";
-        Ok(problem
-            .with_remedy(remedy)
-            .with_sql(found.iter().map(|row| row.get(0)).collect::<Vec<&str>>().join("\n")))
+        Ok(problem.with_remedy(remedy).with_sql(statements.join("\n")))
     }
 }
 

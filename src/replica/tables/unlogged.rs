@@ -24,14 +24,8 @@ impl ReplicaSession {
     ) -> Result<EmptiedTables, Failure> {
         let ids: Vec<i64> = tables.iter().map(|table| i64::from(table.table.0)).collect();
         let names: Vec<String> = tables.iter().map(|table| quoted(&table.name)).collect();
-        let emptied = "SELECT t.id FROM ROWS FROM (pg_catalog.unnest($1::int8[]), pg_catalog.unnest($2::text[])) AS t (id, name)
-                       WHERE EXISTS (SELECT FROM untorn.writers w WHERE w.table_id = t.id)
-                         AND NOT EXISTS (SELECT FROM untorn.unlogged u WHERE u.table_id = t.id)
-                         AND EXISTS (SELECT FROM pg_catalog.pg_class c WHERE c.relpersistence = 'u' AND c.relkind = 'r'
-                                     AND (c.oid = pg_catalog.to_regclass(t.name)
-                                          OR pg_catalog.to_regclass(t.name) IN (SELECT relid FROM pg_catalog.pg_partition_ancestors(c.oid))))";
-        let found: Vec<i64> =
-            self.query(emptied, &[&ids, &names]).await?.iter().map(|row| row.get(0)).collect();
+        let rows = self.query(include_str!("emptied.sql"), &[&ids, &names]).await?;
+        let found: Vec<i64> = rows.iter().map(|row| row.get("id")).collect();
         let lost = tables.iter().filter(|table| found.contains(&i64::from(table.table.0)));
         Ok(lost.map(|table| (table.table, table.name.clone())).collect())
     }
