@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_core::record::TableId;
 use untorn_pg_client::{Failure, Sql, literal};
-use untorn_schema::{SourceCatalogs, forbid_own_views_sql, vanished_tables};
+use untorn_schema::{SourceCatalogs, vanished_tables};
 use untorn_store::staging::Staging;
 
 /// Those of the tables $1 whose rows are still in the relations named $2.
@@ -70,26 +70,19 @@ struct Departed {
 pub(crate) struct DroppedTables {
     /// The quoted name of each table.
     names: BTreeMap<TableId, String>,
-    /// Those that stay, because another server has an unpublished table of that name.
-    staying: BTreeSet<String>,
 }
 
 impl DroppedTables {
     /// Empties those that the migration has not dropped. It may have been postponed because of a
-    /// reader's lock or a later change, or have altered one into a table that is not published.
+    /// reader's lock, a later change or one of the replica's own views. A table also stays if
+    /// another server has an unpublished one of that name.
     pub(crate) async fn empty_remaining(&self, sql: &mut Sql) -> Result<(), Failure> {
         if self.names.is_empty() {
             return Ok(());
         }
         let ids: Vec<i64> = self.names.keys().map(|table| i64::from(table.0)).collect();
         for row in sql.query(REMAINING, &[&ids, &Vec::from_iter(self.names.values())]).await? {
-            let table: &str = row.try_get("quoted")?;
-            // An operator decides about a table whose drop one of the replica's own views prevents.
-            if self.staying.contains(table)
-                || attempt(sql, &forbid_own_views_sql(table, None)).await?.is_ok()
-            {
-                empty(sql, table).await?;
-            }
+            empty(sql, row.try_get("quoted")?).await?;
         }
         Ok(())
     }
@@ -148,12 +141,12 @@ impl DroppedParts {
                     owners.push(server);
                 }
             }
-            if !vanished.contains(&name) && !owners.is_empty() {
-                // A table that is merely unpublished keeps its rows.
-                if servers.is_empty() || owners.iter().any(|server| servers.contains(*server)) {
-                    continue;
-                }
-                dropped.staying.insert(name.clone());
+            // A table that is merely unpublished keeps its rows.
+            let still_exists = !vanished.contains(&name) && !owners.is_empty();
+            let is_at_a_writer =
+                servers.is_empty() || owners.iter().any(|server| servers.contains(*server));
+            if still_exists && is_at_a_writer {
+                continue;
             }
             dropped.names.insert(table, name);
         }

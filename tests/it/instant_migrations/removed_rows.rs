@@ -40,6 +40,22 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_view_at_the_replica_does_not_keep_the_rows_of_a_dropped_table() {
+    let tables = "CREATE TABLE old (id int PRIMARY KEY); INSERT INTO old VALUES (1), (2);
+        CREATE TABLE moved (id int PRIMARY KEY)";
+    let site = Site::start(1, tables).await;
+    site.replica.execute("CREATE VIEW own AS TABLE old").await;
+    site.sources[0].execute("INSERT INTO moved TABLE old; DROP TABLE old").await;
+    let total =
+        "SELECT count(*) FROM (TABLE moved UNION ALL TABLE own) t HAVING EXISTS (TABLE moved)";
+    assert_eq!(site.replica.until_rows(total).await, ["2"], "{}", site.daemon.log());
+
+    site.replica.execute("DROP VIEW own").await;
+    site.replica.until_rows("SELECT 1 WHERE to_regclass('old') IS NULL").await;
+    site.daemon.until_green();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_rolled_drop_copies_no_rows() {
     let mut site = Site::start(3, TABLES).await;
     let before = site.copies();
