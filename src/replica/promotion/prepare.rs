@@ -19,6 +19,7 @@ impl Promoter {
         let refreshes_views = self.follower.is_some() && self.options.refreshes_views;
         let readings = &self.sequence_readings;
         let action = request.action();
+        let is_planned = request.is_switchover || action == PromoteAction::WithoutLoss;
         let is_shard = sessions.len() > 1;
         let is_urgent = request.is_switchover && action != PromoteAction::Check;
 
@@ -47,7 +48,7 @@ impl Promoter {
                 }
             }
             let promotion =
-                Promotion { report, margin: request.sequence_margin, is_shard, is_urgent };
+                Promotion { report, margin: request.sequence_margin, is_planned, is_shard, is_urgent };
             let plan = sequences::plan(&mut session.sql, session.target, readings, promotion).await;
             plans.push(session.check(plan)?);
         }

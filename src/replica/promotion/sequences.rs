@@ -173,6 +173,8 @@ pub(super) struct Promotion<'a> {
     pub(super) report: &'a mut Report,
     /// The operator's margin for the case of a loss.
     pub(super) margin: Option<u64>,
+    /// Whether the operator expects that nothing is lost.
+    pub(super) is_planned: bool,
     /// Whether the server is one of several.
     pub(super) is_shard: bool,
     /// Whether an application is waiting, and an earlier check has given the warnings.
@@ -268,7 +270,7 @@ pub(super) async fn plan(
     sql: &mut Sql,
     target: &Target,
     readings: &Readings,
-    Promotion { report, margin, is_shard, is_urgent }: Promotion<'_>,
+    Promotion { report, margin, is_planned, is_shard, is_urgent }: Promotion<'_>,
 ) -> Result<Vec<Planned>, ReplicaError> {
     let mut plan = Vec::new();
     let mut unknown = Vec::new();
@@ -276,12 +278,16 @@ pub(super) async fn plan(
     let mut behind = Vec::new();
     for row in read(sql, target, readings).await? {
         let is_known = row.get::<_, Option<bool>>("is_known") == Some(true);
-        let is_exact = is_known && report.is_lossless();
+        // The report says nothing about a server that was removed. If it was lost, it may have used
+        // more values than its last reading shows.
+        let is_current = |name: &&str| report.sources.iter().any(|source| source.name == *name);
+        let has_removed_source = !row.get::<_, Vec<&str>>("sources").iter().all(is_current);
+        let is_exact = is_known && report.is_lossless() && (is_planned || !has_removed_source);
         // A shard, or a table that only the replica has, may have taken values that no source
         // knows.
         let may_go_back = is_known && !is_shard && !row.get::<_, bool>("is_shared");
         let mut sequence = Sequence { may_go_back, is_shard, ..sequence_of(&row) };
-        let needs_stored = !is_exact || is_shard || !sequence.has_all_used_values();
+        let needs_stored = !is_exact || is_shard || has_removed_source || !sequence.has_all_used_values();
         // In a cycle, a higher value may be an older one.
         let stored = if (sequence.cycles && is_known) || (is_urgent && !needs_stored) {
             Vec::new()
@@ -319,7 +325,7 @@ pub(super) async fn plan(
         report,
         &unknown,
         "whose values on the sources are unknown",
-        "untorn needs SELECT on them there",
+        "untorn has not read them yet, or needs SELECT on them there",
     );
     add_warning(
         report,

@@ -58,6 +58,7 @@ LATERAL (
     SELECT coalesce(pg_catalog.array_agg(last_value) FILTER (WHERE last_value IS NOT NULL), '{}')
                AS used,
            pg_catalog.bool_and(is_readable) AS is_known,
+           coalesce(pg_catalog.array_agg(source), '{}') AS sources,
            coalesce(pg_catalog.max(highest_rate * ($3::float8 + least(
                extract(epoch FROM pg_catalog.now() - changed_at),
                ($2::float8[])[pg_catalog.array_position($1::text[], source)]

@@ -237,6 +237,21 @@ async fn applications_can_be_kept_from_writing_until_the_promotion() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_sequences_of_a_lost_and_removed_source_get_a_margin() {
+    let mut site = site(Variant::Init).await;
+    site.replica().until_rows("SELECT 1 FROM untorn.sequences WHERE last_value = 1001").await;
+    site.daemon.terminate();
+    let mut lost = site.sources.pop().unwrap();
+    lost.kill();
+    site.start();
+    site.daemon.until_ready().await;
+
+    let report = promote(&site, "--accept-loss", 0);
+    let next: u64 = site.replica().execute(OPEN_ACCOUNT).await[0].parse().unwrap();
+    assert!(next > 1_000_000, "{report:#}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn with_one_source_dead_the_others_later_commits_are_counted() {
     let mut site = site(Variant::Init).await;
     site.sources[1].kill();
