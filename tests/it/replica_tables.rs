@@ -214,6 +214,10 @@ async fn a_schema_with_a_dot_an_unlogged_table_and_a_label_that_is_missing() {
         is_success && stderr.contains("visits\" is UNLOGGED") && !stderr.contains("ALTER TYPE"),
         "{stderr}"
     );
+    source.execute("ALTER TYPE mood ADD VALUE 'great' BEFORE 'ok'").await;
+    let (_, stderr) = check();
+    assert!(stderr.contains("ALTER TYPE public.mood ADD VALUE 'great' BEFORE 'ok';"), "{stderr}");
+    replica.execute("ALTER TYPE mood ADD VALUE 'great' BEFORE 'ok'").await;
     source.execute("ALTER TYPE mood ADD VALUE 'so so' BEFORE 'bad'").await;
     let (is_success, stderr) = check();
     assert!(

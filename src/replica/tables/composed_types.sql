@@ -7,8 +7,9 @@ FROM (
     SELECT enumtypid AS type, false AS composite, enumsortorder::float8 AS place,
            enumlabel::text AS part,
            pg_catalog.format('ADD VALUE %L', enumlabel) || coalesce(
-               pg_catalog.format(' AFTER %L', pg_catalog.lag(enumlabel) OVER labels),
-               pg_catalog.format(' BEFORE %L', pg_catalog.lead(enumlabel) OVER labels), '') AS added
+               ' AFTER ' || pg_catalog.quote_literal(pg_catalog.lag(enumlabel) OVER labels),
+               ' BEFORE ' || pg_catalog.quote_literal(pg_catalog.lead(enumlabel) OVER labels),
+               '') AS added
     FROM pg_catalog.pg_enum
     WINDOW labels AS (PARTITION BY enumtypid ORDER BY enumsortorder)
     UNION ALL
