@@ -137,8 +137,8 @@ async fn check_identity(
     match relation.replident {
         b'f' if keyless => findings.warning(
             format!(
-                "table {name} has no primary key: its rows are matched by all columns, so it is \
-                 recopied when a column is dropped, renamed or changes type"
+                "table {name} has no primary key: its rows are matched by all columns, which is \
+                 slower, and more kinds of migration copy it again"
             ),
             suggest_key(sql, table).await?,
         ),
