@@ -162,7 +162,7 @@ use state::tables::ReplicaTables;
 use std::sync::Arc;
 use untorn_api::direct_copy::DirectCopies;
 use untorn_api::promotion::Promotable;
-use untorn_api::tablet::positions::PositionTable;
+use untorn_api::tablet::positions::{PositionTable, PositionTableError};
 use untorn_api::tablet::schema::ReplicaSchema;
 use untorn_api::tablet::{
     Announced, Applied, ApplyBatch, ChunkBatch, CopyBatch, DropChunks, FillRequest, JointCommitLog,
@@ -299,7 +299,7 @@ impl TabletLeader for PostgresReplica {
         );
     }
 
-    async fn position_table(&self) -> Option<Result<Box<dyn PositionTable>, String>> {
+    async fn position_table(&self) -> Option<Result<Box<dyn PositionTable>, PositionTableError>> {
         self.connection.position_table().await
     }
 

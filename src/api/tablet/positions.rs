@@ -2,7 +2,19 @@
 
 use async_trait::async_trait;
 use untorn_core::coordinator::SourcePositions;
+use untorn_core::problem::Server;
 use untorn_core::record::LogPosition;
+
+/// Why a [`PositionTable`] could not be opened or used.
+#[derive(Debug, thiserror::Error)]
+pub enum PositionTableError {
+    #[error("{server}: {message}")]
+    Failed { server: Server, message: String },
+    #[error("the replica is being taken over")]
+    TakingOver,
+    #[error("the replica has another owner, or has lost commits")]
+    NotOwned,
+}
 
 /// The table at the replica in which readers look up how far each source has been applied. It must
 /// not be used again after an error.
@@ -12,8 +24,8 @@ pub trait PositionTable: Send {
     fn visible_position(&self) -> LogPosition;
 
     /// Whether a reader is currently waiting.
-    async fn has_waiters(&mut self) -> Result<bool, String>;
+    async fn has_waiters(&mut self) -> Result<bool, PositionTableError>;
 
     /// Stores the position that each source has reached.
-    async fn write(&mut self, positions: &SourcePositions) -> Result<(), String>;
+    async fn write(&mut self, positions: &SourcePositions) -> Result<(), PositionTableError>;
 }

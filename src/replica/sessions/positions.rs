@@ -5,10 +5,11 @@ use super::take_over::{Owner, to_bigint};
 use async_trait::async_trait;
 use futures::future::try_join_all;
 use tokio::sync::watch;
-use untorn_api::tablet::positions::PositionTable;
+use untorn_api::tablet::positions::{PositionTable, PositionTableError};
 use untorn_core::coordinator::SourcePositions;
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::pg_text::lsn::lsn;
+use untorn_core::problem::Server;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Sql, Target, literal};
 
@@ -17,7 +18,7 @@ const IS_AWAITED: &str = "SELECT NOT pg_catalog.pg_try_advisory_xact_lock(197017
 
 /// One session per server, with the server's label.
 pub(crate) struct PositionSessions {
-    sessions: Vec<(untorn_core::problem::Server, Sql)>,
+    sessions: Vec<(Server, Sql)>,
     /// A query that returns a row if the server belongs to this owner (rule "fencing") and has not
     /// lost applied commits.
     ownership_query: String,
@@ -31,7 +32,7 @@ impl PositionSessions {
         targets: Vec<&Target>,
         applied: impl Future<Output = Option<(Owner, LogPosition)>>,
         visible: watch::Receiver<LogPosition>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, PositionTableError> {
         let settings = [
             ("application_name", "untorn positions"),
             ("synchronous_commit", "off"),
@@ -39,14 +40,12 @@ impl PositionSessions {
         ];
         let mut sessions = Vec::new();
         for target in targets {
-            let sql = target.sql_with(&settings).await;
-            sessions.push((
-                target.label(),
-                sql.map_err(|failure| format!("{}: {}", target.label(), failure.message))?,
-            ));
+            let label = target.label();
+            let sql = target.sql_with(&settings).await.map_err(|failure| failed(&label, failure))?;
+            sessions.push((label, sql));
         }
 
-        let (owner, applied) = applied.await.ok_or("the replica is being taken over")?;
+        let (owner, applied) = applied.await.ok_or(PositionTableError::TakingOver)?;
         let log_id = literal(&owner.log_id);
         let epoch = to_bigint(owner.epoch.0);
         let applied = to_bigint(applied.0);
@@ -58,16 +57,20 @@ impl PositionSessions {
     }
 
     /// Runs a query on every server, and returns for each whether the result is true.
-    async fn query_all(&mut self, query: &str) -> Result<Vec<bool>, String> {
+    async fn query_all(&mut self, query: &str) -> Result<Vec<bool>, PositionTableError> {
         try_join_all(self.sessions.iter_mut().map(|(label, sql)| async move {
             let result = tokio::time::timeout(CONNECT_TIMEOUT, sql.text(query)).await;
             let result =
                 result.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")));
-            Ok(result.map_err(|failure| format!("{label}: {}", failure.message))?.as_deref()
-                == Some("t"))
+            let value = result.map_err(|failure| failed(label, failure))?;
+            Ok(value.as_deref() == Some("t"))
         }))
         .await
     }
+}
+
+fn failed(server: &Server, failure: Failure) -> PositionTableError {
+    PositionTableError::Failed { server: server.clone(), message: failure.message }
 }
 
 #[async_trait]
@@ -76,11 +79,11 @@ impl PositionTable for PositionSessions {
         *self.visible.borrow()
     }
 
-    async fn has_waiters(&mut self) -> Result<bool, String> {
+    async fn has_waiters(&mut self) -> Result<bool, PositionTableError> {
         Ok(self.query_all(IS_AWAITED).await?.contains(&true))
     }
 
-    async fn write(&mut self, positions: &SourcePositions) -> Result<(), String> {
+    async fn write(&mut self, positions: &SourcePositions) -> Result<(), PositionTableError> {
         let servers = positions.iter().map(|(name, at)| (name.clone(), lsn(*at)));
         let servers = literal(&serde_json::Value::from_iter(servers).to_string());
         let write = format!(
@@ -94,7 +97,7 @@ impl PositionTable for PositionSessions {
         );
         let is_refused = self.query_all(&write).await?.contains(&false);
         if is_refused {
-            Err("the replica has another owner, or has lost commits".into())
+            Err(PositionTableError::NotOwned)
         } else {
             Ok(())
         }

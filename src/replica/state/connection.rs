@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{MutexGuard, TryLockError, watch};
-use untorn_api::tablet::positions::PositionTable;
+use untorn_api::tablet::positions::{PositionTable, PositionTableError};
 use untorn_api::tablet::{JointCommitLog, TabletError};
 use untorn_core::problem::Kind;
 use untorn_core::record::LogPosition;
@@ -97,7 +97,7 @@ impl Connection {
     }
 
     /// Opens the sessions that record source positions, once the server has readers.
-    pub(crate) async fn position_table(&self) -> Option<Result<Box<dyn PositionTable>, String>> {
+    pub(crate) async fn position_table(&self) -> Option<Result<Box<dyn PositionTable>, PositionTableError>> {
         let mut visible = self.visible.subscribe();
         visible.wait_for(|visible| *visible > LogPosition::default()).await.ok()?;
         let applied = async {

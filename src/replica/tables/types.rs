@@ -4,6 +4,7 @@
 use crate::error::tablet_error;
 use crate::sessions::session::ReplicaSession;
 use std::collections::BTreeMap;
+use untorn_api::tablet::TabletError;
 use untorn_core::problem::Problem;
 use untorn_pg_client::{Failure, Finding, Sql, Target};
 
@@ -40,10 +41,10 @@ pub(crate) async fn read_types(sql: &mut Sql) -> Result<Types, Failure> {
 /// Connects to a source server and reads its enum and composite types.
 ///
 /// # Errors
-/// A human-readable message if the server cannot be queried.
-pub async fn types(target: &Target) -> Result<Types, String> {
+/// The server cannot be queried.
+pub async fn types(target: &Target) -> Result<Types, TabletError> {
     let failed =
-        |failure: Failure| tablet_error(&failure, &target.label(), target.user()).to_string();
+        |failure: Failure| tablet_error(&failure, &target.label(), target.user());
     let mut sql = target.sql().await.map_err(failed)?;
     read_types(&mut sql).await.map_err(failed)
 }

@@ -10,6 +10,7 @@ use crate::tables::policy::MissingPolicy;
 use crate::tables::types::{self, Types};
 use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
+use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Problem, Server};
 use untorn_core::record::TableSchema;
 use untorn_pg_client::settings::ACT_AS_REPLICA;
@@ -36,16 +37,16 @@ pub struct ReplicaFindings {
 /// Checks whether these tables can be written on a server. `types` are the sources' types.
 ///
 /// # Errors
-/// A human-readable message if the server cannot be queried at all.
+/// The server cannot be queried at all.
 pub async fn check(
     target: &Target,
     tables: &[TableSchema],
     types: &Types,
     missing: MissingPolicy,
     has_several_servers: bool,
-) -> Result<ReplicaFindings, String> {
+) -> Result<ReplicaFindings, TabletError> {
     let label = target.label();
-    let failed = |failure: Failure| tablet_error(&failure, &label, target.user()).to_string();
+    let failed = |failure: Failure| tablet_error(&failure, &label, target.user());
     let mut sql = target.sql().await.map_err(failed)?;
     let mut checker = ServerCheck {
         server: &label,
