@@ -16,11 +16,11 @@ use std::path::Path;
 use std::time::Duration;
 use tonic::transport::Uri;
 use untorn_core::coordinator::Coordinator;
-use untorn_daemon::preflight;
 use untorn_daemon::config::{
     self, ConfigErrors, Configuration, ConsoleConfig, DaemonConfig, LeaderConfig, ReplicaConfig,
     SourceConfig,
 };
+use untorn_daemon::preflight;
 use untorn_txn_log::{EngineConfig, Hazard};
 
 pub struct CheckOptions<'a> {

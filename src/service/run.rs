@@ -29,11 +29,11 @@ use untorn_applier::leader::grpc::{CurrentLeader, current_leader_service};
 use untorn_applier::{ExitReason, StartError};
 use untorn_daemon::admin::health::Health;
 use untorn_daemon::admin::installation;
-use untorn_daemon::status::notices::Notices;
 use untorn_daemon::admin::server;
 use untorn_daemon::config::{ConfigErrors, DaemonConfig, LeaderConfig, SourceConfig};
 use untorn_daemon::kubernetes::{self, LeaderService};
 use untorn_daemon::slots::{RemovedServers, SlotList};
+use untorn_daemon::status::notices::Notices;
 use untorn_store::limits::DRAIN_MS;
 
 /// What a daemon needs to know besides its configuration.

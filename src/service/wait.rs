@@ -75,8 +75,8 @@ async fn poll(
 mod tests {
     use super::*;
     use std::cell::Cell;
-    use untorn_daemon::status::sample::sample;
     use untorn_daemon::status::StreamHealth;
+    use untorn_daemon::status::sample::sample;
 
     /// Waits for a daemon whose second stream is stopped until poll number `fixed_at`.
     async fn wait_for_daemon(

@@ -11,17 +11,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpListener;
 use untorn_core::problem::Problem;
 use untorn_core::record::{Epoch, HybridTime};
+use untorn_daemon::admin::health::Health;
+use untorn_daemon::admin::scan::{Scan, ScanAt, ScanError};
+use untorn_daemon::admin::{Inspect, server};
 use untorn_daemon::status::explain::{
     Cause, Explanation, InvolvedSourceTablet, TransactionStatus, WaitsFor,
 };
-use untorn_daemon::admin::health::Health;
-use untorn_daemon::admin::scan::{Scan, ScanAt, ScanError};
 use untorn_daemon::status::{
     CopyPhase, CopyStatus, DaemonRole, Position, Status, StreamHealth, StreamStatus,
     TransactionCounts,
 };
 use untorn_daemon::verify::{Event, VerifyError};
-use untorn_daemon::admin::{Inspect, server};
 
 /// How long the browser may take. This only guards against a hang.
 const BROWSER_TIMEOUT: Duration = Duration::from_secs(120);

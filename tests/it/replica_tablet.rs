@@ -36,11 +36,7 @@ struct TabletRig {
     schema: TableSchema,
 }
 
-fn open(
-    store: &MemoryStore,
-    server: &Postgres,
-    missing: MissingPolicy,
-) -> PostgresReplica {
+fn open(store: &MemoryStore, server: &Postgres, missing: MissingPolicy) -> PostgresReplica {
     let (staging, workers) = memory::open(store.clone(), TabletOptions::default()).unwrap();
     workers.into_iter().for_each(|worker| drop(std::thread::spawn(|| worker.run())));
     let target = Target::parse("reports", &server.url("postgres"), None).unwrap();

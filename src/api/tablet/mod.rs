@@ -359,7 +359,9 @@ pub trait TabletLeader: Send + Sync {
 
     /// Opens the table in which readers look up the sources' positions, waiting until the tablet
     /// has made something visible. Returns `None` if readers go through untorn.
-    async fn position_table(&self) -> Option<Result<Box<dyn positions::PositionTable>, positions::PositionTableError>> {
+    async fn position_table(
+        &self,
+    ) -> Option<Result<Box<dyn positions::PositionTable>, positions::PositionTableError>> {
         None
     }
 

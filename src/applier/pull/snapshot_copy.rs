@@ -167,6 +167,7 @@ impl<'a> SnapshotCopy<'a> {
         }
         result
     }
+
     pub(super) fn catalog(&self) -> Arc<LeaderCatalog> {
         let Copier { context, leader, .. } = self.copier;
         Arc::new(LeaderCatalog::new(leader, puller_id(&self.opened), context))

@@ -7,8 +7,8 @@ use serde::Serialize;
 use std::io::{self, Write};
 use std::time::Duration;
 use tonic::transport::Uri;
-use untorn_daemon::terminal::Format;
 use untorn_daemon::config::ConfigErrors;
+use untorn_daemon::terminal::Format;
 use untorn_service::check::{CheckFindings, CheckOptions};
 
 /// `untorn check`.

@@ -17,9 +17,9 @@ use std::sync::Arc;
 
 thread_local! {
     /// The bytes that the open scopes have charged.
-            static HELD: Cell<usize> = const { Cell::new(0) };
+    static HELD: Cell<usize> = const { Cell::new(0) };
     /// The work since the last check for cancellation.
-            static WORK: Cell<usize> = const { Cell::new(0) };
+    static WORK: Cell<usize> = const { Cell::new(0) };
     /// `None` on a session's thread, which runs only small statements.
     static OWNER: RefCell<Option<(Arc<Worker>, Budget)>> = const { RefCell::new(None) };
 }

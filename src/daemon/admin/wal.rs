@@ -68,7 +68,9 @@ pub(super) async fn wait_for(
     let deadline = deadline(request.timeout_ms);
     for proto::ServerPosition { server, position } in request.positions {
         applier(inspect)?
-            .wait_for(&server, position, deadline).await.map_err(|error| Status::failed_precondition(error.to_string()))?;
+            .wait_for(&server, position, deadline)
+            .await
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
     }
     Ok(())
 }

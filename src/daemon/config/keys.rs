@@ -93,7 +93,8 @@ pub const KEYS: &[ConfigKey] = &[
          or `citus`, `pgdog`, `xa` (postgres)",
     ),
     key(
-        "source.discovery_interval", Duration,
+        "source.discovery_interval",
+        Duration,
         "2ms for each server",
         "Minimum time between two discovery rounds, which a two-phase transaction waits for \
          (postgres)",
@@ -245,7 +246,8 @@ pub const KEYS: &[ConfigKey] = &[
          copy](postgresql-replica.md#the-first-copy) (postgres)",
     ),
     key(
-        "replica.direct_copy_from", Size,
+        "replica.direct_copy_from",
+        Size,
         "`1MiB`",
         "Table size from which [copies](postgresql-replica.md#copying-tables) are not staged \
          (postgres)",
@@ -285,7 +287,8 @@ pub const KEYS: &[ConfigKey] = &[
     ),
     key("replica.shared", Names, "none", "Tables that every server has in full (postgres)"),
     key(
-        "replica.cancel_readers_after", Duration,
+        "replica.cancel_readers_after",
+        Duration,
         "never",
         "How long readers may [block \
          replication](../concepts/application-impact.md#locks-at-the-replica) (postgres)",

@@ -124,6 +124,6 @@ pub enum CommitOrderConfig {
     /// Repeatedly commits the largest consistent cut.
     #[default]
     Ordered,
-    /// Commits each transaction atomically, but in no particular order.
+    /// Commits each transaction atomically. Only the writes of one key keep their order.
     Atomic,
 }

@@ -47,8 +47,13 @@ impl Promoter {
                     report.warnings.push(row.get("warning"));
                 }
             }
-            let promotion =
-                Promotion { report, margin: request.sequence_margin, is_planned, is_shard, is_urgent };
+            let promotion = Promotion {
+                report,
+                margin: request.sequence_margin,
+                is_planned,
+                is_shard,
+                is_urgent,
+            };
             let plan = sequences::plan(&mut session.sql, session.target, readings, promotion).await;
             plans.push(session.check(plan)?);
         }

@@ -287,7 +287,8 @@ pub(super) async fn plan(
         // knows.
         let may_go_back = is_known && !is_shard && !row.get::<_, bool>("is_shared");
         let mut sequence = Sequence { may_go_back, is_shard, ..sequence_of(&row) };
-        let needs_stored = !is_exact || is_shard || has_removed_source || !sequence.has_all_used_values();
+        let needs_stored =
+            !is_exact || is_shard || has_removed_source || !sequence.has_all_used_values();
         // In a cycle, a higher value may be an older one.
         let stored = if (sequence.cycles && is_known) || (is_urgent && !needs_stored) {
             Vec::new()

@@ -41,7 +41,8 @@ impl PositionSessions {
         let mut sessions = Vec::new();
         for target in targets {
             let label = target.label();
-            let sql = target.sql_with(&settings).await.map_err(|failure| failed(&label, failure))?;
+            let sql =
+                target.sql_with(&settings).await.map_err(|failure| failed(&label, failure))?;
             sessions.push((label, sql));
         }
 
@@ -96,10 +97,6 @@ impl PositionTable for PositionSessions {
             self.ownership_query
         );
         let is_refused = self.query_all(&write).await?.contains(&false);
-        if is_refused {
-            Err(PositionTableError::NotOwned)
-        } else {
-            Ok(())
-        }
+        if is_refused { Err(PositionTableError::NotOwned) } else { Ok(()) }
     }
 }

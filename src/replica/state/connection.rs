@@ -97,7 +97,9 @@ impl Connection {
     }
 
     /// Opens the sessions that record source positions, once the server has readers.
-    pub(crate) async fn position_table(&self) -> Option<Result<Box<dyn PositionTable>, PositionTableError>> {
+    pub(crate) async fn position_table(
+        &self,
+    ) -> Option<Result<Box<dyn PositionTable>, PositionTableError>> {
         let mut visible = self.visible.subscribe();
         visible.wait_for(|visible| *visible > LogPosition::default()).await.ok()?;
         let applied = async {

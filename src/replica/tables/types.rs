@@ -43,8 +43,7 @@ pub(crate) async fn read_types(sql: &mut Sql) -> Result<Types, Failure> {
 /// # Errors
 /// The server cannot be queried.
 pub async fn types(target: &Target) -> Result<Types, TabletError> {
-    let failed =
-        |failure: Failure| tablet_error(&failure, &target.label(), target.user());
+    let failed = |failure: Failure| tablet_error(&failure, &target.label(), target.user());
     let mut sql = target.sql().await.map_err(failed)?;
     read_types(&mut sql).await.map_err(failed)
 }

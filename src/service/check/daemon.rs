@@ -4,10 +4,10 @@ use crate::limits::HEALTH_POLL_INTERVAL;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Uri;
-use untorn_daemon::status::replication::ReplicationState;
 use untorn_daemon::admin::summary::Summary;
 use untorn_daemon::config::value::{self, Vars};
 use untorn_daemon::config::{DaemonConfig, ReplicaConfig, SourceConfig};
+use untorn_daemon::status::replication::ReplicationState;
 
 /// The verdict on a daemon, with a description of its state.
 pub(super) enum DaemonHealth {

@@ -3,8 +3,8 @@
 use crate::limits::PROGRESS_INTERVAL;
 use std::sync::Arc;
 use untorn_daemon::admin::Inspect;
-use untorn_daemon::status::replication::{Replication, ReplicationState};
 use untorn_daemon::status::StreamHealth;
+use untorn_daemon::status::replication::{Replication, ReplicationState};
 
 /// Passes a line to `on_progress` whenever it changes, until the daemon is neither starting nor
 /// copying.

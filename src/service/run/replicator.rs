@@ -13,10 +13,10 @@ use untorn_applier::{Applier, ExitReason, StartError};
 use untorn_daemon::admin::Inspect;
 use untorn_daemon::admin::elected::ElectedDaemon;
 use untorn_daemon::admin::inspected::InspectedApplier;
-use untorn_daemon::status::notices::Notices;
 use untorn_daemon::config::{DaemonConfig, LeaderConfig};
 use untorn_daemon::slots::RemovedServers;
 use untorn_daemon::standby::Candidate;
+use untorn_daemon::status::notices::Notices;
 
 pub(super) enum Replicator {
     Standalone(Box<Applier>),

@@ -14,6 +14,7 @@ use untorn_schema::{SourceDescriptions, Watch};
 /// Lists each table, and each schema with an empty name for the table.
 const NAMES: &str = "
     SELECT schemaname::text AS schema_name, tablename::text AS table_name FROM pg_tables
+    WHERE schemaname IS NOT NULL
     UNION ALL SELECT nspname::text, '' FROM pg_namespace";
 
 #[derive(Default)]

@@ -107,7 +107,8 @@ impl Flow {
             let EngineConfig::Shared(shared) = engine else { continue };
             let ServerConfig::Postgres(log) = &shared.server else { continue };
             let drop_schema = async {
-                let target = Target::parse("log", log.url.expose(), log.password_file.clone()).map_err(|error| Failure::connection(error.to_string()))?;
+                let target = Target::parse("log", log.url.expose(), log.password_file.clone())
+                    .map_err(|error| Failure::connection(error.to_string()))?;
                 let mut sql = target.sql_with(&[("lock_timeout", "10s")]).await?;
                 sql.text(&format!("DROP SCHEMA IF EXISTS {} CASCADE", quote(&log.schema))).await
             };

@@ -37,8 +37,8 @@ use untorn_api::source::{
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::record::OpId;
-use untorn_pg_client::connect::TargetError;
 use untorn_pg_client::catalog_changes::Watcher;
+use untorn_pg_client::connect::TargetError;
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// One `[[source.tablets]]` of a `postgres` source.

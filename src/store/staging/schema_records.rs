@@ -1,6 +1,6 @@
 //! The part of the staging interface that is about schema records.
 
-use crate::keys::{self};
+use crate::keys;
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};

@@ -12,9 +12,9 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use untorn_daemon::terminal::Format;
 use untorn_daemon::admin::client::AdminClient;
 use untorn_daemon::status::{CopyPhase, Position, Status};
+use untorn_daemon::terminal::Format;
 use untorn_harness::process::run;
 use untorn_harness::server::as_server_user;
 

@@ -16,9 +16,9 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
-use untorn_daemon::terminal::Format;
 use untorn_daemon::admin::client::AdminClient;
 use untorn_daemon::status::{CopyPhase, Status, StreamHealth};
+use untorn_daemon::terminal::Format;
 
 /// The name of the daemon and of its slots.
 const NAME: &str = "untorn";

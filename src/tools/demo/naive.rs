@@ -24,8 +24,8 @@ use untorn_api::tablet::change_log::{ChangeLog, ReadChanges};
 use untorn_api::tablet::{ReadPage, ReadPoint, ReadRequest, TabletError, VersionedRow};
 use untorn_core::record::{Cell, HybridTime, Key, LogPosition, OpId, Row, SourceTabletId, TableId};
 use untorn_daemon::admin::Inspect;
-use untorn_daemon::status::explain::Explanation;
 use untorn_daemon::status::Status;
+use untorn_daemon::status::explain::Explanation;
 
 const TABLETS: usize = 3;
 

@@ -18,10 +18,10 @@ use untorn_applier::{
 use untorn_core::coordinator::{CommitOrder, ReadPoint, Settings};
 use untorn_core::record::{HybridTime, TableId};
 use untorn_daemon::admin::Inspect;
-use untorn_daemon::status::explain::Explanation;
 use untorn_daemon::admin::inspected::InspectedApplier;
-use untorn_daemon::status::Status;
 use untorn_daemon::limits::COPY_PARALLEL;
+use untorn_daemon::status::Status;
+use untorn_daemon::status::explain::Explanation;
 use untorn_source::cdc::{CdcSource, CdcTablet};
 use untorn_store::embedded;
 use untorn_store::engine::{TabletOptions, Worker};

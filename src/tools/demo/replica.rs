@@ -6,8 +6,8 @@ use std::sync::Arc;
 use untorn_api::tablet::{ReadPage, ReadPoint, ReadRequest, TabletError};
 use untorn_core::record::{HybridTime, TableId};
 use untorn_daemon::admin::Inspect;
-use untorn_daemon::status::explain::Explanation;
 use untorn_daemon::status::Status;
+use untorn_daemon::status::explain::Explanation;
 
 /// A replica that the demo can audit. Besides the product, the auditor's own tests implement this
 /// trait, with a replica that tears transactions on purpose.

@@ -8,8 +8,8 @@ use ratatui::text::Line;
 use ratatui::widgets::{Padding, Paragraph, Wrap};
 use std::fmt;
 use untorn_daemon::status::explain::{Explanation, WaitsFor};
-use untorn_daemon::terminal::screen::{RateHistory, block, grouped, lag_bar, rate, seconds};
 use untorn_daemon::status::{Status, StreamHealth, TransactionCounts};
+use untorn_daemon::terminal::screen::{RateHistory, block, grouped, lag_bar, rate, seconds};
 
 /// The lag that fills a stream's bar.
 const BAR_SECONDS: f64 = 0.1;

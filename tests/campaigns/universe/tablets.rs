@@ -25,9 +25,9 @@ use untorn_core::coordinator::{Decided, Work};
 use untorn_core::record::{
     Epoch, HybridTime, LocalBatch, LogPosition, PackedRows, ReplicaTabletId, Row, SourceTabletId,
 };
-use untorn_store::staging::StagedTransactions;
 use untorn_store::engine::{Engine, TabletOptions, start};
 use untorn_store::keys::KeyKind as Kept;
+use untorn_store::staging::StagedTransactions;
 use untorn_store::store::Read;
 
 struct Running {

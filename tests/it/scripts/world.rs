@@ -112,7 +112,9 @@ impl World {
         let mut machine = self.restored(self.log.len())?;
         self.epoch += 1;
         let tablets: Vec<_> = self.tablet_names.iter().map(|name| (name.clone(), None)).collect();
-        machine.handle_opened(self.now, Epoch(self.epoch), "leader", &tablets).map_err(|error| error.to_string())?;
+        machine
+            .handle_opened(self.now, Epoch(self.epoch), "leader", &tablets)
+            .map_err(|error| error.to_string())?;
         machine.handle_configured(self.now, &names.iter().map(String::as_str).collect::<Vec<_>>());
         self.machine = Some(machine);
         for name in names {

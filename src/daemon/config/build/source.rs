@@ -217,7 +217,11 @@ impl ConfigBuilder<'_> {
         }
 
         let parts = match value::postgres_url(url, self.vars) {
-            Ok(parts) => parts, Err(error) => { self.errors.push(&key, error.to_string(),
+            Ok(parts) => parts,
+            Err(error) => {
+                self.errors.push(
+                    &key,
+                    error.to_string(),
                     "use the form postgres://user@host:5432/database?sslmode=verify-full",
                 );
                 return None;

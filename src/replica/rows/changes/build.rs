@@ -232,7 +232,7 @@ impl<'a> ChangesBuilder<'a> {
         let info = self
             .cache
             .get(&(self.id, version))
-            .ok_or(RunError::UnknownTables(vec![(self.id, version)]))?;
+            .ok_or_else(|| RunError::UnknownTables(vec![(self.id, version)]))?;
         if info.columns.len() != cells + info.fills_after(cells).count() {
             let message = format!("a staged row of {} has {cells} cells", info.quoted);
             return Err(RunError::Tablet(TabletError::Poisoned(message)));

@@ -28,8 +28,8 @@ use std::iter::repeat_n;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
-use untorn_daemon::terminal::Format;
 use untorn_daemon::status::DaemonRole;
+use untorn_daemon::terminal::Format;
 use untorn_harness::proxy::Proxy;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
