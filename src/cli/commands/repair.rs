@@ -7,8 +7,9 @@ use crate::error::CommandError;
 use clap::Args;
 use std::io::Write;
 use untorn_api::proto::admin::SkipRequest;
+use untorn_daemon::admin::Trimmed;
 use untorn_daemon::admin::local::LocalClient;
-use untorn_daemon::admin::{Format, Trimmed};
+use untorn_daemon::terminal::Format;
 use untorn_setup::connect_confirmed;
 
 /// `untorn skip`.

@@ -92,13 +92,11 @@ pub fn switchover(args: &SwitchoverArgs, out: &mut impl Write) -> Result<(), Com
     start_logging(REVERSAL_LOG_FILTER)?;
     let terminal = args.common.confirm.terminal();
     let common = args.common.options();
-    if args.back.is_none() {
-        if args.force {
-            return block_on(switchover::reopen(&common, &terminal, out));
-        }
-        if args.unlock {
-            return block_on(switchover::unlock(&common, &terminal, out));
-        }
+    if args.force {
+        return block_on(switchover::reopen(&common, &terminal, out));
+    }
+    if args.unlock {
+        return block_on(switchover::unlock(&common, &terminal, out));
     }
 
     let options = SwitchoverOptions {

@@ -231,9 +231,9 @@ impl Invocation {
         let env = Env::new(caller, parameters, self.engine.memory);
         let transaction = match &self.compiled.as_of {
             Some(time) if self.compiled.reads_tables() => {
-                let at = env.value(time)?.text().parse().map_err(|hint| {
+                let at = env.value(time)?.text().parse::<ScanAt>().map_err(|error| {
                     SqlError::new(SqlState::INVALID_DATETIME_FORMAT, "invalid time in AS OF")
-                        .with_hint(hint)
+                        .with_hint(error.to_string())
                 })?;
                 Some(worker.block_on_runtime(async { self.context.database()?.begin(at) })?)
             }
