@@ -20,6 +20,7 @@ use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use untorn_daemon::admin::scan::ScanAt;
 
 /// A prepared query or write. It keeps its text, so that a stale plan can be compiled again.
 pub struct PreparedQuery {
