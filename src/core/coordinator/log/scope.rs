@@ -14,6 +14,10 @@
 //! #7 1.t 9/16400:e01a2,key:1 3:5 rows (a > 0)
 //! ```
 //!
+//! In this example, 7 identifies the publication, and `1.t` and `9` are tokens that reveal changes.
+//! A column has the enum type 16400, column 1 is the key, table 3 is stored in file 5, and only
+//! the rows with `a > 0` are sent.
+//!
 //! `TYPES` is a list of `key:value` parts. Besides types, it has the [`Traces`] and the parts whose
 //! keys are the constants below.
 
@@ -48,6 +52,12 @@ const OPEN: &str = "open";
 
 /// The reason for copying a table whose values were changed without being sent.
 pub(crate) const REWRITTEN: &str = "the source rewrote its rows";
+
+/// The range of xids that may have been running when a scope was read.
+struct RunningXids {
+    oldest_running: u64,
+    next_xid: u64,
+}
 
 /// How a table is published, as its source describes it. The log stores it as one string.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -244,9 +254,9 @@ impl<'a> Scope<'a> {
     /// to store it unchanged.
     #[must_use]
     pub fn stored_successor(&self, newer: &Self) -> Option<String> {
-        let (oldest_running, next_xid) = newer.now()?;
+        let RunningXids { oldest_running, next_xid } = newer.running_xids()?;
         let is_text_changed = !self.publication.is_empty() && self.is_text_form_changed(newer);
-        let open_below = if is_text_changed { Some(next_xid) } else { self.open() };
+        let open_below = if is_text_changed { Some(next_xid) } else { self.open_xid_bound() };
 
         let mut parts: Vec<String> = newer
             .types
@@ -272,18 +282,20 @@ impl<'a> Scope<'a> {
     }
 
     /// Returns the xids of the oldest running transaction and of the next one.
-    fn now(&self) -> Option<(u64, u64)> {
+    fn running_xids(&self) -> Option<RunningXids> {
         let (oldest, next) = self.part(NOW)?.split_once('.')?;
-        oldest.parse().ok().zip(next.parse().ok())
+        Some(RunningXids { oldest_running: oldest.parse().ok()?, next_xid: next.parse().ok()? })
     }
 
-    fn open(&self) -> Option<u64> {
+    /// Returns the xid below which transactions may still send old text forms.
+    fn open_xid_bound(&self) -> Option<u64> {
         self.part(OPEN)?.parse().ok()
     }
 
     /// Whether the transactions that were running when text forms changed have all finished.
     fn have_open_transactions_ended(&self, newer: &Self) -> bool {
-        self.open().zip(newer.now()).is_some_and(|(next, (oldest, _))| oldest >= next)
+        let Some(bound) = self.open_xid_bound() else { return false };
+        newer.running_xids().is_some_and(|xids| xids.oldest_running >= bound)
     }
 
     /// Returns the attribute numbers of the key columns, if the scope includes them.
@@ -319,15 +331,14 @@ impl<'a> Scope<'a> {
 
         for part in newer.types.split(',') {
             let Some((id, value)) = part.split_once(':') else { continue };
-            if [KEY, GENERATED, RENAMES, NOW, SHARDS].contains(&id)
-                || id.starts_with(traces::PREFIX)
-            {
+            if !describes_text_form(id) {
                 continue;
             }
             let is_enum = value.starts_with('e');
             let is_changed = match self.part(id) {
                 Some(before) if before == value => false,
                 Some(before) if id.starts_with(NAMES) && id != NAMES => is_renamed(before, value),
+                // Appending to a definition changes no existing value, with one exception.
                 // Rows may have arrived with a new label before it was renamed.
                 Some(before) => !value.starts_with(before) || (is_enum && was_label_renamed),
                 // Earlier versions of untorn did not record this, and stored table and type names
@@ -340,6 +351,11 @@ impl<'a> Scope<'a> {
         }
         false
     }
+}
+
+/// Whether a key of [`Scope::types`] stands for a type, or for names that values contain.
+fn describes_text_form(key: &str) -> bool {
+    ![KEY, GENERATED, RENAMES, NOW, SHARDS].contains(&key) && !key.starts_with(traces::PREFIX)
 }
 
 /// Whether any object was renamed. Dropped and newly created objects do not count.

@@ -79,57 +79,101 @@ impl KnownColumns<'_> {
     /// position. `is_read` says that the catalog was read after the rows' transaction had
     /// committed.
     pub(super) fn classify(&self, sent: &[Column], is_read: bool) -> SentColumns {
-        let ColumnHistory { has_new_names, highest_before, dropped, is_numbered, .. } =
-            self.history;
-        if *is_numbered {
+        // A name may have passed from one column to another, so even a known name proves nothing.
+        if self.history.is_numbered {
             return self.by_position(sent, is_read);
         }
 
-        let numbers: Vec<i16> =
+        let matched: Vec<i16> =
             sent.iter().filter_map(|column| self.number_of(&column.name)).collect();
-        let is_ordered = numbers.is_sorted_by(|one, next| one < next);
-        // A column that exists now and existed then cannot be missing.
-        let highest = numbers.last().map_or(highest_before, |last| last.max(highest_before));
-        let mut required = self.live.iter().filter(|number| *number <= highest);
-        let is_current = !has_new_names && dropped.is_empty();
-        let is_complete = is_current || required.all(|number| numbers.contains(number));
-        if numbers.len() == sent.len() && is_ordered && is_complete {
+        let is_possible_row = self.is_possible_row(&matched);
+        if is_possible_row && matched.len() == sent.len() {
             return SentColumns::Known;
         }
 
-        if is_read && dropped.is_empty() {
+        // The names do not fit. But a later reading has all of the rows' columns, and at the same
+        // positions, unless one was dropped.
+        if is_read && self.history.dropped.is_empty() {
             return self.by_position(sent, is_read);
         }
-        // Between two readings, a column may have lent its name to one that has since been dropped.
-        let is_known = |column: &Column| self.number_of(&column.name).is_some();
-        let are_unknown_last = sent.iter().take(numbers.len()).all(is_known);
-        let may_be_new_columns =
-            !has_new_names && is_ordered && is_complete && (is_current || are_unknown_last);
-        if !may_be_new_columns {
+
+        if !is_possible_row || !self.may_await_explanation(sent) {
             return SentColumns::Ambiguous;
         }
-        let unknown = sent.iter().filter(|column| !is_known(column));
+        let unknown = sent.iter().filter(|column| !self.is_known(column));
         SentColumns::Unexplained(unknown.map(|column| column.name.clone()).collect())
+    }
+
+    fn is_known(&self, column: &Column) -> bool {
+        self.number_of(&column.name).is_some()
+    }
+
+    /// Whether a row can have had the columns with these attribute numbers, in this order.
+    fn is_possible_row(&self, numbers: &[i16]) -> bool {
+        // PostgreSQL sends columns in the order of their numbers.
+        if !numbers.is_sorted_by(|one, next| one < next) {
+            return false;
+        }
+        let may_predate_migration = self.history.has_new_names || !self.history.dropped.is_empty();
+        if !may_predate_migration {
+            return true;
+        }
+
+        // A column that exists now and existed then cannot be missing. Numbers only grow, so it
+        // existed then if it precedes the migrations, or one of the row's columns.
+        let highest_before = self.history.highest_before;
+        let highest = numbers.last().map_or(highest_before, |last| highest_before.max(*last));
+        let mut required = self.live.iter().filter(|number| **number <= highest);
+        required.all(|number| numbers.contains(number))
+    }
+
+    /// Whether the unknown names among the sent ones can be left for a later reading to explain.
+    fn may_await_explanation(&self, sent: &[Column]) -> bool {
+        if self.history.has_new_names {
+            return false;
+        }
+        if self.history.dropped.is_empty() {
+            return true;
+        }
+
+        // Between two readings, a column may have lent its name to one that has since been dropped.
+        // So unknown names are accepted only where added columns would be: after all known ones.
+        let mut from_first_unknown = sent.iter().skip_while(|column| self.is_known(column));
+        from_first_unknown.all(|column| !self.is_known(column))
     }
 
     /// Matches the sent columns, in order, with the attribute numbers that had not been dropped
     /// yet.
     fn by_position(&self, sent: &[Column], is_read: bool) -> SentColumns {
+        let dropped_after_rows = &self.history.dropped - self.gone;
         // Rows that precede the note of a drop also precede the reading that shows this drop.
-        let mut numbers = &self.history.dropped - self.gone;
-        let precedes_reading = is_read || !numbers.is_empty();
-        numbers.extend(self.live);
-        let name = |number| match self.known.iter().find(|known| known.number == number) {
-            Some(known) => known.name.clone(),
-            None => format!("{PROVISIONAL_PREFIX}{number}"),
-        };
-        let names: Vec<String> = numbers.into_iter().take(sent.len()).map(name).collect();
-        let is_current =
-            names.iter().eq(sent.iter().map(|column| &column.name)) && !self.is_outdated();
-        if names.len() == sent.len() && (precedes_reading || is_current) {
+        let precedes_reading = is_read || !dropped_after_rows.is_empty();
+
+        // Columns that were added after the rows have the highest numbers, and are left over.
+        let mut candidates = dropped_after_rows;
+        candidates.extend(self.live);
+        if candidates.len() < sent.len() {
+            return SentColumns::Ambiguous;
+        }
+        let names: Vec<String> =
+            candidates.into_iter().take(sent.len()).map(|number| self.name_of(number)).collect();
+
+        // Rows that are newer than the reading may follow a migration that it does not show. They
+        // are accepted only if neither their names nor a note suggests one.
+        let has_same_names = names.iter().eq(sent.iter().map(|column| &column.name));
+        let agrees_with_reading = has_same_names && !self.is_outdated();
+        if precedes_reading || agrees_with_reading {
             SentColumns::Called(names)
         } else {
             SentColumns::Ambiguous
+        }
+    }
+
+    /// Returns a column's name, or a provisional one if it was dropped before any reading saw it.
+    fn name_of(&self, number: i16) -> String {
+        match self.known.iter().find(|known| known.number == number) {
+            Some(known) => known.name.clone(),
+            None => format!("{PROVISIONAL_PREFIX}{number}"),
         }
     }
 }

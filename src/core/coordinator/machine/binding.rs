@@ -91,6 +91,16 @@ pub(super) struct Changes {
 }
 
 impl Changes {
+    /// Adds the history by which `attribution` interprets a stream's rows from before a migration.
+    fn add_history(&mut self, stream: SourceTabletId, table: &str, history: ColumnHistory) {
+        // Attribution by number relies on notes, which are checked before readers see the rows.
+        if history.is_numbered {
+            self.held.push(table.to_owned());
+        }
+        let item = BindingItem::History { stream, table: table.to_owned(), history };
+        self.items.push(Item::Binding(item));
+    }
+
     /// Returns a change of a table's bindings that leaves the replica's table as it is.
     pub(super) fn of_bindings(table: TableId, bindings: Bindings) -> Self {
         let alterations = vec![Alteration { table, steps: Vec::new(), bindings }];
@@ -111,6 +121,32 @@ struct Migration<'a> {
     has_new_key: bool,
     /// The lagging names that the server no longer uses.
     ended: &'a [LaggingName],
+}
+
+impl Migration<'_> {
+    /// Whether the server uses other names for its columns after this migration.
+    fn has_new_names(&self, change: &ColumnChange<'_>) -> bool {
+        change.has_new_names() || !self.ended.is_empty()
+    }
+
+    /// Returns the part's history with this migration added. The stream may not have passed
+    /// earlier migrations either, so its next rows may predate any of them.
+    fn extended_history(&self, change: &ColumnChange<'_>) -> ColumnHistory {
+        let mut history = change.history.clone();
+        history.has_new_names |= self.has_new_names(change);
+        history.is_numbered |= !self.ended.is_empty();
+        history.dropped.extend(self.dropped);
+        history.has_new_key |= self.has_new_key;
+        history
+    }
+}
+
+/// Whether the other servers' parts of a table are complete, and their streams have passed all
+/// known migrations. Until then, their rows may still use a column's name in its old meaning.
+fn are_other_parts_current(state: &State, stream: SourceTabletId, table: &str) -> bool {
+    all_parts(state, table)
+        .filter(|(other, _)| *other != stream)
+        .all(|(other, copy)| copy.is_complete() && state.pending_history(other, table).is_none())
 }
 
 /// Follows a change as if the columns that had the freed names had been renamed before it. Returns
@@ -336,7 +372,14 @@ impl Coordinator {
         self.follow_change(migration, change, changes)
     }
 
-    /// Adds a migration's steps, bindings, history and descriptions to `changes`.
+    /// Adds to `changes` what is needed to follow a migration without a copy:
+    ///
+    /// - the steps that alter the replica's table;
+    /// - the bindings that lead each server's column names to the replica's columns;
+    /// - the history, for the older rows that the stream has yet to send;
+    /// - the parts' descriptions, with which the next reading is compared.
+    ///
+    /// If it returns a reason for a copy instead, `changes` is untouched.
     fn follow_change(
         &self,
         migration: Migration<'_>,
@@ -348,13 +391,9 @@ impl Coordinator {
         let name = &*change.table.name;
         let Some((id, logged)) = state.tables.find(name) else { return Ok(()) };
 
-        // The stream may not have passed earlier migrations either, so the history adds them up.
-        let mut history = change.history.clone();
-        let has_new_names = change.has_new_names() || !ended.is_empty();
-        history.has_new_names |= has_new_names;
-        history.is_numbered |= !ended.is_empty();
-        history.dropped.extend(dropped);
-        history.has_new_key |= has_new_key;
+        // A "numbered" history identifies the columns of rows by position instead of by name.
+        // If it is numbered already, this migration must allow that too.
+        let mut history = migration.extended_history(&change);
         let can_number =
             self.settled_part(stream, name).is_some() && change.can_number(&history.dropped);
         if history.is_numbered && !can_number {
@@ -364,12 +403,10 @@ impl Coordinator {
         let before = bindings_of(state, name);
         let mut bindings = before.clone();
         bindings.lagging.retain(|lagging| !ended.contains(lagging));
-        // Another server's rows from before its own migration would still use a name as it was.
-        let are_others_current = all_parts(state, name).all(|(other, copy)| {
-            other == stream || copy.is_complete() && state.pending_history(other, name).is_none()
-        });
+
+        // If a name has passed to another column, its former column must give it up first.
         let mut freed = FreedNames::default();
-        if can_number && are_others_current {
+        if can_number && are_other_parts_current(state, stream, name) {
             let transferable = self.transferable_names(stream, &change, &bindings);
             freed = FreedNames::free(
                 &change,
@@ -399,26 +436,23 @@ impl Coordinator {
             });
         }
 
-        // The first copy of a table gives it its columns.
-        if state.safe.is_none() || !all_parts(state, name).any(|(_, copy)| was_visible(copy)) {
+        // Before its first copy there is no table to alter: that copy gives it its columns.
+        let has_replica_table =
+            state.safe.is_some() && all_parts(state, name).any(|(_, copy)| was_visible(copy));
+        if !has_replica_table {
             steps.clear();
         }
 
         if bindings != before || !steps.is_empty() {
             changes.alterations.push(Alteration { table: id, steps, bindings });
         }
-        if has_new_names || has_new_key || !dropped.is_empty() {
-            // Attribution by number relies on notes, which are checked before readers see the rows.
-            if history.is_numbered {
-                changes.held.push(name.to_owned());
-            }
-            let history =
-                ColumnHistory { until: flushed, unexplained: BTreeSet::new(), unadded, ..history };
-            changes.items.push(Item::Binding(BindingItem::History {
-                stream,
-                table: name.to_owned(),
-                history,
-            }));
+
+        // Until the stream passes `flushed`, its rows may have the former names, key or columns.
+        if migration.has_new_names(&change) || has_new_key || !dropped.is_empty() {
+            history.until = flushed;
+            history.unexplained.clear();
+            history.unadded = unadded;
+            changes.add_history(stream, name, history);
         }
         self.describe_parts(stream, change.table, &freed, changes);
         Ok(())

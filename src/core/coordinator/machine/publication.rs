@@ -34,7 +34,7 @@ pub struct PullerTables<'a> {
 
 /// What a publication check requires for one table.
 struct CopyRequirement {
-    /// Whether the table must be copied.
+    /// Whether the table must be copied. If not, none of the other fields has an effect.
     needs_copy: bool,
     /// Why, unless that is known already or the table is new.
     reason: Option<String>,
@@ -55,6 +55,17 @@ impl CopyRequirement {
         must_hide: true,
         is_outdated: false,
     };
+}
+
+/// The circumstances that decide how a part is copied, should it need a copy.
+#[derive(Clone, Copy)]
+struct CopyPlan {
+    /// The position up to which the stream must be decided first. It is zero for an empty copy.
+    after: OpId,
+    /// Whether the name belongs to a newly created table, or to another one than before.
+    is_replacement: bool,
+    /// Whether a type was altered. On the replica, the other servers' rows share that type.
+    changes_types: bool,
 }
 
 /// A table part that the publication no longer lists under its name.
@@ -270,8 +281,6 @@ impl Coordinator {
     ) {
         self.check_key_copy(now, stream, flushed, table);
         let known = self.state().table_copy(stream, &table.name);
-        let is_replacement =
-            known.map_or(table.is_new, |copy| copy.published.relation != table.relation);
         let scope = Scope::parse(self.state().scope(stream, &table.name));
         let unfollowed = unfollowed.or_else(|| self.wrongly_filled(known?, table));
         let required = match known {
@@ -279,63 +288,21 @@ impl Coordinator {
             None => CopyRequirement::FIRST,
         };
 
-        // The replica's rows may still have values in the columns that were dropped.
-        let keeps_rows = |copy: &TableCopy| {
-            copy.state != CopyState::Pending || self.copies_only_keys(stream, &table.name)
+        let described = self.next_description(stream, table, &required);
+        let is_changed = known.is_none_or(|copy| copy.published != described);
+        let plan = CopyPlan {
+            after: if self.may_copy_empty(stream, table) { OpId::ZERO } else { flushed },
+            is_replacement: known
+                .map_or(table.is_new, |copy| copy.published.relation != table.relation),
+            changes_types: scope.is_text_form_changed(&Scope::parse(&table.scope)),
         };
 
-        // An altered type is shared by the other servers' rows.
-        let changes_types = scope.is_text_form_changed(&Scope::parse(&table.scope));
-        let described = match known {
-            Some(copy) if !required.needs_copy && keeps_rows(copy) => {
-                copy.published.succeeded_by(table)
-            }
-            _ => table.as_logged(),
-        };
-        let is_changed = known.is_none_or(|copy| copy.published != described);
-        let after = if self.may_copy_empty(stream, table) { OpId::ZERO } else { flushed };
         if required.is_outdated {
             self.log.hold_for(now, Awaited::Table(table.name.clone()));
         }
 
-        if let Some(reason) = &required.reason {
-            self.copy_reasons.note(&table.name, reason);
-        }
-        let may_upsert = required.is_outdated && !is_replacement;
-        let upsert = if may_upsert { self.plan_upsert(stream, table) } else { None };
-        if required.has_other_columns {
-            self.rebind_for_copy(now, stream, table);
-        }
         if required.needs_copy {
-            self.forget_labels(now, stream, &table.name);
-        }
-
-        if let Some(Ok(kept)) = upsert {
-            self.request_upsert(now, stream, &table.name, after, kept);
-        } else if required.needs_copy {
-            let name = &table.name;
-            if is_replacement {
-                self.request_other_keys(now, stream, name);
-            } else if changes_types || required.must_hide {
-                // A new type or key also concerns the other servers' rows, so their keys are not
-                // enough.
-                self.give_up_other_keys(now, stream, name);
-                if let Some(Err(cause)) = upsert {
-                    self.note_all_servers(stream, name, cause);
-                }
-                self.copy_requests().request_other_parts(now, stream, name);
-            } else if let Some(Err(cause)) = upsert {
-                self.request_keys_for_rewrite(now, stream, name, cause);
-            } else {
-                self.copy_requests().request_other_parts(now, stream, name);
-            }
-            self.copy_requests().request_copy(
-                now,
-                stream,
-                &table.name,
-                after,
-                OldRows::hidden_if(required.must_hide),
-            );
+            self.request_required_copies(now, stream, table, &required, plan);
         } else {
             self.note_new_file(now, stream, table);
             self.note_dropped_columns(now, stream, flushed, table);
@@ -346,6 +313,79 @@ impl Coordinator {
             self.log.add(now, Item::Published { stream, table: described });
         }
         self.add_scope(now, stream, table);
+    }
+
+    /// Returns the description that the log must have for a part after this reading.
+    fn next_description(
+        &self,
+        stream: SourceTabletId,
+        table: &PublishedTable,
+        required: &CopyRequirement,
+    ) -> PublishedTable {
+        let Some(copy) = self.state().table_copy(stream, &table.name) else {
+            return table.as_logged();
+        };
+        let awaits_full_copy =
+            copy.state == CopyState::Pending && !self.copies_only_keys(stream, &table.name);
+        if required.needs_copy || awaits_full_copy {
+            // All rows will be replaced, so their former columns no longer matter.
+            table.as_logged()
+        } else {
+            // The replica's rows may still have values in the columns that were dropped.
+            copy.published.succeeded_by(table)
+        }
+    }
+
+    /// Requests a copy of this stream's part, and what it needs from the servers that share the
+    /// table: nothing for an upsert, and otherwise their keys or their whole parts.
+    fn request_required_copies(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        table: &PublishedTable,
+        required: &CopyRequirement,
+        plan: CopyPlan,
+    ) {
+        let name = &table.name;
+        if let Some(reason) = &required.reason {
+            self.copy_reasons.note(name, reason);
+        }
+
+        // If the same rows merely have other values, it may be enough to overwrite them.
+        let may_upsert = required.is_outdated && !plan.is_replacement;
+        let upsert = if may_upsert { self.plan_upsert(stream, table) } else { None };
+        if required.has_other_columns {
+            self.rebind_for_copy(now, stream, table);
+        }
+        self.forget_labels(now, stream, name);
+
+        let upsert_obstacle = match upsert {
+            Some(Ok(kept)) => {
+                self.request_upsert(now, stream, name, plan.after, kept);
+                return;
+            }
+            Some(Err(cause)) => Some(cause),
+            None => None,
+        };
+
+        if plan.is_replacement {
+            self.request_other_keys(now, stream, name);
+        } else if plan.changes_types || required.must_hide {
+            // A new type or key also concerns the other servers' rows, so their keys are not
+            // enough.
+            self.give_up_other_keys(now, stream, name);
+            if let Some(cause) = upsert_obstacle {
+                self.note_all_servers(stream, name, cause);
+            }
+            self.copy_requests().request_other_parts(now, stream, name);
+        } else if let Some(cause) = upsert_obstacle {
+            self.request_keys_for_rewrite(now, stream, name, cause);
+        } else {
+            self.copy_requests().request_other_parts(now, stream, name);
+        }
+
+        let old_rows = OldRows::hidden_if(required.must_hide);
+        self.copy_requests().request_copy(now, stream, name, plan.after, old_rows);
     }
 }
 

@@ -16,6 +16,14 @@ use crate::limits::TRUNCATION_KEPT_SECONDS;
 use crate::planted::{Bug, planted};
 use crate::record::{Column, HybridTime, LogPosition, OpId, SourceTabletId, TableId, TableSchema};
 
+/// The version under which the log has a list of columns.
+struct RegisteredVersion {
+    table: TableId,
+    version: u32,
+    /// Whether the log had this version already.
+    is_known: bool,
+}
+
 /// How a stream's description of a table differs from what the log knows about its part.
 struct RelationChange {
     /// Whether the OID is not the known one. It may also be that of a table which the server has
@@ -59,23 +67,8 @@ impl Coordinator {
             is_ambiguous = !self.translate_and_attribute(now, *stream, name, &mut columns, info);
         }
 
-        // Once a name has passed to another column, the same list of columns needs a new version.
-        let outdated = self.state().bound.get(name).map_or(0, Bindings::outdated_versions);
-        let tables = &self.state().tables;
-        let (table, version, is_known) = match tables.find(name) {
-            Some((table, known)) => {
-                let version = known.version_of(&columns, outdated);
-                (table, version, known.columns(version).is_some())
-            }
-            None => (tables.next_id(), 1, false),
-        };
-        if !is_known {
-            self.log.add(
-                now,
-                Item::Table { table, name: name.to_owned(), version, columns: columns.clone() },
-            );
-        }
-
+        let RegisteredVersion { table, version, is_known } =
+            self.register_version(now, name, &columns);
         if let Some((_, info)) = &relation_info
             && self.state().commit_order == CommitOrder::CommonClock
         {
@@ -93,10 +86,38 @@ impl Coordinator {
             let has_requested_copy =
                 self.handle_relation_info(now, stream, name, (table, version), &info, is_ambiguous);
             if has_requested_copy {
+                // The first promise does not cover the request, which was logged after it.
                 return self.log.promise(promise.value);
             }
         }
         promise
+    }
+
+    /// Finds the version of a table that has these columns, or logs a new one.
+    fn register_version(
+        &mut self,
+        now: HybridTime,
+        name: &str,
+        columns: &[Column],
+    ) -> RegisteredVersion {
+        // Once a name has passed to another column, the same list of columns needs a new version.
+        let outdated = self.state().bound.get(name).map_or(0, Bindings::outdated_versions);
+        let tables = &self.state().tables;
+        let (table, version, is_known) = match tables.find(name) {
+            Some((table, known)) => {
+                let version = known.version_of(columns, outdated);
+                (table, version, known.columns(version).is_some())
+            }
+            None => (tables.next_id(), 1, false),
+        };
+        if !is_known {
+            self.log.add(
+                now,
+                Item::Table { table, name: name.to_owned(), version, columns: columns.to_vec() },
+            );
+        }
+
+        RegisteredVersion { table, version, is_known }
     }
 
     /// Logs which columns of a CDC service's table are current: those of the service's highest
