@@ -41,6 +41,28 @@ struct ReportedBranch {
     rolled_back: bool,
 }
 
+/// What one fact adds to a branch.
+#[derive(Clone, Copy)]
+struct BranchUpdate<'r> {
+    stream: SourceTabletId,
+    transaction: &'r SourceTransactionId,
+    opened: OpId,
+    /// The number of new writes.
+    records: u64,
+    /// The record that ends the branch's writes, if it came with them.
+    applying: Option<&'r ApplyingFact>,
+}
+
+impl ReportedBranch {
+    /// Returns what the stream has carried of the branch in the log and the report together.
+    fn added_to(self, logged: Carried) -> Carried {
+        Carried {
+            records: logged.records + self.records,
+            complete: logged.complete || self.applying,
+        }
+    }
+}
+
 /// Returns a stream whose Applying record had a wrong count, in the log or in `stream`'s report.
 fn miscounted_stream(
     known: Option<&Transaction>,
@@ -119,7 +141,14 @@ impl State {
         let stream = report.stream;
         match fact {
             Fact::Branch { transaction, opened, records, applying, .. } => {
-                self.check_branch(report, transaction, *opened, *records, applying.as_ref(), so_far)
+                let update = BranchUpdate {
+                    stream,
+                    transaction,
+                    opened: *opened,
+                    records: *records,
+                    applying: applying.as_ref(),
+                };
+                self.check_branch(report, update, so_far)
             }
             Fact::Commit { transaction, branch: Some(opened), .. } => {
                 self.check_branch_commit(stream, transaction, *opened, so_far)
@@ -160,83 +189,111 @@ impl State {
     fn check_branch<'r>(
         &self,
         report: &Report,
-        transaction: &'r SourceTransactionId,
-        opened: OpId,
-        records: u64,
-        applying: Option<&ApplyingFact>,
+        update: BranchUpdate<'r>,
         so_far: &mut ReportSoFar<'r>,
     ) -> Result<(), Contradiction> {
-        let &Report { stream, follows, .. } = report;
-        let expected = applying.and_then(|applying| applying.records);
-        let applying = applying.is_some();
-        let name = self.stream_name(stream);
+        let BranchUpdate { stream, transaction, opened, records, applying } = update;
         let known = self.branch_transaction(transaction, stream, opened);
         let logged = known.map_or(Carried::default(), |t| self.carried_so_far(t, stream, opened));
-        let before = so_far.branches.entry((transaction, self.branch_key(opened))).or_default();
-        if (logged.complete || before.applying) && records > 0 {
-            return Err(Contradiction::WriteAfterApplying {
-                stream: name.to_owned(),
-                transaction: transaction.clone(),
-            });
+        let reported = so_far.branches.entry((transaction, self.branch_key(opened))).or_default();
+        if records > 0 {
+            self.check_accepts_writes(update, reported.added_to(logged))?;
         }
 
-        if let Some(time) = self.disputes.repeated_at(transaction)
-            && records > 0
-        {
-            return Err(Contradiction::WriteBeforeSafeTime {
-                stream: name.to_owned(),
-                transaction: transaction.clone(),
-                time,
-            });
+        reported.records += records;
+        reported.applying |= applying.is_some();
+        let carried = reported.added_to(logged);
+        if applying.is_some() {
+            self.check_disputed_count(update, carried.records)?;
         }
 
-        before.records += records;
-        before.applying |= applying;
-        let here = Carried {
-            records: logged.records + before.records,
-            complete: logged.complete || before.applying,
-        };
-        let stored = self.disputes.find(stream, transaction).and_then(|dispute| dispute.stored);
-        if let Some(stored) = stored
-            && applying
-            && stored != here.records
-        {
-            return Err(Contradiction::ChangedWrites {
-                stream: name.to_owned(),
-                transaction: transaction.clone(),
-                received: here.records,
-                stored,
-            });
-        }
-
-        let began_earlier = opened <= follows || here.records == 0;
+        let began_earlier = opened <= report.follows || carried.records == 0;
         if began_earlier && logged.is_empty() && self.commit_order == CommitOrder::CommonClock {
             // Its earlier writes were either evicted with the transaction, because it was aborted
             // or is a repeat, or they were lost. Its Applying record is then ignored, and a Commit
             // record waits for the writes (see `apply_branch`).
             return Ok(());
         }
-        if let Some(expected) = expected
-            && expected != here.records
+
+        if let Some(expected) = applying.and_then(|applying| applying.records)
+            && expected != carried.records
         {
             let is_committed = known.is_some_and(|t| t.commit.is_some())
                 || so_far.commits.contains_key(transaction);
-            if !is_committed
-                && (self.is_before_copy(stream)
-                    || self.may_be_partly_evicted(report, transaction, known))
-            {
-                before.miscounted = true;
+            let may_lack_writes = self.is_before_copy(stream)
+                || self.may_be_partly_evicted(report, transaction, known);
+            if may_lack_writes && !is_committed {
+                // Missing writes matter only after a commit, which `check_commit` will reject.
+                reported.miscounted = true;
                 return Ok(());
             }
             return Err(Contradiction::WrongApplyingCount {
-                stream: name.to_owned(),
+                stream: self.stream_name(stream).to_owned(),
                 transaction: transaction.clone(),
                 expected,
-                received: here.records,
+                received: carried.records,
             });
         }
 
-        let Some(known) = known else { return Ok(()) };
+        match known {
+            Some(known) => self.check_against_commit(update, known, carried),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a branch may get more writes than those that it has `carried`.
+    fn check_accepts_writes(
+        &self,
+        update: BranchUpdate<'_>,
+        carried: Carried,
+    ) -> Result<(), Contradiction> {
+        let BranchUpdate { stream, transaction, .. } = update;
+        if carried.complete {
+            return Err(Contradiction::WriteAfterApplying {
+                stream: self.stream_name(stream).to_owned(),
+                transaction: transaction.clone(),
+            });
+        }
+        if let Some(time) = self.disputes.repeated_at(transaction) {
+            return Err(Contradiction::WriteBeforeSafeTime {
+                stream: self.stream_name(stream).to_owned(),
+                transaction: transaction.clone(),
+                time,
+            });
+        }
+        Ok(())
+    }
+
+    /// Checks that a complete branch has as many writes as a dispute about it says were stored.
+    fn check_disputed_count(
+        &self,
+        update: BranchUpdate<'_>,
+        received: u64,
+    ) -> Result<(), Contradiction> {
+        let BranchUpdate { stream, transaction, .. } = update;
+        if let Some(dispute) = self.disputes.find(stream, transaction)
+            && let Some(stored) = dispute.stored
+            && stored != received
+        {
+            return Err(Contradiction::ChangedWrites {
+                stream: self.stream_name(stream).to_owned(),
+                transaction: transaction.clone(),
+                received,
+                stored,
+            });
+        }
+        Ok(())
+    }
+
+    /// Checks a branch against a Commit record that arrived before it. [`Self::check_listed`]
+    /// handles the opposite order.
+    fn check_against_commit(
+        &self,
+        update: BranchUpdate<'_>,
+        known: &Transaction,
+        carried: Carried,
+    ) -> Result<(), Contradiction> {
+        let BranchUpdate { stream, transaction, records, applying, .. } = update;
         let Some(listed) = known.commit.as_ref().and_then(|commit| commit.listed.as_deref()) else {
             return Ok(());
         };
@@ -252,13 +309,14 @@ impl State {
         };
         if records > 0 && !is_listed() {
             return Err(Contradiction::WriteOfUnlistedStream {
-                stream: name.to_owned(),
+                stream: self.stream_name(stream).to_owned(),
                 transaction: transaction.clone(),
             });
         }
 
-        if applying {
-            self.check_counts(transaction, Some(known), listed, (stream, here))
+        // The number of writes is final only with the Applying record.
+        if applying.is_some() {
+            self.check_counts(transaction, Some(known), listed, (stream, carried))
         } else {
             Ok(())
         }
@@ -390,10 +448,7 @@ impl State {
             Some(known) => self.carried_so_far(known, stream, OpId::ZERO),
             None => Carried::default(),
         };
-        let carried = Carried {
-            records: logged.records + reported.records,
-            complete: logged.complete || reported.applying,
-        };
+        let carried = reported.added_to(logged);
         self.check_counts(transaction, known, listed, (stream, carried))
     }
 

@@ -22,11 +22,19 @@ struct Bookmarks {
     ended: usize,
     /// For each stream, the number of leading uses that accept no branch from it.
     closed: BTreeMap<SourceTabletId, usize>,
-    /// For each stream, the latest position at which a branch opened, and the use that may contain
-    /// that branch.
-    last_opened: BTreeMap<SourceTabletId, (OpId, TransactionId)>,
+    /// Where to look for each stream's latest branch.
+    last_opened: BTreeMap<SourceTabletId, LastOpened>,
     /// The most recently created use, which has the highest incarnation.
     newest: Option<TransactionId>,
+}
+
+/// A bookmark for the branch that a stream opened last.
+#[derive(Clone, Copy)]
+struct LastOpened {
+    /// No branch of the stream opened after this position, in any of the uses.
+    position: OpId,
+    /// The use that last got a branch from the stream. It is only a hint, and must be verified.
+    likely_use: TransactionId,
 }
 
 impl LaterUses {
@@ -82,8 +90,8 @@ impl LaterUses {
         let has_branch =
             |id: &TransactionId| all.get(*id).is_some_and(|t| t.branch(stream, opened).is_some());
         let found = match self.bookmarks.last_opened.get(&stream) {
-            Some((last, _)) if *last < opened => None,
-            Some((_, id)) if has_branch(id) => Some(*id),
+            Some(last) if last.position < opened => None,
+            Some(last) if has_branch(&last.likely_use) => Some(last.likely_use),
             _ => return self.iter().rfind(has_branch),
         };
         debug_assert_eq!(found, self.iter().rfind(has_branch));
@@ -98,22 +106,23 @@ impl LaterUses {
         BranchId { stream, opened }: BranchId,
     ) {
         let Some(index) = self.index_of(id) else { return };
+        // The new branch has not ended, so the leading ended uses stop before this one.
         self.bookmarks.ended = self.bookmarks.ended.min(index);
-        let (last_opened, last_use) =
-            self.bookmarks.last_opened.entry(stream).or_insert_with(|| {
-                let branches =
-                    self.ids.iter().filter_map(|id| all.get(*id)).flat_map(|t| &t.branches);
-                (
-                    branches
-                        .filter(|b| b.stream == stream)
-                        .map(|b| b.opened)
-                        .max()
-                        .unwrap_or(opened),
-                    id,
-                )
-            });
-        *last_opened = opened.max(*last_opened);
-        *last_use = id;
+
+        let previous = match self.bookmarks.last_opened.get(&stream) {
+            Some(last) => Some(last.position),
+            // Bookmarks are not stored, and may be dropped, so there may be branches all the same.
+            None => self.scan_last_opened(all, stream),
+        };
+        let position = previous.map_or(opened, |previous| previous.max(opened));
+        self.bookmarks.last_opened.insert(stream, LastOpened { position, likely_use: id });
+    }
+
+    /// Scans all uses for the latest position at which a branch of the stream opened.
+    fn scan_last_opened(&self, all: &Transactions, stream: SourceTabletId) -> Option<OpId> {
+        let transactions = self.iter().filter_map(|id| all.get(id));
+        let branches = transactions.flat_map(|transaction| &transaction.branches);
+        branches.filter(|branch| branch.stream == stream).map(|branch| branch.opened).max()
     }
 
     /// Returns the uses after `after`, skipping the leading ones that are permanently closed to the
