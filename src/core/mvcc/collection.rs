@@ -3,7 +3,7 @@
 use super::visibility::{Truncations, VersionMeta, VersionStatus};
 use crate::coordinator::ReadPoint;
 use crate::planted::{Bug, planted};
-use crate::record::{HybridTime, TableId};
+use crate::record::TableId;
 
 /// Returns the indexes of the versions of one key that may be dropped, given that every reader's
 /// position and time are at or after those of `horizon`, and that nothing more will commit at or
@@ -66,7 +66,7 @@ pub fn collectable(
 mod tests {
     use super::super::{Chain, KeyEvent, Offer, SwitchAt, Truncation, history};
     use super::*;
-    use crate::record::{LogPosition, SourceTabletId, XidSnapshot};
+    use crate::record::{HybridTime, LogPosition, SourceTabletId, XidSnapshot};
     use proptest::prelude::*;
     use std::sync::Arc;
 

@@ -21,7 +21,6 @@ use async_trait::async_trait;
 use std::sync::Arc;
 use untorn_api::tablet::{ReadPage, ReadRequest, Result};
 use untorn_core::coordinator::{Decided, TableSwitch, Work};
-use untorn_core::mvcc::SwitchAt;
 use untorn_core::record::{BranchId, LogPosition, SourceTabletId, TableId};
 
 #[async_trait]
@@ -223,6 +222,7 @@ impl<S: Store> TabletState<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use untorn_core::mvcc::SwitchAt;
     use crate::engine::crash_tests::{S1, TABLE, running, schema};
     use crate::memory::MemoryStore;
     use crate::store::Read;
