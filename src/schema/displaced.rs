@@ -33,13 +33,13 @@ impl Situation<'_> {
     /// own copy.
     pub(crate) fn displaced_types(&self, stage: &Stage) -> Vec<String> {
         let Stage::Copies { tables, replaced, .. } = stage else { return Vec::new() };
-        let is_changed = |(id, known): &(&Id, &Object)| {
-            self.merged.wanted.get(id).is_some_and(|wanted| {
-                !wanted.is_like(known) && add_labels(&id.name, known, wanted).is_none()
-            })
-        };
         let mut displaced = BTreeSet::new();
-        for (id, _) in self.replica.of_kind("", Kind::Type).filter(is_changed) {
+        for (id, known) in self.replica.of_kind("", Kind::Type) {
+            if !self.has_incompatible_change(id, known) {
+                continue;
+            }
+
+            // The types that contain this one have its old values too, and are set aside with it.
             let (types, columns): (Vec<&Id>, Vec<&Id>) =
                 self.with_users(id).into_iter().partition(|user| user.kind == Kind::Type);
             let is_copied =
@@ -59,6 +59,12 @@ impl Situation<'_> {
             .filter_map(|id| self.replica.0.get_key_value(id))
             .map(|(id, object)| set_aside_sql(id, object))
             .collect()
+    }
+
+    /// Whether the sources have changed a type in another way than by adding labels to an enum.
+    fn has_incompatible_change(&self, id: &Id, known: &Object) -> bool {
+        let Some(wanted) = self.merged.wanted.get(id) else { return false };
+        !wanted.is_like(known) && add_labels(&id.name, known, wanted).is_none()
     }
 
     /// Returns a type, with the types and columns that contain it.
@@ -81,6 +87,7 @@ impl Situation<'_> {
         found
     }
 
+    /// Returns the SQL that frees one object's name, if a table needs that name at this stage.
     fn displacement(&self, id: &Id, known: &Object, stage: &Stage) -> Option<String> {
         let wanted = &self.merged.wanted;
         match id.kind {
@@ -100,16 +107,23 @@ impl Situation<'_> {
                 let guard = forbid_own_views_sql(&id.name, None);
                 Some(format!("{guard}; {}", set_aside_sql(id, known)))
             }
-            Kind::Table => {
-                let Stage::Copies { tables, writers, .. } = stage else { return None };
-                let copy = tables.get(&id.name)?;
-                let is_replaced = self.is_current(&id.name, copy)
-                    && writers.get(&id.name)?.is_subset(&copy.streams);
-                (is_replaced && self.should_be_recreated(&id.name))
-                    .then(|| format!("DROP TABLE {}", id.name))
+            Kind::Table
+                if self.is_replaced_by_copy(&id.name, stage)
+                    && self.should_be_recreated(&id.name) =>
+            {
+                Some(format!("DROP TABLE {}", id.name))
             }
             _ => None,
         }
+    }
+
+    /// Whether this stage has a current copy of a table from every stream that writes to it. Only
+    /// then does dropping the table lose no rows.
+    fn is_replaced_by_copy(&self, table: &str, stage: &Stage) -> bool {
+        let Stage::Copies { tables, writers, .. } = stage else { return false };
+        let Some(copy) = tables.get(table) else { return false };
+        let Some(writers) = writers.get(table) else { return false };
+        self.is_current(table, copy) && writers.is_subset(&copy.streams)
     }
 
     /// Whether a superseded partitioned table must give up its name at this stage.
@@ -154,6 +168,7 @@ impl Situation<'_> {
         let mut kept = ids(self.replica);
         kept.retain(|id| wanted.has(id));
         let columns = ids(wanted);
+        // PostgreSQL adds columns only at the end, so those that stay must come first.
         columns.starts_with(&kept)
             && columns.iter().all(|id| wanted.only_inherits(id) == self.replica.only_inherits(id))
     }

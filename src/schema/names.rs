@@ -149,41 +149,67 @@ fn bind_tables(bound: &mut Bound, sources: &SourceSchemas, names: &[OtherNames])
     }
 }
 
+/// A column that one server calls by another name than the replica does.
+struct RenamedColumn<'a> {
+    table: &'a str,
+    at_server: &'a str,
+    at_replica: &'a str,
+}
+
+/// Gives one server's columns the replica's names, and returns those that had another name.
+fn rename_columns<'a>(
+    schema: &mut Arc<Schema>,
+    server: &str,
+    names: &'a [OtherNames],
+) -> Vec<RenamedColumn<'a>> {
+    let mut renamed = Vec::new();
+    let mut finished_tables = BTreeSet::new();
+    for OtherNames { table, columns, lagging, .. } in names {
+        // A name that the replica has reused is ambiguous, so these columns are matched by number.
+        for found in rename_lagging(schema, server, table, lagging, &mut finished_tables) {
+            renamed.push(RenamedColumn {
+                table,
+                at_server: &found.name,
+                at_replica: &found.column,
+            });
+        }
+
+        for (at_server, at_replica) in columns {
+            let has_column = |name| schema.has(&Id::new(table, Kind::Column, name));
+            // At a server that has both names, they are two different columns.
+            if has_column(at_server) && !has_column(at_replica) {
+                let tables = lineage(schema, table);
+                rename_column(Arc::make_mut(schema), &tables, at_server, at_replica);
+                renamed.push(RenamedColumn { table, at_server, at_replica });
+            }
+        }
+    }
+    renamed
+}
+
+/// Gives every server's columns the replica's names, and records the differences.
 fn bind_columns(bound: &mut Bound, names: &[OtherNames]) {
     let mut all_aliases = Aliases::new();
     for (server, schema) in &mut bound.sources {
         let aliases = all_aliases.entry(server.clone()).or_default();
-        let mut renamed = BTreeSet::new();
-        for OtherNames { table, columns, lagging, .. } in names {
-            for LaggingColumn { name, column, .. } in
-                rename_lagging(schema, server, table, lagging, &mut renamed)
-            {
-                aliases.insert(&**name, &**column);
-                bound
-                    .differences
-                    .push(format!("column {column} of {table} is called {name} at {server}"));
-                bound.tables.insert(table.clone());
-            }
-            for (alias, column) in columns {
-                let has = |name| schema.has(&Id::new(table, Kind::Column, name));
-                if has(alias) && !has(column) {
-                    let tables = lineage(schema, table);
-                    rename_column(Arc::make_mut(schema), &tables, alias, column);
-                    aliases.insert(&**alias, &**column);
-                    let difference =
-                        format!("column {column} of {table} is called {alias} at {server}");
-                    bound.differences.push(difference);
-                    bound.tables.insert(table.clone());
-                }
-            }
+        for RenamedColumn { table, at_server, at_replica } in rename_columns(schema, server, names)
+        {
+            aliases.insert(at_server, at_replica);
+            let difference =
+                format!("column {at_replica} of {table} is called {at_server} at {server}");
+            bound.differences.push(difference);
+            bound.tables.insert(table.to_owned());
         }
     }
+
+    // The SQL text of indexes, constraints and views still has the old names.
     all_aliases.retain(|_, aliases| !aliases.is_empty());
     if !all_aliases.is_empty() {
         align_definitions(&mut bound.sources, &all_aliases);
     }
 }
 
+/// Finds the tables and schemas that one server has yet to rename.
 fn relabeling<'a>(
     sources: &SourceSchemas,
     server: &str,
@@ -274,18 +300,13 @@ fn rename_column(schema: &mut Schema, tables: &[String], from: &str, to: &str) {
 /// Where two servers' definitions differ only in the names of renamed columns, gives both the one
 /// with the new names. Replacing a name in the text could also hit another table's column.
 fn align_definitions(sources: &mut SourceSchemas, all_aliases: &Aliases<'_>) {
-    let is_renamed_in = |aliases: &BTreeMap<&str, &str>, old: &Object, new: &Object| {
-        let pairs = || pieces(&old.definition).zip(pieces(&new.definition));
-        old.definition != new.definition
-            && pieces(&old.definition).count() == pieces(&new.definition).count()
-            && pairs().all(|(old, new)| old == new || aliases.get(old) == Some(&new))
-    };
     let all = sources.clone();
     for (server, schema) in sources {
         let Some(aliases) = all_aliases.get(server) else { continue };
         let newer = |(id, old): (&Id, &Object)| {
             let mut variants = all.values().filter_map(|other| other.get(id));
-            let new = variants.find(|new| is_renamed_in(aliases, old, new))?;
+            let new = variants
+                .find(|new| differs_only_in_aliases(&old.definition, &new.definition, aliases))?;
             Some((id.clone(), Object { origin: old.origin.clone(), ..new.clone() }))
         };
         let aligned: Vec<(Id, Object)> = schema.iter().filter_map(newer).collect();
@@ -293,6 +314,14 @@ fn align_definitions(sources: &mut SourceSchemas, all_aliases: &Aliases<'_>) {
             Arc::make_mut(schema).0.extend(aligned);
         }
     }
+}
+
+/// Whether two definitions differ, but only where `old` has an alias of the name in `new`.
+fn differs_only_in_aliases(old: &str, new: &str, aliases: &BTreeMap<&str, &str>) -> bool {
+    if old == new || pieces(old).count() != pieces(new).count() {
+        return false;
+    }
+    pieces(old).zip(pieces(new)).all(|(old, new)| old == new || aliases.get(old) == Some(&new))
 }
 
 #[cfg(test)]

@@ -74,17 +74,26 @@ impl Known {
         Self { catalog, read_at, writers: BTreeMap::new(), renamer: None, recent, inherited }
     }
 
+    /// Whether a transaction other than `xid` may have changed one of these units, without being
+    /// visible in the snapshot in which `xid` described them.
+    fn has_unseen_writer<'a>(
+        &self,
+        xid: u32,
+        snapshot: &XidSnapshot,
+        units: impl Iterator<Item = &'a u32>,
+    ) -> bool {
+        let of_these_units = units.filter_map(|unit| self.writers.get(unit));
+        let of_any_unit = self.renamer.iter().chain(&self.inherited);
+        of_these_units.chain(of_any_unit).any(|&writer| writer != xid && !snapshot.contains(writer))
+    }
+
     /// Applies a transaction's notes, or returns `None` if they do not give the schema after it.
     ///
     /// A note is written before its transaction commits. If another transaction changed one of its
     /// units meanwhile, as two concurrent `CREATE INDEX` do, neither note has the result.
     fn after(mut self, Transaction { xid, notes, .. }: &Transaction) -> Option<Self> {
         for Note { began, snapshot, units, objects } in notes.as_ref()? {
-            let writers = units.iter().filter_map(|unit| self.writers.get(unit));
-            let mut writers = writers.chain(&self.renamer).chain(&self.inherited);
-            let missed_a_writer =
-                writers.any(|writer| writer != xid && !snapshot.contains(*writer));
-            if *began < self.read_at || missed_a_writer {
+            if *began < self.read_at || self.has_unseen_writer(*xid, snapshot, units.iter()) {
                 return None;
             }
             if objects.iter().any(|object| is_renamed(&self.catalog, object)) {
@@ -171,9 +180,7 @@ impl Timeline {
     #[must_use]
     pub fn latest(&self) -> Option<Arc<Catalog>> {
         match &self.newest {
-            Some(read) if self.unread.iter().all(|unread| read.snapshot.contains(unread.xid)) => {
-                Some(Arc::clone(&read.catalog))
-            }
+            Some(read) if self.is_covered_by(read) => Some(Arc::clone(&read.catalog)),
             None if self.unread.is_empty() && self.before_restart.is_some() => {
                 self.before_restart.clone()
             }
@@ -192,7 +199,7 @@ impl Timeline {
     #[must_use]
     pub fn is_read(&self) -> Option<bool> {
         let newest = self.newest.as_ref().filter(|reading| reading.has_notes)?;
-        Some(self.unread.iter().all(|unread| newest.snapshot.contains(unread.xid)))
+        Some(self.is_covered_by(newest))
     }
 
     /// Records a reading that may have begun before the last restart.
@@ -205,6 +212,7 @@ impl Timeline {
         self.last_read = Some(reading.clone());
         self.newest = Some(reading.clone());
         if !reading.has_notes {
+            // Changes may go unannounced, so no schema can be tied to a position of the stream.
             self.known = None;
             self.ahead.clear();
             self.past.forget_schemas();
@@ -244,14 +252,7 @@ impl Timeline {
         let before = self.catalog();
         self.known = self.known.take().and_then(|known| known.after(&transaction));
         self.add_milestone();
-        self.unread_bytes += transaction.bytes;
-        if self.unread_bytes > UNREAD_BYTES_MAX {
-            // Then only a reading that has seen this transaction can be used.
-            self.unread = vec![Transaction { notes: None, bytes: 0, ..transaction }];
-            self.unread_bytes = 0;
-        } else {
-            self.unread.push(transaction);
-        }
+        self.keep_unread(transaction);
 
         let Some(before) = before else { return Effect::Unknown };
         let Some(Known { catalog: after, .. }) = &self.known else { return Effect::Unknown };
@@ -262,6 +263,23 @@ impl Timeline {
             names: Some(before.changed_names(after)),
             affects_rows: affects_rows(&before, after),
         }
+    }
+
+    /// Keeps a transaction, so that its notes can be applied to a reading that has not seen it.
+    fn keep_unread(&mut self, transaction: Transaction) {
+        self.unread_bytes += transaction.bytes;
+        if self.unread_bytes > UNREAD_BYTES_MAX {
+            // Without the notes, only a reading that has seen this transaction can be used.
+            self.unread = vec![Transaction { notes: None, bytes: 0, ..transaction }];
+            self.unread_bytes = 0;
+        } else {
+            self.unread.push(transaction);
+        }
+    }
+
+    /// Whether a reading has seen every transaction that was added.
+    fn is_covered_by(&self, reading: &Reading) -> bool {
+        self.unread.iter().all(|unread| reading.snapshot.contains(unread.xid))
     }
 
     /// Returns the WAL position of the newest reading.
@@ -316,6 +334,7 @@ impl Timeline {
         self.known.as_ref().map(|known| Arc::clone(&known.catalog))
     }
 
+    /// Records the current state in the [`Past`], so that a reopened stream can continue from it.
     fn add_milestone(&mut self) {
         let mut milestone =
             Milestone { end: self.end, catalog: None, read_at: 0, recent: Vec::new(), total: None };
@@ -342,6 +361,7 @@ impl Timeline {
         self.add_milestone();
     }
 
+    /// Derives the known schema from a reading and the notes of the transactions that it missed.
     fn continue_from(&mut self, Reading { catalog, snapshot, wal, .. }: Reading) {
         self.forget_unread(&snapshot);
         // If the reading only confirms the notes, they stay the basis. Starting from the reading
@@ -401,16 +421,18 @@ fn row_format(unit: &Unit) -> impl Iterator<Item = (&Id, &Object)> {
         unit.objects.ids().any(|id| id.kind == kind && id.name.starts_with(name))
     };
     let is_sent = !has(Kind::Property, "UNLOGGED") || has(Kind::Parent, "");
-    unit.objects.iter().filter(move |(id, _)| {
-        is_sent
-            && match id.kind {
-                Kind::Type | Kind::Table | Kind::Column | Kind::Generated | Kind::Parent => true,
-                Kind::Key | Kind::UniqueIndex => true,
-                Kind::Restriction => !id.name.starts_with("CONSTRAINT"),
-                Kind::Property => matches!(&*id.name, "REPLICA IDENTITY" | "UNLOGGED"),
-                _ => false,
-            }
-    })
+    unit.objects.iter().filter(move |(id, _)| is_sent && is_part_of_row_format(id))
+}
+
+fn is_part_of_row_format(id: &Id) -> bool {
+    match id.kind {
+        Kind::Type | Kind::Table | Kind::Column | Kind::Generated | Kind::Parent => true,
+        // These may identify the row of an update or a deletion.
+        Kind::Key | Kind::UniqueIndex => true,
+        Kind::Restriction => !id.name.starts_with("CONSTRAINT"),
+        Kind::Property => matches!(&*id.name, "REPLICA IDENTITY" | "UNLOGGED"),
+        _ => false,
+    }
 }
 
 #[cfg(test)]

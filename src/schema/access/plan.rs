@@ -56,6 +56,15 @@ impl Plan {
     }
 }
 
+/// One source's version of an object.
+struct Holder<'a> {
+    server: &'a str,
+    schema: &'a Schema,
+    object: &'a Object,
+}
+
+/// The inputs of a [`Plan`]. In its methods, `known` is the replica's version of an object, and
+/// `wanted` is a source's.
 pub(super) struct Planner<'a> {
     pub(super) sources: &'a SourceSchemas,
     /// The same part of `catalog` as `sources` is of theirs.
@@ -99,9 +108,26 @@ impl<'a> Planner<'a> {
             .children("")
             .filter(|(id, _)| id.kind != Kind::Extension && self.follows(id));
         let followed: Vec<(&Id, &Object)> = followed.collect();
+        let causes = self.causes(&followed);
+
+        let mut plan = Plan {
+            suspects: causes.keys().map(|name| (*name).to_owned()).collect(),
+            ..Plan::default()
+        };
+        for (id, object) in followed {
+            let may_be_closed = shows_rows(id, object) || self.is_made_invoker(id, object);
+            let cause = if may_be_closed { causes.get(&*id.name) } else { None };
+            self.restrict(&mut plan, id, object, cause);
+        }
+        plan
+    }
+
+    /// Returns the names of the objects that may show more than a source's do, with the reasons.
+    fn causes(&self, followed: &[(&'a Id, &'a Object)]) -> BTreeMap<&'a str, String> {
         let mut causes = BTreeMap::new();
+        // An outdated view or function also changes what the objects that use it show.
         let mut outdated = Vec::new();
-        for (id, object) in &followed {
+        for &(id, object) in followed {
             if let Some(cause) = self.cause(id, object) {
                 causes.insert(&*id.name, cause);
                 if id.kind != Kind::Table {
@@ -118,17 +144,7 @@ impl<'a> Planner<'a> {
                     .or_insert_with(|| format!("it uses {used}, which differs from a source's"));
             }
         }
-
-        let mut plan = Plan {
-            suspects: causes.keys().map(|name| (*name).to_owned()).collect(),
-            ..Plan::default()
-        };
-        for (id, object) in followed {
-            let may_be_closed = shows_rows(id, object) || self.is_made_invoker(id, object);
-            let cause = if may_be_closed { causes.get(&*id.name) } else { None };
-            self.restrict(&mut plan, id, object, cause);
-        }
-        plan
+        causes
     }
 
     fn follows(&self, id: &Id) -> bool {
@@ -136,10 +152,10 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the servers that have an object.
-    fn holders(&self, id: &Id) -> impl Iterator<Item = (&'a String, &'a Schema, &'a Object)> {
-        self.sources
-            .iter()
-            .filter_map(move |(server, schema)| Some((server, &**schema, schema.get(id)?)))
+    fn holders(&self, id: &Id) -> impl Iterator<Item = Holder<'a>> {
+        self.sources.iter().filter_map(move |(server, schema)| {
+            Some(Holder { server, schema, object: schema.get(id)? })
+        })
     }
 
     /// Whether untorn's role stands for a source's owner.
@@ -153,8 +169,7 @@ impl<'a> Planner<'a> {
 
     /// Whether a view or a function has the privileges of its user only at the replica.
     fn is_made_invoker(&self, id: &Id, known: &Object) -> bool {
-        !acts_as_owner(id, known)
-            && self.holders(id).any(|(_, _, wanted)| acts_as_owner(id, wanted))
+        !acts_as_owner(id, known) && self.holders(id).any(|holder| acts_as_owner(id, holder.object))
     }
 
     /// Returns why an object may show more than a source's does.
@@ -165,22 +180,26 @@ impl<'a> Planner<'a> {
         if self.holders(id).next().is_none() {
             return Some("the sources have dropped or renamed it".to_owned());
         }
-        self.holders(id).find_map(|(server, source, wanted)| {
-            let has_rules = self.replica.of_kind(&id.name, Kind::Rule).next().is_some();
-            if self.has_other_owner(object, source, wanted)
-                && (has_rules || acts_as_owner(id, object))
-            {
-                Some(format!("it does not belong to {}, as at {server}", wanted.owner))
-            } else if id.kind == Kind::Table {
-                self.row_security_cause(&id.name, server, source)
-            } else if object.is_like(wanted) {
-                None
-            } else {
-                Some(format!("its definition differs from that at {server}"))
-            }
-        })
+        self.holders(id).find_map(|holder| self.difference_from(&holder, id, object))
     }
 
+    /// Returns how the replica's object differs from one source's, if that can expose rows.
+    fn difference_from(&self, holder: &Holder<'_>, id: &Id, known: &Object) -> Option<String> {
+        let Holder { server, schema: source, object: wanted } = *holder;
+        // A rule runs with the privileges of its table's owner.
+        let has_rules = self.replica.of_kind(&id.name, Kind::Rule).next().is_some();
+        if self.has_other_owner(known, source, wanted) && (has_rules || acts_as_owner(id, known)) {
+            Some(format!("it does not belong to {}, as at {server}", wanted.owner))
+        } else if id.kind == Kind::Table {
+            self.row_security_cause(&id.name, server, source)
+        } else if known.is_like(wanted) {
+            None
+        } else {
+            Some(format!("its definition differs from that at {server}"))
+        }
+    }
+
+    /// Returns why a table's row security may hide less at the replica than at one source.
     fn row_security_cause(&self, table: &str, server: &str, source: &Schema) -> Option<String> {
         if !has_property(source, table, ROW_SECURITY) {
             return None;
@@ -197,9 +216,11 @@ impl<'a> Planner<'a> {
         let role_in = |roles: &BTreeSet<String>, id, policy| {
             named_roles(id, policy).find(|role| roles.contains(*role))
         };
-        for (id, policy) in
-            source.of_kind(table, Kind::Policy).filter(|(_, policy)| policy.is_restrictive())
-        {
+        // A restrictive policy hides rows, so the replica must have each of the source's.
+        for (id, policy) in source.of_kind(table, Kind::Policy) {
+            if !policy.is_restrictive() {
+                continue;
+            }
             if !self.replica.has_like(id, policy) {
                 return differs(id);
             }
@@ -211,9 +232,11 @@ impl<'a> Planner<'a> {
             }
         }
 
-        for (id, policy) in
-            self.replica.of_kind(table, Kind::Policy).filter(|(id, _)| self.follows(id))
-        {
+        // A permissive policy shows rows, so the source must have each of the replica's.
+        for (id, policy) in self.replica.of_kind(table, Kind::Policy) {
+            if !self.follows(id) {
+                continue;
+            }
             if !policy.is_restrictive() && !source.has_like(id, policy) {
                 return differs(id);
             }
@@ -241,11 +264,7 @@ impl<'a> Planner<'a> {
             plan.add_restriction(id, object, Vec::new());
         }
 
-        let granted =
-            self.holders(id).flat_map(|(_, source, _)| source.of_kind(name, Kind::Privileges));
-        let mut denial = granted
-            .filter(|(_, wanted)| grants_any(wanted))
-            .find_map(|(grant, wanted)| self.refusal(id, object, cause, grant.grantee(), wanted));
+        let mut denial = self.first_refused_grant(id, object, cause);
 
         if cause.is_some()
             && let Some(statements) = self.sealing(id, object)
@@ -265,6 +284,26 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Returns why the replica withholds a privilege that a source grants, if it withholds any.
+    fn first_refused_grant(
+        &self,
+        id: &Id,
+        object: &Object,
+        cause: Option<&String>,
+    ) -> Option<String> {
+        for holder in self.holders(id) {
+            for (grant, wanted) in holder.schema.of_kind(&id.name, Kind::Privileges) {
+                if grants_any(wanted)
+                    && let Some(reason) = self.refusal(id, object, cause, grant.grantee(), wanted)
+                {
+                    return Some(reason);
+                }
+            }
+        }
+        None
+    }
+
+    /// Plans to revoke all privileges of a refused role, and the surplus ones of any other role.
     fn revoke_privileges(&self, plan: &mut Plan, id: &Id, object: &Object, cause: Option<&String>) {
         for (grant, known) in self.replica.of_kind(&id.name, Kind::Privileges) {
             let role = grant.grantee();
@@ -301,7 +340,8 @@ impl<'a> Planner<'a> {
     /// Returns how to revoke those of a role's privileges that a source does not grant.
     fn narrowing(&self, id: &Id, grant: &Id, known: &Object) -> Option<Vec<String>> {
         let wanted: Option<Vec<&Object>> =
-            self.holders(id).map(|(_, source, _)| source.get(grant)).collect();
+            self.holders(id).map(|holder| holder.schema.get(grant)).collect();
+        // If one source grants the role nothing, it keeps nothing.
         let Some(mut all) = wanted else { return Some(vec![known.removal.clone()]) };
         if all.iter().all(|wanted| includes(wanted, known)) {
             return None;
@@ -317,25 +357,28 @@ impl<'a> Planner<'a> {
         let ownership = &Id::new(&id.name, Kind::Owner, "OWNER");
         let known = self.replica.get(ownership)?;
         let owner = &object.owner;
-        let is_sources = self.replica.role_is(owner, "inherited")
+        let is_source_role = self.replica.role_is(owner, "inherited")
             || self.sources.values().any(|source| source.has(&Id::new("", Kind::Role, owner)));
-        let is_wrong = self.follows(ownership)
-            && is_sources
-            && !self.replica.role_is(owner, "superuser")
-            && self.holders(id).any(|(_, _, wanted)| {
-                wanted.owner != *owner && !self.roles.untorns.contains(&wanted.owner)
-            });
+        // The replica's own roles are its administrator's, and a superuser would lose nothing.
+        if !self.follows(ownership) || !is_source_role || self.replica.role_is(owner, "superuser") {
+            return None;
+        }
+
+        let mut source_owners = self.holders(id).map(|holder| &holder.object.owner);
+        let is_wrong =
+            source_owners.any(|other| other != owner && !self.roles.untorns.contains(other));
         is_wrong.then(|| known.give_to_sql(&self.roles.writer))
     }
 
     /// Returns a cause if all sources give a table to one role, which the replica does not.
     fn missing_owner(&self, id: &Id, object: &Object) -> Option<String> {
-        let (server, source, Object { owner, .. }) = self.holders(id).next()?;
+        let Holder { server, schema: source, object: wanted } = self.holders(id).next()?;
+        let owner = &wanted.owner;
         let is_missing = id.kind == Kind::Table
             && object.owner == self.roles.writer
             && object.owner != *owner
             && !self.is_unrestricted(source, owner)
-            && self.holders(id).all(|(_, _, wanted)| wanted.owner == *owner);
+            && self.holders(id).all(|holder| holder.object.owner == *owner);
         is_missing.then(|| format!("it does not belong to {owner}, as at {server}"))
     }
 
@@ -346,13 +389,15 @@ impl<'a> Planner<'a> {
             return false;
         }
         let bypasses_policies = self.roles.has_excess_bypass
-            && self.holders(id).any(|(_, source, _)| has_property(source, &id.name, ROW_SECURITY));
+            && self.holders(id).any(|holder| has_property(holder.schema, &id.name, ROW_SECURITY));
         let can_act_as_owner = self.roles.excess.contains(&object.owner);
         self.roles.has_excess_of_all_data() || can_act_as_owner || bypasses_policies
     }
 
     /// Returns what is left to do if revoking its privileges does not close an object. Unlike
     /// REVOKE, these statements need an exclusive lock.
+    ///
+    /// `None` means that the object needs no seal, and an empty list that it is sealed already.
     fn sealing(&self, id: &Id, object: &Object) -> Option<Vec<String>> {
         let name = &id.name;
         if self.is_made_invoker(id, object) {
@@ -362,7 +407,7 @@ impl<'a> Planner<'a> {
         let lends_privileges = object.owner == self.roles.writer
             && self
                 .holders(id)
-                .any(|(_, source, wanted)| self.has_other_owner(object, source, wanted))
+                .any(|holder| self.has_other_owner(object, holder.schema, holder.object))
             && self.replica.of_kind(name, Kind::Privileges).any(|(grant, _)| !self.follows(grant));
         if id.kind == Kind::Function {
             return lends_privileges
@@ -386,7 +431,7 @@ impl<'a> Planner<'a> {
     fn table_sealing(&self, id: &Id, object: &Object) -> Option<Vec<String>> {
         let name = &id.name;
         let is_set =
-            |property| self.holders(id).any(|(_, source, _)| has_property(source, name, property));
+            |property| self.holders(id).any(|holder| has_property(holder.schema, name, property));
         let binds_owner = is_set(FORCED) && object.owner != self.roles.writer;
         if !is_set(ROW_SECURITY) || !(binds_owner || self.roles.has_unchecked_readers) {
             return None;

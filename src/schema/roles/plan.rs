@@ -59,24 +59,33 @@ impl Planner {
         let before = std::mem::replace(&mut self.replica, replica);
         let lost = before.facts.difference(&self.replica.facts);
         self.ledger.revoked.extend(lost.filter(|fact| fact.admits()).cloned());
-        // Every new database lets PUBLIC connect. Only granting that again is a decision.
-        let is_regranted = |fact: &Fact| fact.role() == PUBLIC && !self.is_wanted(fact);
-        let stays_revoked = |fact: &&Fact| {
-            if self.replica.facts.contains(fact) {
-                is_regranted(fact)
-            } else {
-                fact.role() == PUBLIC || self.replica.has(fact.role())
-            }
-        };
-        self.ledger.revoked = self.ledger.revoked.iter().filter(stays_revoked).cloned().collect();
-        let is_followed = |fact: &&Fact| {
-            self.is_changeable(fact)
-                && !self.ledger.revoked.contains(fact)
-                && (**fact == public_connect()
-                    || self.ledger.followed.contains(fact)
-                    || self.sources.iter().any(|source| source.facts.contains(fact)))
-        };
-        self.ledger.followed = self.replica.facts.iter().filter(is_followed).cloned().collect();
+        // The revoked facts are updated first, because none of them counts as followed.
+        let revoked = self.ledger.revoked.iter().filter(|fact| self.stays_revoked(fact));
+        self.ledger.revoked = revoked.cloned().collect();
+        let followed = self.replica.facts.iter().filter(|fact| self.should_follow(fact));
+        self.ledger.followed = followed.cloned().collect();
+    }
+
+    /// Whether the ledger must still remember that a fact was revoked.
+    fn stays_revoked(&self, fact: &Fact) -> bool {
+        let is_public = fact.role() == PUBLIC;
+        if self.replica.facts.contains(fact) {
+            // Every new database lets PUBLIC connect. Only granting that again is a decision of
+            // the administrator, and the entry keeps untorn from undoing it.
+            is_public && !self.is_wanted(fact)
+        } else {
+            is_public || self.replica.has(fact.role())
+        }
+    }
+
+    /// Whether one of the replica's facts is to be revoked once the sources do not call for it.
+    fn should_follow(&self, fact: &Fact) -> bool {
+        if !self.is_changeable(fact) || self.ledger.revoked.contains(fact) {
+            return false;
+        }
+        *fact == public_connect()
+            || self.ledger.followed.contains(fact)
+            || self.sources.iter().any(|source| source.facts.contains(fact))
     }
 
     /// Forgets what was revoked from dropped roles. A source's next role of the same name must not
@@ -177,11 +186,17 @@ impl Planner {
     /// Whether the replica's version can grant a membership with exactly these options.
     pub(super) fn is_expressible(&self, fact: &Fact) -> bool {
         let Fact::Member { member, inherit, set, .. } = fact else { return true };
+        if self.replica.has_options {
+            return true;
+        }
+
+        // Before PostgreSQL 16, every membership allows SET ROLE, and the member's NOINHERIT
+        // attribute decides about inheritance for all of its groups.
         let attribute = Fact::NoInherit(member.clone());
         let is_kept =
             self.replica.facts.contains(&attribute) && !self.ledger.followed.contains(&attribute);
         let inherits = !(is_kept || self.is_wanted(&attribute));
-        self.replica.has_options || *set && *inherit == inherits
+        *set && *inherit == inherits
     }
 
     /// Whether a group's members can read or write in every database, or bypass row security there.
@@ -206,15 +221,16 @@ impl Planner {
         let may_join = |group: &String| {
             ALL_DATA.contains(&&**group) || relevant.contains(group) && !privileged.contains(group)
         };
-        let facts =
-            self.sources.iter().flat_map(|source| source.facts.difference(&self.replica.facts));
-        facts
-            .filter(|fact| {
-                self.is_changeable(fact)
-                    && (fact.role() == PUBLIC || relevant.contains(fact.role()))
-            })
-            .filter(|fact| fact.group().is_none_or(may_join))
-            .collect()
+        let mut missing = BTreeSet::new();
+        for source in &self.sources {
+            for fact in source.facts.difference(&self.replica.facts) {
+                let is_relevant = fact.role() == PUBLIC || relevant.contains(fact.role());
+                if is_relevant && self.is_changeable(fact) && fact.group().is_none_or(may_join) {
+                    missing.insert(fact);
+                }
+            }
+        }
+        missing
     }
 
     /// Returns the changes in the order in which to make them.
@@ -222,6 +238,7 @@ impl Planner {
         let relevant = self.relevant();
         let surplus = self.ledger.followed.iter().filter(|fact| !self.is_wanted(fact));
         if self.is_partial {
+            // Only those facts are revoked that the unread source could not make wanted again.
             let is_certain = |fact: &&Fact| match fact {
                 Fact::Member { group: role, .. } | Fact::Login(role) => self.is_at_source(role),
                 Fact::BypassRls(_) => true,
