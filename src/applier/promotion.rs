@@ -4,6 +4,9 @@
 //! The streams continue afterward. What a returning source sends is staged and never applied, so
 //! the list can be completed from it.
 
+mod losses;
+
+use self::losses::received;
 use crate::inspector::{Inspector, LeaderView};
 use crate::limits::{
     CUT_POLL_INTERVAL, GAPS_PAUSE_FACTOR, PROMOTION_CHECK_TIMEOUT, PROMOTION_PROBE_TIMEOUT,
@@ -19,13 +22,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 use untorn_api::leader::{LeaderError, StreamState};
-use untorn_api::promotion::{
-    Gap, Promotable, PromoteAction, PromoteRequest, PromotedSource, Received, Report,
-};
+use untorn_api::promotion::{Gap, Promotable, PromoteAction, PromoteRequest, Report};
 use untorn_api::source::SourceError;
-use untorn_api::tablet::Sources;
-use untorn_core::coordinator::{CommitOrder, Coordinator, CopyState, TransactionStatus};
-use untorn_core::pg_text::timestamp;
+use untorn_core::coordinator::Coordinator;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{HybridTime, LogPosition, OpId};
 
@@ -154,6 +153,7 @@ impl Inspector {
         let action = request.action();
         let is_update = action == PromoteAction::UpdateMissing;
         match replica.promotion().await? {
+            // Repeating a promotion returns the report of the first one.
             Some(report) if !is_update => return Ok(report),
             None if is_update => return Err("the replica has not been promoted".into()),
             _ => {}
@@ -176,6 +176,7 @@ impl Inspector {
 
         let examined_at = self.clock.now();
         if !request.is_catalog_unchanged {
+            // The copiers read the publications, which the check of the tables will wait for.
             for context in &read {
                 context.wake_copier();
             }
@@ -183,26 +184,43 @@ impl Inspector {
         let read = self.take_last_round(read, limit).await?;
 
         if !is_update {
-            self.until_applied(action, deadline()).await?;
-            if !request.is_catalog_unchanged {
-                if let Some(risk) = self.unchecked_since(&read, examined_at).await {
-                    report.risks.push(risk);
-                }
-                // The check may have found a migration, which must be applied too.
-                self.until_applied(action, deadline()).await?;
-            }
-
-            for failure in self.apply_failures() {
-                if failure.cause.kind != Kind::ReplicaPromoted {
-                    report.risks.push(failure.cause.to_string());
-                }
-            }
+            let risks = self.apply_remaining(request, &read, examined_at, limit).await?;
+            report.risks.extend(risks);
         }
         report.risks.extend(differences.await);
+
+        // The query is passed as a future, so that the replica chooses when it runs.
         let received = self.query(move |coordinator, _| received(coordinator, &read, report));
         replica
             .promote(request, received.map(|received| received.map_err(leader_problem)).boxed())
             .await
+    }
+
+    /// Waits until the replica has applied what was read from these servers, including their
+    /// migrations up to `examined_at`. Returns a risk for whatever has prevented that.
+    async fn apply_remaining(
+        &self,
+        request: PromoteRequest,
+        servers: &[String],
+        examined_at: HybridTime,
+        limit: Duration,
+    ) -> Result<Vec<String>, Problem> {
+        let mut risks = Vec::new();
+        self.until_applied(request.action(), Instant::now() + limit).await?;
+        if !request.is_catalog_unchanged {
+            if let Some(risk) = self.unchecked_since(servers, examined_at).await {
+                risks.push(risk);
+            }
+            // The check may have found a migration, which must be applied too.
+            self.until_applied(request.action(), Instant::now() + limit).await?;
+        }
+
+        for failure in self.apply_failures() {
+            if failure.cause.kind != Kind::ReplicaPromoted {
+                risks.push(failure.cause.to_string());
+            }
+        }
+        Ok(risks)
     }
 
     /// Reads the streams to their end once more, which finds the other branches of what the first
@@ -319,6 +337,7 @@ impl Inspector {
                 .push(format!("{name} still accepts writes; keep applications away from it"));
         }
 
+        // The lock keeps `watch_sequences_of` from recording older values after these.
         let _turn = context.sequence_turn.lock().await;
         let clients = probe(wal.other_clients()).await;
         let sequences = probe(wal.sequences()).await;
@@ -373,20 +392,8 @@ impl Inspector {
         let target = self.query(|coordinator, _| last_consistent_position(coordinator));
         let Some(target) = target.await.map_err(leader_problem)? else { return Ok(()) };
 
-        let is_lasting = |failure: &ApplyFailure| {
-            if failure.stopped {
-                return true;
-            }
-            match failure.cause.kind {
-                Kind::ReplicaUnavailable => false,
-                Kind::AccessExceeded => !is_forced,
-                // The failure may be transient, and otherwise becomes a risk in the report.
-                Kind::Other => Instant::now() + CUT_POLL_INTERVAL >= deadline,
-                _ => true,
-            }
-        };
-
-        let is_stuck = || self.apply_failures().iter().any(is_lasting);
+        let is_stuck =
+            || self.apply_failures().iter().any(|failure| is_lasting(failure, action, deadline));
         // The source of a lost copy may be gone. The report names the table.
         let tablets = view.reader.tablets.named();
         let lost = tablets.first().and_then(|only| Some(only.leader.direct_copies()?.lost()));
@@ -432,6 +439,22 @@ impl Inspector {
     }
 }
 
+/// Whether a promotion should stop waiting for the replica to recover from a failure.
+fn is_lasting(failure: &ApplyFailure, action: PromoteAction, deadline: Instant) -> bool {
+    if failure.stopped {
+        return true;
+    }
+    match failure.cause.kind {
+        Kind::ReplicaUnavailable => false,
+        // A promotion that accepts loss has waived this check, so a retry can succeed.
+        Kind::AccessExceeded => action != PromoteAction::AcceptLoss,
+        // The failure may be transient. Giving up just before the deadline makes it a risk in the
+        // report instead of a timeout.
+        Kind::Other => Instant::now() + CUT_POLL_INTERVAL >= deadline,
+        _ => true,
+    }
+}
+
 /// Waits briefly for a hold for a schema change to end, and then ends it. New definitions cannot be
 /// read from a source that is gone, but its rows are complete.
 async fn end_schema_hold(view: &LeaderView) {
@@ -454,79 +477,5 @@ fn last_consistent_position(coordinator: &Coordinator) -> Option<LogPosition> {
         Some(hold) if hold.is_rebuild => None,
         Some(hold) => Some(hold.at),
         None => Some(coordinator.durable()),
-    }
-}
-
-/// Adds to the report what the replica may lack of a CDC service.
-fn report_service(coordinator: &Coordinator, report: &mut Report) {
-    let state = coordinator.state();
-    let safe = state.safe.map_or(HybridTime::MIN, |(_, time)| time);
-    report.risks.push(format!(
-        "the CDC service was read up to {}, and cannot say whether anything commits later",
-        timestamp::utc(safe.micros())
-    ));
-    if state.generation.is_copying() {
-        report.risks.push("a copy from the CDC service is unfinished".to_owned());
-    }
-    report.warnings.push("a CDC service sends no sequences; set the replica's yourself".to_owned());
-}
-
-/// Adds to the report how far each PostgreSQL server was read, and what the replica may lack of it.
-fn report_servers(coordinator: &Coordinator, read: &[String], report: &mut Report) {
-    for record in coordinator.state().streams.iter().filter(|record| !record.left) {
-        let name = record.name.clone();
-        let is_read_to_end = read.contains(&record.name);
-        let head = if record.joining.is_none() {
-            coordinator.head(&name).unwrap_or_default()
-        } else {
-            OpId::ZERO
-        };
-        if !is_read_to_end {
-            report
-                .risks
-                .push(format!("{name} was not read to its end, so its last commits are unknown"));
-        }
-
-        let copying = record.copies.iter().find(|copy| !copy.is_complete());
-        if record.joining.is_some() || copying.is_some() {
-            let what = copying.map_or("everything", |copy| &copy.table);
-            report.risks.push(format!("the copy of {what} from {name} is unfinished"));
-        }
-        report.sources.push(PromotedSource {
-            name,
-            complete_through: head.last_complete_term(),
-            is_read_to_end,
-        });
-    }
-}
-
-/// Collects what the replica needs to list the transactions that it has not applied. `read` names
-/// the servers that were read to the end of their WAL.
-fn received(coordinator: &Coordinator, read: &[String], mut report: Report) -> Received {
-    let state = coordinator.state();
-    if state.commit_order == CommitOrder::CommonClock {
-        report_service(coordinator, &mut report);
-    } else {
-        report_servers(coordinator, read, &mut report);
-    }
-
-    let finished = [TransactionStatus::Applied, TransactionStatus::Aborted];
-    let open = state
-        .transactions
-        .iter()
-        .filter(|record| !record.doomed && !finished.contains(&record.status()));
-
-    let copies = state.streams.iter().flat_map(|record| &record.copies);
-
-    // An empty copy stands for a new table, whose rows are all in the stream.
-    let copies =
-        copies.filter(|copy| !matches!(copy.state, CopyState::Done { snapshot: OpId::ZERO, .. }));
-    let last_copy =
-        copies.max_by_key(|copy| copy.visible_at).map(|copy| (copy.visible_at, copy.table.clone()));
-    Received {
-        transactions: open.cloned().collect(),
-        last_copy,
-        sources: Sources::of(state),
-        report,
     }
 }

@@ -38,6 +38,26 @@ struct AnnouncedChange {
     noted: Option<NotedChange>,
 }
 
+/// Where the replica gets the definitions after a schema change. It is only logged.
+#[derive(Clone, Copy)]
+enum DefinitionOrigin {
+    NotFollowed,
+    Stream,
+    StreamAndPublication,
+    Catalog,
+}
+
+impl DefinitionOrigin {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::NotFollowed => "not followed",
+            Self::Stream => "from the stream",
+            Self::StreamAndPublication => "from the stream, and its tables from the publication",
+            Self::Catalog => "from the catalog",
+        }
+    }
+}
+
 impl LeaderCatalog {
     pub(crate) fn new(
         leader: &Arc<dyn TransactionLeader>,
@@ -123,6 +143,49 @@ impl LeaderCatalog {
         Ok(noted)
     }
 
+    /// Whether the leader already has a report of the tables after each of these changes.
+    fn are_reported(&self, changes: &[SchemaChange]) -> bool {
+        changes.iter().all(|change| {
+            let Some(tables) = self.context.source.tables() else { return false };
+            tables.publication().is_reported(change.xid, change.end)
+        })
+    }
+
+    /// Obtains or requests a report of the publication for whatever the notes do not describe.
+    ///
+    /// Returns `None` if that needs the source's catalog, where the changes are not visible yet.
+    async fn report_changes(
+        &self,
+        changes: &[SchemaChange],
+        noted: Option<NotedChange>,
+        are_visible: bool,
+    ) -> Option<DefinitionOrigin> {
+        let StreamContext { notes, reports, .. } = &*self.context;
+        let Some(noted) = noted else { return Some(DefinitionOrigin::NotFollowed) };
+        match noted {
+            NotedChange::Definitions => Some(DefinitionOrigin::Stream),
+            NotedChange::Tables if self.are_reported(changes) => {
+                // A canceled call may have begun to wait for a report.
+                reports.end_wait();
+                Some(DefinitionOrigin::Stream)
+            }
+            // A commit is in the WAL before other sessions see it, so a reading could miss it.
+            NotedChange::Tables | NotedChange::Undescribed if !are_visible => None,
+            NotedChange::Tables => {
+                if !self.wait_for_report().await {
+                    // The stream continues, but the report is still owed.
+                    notes.require_report(reports.require());
+                }
+                reports.end_wait();
+                Some(DefinitionOrigin::StreamAndPublication)
+            }
+            NotedChange::Undescribed => {
+                notes.require_report(reports.require());
+                Some(DefinitionOrigin::Catalog)
+            }
+        }
+    }
+
     /// Opens an announcement, and tells the leader that the schema is changing.
     async fn begin_schema_change(&self) -> Result<LogPosition, SourceError> {
         self.context.notes.open().await;
@@ -161,6 +224,7 @@ impl Catalog for LeaderCatalog {
         };
 
         let schema = self.leader.table(self.puller.stream, name, columns, relation_info).await;
+        // The wait ends only after the last await, so that a repeated call reuses its report.
         if is_streamed {
             reports.end_wait();
         }
@@ -177,42 +241,15 @@ impl Catalog for LeaderCatalog {
         is_changing: bool,
         are_visible: bool,
     ) -> Result<bool, SourceError> {
-        let StreamContext { name, notes, reports, source, .. } = &*self.context;
+        let StreamContext { name, notes, .. } = &*self.context;
         let noted = self.announce_once(changes).await?;
         if let Some(follower) = self.follower() {
             follower.save_notes().await.map_err(not_stored)?;
             self.context.note_stored_definitions();
         }
 
-        let is_reported = |change: &SchemaChange| {
-            source
-                .tables()
-                .is_some_and(|tables| tables.publication().is_reported(change.xid, change.end))
-        };
-
-        // Whatever the notes do not describe needs a report of the publication. The text only tells
-        // the daemon's log where the definitions come from.
-        let definitions = match noted {
-            None => "not followed",
-            Some(NotedChange::Definitions) => "from the stream",
-            Some(NotedChange::Tables) if changes.iter().all(is_reported) => {
-                reports.end_wait();
-                "from the stream"
-            }
-            Some(NotedChange::Tables | NotedChange::Undescribed) if !are_visible => {
-                return Ok(false);
-            }
-            Some(NotedChange::Tables) => {
-                if !self.wait_for_report().await {
-                    notes.require_report(reports.require());
-                }
-                reports.end_wait();
-                "from the stream, and its tables from the publication"
-            }
-            Some(NotedChange::Undescribed) => {
-                notes.require_report(reports.require());
-                "from the catalog"
-            }
+        let Some(origin) = self.report_changes(changes, noted, are_visible).await else {
+            return Ok(false);
         };
 
         if !is_changing {
@@ -229,7 +266,7 @@ impl Catalog for LeaderCatalog {
                 parent: None,
                 stream = name,
                 xid,
-                definitions,
+                definitions = origin.as_str(),
                 "a transaction changed the schema"
             );
         }

@@ -4,6 +4,13 @@
 //! That happens periodically, and before the stream sends changes that the last report does not
 //! explain. So a new table is visible before its first row arrives, and a hold begins before the
 //! first row with new columns. `noted_tables` reports what the stream itself says about its tables.
+//!
+//! A *reading* is the result of querying the source's catalog, and a *report* is the message to the
+//! leader. A reading may be ahead of the stream. It is then *held back* until the stream passes it,
+//! unless a request *requires* it now.
+//!
+//! Requests are numbered, and one reading answers all that were made before it began. A request is
+//! *served* once the attempt has ended, and *reported* only if the leader has received the result.
 
 use super::copier::Copier;
 use crate::exit::{ExitReason, SessionError};
@@ -197,6 +204,7 @@ impl Copier {
                     Ok(None) | Err(_) => {}
                 }
             }
+            // The stream stops waiting even if there was no report.
             reports.served.send_replace(request);
         }
     }
@@ -223,6 +231,7 @@ impl Copier {
         self.restore_tables(opened).await?;
         loop {
             let read_at = self.clock.now();
+            // A later request may be about a change that this reading does not see.
             let request = *reports.requested.borrow();
             let Some(publication) = self.context.source.tables().map(SourceTables::publication)
             else {
@@ -286,11 +295,7 @@ impl Copier {
         for attempt in 0..HELD_READING_ATTEMPTS {
             let lock = reports.lock().await;
 
-            // The reading is not held back if something needs it now. A copy is read from a current
-            // snapshot, and an operator may have changed the catalog to get a stream going.
-            let is_required = reports.required.load(Ordering::Acquire) > reports.reported()
-                || matches!(self.context.progress().state, StreamState::Stopped { .. })
-                || self.leader.has_unfinished_copies(opened.stream).await?;
+            let is_required = self.is_reading_required(opened).await?;
 
             // The need arose while this reading was held back, so it may be too old.
             if is_required && attempt > 0 {
@@ -302,12 +307,29 @@ impl Copier {
                 self.context.record_publication(read_at, None);
                 return Ok(Some(requested));
             }
+            // The stream may have to report from its notes before it can pass the reading.
             drop(lock);
             sleep(HELD_READING_POLL).await;
         }
+
+        // The stream still lags, so the last report remains valid at its position.
         reports.last.lock().at = Some(Instant::now());
         self.context.record_publication(read_at, None);
         Ok(Some(Vec::new()))
+    }
+
+    /// Whether a reading must be reported now, even if it is ahead of the stream.
+    async fn is_reading_required(&self, opened: &StreamOpened) -> Result<bool, SessionError> {
+        let reports = &self.context.reports;
+        if reports.required.load(Ordering::Acquire) > reports.reported() {
+            return Ok(true);
+        }
+        // An operator may have changed the catalog to get the stream going again.
+        if matches!(self.context.progress().state, StreamState::Stopped { .. }) {
+            return Ok(true);
+        }
+        // A copy is read from a current snapshot, and so needs current definitions.
+        Ok(self.leader.has_unfinished_copies(opened.stream).await?)
     }
 
     /// Sends a report to the leader, and returns the tables that may be copied now.
@@ -346,6 +368,7 @@ impl Copier {
             reports.reported.store(request, Ordering::Release);
         }
 
+        // New tables need no snapshot, so they are finished here instead of being returned.
         let new = new_tables(&tables, definitions.as_deref().unwrap_or_default(), &requested);
         if !new.is_empty() {
             self.copy_empty(opened, &new).await?;
@@ -395,6 +418,7 @@ impl Copier {
         });
         let base = base.await?;
         let tablets = self.tablets.resolve(map).map_err(SessionError::Stop)?;
+        // Each tablet gets one batch without rows, which both begins and ends the copy.
         for definition in definitions {
             let columns = definition.logged_columns().cloned().collect();
             let batch = CopyBatch {

@@ -91,6 +91,36 @@ impl SourceDefinitions {
     }
 }
 
+/// What is new about the sources since the previous check.
+#[derive(Default)]
+struct SourceChanges {
+    /// Whether a source's definitions are known for a later time, even if they are the same.
+    has_new_reading: bool,
+    /// Whether a source's definitions may differ, so that they must be compared again.
+    is_redefined: bool,
+}
+
+impl SourceChanges {
+    fn between(
+        before: &BTreeMap<String, SourceDefinitions>,
+        after: &BTreeMap<String, SourceDefinitions>,
+    ) -> Self {
+        let mut changes = Self::default();
+        for (name, new) in after {
+            let Some(old) = before.get(name) else {
+                return Self { has_new_reading: true, is_redefined: true };
+            };
+            if old.as_of != new.as_of || old.known_at != new.known_at {
+                changes.has_new_reading = true;
+            }
+            if !Arc::ptr_eq(&old.tables, &new.tables) {
+                changes.is_redefined = true;
+            }
+        }
+        changes
+    }
+}
+
 /// The part of the transaction log's state that the results depend on.
 #[derive(Clone, PartialEq, Default)]
 struct LoggedTables {
@@ -110,21 +140,24 @@ struct OpenIncident {
 impl LoggedTables {
     fn of(coordinator: &Coordinator, _: HybridTime) -> Self {
         let state = coordinator.state();
-        let visible = || copies(coordinator).filter(|(_, copy)| copy.is_complete());
-        let open = state.incidents.tables.iter().filter(|(_, incident)| incident.is_open);
-        Self {
-            visible_copies: visible().count(),
-            last_visible_at: visible()
-                .map(|(_, copy)| copy.visible_at)
-                .fold(state.bound.last_altered_at(), Ord::max),
-            incidents: open
-                .map(|((stream, table), incident)| OpenIncident {
+        let mut logged = Self { last_visible_at: state.bound.last_altered_at(), ..Self::default() };
+        for (_, copy) in copies(coordinator) {
+            if copy.is_complete() {
+                logged.visible_copies += 1;
+                logged.last_visible_at = logged.last_visible_at.max(copy.visible_at);
+            }
+        }
+
+        for ((stream, table), incident) in state.incidents.tables.iter() {
+            if incident.is_open {
+                logged.incidents.push(OpenIncident {
                     stream: *stream,
                     table: table.clone(),
                     incident: incident.clone(),
-                })
-                .collect(),
+                });
+            }
         }
+        logged
     }
 }
 
@@ -240,17 +273,8 @@ impl TableChecker {
         self.define_missing_types().await;
         let before = self.definitions.clone();
         self.refresh_definitions().await?;
-        let mut has_new_reading = false;
-        let mut is_redefined = false;
-        for (name, now) in &self.definitions {
-            let old = before.get(name);
-            if old.is_none_or(|old| old.as_of != now.as_of || old.known_at != now.known_at) {
-                has_new_reading = true;
-            }
-            if old.is_none_or(|old| !Arc::ptr_eq(&old.tables, &now.tables)) {
-                is_redefined = true;
-            }
-        }
+        let SourceChanges { has_new_reading, is_redefined } =
+            SourceChanges::between(&before, &self.definitions);
 
         let is_due = self.pacer.polls_fast(self.clock.now())
             || awaited_change(&self.view).await.is_some()
@@ -270,6 +294,7 @@ impl TableChecker {
         self.hold_for_dropped_parts().await?;
         let is_migrating = Box::pin(self.follow_schema()).await;
         if is_migrating {
+            // A comparison now would report differences that the migration is about to remove.
             self.is_complete = false;
             return Ok(());
         }
@@ -288,6 +313,7 @@ impl TableChecker {
 
     /// Compares the tables, reviews the open incidents, and publishes the results.
     async fn update_results(&mut self, logged: LoggedTables) -> Result<(), Problem> {
+        // This is read first, because the comparison may miss what becomes visible while it runs.
         let is_visible = self.view.reader.is_visible(logged.last_visible_at);
         let mut results = self.compare().await?;
         self.is_complete = self
@@ -353,6 +379,7 @@ impl TableChecker {
         let bound = self.bound_tables().await.unwrap_or_default();
         let publications = Publications {
             tables: self.definitions.values().map(|known| known.bound(&bound)).collect(),
+            // The oldest reading counts, and a stream without any is older than all others.
             as_of: self.streams.iter().map(read_at).min().flatten().unwrap_or(HybridTime::MIN),
         };
 

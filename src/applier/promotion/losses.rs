@@ -1,0 +1,81 @@
+//! Derives from the transaction leader's state what a promotion may lose. It is pure.
+
+use untorn_api::promotion::{PromotedSource, Received, Report};
+use untorn_api::tablet::Sources;
+use untorn_core::coordinator::{CommitOrder, Coordinator, CopyState, TransactionStatus};
+use untorn_core::pg_text::timestamp;
+use untorn_core::record::{HybridTime, OpId};
+
+/// Adds to the report what the replica may lack of a CDC service.
+fn report_service(coordinator: &Coordinator, report: &mut Report) {
+    let state = coordinator.state();
+    let safe = state.safe.map_or(HybridTime::MIN, |(_, time)| time);
+    report.risks.push(format!(
+        "the CDC service was read up to {}, and cannot say whether anything commits later",
+        timestamp::utc(safe.micros())
+    ));
+    if state.generation.is_copying() {
+        report.risks.push("a copy from the CDC service is unfinished".to_owned());
+    }
+    report.warnings.push("a CDC service sends no sequences; set the replica's yourself".to_owned());
+}
+
+/// Adds to the report how far each PostgreSQL server was read, and what the replica may lack of it.
+fn report_servers(coordinator: &Coordinator, read: &[String], report: &mut Report) {
+    for record in coordinator.state().streams.iter().filter(|record| !record.left) {
+        let name = record.name.clone();
+        let is_read_to_end = read.contains(&record.name);
+        let head = if record.joining.is_none() {
+            coordinator.head(&name).unwrap_or_default()
+        } else {
+            OpId::ZERO
+        };
+        if !is_read_to_end {
+            report
+                .risks
+                .push(format!("{name} was not read to its end, so its last commits are unknown"));
+        }
+
+        let copying = record.copies.iter().find(|copy| !copy.is_complete());
+        if record.joining.is_some() || copying.is_some() {
+            let what = copying.map_or("everything", |copy| &copy.table);
+            report.risks.push(format!("the copy of {what} from {name} is unfinished"));
+        }
+        report.sources.push(PromotedSource {
+            name,
+            complete_through: head.last_complete_term(),
+            is_read_to_end,
+        });
+    }
+}
+
+/// Collects what the replica needs to list the transactions that it has not applied. `read` names
+/// the servers that were read to the end of their WAL.
+pub(super) fn received(coordinator: &Coordinator, read: &[String], mut report: Report) -> Received {
+    let state = coordinator.state();
+    if state.commit_order == CommitOrder::CommonClock {
+        report_service(coordinator, &mut report);
+    } else {
+        report_servers(coordinator, read, &mut report);
+    }
+
+    let finished = [TransactionStatus::Applied, TransactionStatus::Aborted];
+    let open = state
+        .transactions
+        .iter()
+        .filter(|record| !record.doomed && !finished.contains(&record.status()));
+
+    let copies = state.streams.iter().flat_map(|record| &record.copies);
+
+    // An empty copy stands for a new table, whose rows are all in the stream.
+    let copies =
+        copies.filter(|copy| !matches!(copy.state, CopyState::Done { snapshot: OpId::ZERO, .. }));
+    let last_copy =
+        copies.max_by_key(|copy| copy.visible_at).map(|copy| (copy.visible_at, copy.table.clone()));
+    Received {
+        transactions: open.cloned().collect(),
+        last_copy,
+        sources: Sources::of(state),
+        report,
+    }
+}
