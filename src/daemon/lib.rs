@@ -15,7 +15,7 @@
 //! | [`slots`] | the removal of replication slots |
 //! | [`kubernetes`] | a pod's duties |
 //!
-//! **Uses** every crate except `untorn-console`, `untorn-tools` and the root package. No record
+//! **Uses** `untorn-applier`, and the crates of the sources, replicas and transaction logs. No record
 //! passes through this crate on its way to the replica.
 
 pub mod admin;

@@ -123,6 +123,15 @@ fn the_index_lists_every_page() {
     }
 }
 
+/// Returns the targets of a page's Markdown links and HTML pictures.
+fn links_in(text: &str) -> Vec<&str> {
+    let mut links = Vec::new();
+    for (start, end) in [("](", ')'), (" src=\"", '"'), (" srcset=\"", '"')] {
+        links.extend(text.split(start).skip(1).filter_map(|rest| rest.split(end).next()));
+    }
+    links
+}
+
 /// Links between pages point to existing files and headings.
 #[test]
 fn links_between_the_pages_lead_somewhere() {
@@ -136,7 +145,7 @@ fn links_between_the_pages_lead_somewhere() {
     let mut broken = Vec::new();
     for page in &pages {
         let text = std::fs::read_to_string(page).unwrap();
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+        for link in links_in(&text) {
             if link.contains("://") {
                 continue;
             }
