@@ -216,7 +216,7 @@ impl Applier {
         let through = batch.through;
         let mut applied = self.batches.apply_batch(server, batch).await;
         if let Err(error) = &applied
-            && Box::pin(self.rejections.migrate_for_rejected(server, error)).await?
+            && Box::pin(self.rejections.migrate_for_rejected(server, error)).await?.should_retry()
         {
             // The caller resends the batch at once, without stopping a stream.
             return Err(TabletError::ApplyOutOfOrder {

@@ -4,7 +4,7 @@
 use super::failed::FailureHandler;
 use super::source_progress::source_progress;
 use crate::copies::ReplacementPublisher;
-use crate::copies::direct::LostCopyCheck;
+use crate::copies::direct::{CopyCheck, LostCopyCheck};
 use crate::copies::first_cut::{CutWriter, FirstCut};
 use crate::error::ReplicaError;
 use crate::options::ReplicaOptions;
@@ -118,7 +118,8 @@ impl InitialApplier {
         let mut session = self.connection.take_sessions(server).await?;
         let reset = Box::pin(self.replacements.reset(&session.first().sql)).await;
         reset.map_err(|failure| session.tablet_error(&failure))?;
-        if self.lost_copies.check_copy_tables(&mut session, LogPosition(0), to).await?.is_none() {
+        let copies = self.lost_copies.check_copy_tables(&mut session, LogPosition(0), to).await?;
+        if matches!(copies, CopyCheck::AwaitsCopies) {
             server.session = Some(session);
             return Ok(());
         }

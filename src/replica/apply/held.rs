@@ -8,7 +8,7 @@
 use super::cleanup::Cleaner;
 use super::failed::FailureHandler;
 use super::release::ReleaseWriter;
-use crate::copies::direct::LostCopyCheck;
+use crate::copies::direct::{CopyCheck, LostCopyCheck};
 use crate::follow::{Follower, Migrator, log_alterations};
 use crate::options::ReplicaOptions;
 use crate::shared::Shared;
@@ -116,7 +116,7 @@ impl HeldApplier {
         may_end_hold: bool,
     ) -> Result<(), TabletError> {
         let mut session = self.connection.take_sessions(server).await?;
-        let Some(omitted) =
+        let CopyCheck::Ready { omitted } =
             self.lost_copies.check_copy_tables(&mut session, server.progress.position, to).await?
         else {
             server.session = Some(session);

@@ -3,12 +3,13 @@
 
 use super::group::{DecisionBatch, GroupWriter};
 use crate::copies::AheadCopies;
-use crate::copies::upsert::UpsertWriter;
+use crate::copies::upsert::{UpsertWriter, Upserts};
 use crate::error::ReplicaError;
 use crate::follow::{Alterations, CopyMigrations, Definitions, DroppedParts, Follower, KeyChanges};
 use crate::limits::HELD_GROUP_DECISIONS;
 use crate::sessions::all_servers::Sessions;
 use crate::shared::Shared;
+use crate::state::history::Span;
 use crate::state::incomplete::IncompleteTables;
 use crate::state::sources::KnownSources;
 use crate::state::table_parts::part_switches;
@@ -79,30 +80,73 @@ impl ReleaseWriter {
             Some(follower) => Box::pin(follower.due_migration(span)).await,
             None => None,
         };
+
         session.begin_nesting().await?;
+        let upserts = self.prepare_tables(trial, session, span, due.as_ref()).await?;
+
+        // A group that fails is rolled back, which must not undo the preparations.
+        session.end_nested_group().await?;
+        self.apply_queue(trial, session, to, omitted, &upserts, attempted).await?;
+        upserts.finish(session).await?;
+
+        self.finish_tables(session, span, due, may_end_hold).await?;
+        session.commit_nested(&trial.owner()?, to).await
+    }
+
+    /// Makes the changes that must precede the span's rows.
+    async fn prepare_tables(
+        &self,
+        trial: &mut ServerState,
+        session: &mut Sessions,
+        span: Span,
+        due: Option<&Definitions>,
+    ) -> Result<Upserts, ReplicaError> {
+        // Altered tables stay locked until the commit, so independent copies are written first. A
+        // retry may skip this, so that it does not write them only to fail again.
         if !trial.alters_first && trial.adaptations == 0 {
             trial.copied_ahead = Box::pin(self.ahead.write_copies_ahead(session, span)).await?;
         }
-        Box::pin(self.alterations.alter_tables(session, span, trial.adaptations > 0)).await?;
+
+        let is_retry = trial.adaptations > 0;
+        Box::pin(self.alterations.alter_tables(session, span, is_retry)).await?;
         Box::pin(self.key_changes.change_keys(session, span, &trial.to_skip)).await?;
+
+        // This deletes the rows that upserted copies make obsolete. It precedes the decisions, in
+        // which another server may take over those rows' keys or unique values.
         let upserts = Box::pin(self.upserts.begin_upserts(session, span)).await?;
+
+        // One migration creates all new tables. Otherwise each copy would run its own.
         if matches!(due, Some(Definitions::Stream(_))) {
             Box::pin(self.copy_migrations.create_new_tables(session, span, &trial.transient))
                 .await?;
         }
+        Ok(upserts)
+    }
 
-        session.end_nested_group().await?;
+    /// Applies the queued decisions up to `to`, reading a limited number of them at a time.
+    async fn apply_queue(
+        &self,
+        trial: &mut ServerState,
+        session: &mut Sessions,
+        to: LogPosition,
+        omitted: &BTreeSet<(TableId, LogPosition)>,
+        upserts: &Upserts,
+        attempted: &mut Arc<[Decided]>,
+    ) -> Result<(), ReplicaError> {
         while trial.progress.position < to {
             let mut work = self
                 .staging
                 .held_decisions(trial.progress.position, to, HELD_GROUP_DECISIONS)
                 .await?;
+            // The last batch advances the server to the end of the span.
             let through = match work.last() {
                 // The limit was reached, so more decisions may be queued.
                 Some(last) if work.len() >= HELD_GROUP_DECISIONS => last.position,
                 _ => to,
             };
 
+            // Switches are passed separately from the other decisions. A copy is left out if it is
+            // lost, superseded by a later one, or transient.
             let mut parts = part_switches(&work);
             parts.retain(|part| {
                 if !part.is_visible {
@@ -122,17 +166,33 @@ impl ReleaseWriter {
             }
             trial.awaiting_cleanup.clear();
         }
-        upserts.finish(session).await?;
+        Ok(())
+    }
+
+    /// Removes what the sources have dropped and migrates the schema, after the span's rows.
+    async fn finish_tables(
+        &self,
+        session: &mut Sessions,
+        span: Span,
+        due: Option<Definitions>,
+        may_end_hold: bool,
+    ) -> Result<(), ReplicaError> {
+        // This follows the decisions, which include a server's last changes to a dropped part.
         Box::pin(self.dropped_parts.delete_dropped_parts(session, span)).await?;
+
+        // The migration forgets whether a table of the same name is another one, so the dropped
+        // tables are identified before it.
         let dropped = Box::pin(self.dropped_parts.dropped_tables(session, span)).await?;
         if let Some(follower) = &self.follower {
             Box::pin(follower.migrate_with_rows(session, due, may_end_hold)).await?;
         }
+
+        // The migration may have rewritten copied tables, and may have left dropped ones in place.
         Box::pin(self.copy_migrations.accept_rewrites(session, span)).await?;
         for server in 0..session.count() {
             Box::pin(dropped.empty_remaining(&mut session.at(server).sql)).await?;
         }
         self.incomplete.refresh_overlaps(session, &self.sources.current()).await?;
-        session.commit_nested(&trial.owner()?, to).await
+        Ok(())
     }
 }

@@ -32,9 +32,9 @@ pub(super) async fn reset_left_streams(
         let Owner { log_id, epoch, .. } = server.owner()?;
         let reset = format!(
             "SET LOCAL synchronous_commit = on;
-                 UPDATE untorn.progress
+             UPDATE untorn.progress
              SET streams = streams || pg_catalog.jsonb_build_object({name}, '0/0')
-                 WHERE streams ? {name} AND log_id = {} AND epoch = {} AND position < {}",
+             WHERE streams ? {name} AND log_id = {} AND epoch = {} AND position < {}",
             literal(&log_id),
             to_bigint(epoch.0),
             to_bigint(decided.position.0)

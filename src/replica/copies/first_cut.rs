@@ -25,7 +25,7 @@ use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::statements::source_column::Scope;
 use crate::tables::info::newest;
-use crate::tables::policy::{Incoming, LookupPolicy, MissingPolicy, OldRows};
+use crate::tables::policy::{CURRENT_VERSION, Incoming, LookupPolicy, MissingPolicy, OldRows};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_core::record::{LogPosition, TableId, TableSchema, table_name};
@@ -169,7 +169,7 @@ impl CutWriter {
                     .is_some_and(|schema| policy.missing.follows || !schema.columns.is_empty());
             let transfer = cut.transfer(table);
             if policy.replaces_rows() && is_needed {
-                let info = self.tables.info(session, table, 0, policy).await?;
+                let info = self.tables.info(session, table, CURRENT_VERSION, policy).await?;
                 let is_written = self
                     .copy_writer
                     .replace_rows(session, &info, &transfer, &[None], &Scope::All)
@@ -186,7 +186,7 @@ impl CutWriter {
             let may_change_table =
                 policy.missing.create_tables || self.sources.current().has_column;
             if may_change_table && is_needed && newest(&self.tables.cache(), table).is_none() {
-                self.tables.look_up(session, &[(table, 0)], policy).await?;
+                self.tables.look_up(session, &[(table, CURRENT_VERSION)], policy).await?;
             }
         }
         Ok(LoadedCopy::close_all(session).await?)
@@ -212,7 +212,7 @@ impl CutWriter {
         policy: LookupPolicy,
     ) -> Result<(), ReplicaError> {
         let streams = self.staging.streams_of(table).into_iter().collect();
-        let info = self.tables.info(session, table, 0, policy).await?;
+        let info = self.tables.info(session, table, CURRENT_VERSION, policy).await?;
         for &server in info.sharding.servers() {
             session.at(server).note_writers(&info, &streams).await?;
         }

@@ -33,7 +33,7 @@ use crate::statements::shared_keys::is_version_of;
 use crate::statements::sql::key_of;
 use crate::tables::catalog::read_table;
 use crate::tables::names::relation_expr;
-use crate::tables::policy::LookupPolicy;
+use crate::tables::policy::{CURRENT_VERSION, LookupPolicy};
 use std::sync::Arc;
 use untorn_core::coordinator::{Alteration, Step};
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
@@ -172,7 +172,7 @@ impl KeyCopies {
             self.load_keys(session, &transfer, stream).await?;
         }
         if session.has_shared_keys(table).await? {
-            let info = self.tables.info(session, table, 0, policy).await?;
+            let info = self.tables.info(session, table, CURRENT_VERSION, policy).await?;
             if !info.keeps_versions() || key_of(&info, "t") != key {
                 return Ok(Err(RecopyCause::DifferentKeys));
             }

@@ -43,7 +43,7 @@ use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::statements::source_column::Scope;
 use crate::tables::info::{StreamKey, TableInfo, newest};
-use crate::tables::policy::{Incoming, LookupPolicy};
+use crate::tables::policy::{CURRENT_VERSION, Incoming, LookupPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
@@ -61,6 +61,15 @@ enum Swapped {
     Replaced,
     /// The table's other parts were swapped in as well.
     AllParts,
+}
+
+/// What happens to a copied row whose key the table already has.
+#[derive(Clone, Copy)]
+enum OnConflict {
+    /// The copy is refused.
+    Refuse,
+    /// The parts may overlap, so the row is written in this mode.
+    Write(PutMode),
 }
 
 /// Makes copies visible while the server has readers.
@@ -147,10 +156,11 @@ impl CopyInstaller {
             let may_overlap = replaced.contains(&part.table)
                 || self.sources.current().has_column
                 || self.may_share_keys(session, part).await?;
-            let put_mode = may_overlap.then_some(put_mode);
+            let on_conflict =
+                if may_overlap { OnConflict::Write(put_mode) } else { OnConflict::Refuse };
             if !done.contains(&part.table) {
                 match self
-                    .swap_in_part(session, part, &streams[&part.table], &hidden, put_mode)
+                    .swap_in_part(session, part, &streams[&part.table], &hidden, on_conflict)
                     .await?
                 {
                     Swapped::Added => {}
@@ -216,8 +226,9 @@ impl CopyInstaller {
         Ok(())
     }
 
-    /// Returns the schema version that a copy needs: 0, unless that would create a newer key, which
-    /// its rows may violate. Without a schema, the table has no rows.
+    /// Returns the schema version that a copy needs: the current one, unless that would create a
+    /// newer key, which its rows may violate. Returns `None` for a table without a schema, which
+    /// has no rows.
     async fn version_for(&self, part: PartSwitch) -> Result<Option<u32>, TabletError> {
         let PartSwitch { position, table, stream, .. } = part;
         let mut versions = self.staging.known_schemas().await?;
@@ -225,7 +236,7 @@ impl CopyInstaller {
         let Some(newest) = versions.pop() else { return Ok(None) };
         versions.retain(|schema| StreamKey::differs(schema, &newest));
         if self.follower.is_none() || versions.is_empty() {
-            return Ok(Some(0));
+            return Ok(Some(CURRENT_VERSION));
         }
         let base = self
             .staging
@@ -233,21 +244,20 @@ impl CopyInstaller {
             .into_iter()
             .filter(|(of, by, switch)| *of == table && *by == stream && switch.position == position)
             .find_map(|(.., switch)| switch.base);
-        let Some(base) = base else { return Ok(Some(0)) };
+        let Some(base) = base else { return Ok(Some(CURRENT_VERSION)) };
         let copied = self.staging.schema_of_copy(CopyId { table, stream, base }).await?;
         let has_older_key = versions.iter().any(|old| Some(old.version) == copied);
-        Ok(if has_older_key { copied } else { Some(0) })
+        Ok(if has_older_key { copied } else { Some(CURRENT_VERSION) })
     }
 
-    /// Swaps in one part, or those of all these `streams` at once. Without a `put_mode`, a row
-    /// whose key exists is refused.
+    /// Swaps in one part, or those of all these `streams` at once.
     async fn swap_in_part(
         &self,
         session: &mut Sessions,
         part: PartSwitch,
         streams: &[Option<SourceTabletId>],
         hidden: &TableParts,
-        put_mode: Option<PutMode>,
+        on_conflict: OnConflict,
     ) -> Result<Swapped, ReplicaError> {
         let PartSwitch { position, table, stream, .. } = part;
         let mut has_other_rows = false;
@@ -264,10 +274,14 @@ impl CopyInstaller {
             table,
             position,
             policy,
-            put_mode: put_mode.unwrap_or(PutMode::Merge),
-            may_overlap: put_mode.is_some(),
+            put_mode: match on_conflict {
+                OnConflict::Write(mode) => mode,
+                OnConflict::Refuse => PutMode::Merge,
+            },
+            may_overlap: matches!(on_conflict, OnConflict::Write(_)),
         };
         let has_own_rows = session.first().is_writer(table, stream).await?;
+        // The other streams' rows must stay, so this stream's old rows are found by their keys.
         if has_other_rows && has_own_rows && self.history.is_upsert(part) {
             Box::pin(self.upserts.upsert_part(session, &transfer, stream)).await?;
             return Ok(swapped);
@@ -279,6 +293,9 @@ impl CopyInstaller {
         }
         let cache = self.tables.cache();
         let Some(info) = newest(&cache, table) else { return Ok(swapped) };
+
+        // Old rows can be replaced if no others must stay, or if a source column tells them apart.
+        // A table that no stream has written to must be empty.
         let mut has_old_rows = false;
         for &server in info.sharding.servers() {
             let replica = session.at(server);

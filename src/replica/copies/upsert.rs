@@ -44,7 +44,7 @@ use crate::statements::sql::{key_condition, key_of};
 use crate::tables::catalog::read_table;
 use crate::tables::info::TableInfo;
 use crate::tables::names::relation_expr;
-use crate::tables::policy::LookupPolicy;
+use crate::tables::policy::{CURRENT_VERSION, LookupPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, TabletError};
@@ -67,6 +67,13 @@ type Part = (TableId, SourceTabletId);
 
 /// The keys that one run writes to each part, each with whether its first change creates it.
 type WrittenKeys = BTreeMap<Part, BTreeMap<Vec<u8>, bool>>;
+
+/// The result of writing a copy by its keys.
+enum UpsertOutcome {
+    Written,
+    /// The keys cannot identify the server's old rows, so every server's part must be copied.
+    NeedsAllCopies(RecopyCause),
+}
 
 /// The parts whose rows one transaction replaces by their keys.
 #[derive(Default)]
@@ -116,6 +123,7 @@ fn written_keys(
         let position = work.get(*decision).map(|decided| &decided.position);
         for write in writes {
             let part = (write.table, *stream);
+            // `None` sorts first, so this also skips the parts that have no copy.
             if copies.get(&part) >= position {
                 let is_insert =
                     matches!(write.op, StoredOp::Insert(_) | StoredOp::Fill { from: Some(_), .. });
@@ -155,14 +163,7 @@ impl UpsertWriter {
         session: &mut Sessions,
         (from, to): (LogPosition, LogPosition),
     ) -> Result<Upserts, ReplicaError> {
-        let mut keys = BTreeMap::new();
-        for (_, Alteration { table, steps, .. }) in self.staging.alterations(from, to) {
-            for step in steps {
-                if let Step::Upsert { stream, key } = step {
-                    keys.insert((table, stream), key);
-                }
-            }
-        }
+        let keys = self.requested_upserts(from, to);
 
         let mut upserts = Upserts::default();
         if keys.is_empty() || session.first().sql.has_citus() {
@@ -181,6 +182,8 @@ impl UpsertWriter {
             }
         }
 
+        // Nothing needs to be deleted by key if the part has no rows yet, or if the whole table is
+        // replaced anyway.
         let replaced = self.history.replaced_tables((from, to));
         let mut copies = BTreeMap::new();
         for (&(table, stream), &position) in &upserts.last_copies {
@@ -206,6 +209,19 @@ impl UpsertWriter {
             }
         }
         Ok(upserts)
+    }
+
+    /// Returns the key columns of each part that has a [`Step::Upsert`] between two positions.
+    fn requested_upserts(&self, from: LogPosition, to: LogPosition) -> BTreeMap<Part, Vec<String>> {
+        let mut keys = BTreeMap::new();
+        for (_, Alteration { table, steps, .. }) in self.staging.alterations(from, to) {
+            for step in steps {
+                if let Step::Upsert { stream, key } = step {
+                    keys.insert((table, stream), key);
+                }
+            }
+        }
+        keys
     }
 
     /// Fills [`WRITTEN`], and returns the parts that have keys in it.
@@ -289,7 +305,7 @@ impl UpsertWriter {
         let is_shared = is_shared(table, &key);
         scan(&mut session.sql, &format!("{delete} AND NOT {is_shared}")).await?;
         let policy = LookupPolicy::for_changes(self.options.missing);
-        let info = self.tables.info(sessions, table, 0, policy).await?;
+        let info = self.tables.info(sessions, table, CURRENT_VERSION, policy).await?;
         let remaining = format!(
             "SELECT {}::int8 AS stream, false AS is_inserted, {} AS texts FROM {relation} AS t, \
              {written}",
@@ -308,8 +324,8 @@ impl UpsertWriter {
     ) -> Result<(), ReplicaError> {
         let Transfer { table, position, .. } = *transfer;
         match self.write_by_key(session, transfer, stream).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(cause)) => {
+            Ok(UpsertOutcome::Written) => Ok(()),
+            Ok(UpsertOutcome::NeedsAllCopies(cause)) => {
                 let cause = cause.to_string();
                 let name = bound_name(&*self.staging, table);
                 self.unaltered.copy_instead((table, position), &name, &cause);
@@ -319,25 +335,24 @@ impl UpsertWriter {
         }
     }
 
-    /// Loads a stream's copy, checks its keys, and writes the rows that differ. The inner error
-    /// says why the copy cannot be written this way.
+    /// Loads a stream's copy, checks its keys, and writes the rows that differ.
     async fn write_by_key(
         &self,
         session: &mut Sessions,
         transfer: &Transfer,
         stream: SourceTabletId,
-    ) -> Result<Result<(), RecopyCause>, ReplicaError> {
+    ) -> Result<UpsertOutcome, ReplicaError> {
         if session.first().sql.has_citus() {
-            return Ok(Err(RecopyCause::Citus));
+            return Ok(UpsertOutcome::NeedsAllCopies(RecopyCause::Citus));
         }
         let Some(loaded) = self.copy_writer.load_copy(session, transfer, &[Some(stream)]).await?
         else {
-            return Ok(Err(RecopyCause::ColumnsChanged));
+            return Ok(UpsertOutcome::NeedsAllCopies(RecopyCause::ColumnsChanged));
         };
         session.first().compared_tables += 1;
-        let Some(info) = loaded.info else { return Ok(Ok(())) };
+        let Some(info) = loaded.info else { return Ok(UpsertOutcome::Written) };
         if info.key.is_empty() {
-            return Ok(Err(RecopyCause::CopyWithoutKey));
+            return Ok(UpsertOutcome::NeedsAllCopies(RecopyCause::CopyWithoutKey));
         }
 
         for &server in info.sharding.servers() {
@@ -348,12 +363,15 @@ impl UpsertWriter {
             lacking.retain(|name| info.columns.iter().all(|column| column.name != *name));
             let Statements { find_stray_key, shared, write } =
                 Statements::new(&info, stream, &lacking);
+
+            // An unexpected key may be one that another server has too. Such rows are set aside and
+            // written as versions. If a stray key remains after that, the keys have changed.
             let shares_keys = session.has_shared_keys(transfer.table).await?
                 || has_rows(&mut session.sql, &find_stray_key).await?;
             if shares_keys {
                 session.set_aside(&info, shared).await?;
                 if !info.keeps_versions() || has_rows(&mut session.sql, &find_stray_key).await? {
-                    return Ok(Err(RecopyCause::KeysChanged));
+                    return Ok(UpsertOutcome::NeedsAllCopies(RecopyCause::KeysChanged));
                 }
             }
             scan(&mut session.sql, &write).await?;
@@ -361,7 +379,7 @@ impl UpsertWriter {
                 Box::pin(session.write_set_aside(&info)).await?;
             }
         }
-        Ok(Ok(()))
+        Ok(UpsertOutcome::Written)
     }
 }
 

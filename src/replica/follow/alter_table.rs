@@ -47,14 +47,26 @@ const OCCUPANT: &str = "
 /// The first step that failed for each table: its position, and the cause.
 pub(super) type Failures = BTreeMap<TableId, (LogPosition, String)>;
 
-/// The result of a step. After an error, the transaction is still usable.
-pub(super) type Attempt = Result<(), StepError>;
+/// How a step ended. The transaction is usable in both cases, unlike after a [`Failure`].
+#[must_use]
+pub(super) enum StepOutcome {
+    /// The step was taken, or there was nothing to do.
+    Done,
+    /// The step cannot be taken in place, so its table must be copied.
+    Refused(StepError),
+}
+
+impl StepOutcome {
+    pub(super) fn is_done(&self) -> bool {
+        matches!(self, Self::Done)
+    }
+}
 
 /// Why a table could not be altered in place.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StepError {
     #[error("{message}")]
-    Refused { message: String },
+    Server { message: String },
     #[error("another replicated table is still called {name}")]
     NameTaken { name: String },
     #[error("could not rename table {from} to {to}: {cause}")]
@@ -159,6 +171,8 @@ impl TableAlterer {
         entry: &[(LogPosition, Alteration)],
         failures: &mut Failures,
     ) -> Result<(), ReplicaError> {
+        // Each schema is tried once. The value is its new name, or `None` if it stays and its
+        // tables must move one by one.
         let mut renamed_schemas = BTreeMap::new();
         for (position, Alteration { table, steps, .. }) in entry {
             let Some(Step::RenameTable { from, to, with_schema }) = steps.first() else { continue };
@@ -175,6 +189,8 @@ impl TableAlterer {
                     self.rename_schema(&mut session.sql, (&old_schema, &new_schema), entry).await?;
                 renamed_schemas.insert(old_schema.clone(), is_renamed.then_some(new_schema));
             }
+
+            // A table has already moved if its schema was renamed.
             let current = match renamed_schemas.get(&old_schema) {
                 Some(Some(schema)) => table_name(schema, old_name),
                 _ => from.clone(),
@@ -183,21 +199,11 @@ impl TableAlterer {
                 && exists(&mut session.sql, to).await?
                 && renaming.is_own(&mut session.sql, &quoted(to)).await?
             {
-                let message = format!(
-                    "the source renamed table {} to {}, but the replica has its own object of \
-                     that name",
-                    quoted(from),
-                    quoted(to)
-                );
-                let problem = session.label().problem(Kind::TableNotEmpty, message).with_table(to);
-                return Err(TabletError::Refused(
-                    problem.with_remedy("rename or drop that object"),
-                )
-                .into());
+                return Err(own_object_error(session, from, to));
             }
             match self.rename_table(&mut session.sql, &current, to).await? {
-                Ok(()) => rename_in_records(session, *table, from, to).await?,
-                Err(cause) => {
+                StepOutcome::Done => rename_in_records(session, *table, from, to).await?,
+                StepOutcome::Refused(cause) => {
                     failures.insert(*table, (*position, cause.to_string()));
                 }
             }
@@ -225,13 +231,18 @@ impl TableAlterer {
             }
         }
         let statement = format!("ALTER SCHEMA {} RENAME TO {}", quote(from), quote(to));
-        Ok(attempt(sql, &statement).await?.is_ok())
+        Ok(attempt(sql, &statement).await?.is_done())
     }
 
     /// Renames a table, in place of one that no longer has its name at the source.
-    async fn rename_table(&self, sql: &mut Sql, from: &str, to: &str) -> Result<Attempt, Failure> {
+    async fn rename_table(
+        &self,
+        sql: &mut Sql,
+        from: &str,
+        to: &str,
+    ) -> Result<StepOutcome, Failure> {
         if from == to {
-            return Ok(Ok(()));
+            return Ok(StepOutcome::Done);
         }
         let (old_schema, old_name) = parts(from);
         let (new_schema, new_name) = parts(to);
@@ -245,7 +256,7 @@ impl TableAlterer {
         if let Some(occupant) = sql.query(OCCUPANT, &[&quoted(to)]).await?.first() {
             let written_as: Vec<i64> = occupant.get("tables");
             if self.kept.keys().any(|table| written_as.contains(&i64::from(table.0))) {
-                return Ok(Err(StepError::NameTaken { name: to.to_owned() }));
+                return Ok(StepOutcome::Refused(StepError::NameTaken { name: to.to_owned() }));
             }
             // The source may only have renamed a partitioned table. The next migration finds out.
             if occupant.get("is_partitioned") {
@@ -273,8 +284,9 @@ impl TableAlterer {
         }
 
         statements.push(format!("ALTER TABLE {schema}.{name} RENAME TO {}", quote(new_name)));
-        let result = attempt(sql, &statements.join("; ")).await?;
-        Ok(result.map_err(|cause| StepError::Rename {
+        let outcome = attempt(sql, &statements.join("; ")).await?;
+        let StepOutcome::Refused(cause) = outcome else { return Ok(StepOutcome::Done) };
+        Ok(StepOutcome::Refused(StepError::Rename {
             from: from.to_owned(),
             to: to.to_owned(),
             cause: Box::new(cause),
@@ -298,16 +310,17 @@ impl TableAlterer {
         for (position, Alteration { table, steps, bindings }) in entry {
             let name = name_of(table);
             for step in steps {
+                // A step is no longer pending if another table's statement has covered it.
                 if failures.contains_key(table) || !pending.contains(&(name, step)) {
                     continue;
                 }
-                let result = match step {
+                let outcome = match step {
                     // The table's later copy may use the old name for another label.
-                    Step::RenameLabel { .. } if !self.kept.contains_key(table) => Ok(()),
+                    Step::RenameLabel { .. } if !self.kept.contains_key(table) => StepOutcome::Done,
                     Step::RenameLabel { .. } => rename_label(sql, name, bindings, step).await?,
                     _ => self.alter_column(sql, name, step, &mut pending).await?,
                 };
-                if let Err(cause) = result {
+                if let StepOutcome::Refused(cause) = outcome {
                     failures.insert(*table, (*position, format!("could not {step}: {cause}")));
                 }
             }
@@ -323,7 +336,7 @@ impl TableAlterer {
         table: &str,
         step: &Step,
         pending: &mut EntrySteps<'_>,
-    ) -> Result<Attempt, Failure> {
+    ) -> Result<StepOutcome, Failure> {
         let column = match step {
             Step::RenameTable { .. }
             | Step::Upsert { .. }
@@ -331,7 +344,7 @@ impl TableAlterer {
             | Step::RenameLabel { .. }
             | Step::ChangeKey
             | Step::DeleteRows { .. } => {
-                return Ok(Ok(()));
+                return Ok(StepOutcome::Done);
             }
             Step::RenameColumn { from: name, .. }
             | Step::SetColumnAside { from: name, .. }
@@ -348,32 +361,34 @@ impl TableAlterer {
         };
         let height = ancestors.windows(2).take_while(is_shared).count();
         let Some(top) = ancestors.get(height) else {
-            return Ok(Err(StepError::TableMissing));
+            return Ok(StepOutcome::Refused(StepError::TableMissing));
         };
         let rows = sql.query(DESCENDANTS, &[&quoted(&top.name)]).await?;
         let affected: BTreeSet<String> =
             rows.iter().map(|row| table_name(row.get("schema"), row.get("name"))).collect();
         forget_layouts(sql, &Vec::from_iter(&affected)).await?;
-        let result = match step {
+        let outcome = match step {
             // A row or a migration may have added or dropped the column already.
-            Step::AddNullColumn { .. } if top.has_column => Ok(()),
-            Step::SetColumnAside { .. } if !top.has_column => Ok(()),
+            Step::AddNullColumn { .. } if top.has_column => StepOutcome::Done,
+            Step::SetColumnAside { .. } if !top.has_column => StepOutcome::Done,
             Step::AddNullColumn { sql_type, .. } => {
                 attempt(sql, &add_column_sql(&top.name, column, sql_type, None)).await?
             }
             _ => {
                 for name in self.kept.values() {
                     if affected.contains(name) && !pending.contains(&(name.as_str(), step)) {
-                        return Ok(Err(StepError::AffectsOther { table: name.clone() }));
+                        return Ok(StepOutcome::Refused(StepError::AffectsOther {
+                            table: name.clone(),
+                        }));
                     }
                 }
                 Self::fill_or_rename_column(sql, top, column, step, &affected).await?
             }
         };
-        if result.is_ok() {
+        if outcome.is_done() {
             pending.retain(|(name, other)| *other != step || !affected.contains(*name));
         }
-        Ok(result)
+        Ok(outcome)
     }
 
     /// Adds a column with a value for the existing rows, or renames one. `affected` contains `top`
@@ -384,10 +399,10 @@ impl TableAlterer {
         column: &str,
         step: &Step,
         affected: &BTreeSet<String>,
-    ) -> Result<Attempt, Failure> {
+    ) -> Result<StepOutcome, Failure> {
         let displaced = "SELECT FROM untorn.displaced_rows WHERE table_name = ANY ($1) LIMIT 1";
         if !sql.query(displaced, &[&Vec::from_iter(affected)]).await?.is_empty() {
-            return Ok(Err(StepError::DisplacedRows));
+            return Ok(StepOutcome::Refused(StepError::DisplacedRows));
         }
         let statement = match step {
             Step::AddColumn { fill: Fill { sql_type, value, .. }, .. } => {
@@ -408,7 +423,7 @@ impl TableAlterer {
             | Step::RenameLabel { .. }
             | Step::ChangeKey
             | Step::DeleteRows { .. } => {
-                return Ok(Ok(()));
+                return Ok(StepOutcome::Done);
             }
         };
         let mut statements = Vec::new();
@@ -419,16 +434,29 @@ impl TableAlterer {
         }
 
         statements.push(statement);
-        let result = attempt(sql, &statements.join("; ")).await?;
-        if result.is_ok()
+        let outcome = attempt(sql, &statements.join("; ")).await?;
+        if outcome.is_done()
             && let Step::RenameColumn { to, .. } | Step::SetColumnAside { to, .. } = step
         {
             shared_keys::rename_column(sql, &Vec::from_iter(affected), (column, to)).await?;
         }
-        Ok(result)
+        Ok(outcome)
     }
 }
 
+/// Returns the error for a rename to a name that one of the replica's own objects has.
+fn own_object_error(session: &ReplicaSession, from: &str, to: &str) -> ReplicaError {
+    let message = format!(
+        "the source renamed table {} to {}, but the replica has its own object of \
+         that name",
+        quoted(from),
+        quoted(to)
+    );
+    let problem = session.label().problem(Kind::TableNotEmpty, message).with_table(to);
+    TabletError::Refused(problem.with_remedy("rename or drop that object")).into()
+}
+
+/// Returns a table followed by its ancestors, nearest first.
 async fn ancestors(sql: &mut Sql, table: &str, column: &str) -> Result<Vec<Ancestor>, Failure> {
     let ancestor = |row: &tokio_postgres::Row| Ancestor {
         name: table_name(row.get("nspname"), row.get("relname")),
@@ -481,14 +509,14 @@ async fn rename_in_records(
 }
 
 /// Runs all of the statements or none.
-pub(super) async fn attempt(sql: &mut Sql, statements: &str) -> Result<Attempt, Failure> {
+pub(super) async fn attempt(sql: &mut Sql, statements: &str) -> Result<StepOutcome, Failure> {
     // A syntax error would prevent a savepoint in the same message.
     sql.text(&briefly("SAVEPOINT altered")).await?;
     match sql.text(&format!("{statements}; RELEASE altered")).await {
-        Ok(_) => Ok(Ok(())),
+        Ok(_) => Ok(StepOutcome::Done),
         Err(failure) if !is_transient(&failure) => {
             sql.text("ROLLBACK TO altered; RELEASE altered").await?;
-            Ok(Err(StepError::Refused { message: failure.message }))
+            Ok(StepOutcome::Refused(StepError::Server { message: failure.message }))
         }
         Err(failure) => Err(failure),
     }

@@ -15,7 +15,7 @@ use crate::state::sources::KnownSources;
 use crate::state::tables::ReplicaTables;
 use crate::statements::source_column::Scope;
 use crate::tables::names::quoted;
-use crate::tables::policy::LookupPolicy;
+use crate::tables::policy::{CURRENT_VERSION, LookupPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_core::record::TableId;
@@ -49,7 +49,7 @@ async fn empty(sql: &mut Sql, table: &str) -> Result<(), Failure> {
     // A foreign key forbids TRUNCATE, and with Citus it would need a trigger.
     if !sql.has_citus() && sql.text(&large).await?.is_some() {
         let truncated = attempt(sql, &format!("TRUNCATE ONLY {table}")).await?;
-        if truncated.is_ok() {
+        if truncated.is_done() {
             return Ok(());
         }
     }
@@ -221,7 +221,7 @@ impl DroppedParts {
                 continue;
             }
             let policy = LookupPolicy::for_changes(self.options.missing);
-            let info = self.tables.info(session, table, 0, policy).await?;
+            let info = self.tables.info(session, table, CURRENT_VERSION, policy).await?;
             let own = Scope::of(&info, stream)?;
             let replica = session.first();
             replica.forget_displaced(&info, &own).await?;

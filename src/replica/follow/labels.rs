@@ -1,7 +1,7 @@
 //! Renames an enum's label. `unaltered` and `rejections` find the cases in which that cannot give
 //! the source's rows, and have the table copied instead.
 
-use super::alter_table::{Attempt, StepError, attempt};
+use super::alter_table::{StepError, StepOutcome, attempt};
 use crate::tables::names::quoted;
 use untorn_core::coordinator::{Alteration, Bindings, Step};
 use untorn_pg_client::{Failure, Sql, literal};
@@ -20,21 +20,21 @@ pub(super) async fn rename_label(
     table: &str,
     bindings: &Bindings,
     step: &Step,
-) -> Result<Attempt, Failure> {
-    let Step::RenameLabel { id, type_name, from, to } = step else { return Ok(Ok(())) };
+) -> Result<StepOutcome, Failure> {
+    let Step::RenameLabel { id, type_name, from, to } = step else { return Ok(StepOutcome::Done) };
     let shapes = bindings.labels.iter().flat_map(|labels| &labels.shapes);
     let columns: Vec<&String> =
         shapes.filter(|(_, shape)| shape.name_of(*id).is_some()).map(|(name, _)| name).collect();
     // A column that is text for a while would keep the old name.
     let unrelated = sql.query(UNRELATED_COLUMN, &[&quoted(table), &columns, type_name]).await?;
     if let Some(row) = unrelated.first() {
-        return Ok(Err(StepError::OtherType { column: row.get("name") }));
+        return Ok(StepOutcome::Refused(StepError::OtherType { column: row.get("name") }));
     }
 
     let found = sql.query(LABELS, &[type_name, &[from, to].as_slice()]).await?;
     // Each table that uses the enum has this step, so the label may be renamed already.
     if matches!(&found[..], [only] if only.get::<_, &str>("label") == to) {
-        return Ok(Ok(()));
+        return Ok(StepOutcome::Done);
     }
 
     let rename =

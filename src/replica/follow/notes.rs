@@ -22,19 +22,50 @@ use untorn_core::coordinator::SourcePositions;
 use untorn_core::record::LogPosition;
 use untorn_schema::{Effect, Published, SourceCatalogs, Timeline};
 
-/// The quoted names of the objects that have changed. `None` stands for any.
-pub(super) type Names = Option<BTreeSet<String>>;
-
-fn union(one: Names, other: Names) -> Names {
-    let mut names = one?;
-    names.extend(other?);
-    Some(names)
+/// The objects that have changed, to which a migration can limit itself. They are stored as a
+/// list, or as null for `All`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Option<BTreeSet<String>>", into = "Option<BTreeSet<String>>")]
+pub(super) enum Names {
+    /// Any object may have changed, so the whole schema must be compared.
+    #[default]
+    All,
+    /// Only the objects with these quoted names have changed.
+    Only(BTreeSet<String>),
 }
 
-fn has_any(names: &Names, of: &BTreeSet<String>) -> bool {
-    match names {
-        Some(names) => !names.is_disjoint(of),
-        None => !of.is_empty(),
+impl Names {
+    fn empty() -> Self {
+        Self::Only(BTreeSet::new())
+    }
+
+    fn add(&mut self, other: Self) {
+        match (&mut *self, other) {
+            (Self::Only(names), Self::Only(others)) => names.extend(others),
+            _ => *self = Self::All,
+        }
+    }
+
+    fn includes_any(&self, others: &BTreeSet<String>) -> bool {
+        match self {
+            Self::All => !others.is_empty(),
+            Self::Only(names) => !names.is_disjoint(others),
+        }
+    }
+}
+
+impl From<Option<BTreeSet<String>>> for Names {
+    fn from(names: Option<BTreeSet<String>>) -> Self {
+        names.map_or(Self::All, Self::Only)
+    }
+}
+
+impl From<Names> for Option<BTreeSet<String>> {
+    fn from(names: Names) -> Self {
+        match names {
+            Names::All => None,
+            Names::Only(names) => Some(names),
+        }
     }
 }
 
@@ -63,7 +94,7 @@ impl Noted {
     pub(super) fn schemas(&self) -> Schemas {
         Schemas {
             catalogs: self.catalogs.clone(),
-            names: self.names.clone(),
+            names: self.names.clone().into(),
             origin: Origin::Stream,
         }
     }
@@ -144,7 +175,7 @@ impl Notes {
         self.restarts += 1;
         timeline.restart(after);
         if !timeline.is_known() {
-            self.names = None;
+            self.names = Names::All;
             return None;
         }
         match pending {
@@ -170,7 +201,7 @@ impl Notes {
     /// Forgets a server's schema, and returns whether it was known.
     pub(super) fn forget(&mut self, server: &str) -> bool {
         self.restarts += 1;
-        self.names = None;
+        self.names = Names::All;
         let Some(timeline) = self.timeline(server) else { return false };
         let was_known = timeline.is_known();
         timeline.forget();
@@ -224,17 +255,19 @@ impl Notes {
     /// Whether migrating to these schemas could undo what the replica has taken from the catalogs.
     /// If so, their changes are left to the next ones.
     pub(super) fn postpone_if_overtaken(&mut self, noted: &Noted) -> bool {
-        let mut overtaken = Some(BTreeSet::new());
+        let mut overtaken = Names::empty();
         for (name, Server { timeline, .. }) in &self.servers {
             if let Some((catalog, reached)) = noted.catalogs.get(name).zip(noted.reached.get(name))
             {
-                overtaken = union(overtaken, timeline.overtaken(catalog, *reached));
+                overtaken.add(timeline.overtaken(catalog, *reached).into());
             }
         }
-        if overtaken.is_some_and(|overtaken| !has_any(&noted.names, &overtaken)) {
+        if let Names::Only(overtaken) = &overtaken
+            && !noted.names.includes_any(overtaken)
+        {
             return false;
         }
-        self.names = union(self.names.take(), noted.names.clone());
+        self.names.add(noted.names.clone());
         true
     }
 
@@ -261,10 +294,10 @@ impl Notes {
             match timeline.add_transaction((*xid, *end), definitions.as_deref()) {
                 Effect::Unknown => {
                     result = NotedChange::Undescribed;
-                    self.names = None;
+                    self.names = Names::All;
                 }
                 Effect::Known { names, affects_rows } => {
-                    self.names = union(self.names.take(), names);
+                    self.names.add(names.into());
                     if affects_rows {
                         result = NotedChange::Tables;
                     }
@@ -303,14 +336,16 @@ impl Notes {
         // A backlog may arrive before the first reading of the publication.
         let Some(published) = published.or(inherited) else { return Readiness::Undecided };
         // Otherwise a new table would be missing for a while.
-        if has_any(&self.names, copying) {
+        if self.names.includes_any(copying) {
             return Readiness::Copying;
         }
         self.advance(reached);
-        let mut names = self.names.replace(BTreeSet::new());
-        if self.due.len() >= NOTED_SCHEMAS_MAX {
+        let mut names = std::mem::replace(&mut self.names, Names::empty());
+        if self.due.len() >= NOTED_SCHEMAS_MAX
+            && let Some((_, last)) = self.due.pop_last()
+        {
             // The replica is far behind, and will not stop at each of them.
-            names = union(names, self.due.pop_last().and_then(|(_, last)| last.names));
+            names.add(last.names);
         }
         let reached = reached.clone();
         let noted = Noted { position: *position, until: None, catalogs, reached, names, published };
@@ -339,7 +374,14 @@ impl Notes {
         let reached = self.servers.iter().filter_map(read_at).collect();
         self.read.retain(|read| read.position < position);
         self.read.truncate(NOTED_SCHEMAS_MAX - 1);
-        self.read.push(Noted { position, until: None, catalogs, reached, names: None, published });
+        self.read.push(Noted {
+            position,
+            until: None,
+            catalogs,
+            reached,
+            names: Names::All,
+            published,
+        });
     }
 
     /// Like [`Self::due_between`], for those readings.
@@ -355,7 +397,12 @@ impl Notes {
         self.due.retain(|_, due| due.position > from);
         let reached = || self.due.values().filter(|due| due.position <= to);
         let last = reached().next_back().filter(|last| last.is_valid_at(to))?;
-        let names = reached().map(|due| due.names.clone()).reduce(union).flatten();
+
+        // The replica skips the earlier schemas, so this migration makes their changes too.
+        let mut names = Names::empty();
+        for due in reached() {
+            names.add(due.names.clone());
+        }
         Some(Noted { names, ..last.clone() })
     }
 }

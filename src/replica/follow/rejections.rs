@@ -40,6 +40,22 @@ const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"]
 /// The types whose modifier limits the digits of a second.
 const TIME_TYPES: [&str; 5] = ["time", "timetz", "timestamp", "timestamptz", "interval"];
 
+/// The result of looking for a remedy for rejected rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub(crate) enum Adaptation {
+    /// Something has changed, so the transaction is worth another attempt.
+    Retry,
+    /// Nothing has helped. The next remedy is tried, or the error is reported if there is none.
+    NoRemedy,
+}
+
+impl Adaptation {
+    pub(crate) fn should_retry(self) -> bool {
+        self == Self::Retry
+    }
+}
+
 impl Follower {
     /// Records the server's error for the rejected rows, from which the remedy is chosen.
     pub(crate) fn note_rejection(&self, failure: Option<Failure>) {
@@ -77,19 +93,20 @@ impl Follower {
         routine == Some("ExecPartitionCheckEmitError")
     }
 
-    /// Lets the transaction that ends a hold run a rejection's remedy itself. Returns whether that
-    /// is new.
-    fn relax_in_next_attempt(&self, server: &ServerState, problem: &Problem) -> bool {
-        let Some(table) = &problem.table else { return false };
-        let Some(sql) = &problem.sql else { return false };
+    /// Lets the transaction that ends a hold run a rejection's remedy itself, unless that has been
+    /// tried already.
+    fn relax_in_next_attempt(&self, server: &ServerState, problem: &Problem) -> Adaptation {
+        let Some(table) = &problem.table else { return Adaptation::NoRemedy };
+        let Some(sql) = &problem.sql else { return Adaptation::NoRemedy };
         if !server.is_held() || problem.kind != Kind::RowRefused {
-            return false;
+            return Adaptation::NoRemedy;
         }
         let is_new = self.state.lock().concessions.add_remedy(table, sql);
-        if is_new {
-            info!(parent: None, table, sql, "relaxing a table within the transaction of its rows");
+        if !is_new {
+            return Adaptation::NoRemedy;
         }
-        is_new
+        info!(parent: None, table, sql, "relaxing a table within the transaction of its rows");
+        Adaptation::Retry
     }
 
     /// Makes a table's concessions in the transaction that ends a hold, whose migration undoes them
@@ -194,7 +211,7 @@ impl RejectionAdapter {
         }
     }
 
-    /// Runs these stages until one changes something, and returns whether one did.
+    /// Runs these stages until one changes something.
     async fn adapt(
         &self,
         follower: &Follower,
@@ -202,7 +219,7 @@ impl RejectionAdapter {
         schemas: &Schemas,
         stages: &[Stage],
         problem: &Problem,
-    ) -> Result<bool, TabletError> {
+    ) -> Result<Adaptation, TabletError> {
         for stage in stages {
             if self.migrator.migrate(follower, server, schemas, stage).await?.has_changed() {
                 info!(
@@ -210,40 +227,41 @@ impl RejectionAdapter {
                     cause = problem.message,
                     "adapted the replica's schema to its rows"
                 );
-                return Ok(true);
+                return Ok(Adaptation::Retry);
             }
         }
-        Ok(false)
+        Ok(Adaptation::NoRemedy)
     }
 
-    /// Changes the schema so that rejected rows may fit. Returns whether they are worth another
-    /// try.
+    /// Changes the schema so that rejected rows may fit.
     pub(crate) async fn migrate_for_rejected(
         &self,
         server: &mut ServerState,
         error: &TabletError,
-    ) -> Result<bool, TabletError> {
-        let Some(follower) = &self.follower else { return Ok(false) };
+    ) -> Result<Adaptation, TabletError> {
+        let Some(follower) = &self.follower else { return Ok(Adaptation::NoRemedy) };
         let problem = error.problem(follower.first().target.name());
         if !problem.kind.is_table_mismatch()
             || problem.kind == Kind::TableNotEmpty
             || server.adaptations >= SCHEMA_ADAPTATIONS_MAX
         {
             server.adaptations = 0;
-            return Ok(false);
+            return Ok(Adaptation::NoRemedy);
         }
 
         // Readers would miss the rows of a partition that a separate transaction detaches. This
         // does not count as an attempt, because it happens once for each partition.
-        if follower.is_out_of_bounds() && follower.relax_in_next_attempt(server, &problem) {
-            return Ok(true);
+        if follower.is_out_of_bounds()
+            && follower.relax_in_next_attempt(server, &problem).should_retry()
+        {
+            return Ok(Adaptation::Retry);
         }
 
         server.adaptations += 1;
-        if self.adapt_for_alterations(server, &problem).await? {
+        if self.adapt_for_alterations(server, &problem).await?.should_retry() {
             // Each further failure gives up on one table, so they need no limit.
             server.adaptations = 1;
-            return Ok(true);
+            return Ok(Adaptation::Retry);
         }
 
         let mut stages = vec![Stage::Rejected];
@@ -252,31 +270,30 @@ impl RejectionAdapter {
         }
         let noted = follower.state.lock().noted.clone();
         if let Some(noted) = noted
-            && self.adapt(follower, server, &noted, &stages, &problem).await?
+            && self.adapt(follower, server, &noted, &stages, &problem).await?.should_retry()
         {
-            return Ok(true);
+            return Ok(Adaptation::Retry);
         }
 
         let sources = follower.recent_sources().await;
-        if self.adapt(follower, server, &sources, &stages, &problem).await? {
-            return Ok(true);
+        if self.adapt(follower, server, &sources, &stages, &problem).await?.should_retry() {
+            return Ok(Adaptation::Retry);
         }
-        if self.copy_for_former_label(server, &problem).await {
-            return Ok(true);
+        if self.copy_for_former_label(server, &problem).await.should_retry() {
+            return Ok(Adaptation::Retry);
         }
         self.add_concession(follower, server, &sources, &problem).await
     }
 
-    /// Gives up a part of a table's definition, because no known schema accepts its rows. Returns
-    /// whether they are worth another try.
+    /// Gives up a part of a table's definition, because no known schema accepts its rows.
     async fn add_concession(
         &self,
         follower: &Follower,
         server: &mut ServerState,
         sources: &Schemas,
         problem: &Problem,
-    ) -> Result<bool, TabletError> {
-        let Some(table) = &problem.table else { return Ok(false) };
+    ) -> Result<Adaptation, TabletError> {
+        let Some(table) = &problem.table else { return Ok(Adaptation::NoRemedy) };
         let schemas = self.staging.known_schemas().await?;
         // The problem uses the names of the rejected transaction, whose renames were rolled back.
         let pending = self.pending_alteration(server, table);
@@ -289,6 +306,8 @@ impl RejectionAdapter {
             let new_name = |name| pending.as_ref()?.bindings.aliases.get(name);
             columns.iter().chain(columns.iter().filter_map(new_name)).cloned().collect()
         };
+
+        // The likely columns become text first, and all possible ones only if that was not enough.
         let suspected =
             suspected_columns(problem, follower.state.lock().rejection.as_ref(), &versions)
                 .map(with_new_names);
@@ -299,7 +318,7 @@ impl RejectionAdapter {
             if has_safe_remedy(problem) {
                 let is_new = follower.state.lock().concessions.expect_older_copy(table);
                 if is_new {
-                    return Ok(true);
+                    return Ok(Adaptation::Retry);
                 }
             }
             return Ok(follower.relax_in_next_attempt(server, problem));
@@ -309,7 +328,7 @@ impl RejectionAdapter {
         if !server.is_held() {
             let stage = as_text_stage(table, &columns);
             if self.migrator.migrate(follower, server, sources, &stage).await?.is_refused() {
-                return Ok(false);
+                return Ok(Adaptation::NoRemedy);
             }
         }
 
@@ -320,7 +339,7 @@ impl RejectionAdapter {
             "storing columns as text until the schema has caught up"
         );
         follower.state.lock().concessions.store_as_text(table, columns);
-        Ok(true)
+        Ok(Adaptation::Retry)
     }
 
     /// Whether the last rejected value was an unknown enum label.
@@ -342,50 +361,53 @@ impl RejectionAdapter {
 
     /// Asks for a copy of a table whose rows have a label that no source has, if that may be a
     /// former name. A transaction that was open during a rename may send one at any later time.
-    /// Returns whether it has asked.
-    async fn copy_for_former_label(&self, server: &mut ServerState, problem: &Problem) -> bool {
+    async fn copy_for_former_label(
+        &self,
+        server: &mut ServerState,
+        problem: &Problem,
+    ) -> Adaptation {
         let has_renames = self.staging.bindings().values().any(|found| found.labels.is_some());
         if !has_renames || !server.progress.started || !self.is_label_rejected() {
-            return false;
+            return Adaptation::NoRemedy;
         }
         let schemas = self.staging.known_schemas().await.unwrap_or_default();
         let Some(schema) = schemas.iter().find(|known| problem.table.as_ref() == Some(&known.name))
         else {
-            return false;
+            return Adaptation::NoRemedy;
         };
         let from = server.progress.position;
         let to = server.hold.queued_through.max(from);
         // Another copy would not help if the rejected rows are those of a copy.
         if self.history.replaced_tables((from, to)).contains(&schema.table) {
-            return false;
+            return Adaptation::NoRemedy;
         }
         self.unaltered.copy_instead((schema.table, from.next()), &schema.name, &problem.message);
-        true
+        Adaptation::Retry
     }
 
-    /// Reacts to a problem with a transaction that changes the schema. Returns whether that
-    /// transaction is worth another try, which is otherwise up to the ordinary adaptations.
+    /// Reacts to a problem with a transaction that changes the schema. It creates the types that
+    /// the transaction needs or, failing that, has the altered table copied.
     async fn adapt_for_alterations(
         &self,
         server: &mut ServerState,
         problem: &Problem,
-    ) -> Result<bool, TabletError> {
+    ) -> Result<Adaptation, TabletError> {
         let span = next_span(server);
         let alterations = self.history.alterations_with_steps(span);
-        let Some(follower) = &self.follower else { return Ok(false) };
+        let Some(follower) = &self.follower else { return Ok(Adaptation::NoRemedy) };
         if !server.progress.started {
-            return Ok(false);
+            return Ok(Adaptation::NoRemedy);
         }
 
         let has_migration = server.is_held() && follower.state.lock().noted.is_some();
         if alterations.is_empty() && !has_migration {
-            return Ok(false);
+            return Ok(Adaptation::NoRemedy);
         }
         if server.adaptations == 1 && !self.rejects_renamed_label(span, problem) {
             // A new enum label cannot be used by the transaction that adds it.
             let sources = follower.schemas_for(&[]).await;
             self.migrator.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
-            return Ok(true);
+            return Ok(Adaptation::Retry);
         }
 
         // An alteration comes from a reading of the catalog, which may be ahead of the notes. The
@@ -397,18 +419,22 @@ impl RejectionAdapter {
             let sources = follower.recent_sources().await;
             self.migrator.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
             follower.state.lock().prerequisites_through = span.1;
-            return Ok(true);
+            return Ok(Adaptation::Retry);
         }
 
+        // The prerequisites have not helped, so a copy replaces all of the table's alterations. The
+        // problem has the table's final name, which only the last alteration is sure to have.
         let last = problem.table.as_ref().and_then(|name| self.pending_alteration(server, name));
         let first =
             last.and_then(|last| alterations.iter().find(|(_, one)| one.table == last.table));
-        let Some((position, Alteration { table, bindings, .. })) = first else { return Ok(false) };
+        let Some((position, Alteration { table, bindings, .. })) = first else {
+            return Ok(Adaptation::NoRemedy);
+        };
         if self.history.replaced_tables(span).contains(table) {
-            return Ok(false);
+            return Ok(Adaptation::NoRemedy);
         }
         self.unaltered.copy_instead((*table, *position), &bindings.name, &problem.message);
-        Ok(true)
+        Ok(Adaptation::Retry)
     }
 
     /// Returns the next transaction's last alteration that leaves a table with this name.

@@ -7,7 +7,7 @@ use crate::promotion::jobs;
 use crate::servers::sharding::Sharding;
 use crate::sessions::all_servers::Sessions;
 use crate::tables::names::alter_type;
-use crate::tables::policy::{Emptying, LookupPolicy, OldRows};
+use crate::tables::policy::{CURRENT_VERSION, Emptying, LookupPolicy, OldRows};
 use std::collections::BTreeMap;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Kind, REBUILD, Server};
@@ -82,11 +82,11 @@ impl Sessions {
         }
 
         // A copy needs the columns of the newest version, but a delete needs only the key columns.
-        if version == 0 && !policy.is_copy() {
+        if version == CURRENT_VERSION && !policy.is_copy() {
             policy.missing.add_columns = false;
         }
         let mut found = self.look_up_on_servers(&sharding, schema, policy, lineage).await;
-        if version == 0 && matches!(found, Err(TableLookupError::Mismatch(_))) {
+        if version == CURRENT_VERSION && matches!(found, Err(TableLookupError::Mismatch(_))) {
             // The source may since have dropped the columns that the server lacks.
             let columns = schema.columns.iter().filter(|column| column.key).cloned().collect();
             let key = TableSchema { version: 0, columns, ..schema.clone() };

@@ -284,7 +284,7 @@ impl CatalogWatch {
             self.changed_layouts.values().map(serde_json::to_string).collect::<Result<Vec<_>, _>>();
         let store = "INSERT INTO untorn.layouts
             SELECT * FROM ROWS FROM (pg_catalog.unnest($1::text[]), pg_catalog.unnest($2::text[]))
-                     ON CONFLICT (name) DO UPDATE SET layout = excluded.layout";
+            ON CONFLICT (name) DO UPDATE SET layout = excluded.layout";
         let mut sql = self.take_session().await?;
         sql.query(store, &[&names, &layouts.map_err(Failure::connection)?]).await?;
         self.sql = Some(sql);

@@ -1,6 +1,10 @@
 //! What the lookup of a table may create or change on a server. That depends on the configuration
 //! ([`MissingPolicy`]), and on what is about to be written ([`LookupPolicy`]).
 
+/// Stands for a table's newest schema version in use, in a lookup that needs no particular one.
+/// Such a lookup may check only the table's key, which is enough for deletes.
+pub(crate) const CURRENT_VERSION: u32 = 0;
+
 /// The settings for tables and columns that the server lacks. Each is independent of the others.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct MissingPolicy {

@@ -40,6 +40,14 @@ async fn is_intact(session: &mut Sessions, table: &str) -> Result<bool, Failure>
     Ok(true)
 }
 
+/// Whether the server has the copies that it needs to advance.
+pub(crate) enum CopyCheck {
+    /// It can advance without the `omitted` copies, which are lost but replaced by later ones.
+    Ready { omitted: BTreeSet<(TableId, LogPosition)> },
+    /// It must wait for new copies, because one is lost or a table could not be altered.
+    AwaitsCopies,
+}
+
 /// Finds the copies that must be made again before the server can advance, and reports them to the
 /// transaction leader.
 pub(crate) struct LostCopyCheck {
@@ -64,16 +72,14 @@ impl LostCopyCheck {
         }
     }
 
-    /// Checks the copies that the server needs to advance from one position to another. Returns
-    /// `None` if it cannot advance, because a copy is lost or a table could not be altered.
-    /// Otherwise returns the swaps to omit: their copies are lost, but later ones replace them. The
+    /// Checks the copies that the server needs to advance from one position to another. The
     /// result holds for as long as the session lasts.
     pub(crate) async fn check_copy_tables(
         &self,
         session: &mut Sessions,
         from: LogPosition,
         to: LogPosition,
-    ) -> Result<Option<BTreeSet<(TableId, LogPosition)>>> {
+    ) -> Result<CopyCheck> {
         let mut switches = self.staging.switches();
         switches.retain(|(.., switch)| from < switch.position && switch.position <= to);
         // A later copy of only the keys replaces no copy of rows.
@@ -91,9 +97,10 @@ impl LostCopyCheck {
         let mut omitted = BTreeSet::new();
         let mut needed = self.unaltered.needing_copies((from, to));
         for (copy, position) in self.staging.direct_copies_of(switches).await? {
-            let found = is_intact(session, &table_name(copy)).await;
+            let checked = is_intact(session, &table_name(copy)).await;
             let is_discarded = self.loader.is_discarded(copy);
-            if !found.map_err(|failure| session.tablet_error(&failure))? || is_discarded {
+            let has_its_rows = checked.map_err(|failure| session.tablet_error(&failure))?;
+            if !has_its_rows || is_discarded {
                 omitted.insert((copy.table, position));
                 // The parts of a table that become visible together are omitted together.
                 let mut last = last_switches.iter().chain(&last_row_switches);
@@ -120,7 +127,10 @@ impl LostCopyCheck {
             Some((name.clone(), later.fold(*position, Ord::max)))
         });
         self.lost.send_replace(LostCopies::from_iter(lost));
-        Ok(needed.is_empty().then_some(omitted))
+        if !needed.is_empty() {
+            return Ok(CopyCheck::AwaitsCopies);
+        }
+        Ok(CopyCheck::Ready { omitted })
     }
 
     /// Returns the tables whose rows or direct copies the server has lost.

@@ -24,8 +24,8 @@ pub(super) use copy_table::{Rows, scan};
 pub(crate) use load::DirectCopier;
 pub(crate) use load::Loader;
 pub(super) use loaded::LoadedCopy;
-pub(crate) use lost::LostCopyCheck;
 pub(crate) use lost::shows_direct_copy;
+pub(crate) use lost::{CopyCheck, LostCopyCheck};
 pub(crate) use pool::Pool;
 
 use untorn_core::record::{HybridTime, SourceTabletId, TableId};

@@ -1,5 +1,6 @@
 use super::format::decode;
 use super::*;
+use crate::follow::notes::Names;
 use crate::follow::notes::Pending;
 use bytes::Bytes;
 use futures::executor::block_on;
@@ -88,7 +89,7 @@ impl Process {
             until: None,
             catalogs: [(SERVER.to_owned(), catalog)].into(),
             reached: [(SERVER.to_owned(), position)].into(),
-            names: Some(["t".to_owned()].into()),
+            names: Names::Only(["t".to_owned()].into()),
             published: Arc::new([(format!("t{position}"), PublishedTable::default())].into()),
         };
         self.notes.due.insert(position, noted);

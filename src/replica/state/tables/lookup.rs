@@ -7,7 +7,7 @@ use crate::sessions::all_servers::Sessions;
 use crate::state::table_parts::visible_tables;
 use crate::tables::find::Lineage;
 use crate::tables::info::{StreamKey, TableInfo, newest};
-use crate::tables::policy::{Emptying, LookupPolicy};
+use crate::tables::policy::{CURRENT_VERSION, Emptying, LookupPolicy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
@@ -15,8 +15,8 @@ use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
 use untorn_store::staging::CopyId;
 
 impl ReplicaTables {
-    /// Looks up tables on the servers and caches them. Version 0 stands for the newest version
-    /// in use, or just its key, which is enough for deletes.
+    /// Looks up tables on the servers and caches them. Each comes with a schema version, which may
+    /// be [`CURRENT_VERSION`].
     pub(crate) async fn look_up(
         &self,
         session: &mut Sessions,
@@ -39,19 +39,7 @@ impl ReplicaTables {
         for &(table, version) in tables {
             let versions = schemas.iter().filter(|other| other.table == table);
             let stream_keys = self.stream_keys(&versions.clone().collect::<Vec<_>>()).await?;
-            // A new key is not in use before its copy, and the rows may not satisfy it until then.
-            let in_use = stream_keys.values().map(|key| key.version).max();
-            let wanted = if version > 0 {
-                Some(version)
-            } else if policy.is_copy() {
-                None
-            } else {
-                in_use
-            };
-            let is_wanted =
-                |schema: &&TableSchema| wanted.is_none_or(|wanted| schema.version == wanted);
-            let Some(schema) =
-                versions.clone().filter(is_wanted).max_by_key(|schema| schema.version)
+            let Some(schema) = choose_schema(versions.clone(), version, &stream_keys, policy)
             else {
                 let message = format!(
                     "a staged row belongs to table {table} version {version}, whose schema is \
@@ -258,4 +246,24 @@ impl ReplicaTables {
         };
         Ok(Arc::clone(found.ok_or_else(not_found)?))
     }
+}
+
+/// Returns the one of a table's `versions` that a lookup of the `requested` version refers to.
+fn choose_schema<'a>(
+    versions: impl Iterator<Item = &'a TableSchema>,
+    requested: u32,
+    stream_keys: &BTreeMap<SourceTabletId, StreamKey>,
+    policy: LookupPolicy,
+) -> Option<&'a TableSchema> {
+    if requested != CURRENT_VERSION {
+        return versions.filter(|schema| schema.version == requested).last();
+    }
+
+    // A new key is not in use before its copy, and the rows may not satisfy it until then.
+    if !policy.is_copy()
+        && let Some(in_use) = stream_keys.values().map(|key| key.version).max()
+    {
+        return versions.filter(|schema| schema.version == in_use).last();
+    }
+    versions.max_by_key(|schema| schema.version)
 }

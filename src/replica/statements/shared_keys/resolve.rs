@@ -1,4 +1,11 @@
 //! Reads the versions of some keys, applies writes to them, and stores them again.
+//!
+//! If several source servers have a row with the same key, each of those rows is a version. The
+//! table shows the last version. `untorn.shared_keys` has a record for each one, with the values in
+//! which it differs from the visible row. A key with a single version has no records.
+//!
+//! For example, servers A and B both have key 1, and B's row is visible. When B deletes it, the
+//! table gets A's values instead of losing the row, and both records are deleted.
 
 use super::is_version_of;
 use crate::error::StatementError;
@@ -33,6 +40,7 @@ struct Records {
 }
 
 impl Records {
+    /// Adds a record for each version of a key.
     fn add(&mut self, info: &TableInfo, key: &str, versions: &Versions) {
         let visible = versions.visible().unwrap_or_default();
         for (rank, Version { stream, values }) in (1..).zip(&versions.0) {
@@ -61,6 +69,7 @@ fn normalized(text: &str, ColumnInfo { type_name, .. }: &ColumnInfo) -> String {
     format!("CASE WHEN {text} IS NOT NULL THEN pg_catalog.concat({text}::{type_name}) END")
 }
 
+/// Returns the key of the row that has these values.
 fn key_in(info: &TableInfo, values: &[Value]) -> Key {
     let texts = info.key.iter().map(|&index| values[index].as_deref().unwrap_or_default());
     Key::from_columns(texts.map(str::as_bytes))
@@ -104,6 +113,7 @@ impl ReplicaSession {
         let info = self.with_all_columns(&first.info, taken).await?;
         let (writes, keys) = self.group_writes(&info, taken).await?;
         let stored = self.read_versions(&keys).await?;
+
         let mut outdated = Vec::new();
         let mut records = Records::default();
         let mut puts = Vec::new();
@@ -112,6 +122,8 @@ impl ReplicaSession {
             let was_shared = versions.0.len() > 1;
             let before = versions.visible().map(<[Value]>::to_vec);
             apply_in_order(&info, &key, &mut versions, writes)?;
+
+            // Records are relative to the visible row, so all records of a key are replaced.
             if versions.0.len() > 1 {
                 records.add(&info, &key, &versions);
                 self.has_shared_new_keys |= !was_shared;
@@ -119,6 +131,9 @@ impl ReplicaSession {
             if was_shared {
                 outdated.push(key);
             }
+
+            // The table follows the visible version. Its row is deleted if no version remains, or
+            // if the key's text has changed.
             let old_key = before.as_ref().map(|before| key_in(&info, before));
             let after = versions.0.pop().map(|version| version.values);
             if old_key != after.as_ref().map(|after| key_in(&info, after)) {
@@ -196,6 +211,8 @@ impl ReplicaSession {
         );
         let found = self.query(&query, &parameters(&rows, rows.column_indexes())).await;
         let found = found.map_err(StatementError::at(&query))?;
+
+        // The query returns one row for each write, in the same order.
         let mut writes = WritesByKey::new();
         let mut is_first = Vec::new();
         for ((action, origin, cells), row) in sent.into_iter().zip(found) {
@@ -233,6 +250,9 @@ impl ReplicaSession {
         );
         let found = self.query(&query, &parameters(keys, info.key.iter().copied())).await;
         let mut found = found.map_err(StatementError::at(&query))?.into_iter().peekable();
+
+        // The result is sorted by the number of the key. A key that the table lacks has no rows in
+        // it, and gets an empty list.
         let mut versions_by_key = Vec::new();
         for number in (1..).take(keys.count as usize) {
             let mut versions = Vec::new();
@@ -291,9 +311,9 @@ fn apply_in_order(
     let known_key: Vec<Value> = info.key.iter().copied().map(key_values).collect();
 
     // A stream that changes only the text of a key sends the new one before it deletes the old one.
-    let is_first =
+    let is_early_delete =
         |write: &Write| write.action == Action::Delete && !info.ambiguous_keys.is_empty();
-    writes.sort_by_key(|write| (!is_first(write), write.origin.last_write));
+    writes.sort_by_key(|write| (!is_early_delete(write), write.origin.last_write));
     for write in writes {
         if !versions.apply(write) && !info.may_lack_rows() {
             let failure = no_row(info, key.trim_matches(['(', ')']));
