@@ -35,6 +35,32 @@ struct Sessions {
     identity: ServerIdentity,
 }
 
+/// The WAL positions from which a stream resumes.
+struct ResumePoint {
+    /// The position after which the server is asked to send. Zero leaves the choice to the slot.
+    after: u64,
+    /// The position that the slot has confirmed.
+    confirmed: u64,
+    /// Every transaction up to here is completely in the transaction log, or was confirmed.
+    resumed_at: u64,
+}
+
+impl ResumePoint {
+    /// Computes the positions for a stream that continues after the record `last`.
+    fn new(last: OpId, server: &ServerInfo) -> Self {
+        let confirmed = server.slot.as_ref().map_or(0, |slot| slot.confirmed);
+        let is_within_term = last.index != u64::MAX;
+        if is_within_term {
+            // The server cannot resume within a term. It resends that transaction, and the stream
+            // drops the duplicate records.
+            let complete_upto = last.term.saturating_sub(1);
+            Self { after: 0, confirmed, resumed_at: complete_upto.max(confirmed) }
+        } else {
+            Self { after: last.term, confirmed, resumed_at: last.term.max(confirmed) }
+        }
+    }
+}
+
 impl PostgresSource {
     /// Implements [`Source::open`].
     pub(super) async fn open_stream(
@@ -68,15 +94,8 @@ impl PostgresSource {
         }
         let catalog = self.renaming_catalog(catalog);
         let citus = self.open_citus(&mut sql, catalog.as_ref()).await?;
-        // The server cannot resume within a term. It resends that transaction, and the duplicate
-        // records are dropped here.
-        let is_within_term = resumes_at.index != u64::MAX;
-        let after = if is_within_term { 0 } else { resumes_at.term };
-        let complete_upto =
-            if is_within_term { resumes_at.term.saturating_sub(1) } else { resumes_at.term };
-        let confirmed = server.slot.as_ref().map_or(0, |slot| slot.confirmed);
-        let resumed_at = complete_upto.max(confirmed);
 
+        let ResumePoint { after, confirmed, resumed_at } = ResumePoint::new(resumes_at, &server);
         let (read_options, charset) = self.choose_format(&mut sql, &mut session).await?;
         let in_binary = read_options.in_binary;
         if confirmed < resumed_at

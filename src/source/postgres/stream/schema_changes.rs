@@ -2,7 +2,12 @@
 //! rows.
 //!
 //! Their notes go to the publication's timeline in the order of the commits. If the timeline can
-//! use them, the server is not asked anything. All calls may be canceled and repeated.
+//! use them, the server is not asked anything. There are two entry points: `follow_notes` updates
+//! the tables for the transaction that is arriving, and `announce_ddl` handles those that have
+//! ended.
+//!
+//! All calls may be canceled and repeated. Progress is therefore kept in the stream's state instead
+//! of in local variables, and an item leaves its queue only after the last `await` for it.
 
 use super::decoded::{DecodeState, PostgresStream};
 use crate::limits::READ_AHEAD_BYTES;
@@ -30,6 +35,21 @@ pub async fn read_signer(sql: &mut Sql, target: &Target) -> Result<Signer, Failu
     }
 }
 
+/// A transaction whose notes were searched for ahead of its rows.
+#[derive(Clone, Copy)]
+struct SearchedTransaction {
+    xid: u32,
+    /// Whether the timeline includes its changes.
+    is_included: bool,
+}
+
+/// A rewrite that has only widened a table's integers, so that the table needs no copy.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Widening {
+    xid: u32,
+    table: u32,
+}
+
 /// A connection's progress in verifying schema changes and announcing them.
 #[derive(Default)]
 pub(super) struct SchemaChanges {
@@ -42,12 +62,12 @@ pub(super) struct SchemaChanges {
     invisible: Vec<u32>,
     /// The search for the rest of the arriving transaction's notes.
     ahead: Option<ReadAhead>,
-    /// The last transaction that was read ahead, and whether the timeline includes changes of it.
-    read_ahead: Option<(u32, bool)>,
+    /// The last transaction that was read ahead. Each is searched only once.
+    searched: Option<SearchedTransaction>,
     /// The last transaction for which the leader has been told that the schema is changing.
     changing: Option<u32>,
-    /// The rewrites that have kept all values, each as a transaction's XID and a table's OID.
-    widened: BTreeSet<(u32, u32)>,
+    /// The rewrites that have kept all values, which are not announced.
+    widened: BTreeSet<Widening>,
 }
 
 impl SchemaChanges {
@@ -57,7 +77,7 @@ impl SchemaChanges {
 
     /// Whether the timeline includes the changes of the arriving transaction, which has this XID.
     pub(super) fn includes(&self, xid: u32) -> bool {
-        self.read_ahead == Some((xid, true))
+        self.searched.is_some_and(|searched| searched.xid == xid && searched.is_included)
     }
 }
 
@@ -84,7 +104,7 @@ impl PostgresStream {
         }
         self.add_ended().await?;
         let xid = self.state.ddl.current.xid;
-        let is_new = self.state.schema.read_ahead.is_none_or(|(known, _)| known != xid);
+        let is_new = self.state.schema.searched.is_none_or(|searched| searched.xid != xid);
         let is_due = (is_needed && self.state.ddl.is_committing())
             || self.state.ddl.current_notes().is_some();
         if is_new && is_due && self.reports.timeline().is_current() {
@@ -95,7 +115,7 @@ impl PostgresStream {
                 Some((end, _)) => self.reports.timeline().includes(xid, end),
                 None => false,
             };
-            self.state.schema.read_ahead = Some((xid, is_included));
+            self.state.schema.searched = Some(SearchedTransaction { xid, is_included });
         }
         self.state.schema.ahead = None;
         if self.reports.timeline().has_unreported() {
@@ -169,7 +189,9 @@ impl PostgresStream {
             // (rule "exact casts").
             let widened =
                 self.reports.timeline().add_new_files(end, parsed, notes.rewrites(), &self.rules);
-            self.state.schema.widened.extend(widened.into_iter().map(|oid| (xid, oid)));
+            for table in widened {
+                self.state.schema.widened.insert(Widening { xid, table });
+            }
             self.report_before(parsed).await;
         }
         Ok(self.reports.timeline().add_transaction(xid, end, parsed.as_deref()))
@@ -255,7 +277,7 @@ impl PostgresStream {
         let DecodeState { ddl, schema, .. } = &mut self.state;
         let mut notes = BTreeSet::new();
         for (xid, note) in &ddl.rewritten {
-            if !schema.widened.contains(&(*xid, note.relation)) {
+            if !schema.widened.contains(&Widening { xid: *xid, table: note.relation }) {
                 notes.insert(note.clone());
             }
         }
@@ -263,7 +285,7 @@ impl PostgresStream {
             self.catalog.rewritten(&notes, true).await?;
         }
         for (xid, note) in std::mem::take(&mut ddl.rewritten) {
-            schema.widened.remove(&(xid, note.relation));
+            schema.widened.remove(&Widening { xid, table: note.relation });
         }
         Ok(())
     }

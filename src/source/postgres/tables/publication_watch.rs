@@ -84,9 +84,22 @@ struct OpenWriters {
     below: u64,
 }
 
+impl OpenWriters {
+    /// Whether all transactions that may write the old form have ended.
+    async fn have_ended(&self, sql: &Sql) -> Result<bool, Failure> {
+        let query = "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text";
+        let oldest = sql.shared_text(query).await?.and_then(|text| text.parse::<u64>().ok());
+        Ok(oldest.is_none_or(|oldest| oldest >= self.below))
+    }
+}
+
+/// The last reading, with what is needed to find out which parts of it are outdated.
 struct CachedPublication {
+    /// The fingerprint of the server's [`Activity`]. While it is the same, nothing has changed.
     wal: String,
+    /// See [`ReadTables::version`].
     version: String,
+    /// The state of the catalog. Comparing it with a later one finds the changed objects.
     fingerprints: Fingerprints,
     /// Empty unless the server has Citus.
     placements: String,
@@ -135,13 +148,10 @@ impl CachedPublication {
             return Ok(Outdated::Everything);
         }
         let mut oids = Vec::new();
-        if let Some(OpenWriters { tables, below }) = &self.open {
-            let oldest =
-                "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text";
-            let oldest = sql.shared_text(oldest).await?.and_then(|text| text.parse::<u64>().ok());
-            if oldest.is_none_or(|oldest| oldest >= *below) {
-                oids.extend(tables);
-            }
+        if let Some(writers) = &self.open
+            && writers.have_ended(sql).await?
+        {
+            oids.extend(&writers.tables);
         }
         if changes.is_none() && oids.is_empty() {
             return Ok(Outdated::Nothing);
@@ -152,17 +162,62 @@ impl CachedPublication {
             return Ok(Outdated::Everything);
         }
         let Some(changes) = changes else { return Ok(Outdated::Tables(oids)) };
-        let affected =
-            if changes.has_publications() { None } else { changes.affected(sql).await? };
-        let Some(affected) = affected else { return Ok(Outdated::Everything) };
-        // The catalog has no trace of a dropped partition in its parent. The number of renamed
-        // labels is counted for all enums together.
-        let others = self.tables.iter().filter(|table| {
-            table.relation.partitioned || changes.has_enums() && table.next_xid().is_some()
-        });
-        oids.extend(affected.into_iter().chain(others.map(|table| table.relation.relation.id)));
+        if changes.has_publications() {
+            return Ok(Outdated::Everything);
+        }
+        let Some(affected) = changes.affected(sql).await? else { return Ok(Outdated::Everything) };
+        oids.extend(affected);
+
+        for table in self.tables.iter() {
+            // The catalog has no trace of a dropped partition in its parent.
+            let may_have_lost_partition = table.relation.partitioned;
+            // The number of renamed labels is counted for all enums together.
+            let may_count_labels = changes.has_enums() && table.next_xid().is_some();
+            if may_have_lost_partition || may_count_labels {
+                oids.push(table.relation.relation.id);
+            }
+        }
         Ok(Outdated::Tables(oids))
     }
+}
+
+/// What the server has said about the outdated tables.
+struct Fetched {
+    described: Vec<Arc<Described>>,
+    hazards: Hazards,
+    publication_rules: Rules,
+}
+
+/// Describes the tables with these OIDs, or else all, and commits the reading's transaction.
+/// Returns the server's state afterward, and the results unless the publication is missing.
+async fn fetch_and_commit(
+    sql: &Sql,
+    publication: &str,
+    oids: Option<&[u32]>,
+    rules: &TableRules,
+    read_hazards: impl Future<Output = Result<Hazards, Failure>>,
+) -> Result<(Activity, Option<Fetched>), Failure> {
+    let (id_in_snapshot, entries, hazards) = try_join3(
+        published::publication_id(sql, publication),
+        published::entries(sql, publication, oids),
+        read_hazards,
+    )
+    .await?;
+
+    // The ID is read again outside the snapshot, to notice a publication that was replaced.
+    let (after, current_id, publication_rules) = try_join3(
+        commit(sql),
+        published::publication_id(sql, publication),
+        read_rules(sql, publication),
+    )
+    .await?;
+    if id_in_snapshot.is_none() || id_in_snapshot != current_id {
+        return Ok((after, None));
+    }
+
+    let describe = |(entry, relation)| Arc::new(Described::new(entry, relation, rules));
+    let described = entries.into_iter().map(describe).collect();
+    Ok((after, Some(Fetched { described, hazards, publication_rules })))
 }
 
 impl PublicationWatch {
@@ -240,27 +295,16 @@ impl PublicationWatch {
                 _ => Hazards::read(sql, target.user(), publication).await,
             }
         };
-        let (id, entries, hazards) = try_join3(
-            published::publication_id(sql, publication),
-            published::entries(sql, publication, oids.as_deref()),
-            hazards,
-        )
-        .await?;
-        let (after, current_id, publication_rules) = try_join3(
-            commit(sql),
-            published::publication_id(sql, publication),
-            read_rules(sql, publication),
-        )
-        .await?;
-        // A dropped publication, which may be about to be recreated, says nothing about its tables.
-        // Treating them all as unpublished would remove their rows for readers.
-        if id.is_none() || id != current_id {
+        let (after, fetched) =
+            fetch_and_commit(sql, publication, oids.as_deref(), rules, hazards).await?;
+        let Some(Fetched { described, hazards, publication_rules }) = fetched else {
+            // A dropped publication, which may be about to be recreated, says nothing about its
+            // tables. Treating them all as unpublished would remove their rows for readers.
             *last = None;
             return Ok(Poll { result: Err(PublicationError::Missing), seen, after });
-        }
+        };
         *self.hazards.lock() = hazards;
-        let describe = |(entry, relation)| Arc::new(Described::new(entry, relation, rules));
-        let described: Vec<Arc<Described>> = entries.into_iter().map(describe).collect();
+
         // Without changes, this reading was made because the open writers have ended.
         let mut open = None;
         if changes.is_some() || last.as_ref().is_some_and(|found| found.placements != placements) {

@@ -1,36 +1,37 @@
-//! A publication's tables at the position of its stream. It is pure.
+//! Tracks the definitions of a publication's tables at the position of its stream, without I/O.
 //!
-//! Notes carry the entries of the tables that their statements change. So the transaction leader
-//! learns of each migration at its place among the rows, without a query. A reading of the catalog
-//! that shows something else is held back until the stream has passed it, and then adds only what
-//! no note has said.
+//! The transaction leader must learn of each migration at its place among the rows. The timeline
+//! combines two inputs for that:
 //!
-//! After a transaction without usable notes, the tables are unknown until a reading has seen it.
-//! That reading may be ahead of the stream, and the notes of the transactions that it has seen are
-//! skipped.
+//! - A *note* is a message that an event trigger writes into the WAL, with the entries of the
+//!   tables that a statement has changed. Notes arrive in order with the rows and cost no query,
+//!   but not every change has a usable one. The module `transactions` applies them.
+//! - A *reading* is the result of querying the catalog. It is complete, but shows the server's
+//!   present state, which may be ahead of the stream. The module `readings` applies them.
+//!
+//! The tables are *current* while they include every transaction that the stream has passed on.
+//! After a transaction without usable notes, they are not current until a reading has seen it.
+//! The notes of any later transactions that this reading has also seen are then skipped.
+//!
+//! The output is a [`Due`], which the caller reports to the transaction leader and acknowledges
+//! with [`Timeline::on_reported`]. The module `records` saves the tables for the next process.
 
+mod new_files;
+mod readings;
 mod records;
 #[cfg(test)]
 mod tests;
+mod transactions;
 
 pub use records::{ReadTables, Saved};
 
-use super::described::{Described, Tables};
-use super::entry::Entry;
+use super::described::Tables;
 use super::new_tables::Rules;
 use super::note::Note;
-use super::rules::TableRules;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use untorn_core::coordinator::{RewriteNote, Scope};
 use untorn_core::record::{HybridTime, XidSnapshot};
-
-/// How many transactions in a row are taken from their notes. Each may cost a report and a
-/// migration, so the rest of a longer backlog is read from the catalog at once.
-const NOTED_MAX: usize = 1000;
-/// How many names of dropped tables are remembered. The server is asked about the others.
-const DROPPED_MAX: usize = 10_000;
 
 /// One reading of the catalog.
 #[derive(Clone)]
@@ -39,9 +40,11 @@ pub struct Reading {
     pub rules: Arc<Rules>,
     /// Tells its server from a replacement, which reuses XIDs and WAL positions.
     pub server: String,
+    /// The transactions whose changes the reading shows.
     pub seen: XidSnapshot,
-    /// The end of the WAL afterward, and how far that was flushed.
+    /// The end of the WAL after the reading.
     pub wal_end: u64,
+    /// How far the WAL was flushed after the reading.
     pub flushed: u64,
     /// Whether every change is announced by notes that nobody can forge.
     pub has_notes: bool,
@@ -63,7 +66,9 @@ pub enum Coverage {
 #[derive(Clone, Serialize, Deserialize)]
 struct Noted {
     xid: u32,
+    /// The WAL position at which the transaction ends.
     end: u64,
+    /// The OIDs of the objects that its notes describe.
     units: Vec<u32>,
 }
 
@@ -83,6 +88,7 @@ struct Place {
     noted: Vec<Noted>,
 }
 
+/// The tables, and the place in the server's history at which they had these definitions.
 struct Known {
     tables: Arc<Tables>,
     place: Place,
@@ -98,7 +104,7 @@ struct Unreported {
     until: u64,
 }
 
-/// What to report.
+/// A report that is due to the transaction leader.
 pub struct Due {
     pub tables: Arc<Tables>,
     /// The stream has sent every row of these since their creation.
@@ -137,8 +143,11 @@ pub struct Timeline {
 }
 
 impl Place {
+    /// Whether the tables already show the changes of the transaction that ends at `end`.
     fn includes(&self, xid: u32, end: u64) -> bool {
-        end <= self.position || end <= self.seen_until && self.seen.contains(xid)
+        let is_passed = end <= self.position;
+        let is_seen_by_reading = end <= self.seen_until && self.seen.contains(xid);
+        is_passed || is_seen_by_reading
     }
 
     /// Whether a note still describes its objects. It is written before its transaction commits, so
@@ -149,68 +158,6 @@ impl Place {
         note.began >= self.notes_from
             && !self.noted.iter().any(|other| is_missed(other) && note.depends_on(&other.units))
     }
-}
-
-impl Known {
-    /// Returns a reading's tables, with what the notes of later transactions have said.
-    fn merged_with(&self, reading: &Reading) -> Arc<Tables> {
-        let later = self.place.noted.iter().filter(|noted| !reading.seen.contains(noted.xid));
-        let units = later.flat_map(|noted| noted.units.iter().copied());
-        let units: Vec<u32> =
-            units.filter(|oid| !self.tables.agrees_on(&reading.tables, *oid)).collect();
-        if units.is_empty() {
-            return Arc::clone(&reading.tables);
-        }
-        let kept = units.iter().filter_map(|oid| self.tables.get(*oid)).cloned();
-        Arc::new(reading.tables.replacing(units.iter().copied(), kept))
-    }
-
-    /// Returns the tables after a transaction, unless only the server can say what it means for
-    /// their rows.
-    fn after(&self, notes: &[Note]) -> Option<Tables> {
-        let mut tables = self.tables.replacing([], []);
-        for note in notes {
-            // The server is asked why a table that exists has left the publication.
-            let has_left = |oid: &u32| tables.get(*oid).is_some() && note.lacks(*oid);
-            if !self.place.accepts(note) || note.existing.iter().any(has_left) {
-                return None;
-            }
-            tables = tables.replacing(note.units.iter().copied(), note.tables.iter().cloned());
-        }
-        // Transactions that began after the note may still have written the old text of such
-        // values.
-        let has_other_values = tables.newer_than(&self.tables).any(|table| {
-            self.tables.get(table.entry.oid).is_some_and(|known| {
-                Scope::parse(&known.relation.scope)
-                    .have_values_changed(&Scope::parse(&table.relation.scope))
-            })
-        });
-        (!has_other_values).then_some(tables)
-    }
-}
-
-/// Whether a table's new file has the same values as the file in `before`. `entries` are the
-/// table's entries in the notes of one transaction, and `rewrites` that transaction's rewrites.
-fn keeps_values(before: &Entry, entries: &[&Entry], rewrites: &BTreeSet<RewriteNote>) -> bool {
-    let Some(last) = entries.last() else { return false };
-    if !entries.iter().all(|entry| before.has_notes_until(entry)) {
-        return false;
-    }
-
-    let own: Vec<_> = rewrites.iter().filter(|note| note.relation == last.oid).collect();
-    if own.is_empty() {
-        // The table must have had the new file since the transaction's first note.
-        return entries.iter().all(|entry| entry.has_file_of(last));
-    }
-
-    let mut previous = before;
-    for entry in entries {
-        if !previous.casts_exactly_to(entry) {
-            return false;
-        }
-        previous = entry;
-    }
-    own.iter().all(|note| note.is_cast)
 }
 
 impl Timeline {
@@ -299,125 +246,6 @@ impl Timeline {
         self.dropped.contains(name)
     }
 
-    /// Gives tables their new files ahead of a transaction, if those have the same values as the
-    /// old ones. A new file together with altered columns would otherwise cause a copy.
-    ///
-    /// That is so after an earlier `VACUUM FULL` or `TRUNCATE`, which write no note, and if the
-    /// transaction rewrites a table only to widen integers. Returns the OIDs of the tables of the
-    /// second kind.
-    pub fn add_new_files(
-        &mut self,
-        end: u64,
-        notes: &[Note],
-        rewrites: &BTreeSet<RewriteNote>,
-        rules: &TableRules,
-    ) -> Vec<u32> {
-        let Some(known) = self.current() else { return Vec::new() };
-        if !notes.iter().all(|note| known.place.accepts(note)) {
-            return Vec::new();
-        }
-
-        let mut noted: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
-        for table in notes.iter().flat_map(|note| &note.tables) {
-            noted.entry(table.entry.oid).or_default().push(&table.entry);
-        }
-
-        let mut moved = Vec::new();
-        for (oid, entries) in &noted {
-            let Some(last) = entries.last() else { continue };
-            let Some(table) = known.tables.get(*oid) else { continue };
-            let before = &table.entry;
-            if !before.has_file_of(last) && keeps_values(before, entries, rewrites) {
-                moved.push(Described::of_noted(before.with_file_of(last), rules));
-            }
-        }
-
-        if !moved.is_empty() {
-            let place = known.place.clone();
-            let tables = Arc::new(known.tables.replacing([], moved.iter().cloned()));
-            self.known = Some(Known { tables, place });
-            self.add_unreported(end).changed.extend(moved.iter().map(|table| table.entry.oid));
-        }
-        let oids = moved.iter().map(|table| table.entry.oid);
-        oids.filter(|oid| rewrites.iter().any(|note| note.relation == *oid)).collect()
-    }
-
-    /// Adds a committed transaction that may have changed the schema. `notes` is `None` unless
-    /// every statement has a usable one. Transactions must be added in order, and may be repeated.
-    pub fn add_transaction(&mut self, xid: u32, end: u64, notes: Option<&[Note]>) -> Coverage {
-        let was_current = self.is_current();
-        if self.known.as_ref().is_some_and(|known| known.place.includes(xid, end)) {
-            return if was_current { Coverage::Included } else { Coverage::Unknown };
-        }
-
-        let coverage = match notes {
-            Some(notes) if was_current => self.apply_notes(xid, end, notes),
-            _ => Coverage::Unknown,
-        };
-        if coverage == Coverage::Unknown {
-            self.unread.insert(xid);
-            if was_current {
-                self.changes += 1;
-            }
-        }
-        coverage
-    }
-
-    /// Updates the current tables with a transaction's notes, unless those cannot be used.
-    fn apply_notes(&mut self, xid: u32, end: u64, notes: &[Note]) -> Coverage {
-        let Some(known) = &mut self.known else { return Coverage::Unknown };
-        if known.place.noted.len() >= NOTED_MAX {
-            return Coverage::Unknown;
-        }
-        let Some(tables) = known.after(notes) else { return Coverage::Unknown };
-
-        let units: BTreeSet<u32> =
-            notes.iter().flat_map(|note| note.units.iter().copied()).collect();
-        let changed = units.iter().copied().filter(|oid| !tables.agrees_on(&known.tables, *oid));
-        let changed: Vec<u32> = changed.collect();
-        known.place.position = end;
-        known.place.noted.push(Noted { xid, end, units: Vec::from_iter(units) });
-        if !changed.is_empty() {
-            let described = changed.iter().filter_map(|oid| tables.get(*oid)).cloned();
-            let tables = Arc::new(known.tables.replacing(changed.iter().copied(), described));
-            let before = std::mem::replace(&mut known.tables, Arc::clone(&tables));
-            self.record_changes(&before, &tables, &changed, notes, end);
-        }
-        Coverage::Included
-    }
-
-    /// Records which tables a transaction has changed, created and dropped, for the next report.
-    fn record_changes(
-        &mut self,
-        before: &Tables,
-        after: &Tables,
-        changed: &[u32],
-        notes: &[Note],
-        end: u64,
-    ) {
-        if self.dropped.len() >= DROPPED_MAX {
-            self.dropped.clear();
-        }
-        let gone = changed.iter().filter(|oid| after.get(**oid).is_none());
-        let gone = gone.filter_map(|oid| before.get(*oid));
-        self.dropped.extend(gone.map(|table| table.relation.name.clone()));
-        let mut created = Vec::new();
-        for table in changed.iter().filter_map(|oid| after.get(*oid)) {
-            self.dropped.remove(&table.relation.name);
-            let is_created = table.entry.creation().is_some_and(|creation| creation.is_own);
-            let oid = table.entry.oid;
-            // A transaction may fill a table before it attaches it to a published one.
-            let was_unpublished = notes.iter().any(|note| note.lacks(oid));
-            if is_created && !was_unpublished && before.get(oid).is_none() {
-                created.push(oid);
-            }
-        }
-        let unreported = self.add_unreported(end);
-        unreported.created.retain(|oid| !changed.contains(oid));
-        unreported.created.extend(created);
-        unreported.changed.extend(changed);
-    }
-
     fn add_unreported(&mut self, until: u64) -> &mut Unreported {
         self.changes += 1;
         self.has_grown = true;
@@ -426,92 +254,27 @@ impl Timeline {
         unreported
     }
 
-    pub fn add_reading(&mut self, reading: Reading) {
-        self.newest = Some(reading);
-    }
-
-    /// Continues from the newest reading that need not be held back. The stream has added all
-    /// transactions up to `reached`. With `is_required`, no reading is held back.
-    pub fn take_reading(&mut self, reached: u64, is_required: bool) -> Option<Due> {
-        let newest = self.newest.clone()?;
-        let may_be_explained = |known: &Known| {
-            newest.has_notes
-                && newest.server == known.place.server
-                && !known.merged_with(&newest).has_same_entries(&known.tables)
-        };
-        let flushed = newest.flushed;
-        // Notes that the stream has yet to send may explain why the reading differs.
-        let is_held_back =
-            !is_required && flushed > reached && self.current().is_some_and(may_be_explained);
-        let reading = if is_held_back {
-            let passed = self.oldest.take_if(|oldest| oldest.flushed <= reached);
-            self.oldest.get_or_insert(newest);
-            passed?
-        } else {
-            self.oldest = None;
-            self.newest.take()?
-        };
-        self.continue_from(&reading);
-        // A copy that the stream has requested meanwhile begins after this position.
-        let due = self.due()?;
-        Some(Due { until: due.until.max(flushed), reading: Some(reading), ..due })
-    }
-
-    /// Replaces the tables with a reading's, except for noted changes that it has not seen.
-    fn continue_from(&mut self, reading: &Reading) {
-        let was_current = self.is_current();
-        let known = self.known.take().filter(|known| known.place.server == reading.server);
-        let tables =
-            known.as_ref().map_or(Arc::clone(&reading.tables), |known| known.merged_with(reading));
-        let is_same = known.as_ref().is_some_and(|known| known.tables.has_same_entries(&tables));
-        let mut place = Place {
-            server: reading.server.clone(),
-            has_notes: reading.has_notes,
-            seen: reading.seen.clone(),
-            seen_until: reading.flushed,
-            position: 0,
-            notes_from: 0,
-            noted: Vec::new(),
-        };
-        if let Some(Known { place: before, .. }) = known {
-            let (seen, later): (Vec<Noted>, Vec<Noted>) =
-                before.noted.into_iter().partition(|noted| reading.seen.contains(noted.xid));
-            place.position = before.position;
-            place.notes_from = seen.iter().map(|noted| noted.end).fold(before.notes_from, u64::max);
-            place.noted = later;
-        }
-        self.unread.retain(|xid| !reading.seen.contains(*xid));
-        if !is_same {
-            self.dropped.clear();
-            self.add_unreported(reading.flushed);
-        }
-        if !is_same || !was_current {
-            place.notes_from = place.notes_from.max(reading.wal_end);
-        }
-        self.known = Some(Known { tables, place });
-        if was_current != self.is_current() {
-            self.changes += 1;
-        }
-    }
-
     /// Returns the tables, if notes have changed them since they were last reported.
     pub fn take_noted(&mut self) -> Option<Due> {
         if self.has_unreported() { self.due() } else { None }
     }
 
+    /// Builds the next report. The changes count as unreported until [`Self::on_reported`], but
+    /// each created table is handed out only once.
     fn due(&mut self) -> Option<Due> {
         self.has_grown = false;
-        let unreported = self.unreported.as_mut();
-        Some(Due {
-            tables: Arc::clone(&self.known.as_ref()?.tables),
-            until: unreported.as_ref().map_or(0, |unreported| unreported.until),
-            created: unreported.map(|known| std::mem::take(&mut known.created)).unwrap_or_default(),
-            reading: None,
-        })
+        let tables = Arc::clone(&self.known.as_ref()?.tables);
+        let mut due = Due { tables, created: BTreeSet::new(), until: 0, reading: None };
+        if let Some(unreported) = &mut self.unreported {
+            due.until = unreported.until;
+            due.created = std::mem::take(&mut unreported.created);
+        }
+        Some(due)
     }
 
     /// Records that the transaction leader has acted on the last [`Due`].
     pub fn on_reported(&mut self) {
+        // Changes that arrived while the leader was acting need another report.
         if !self.has_grown {
             self.unreported = None;
         }

@@ -1,5 +1,8 @@
 use super::*;
+use crate::postgres::tables::rules::TableRules;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use untorn_core::coordinator::Scope;
 
 const TABLE: u32 = 20_000;
 const OTHER: u32 = 20_001;
