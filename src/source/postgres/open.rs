@@ -25,7 +25,16 @@ use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
 use untorn_api::source::{Catalog, ConnectionTask, Resume, Source, SourceError, Stream};
 use untorn_core::record::OpId;
-use untorn_pg_client::Sql;
+use untorn_pg_client::triggers::notes::Signer;
+use untorn_pg_client::{Failure, Sql};
+
+/// What a stream knows at its start about the notes of the server's event triggers.
+struct NoteSupport {
+    /// Whether every schema change is announced by notes that nobody can forge.
+    has_notes: bool,
+    /// Recognizes genuine notes. It is `None` unless the schema is followed.
+    signer: Option<Signer>,
+}
 
 /// The two sessions with which a stream begins, and what they have found out about the server.
 struct Sessions {
@@ -81,23 +90,16 @@ impl PostgresSource {
         // a lost position.
         server.check_resumable(&label, slot, resumes_at.term)?;
 
-        let has_notes = async { Ok(catalog.follows_schema() && are_notes_reliable(&sql).await?) };
-        let ((), has_notes) =
-            try_join(self.reports.new_tables.restart(&sql, publication), has_notes)
-                .await
-                .map_err(to_error)?;
-        // With the signer, the stream can verify notes without a query, even if the server is lost
-        // after it has sent them.
-        let mut signer = None;
-        if catalog.follows_schema() {
-            signer = Some(read_signer(&mut sql, &self.target).await.map_err(to_error)?);
-        }
+        let NoteSupport { has_notes, signer } =
+            self.prepare_for_schema_changes(&mut sql, catalog.as_ref()).await.map_err(to_error)?;
         let catalog = self.renaming_catalog(catalog);
         let citus = self.open_citus(&mut sql, catalog.as_ref()).await?;
 
         let ResumePoint { after, confirmed, resumed_at } = ResumePoint::new(resumes_at, &server);
         let (read_options, charset) = self.choose_format(&mut sql, &mut session).await?;
         let in_binary = read_options.in_binary;
+        // A slot that is behind the transaction log can decode the WAL in between again, which
+        // shows whether the server still has the history that was logged.
         if confirmed < resumed_at
             && let Some(logged) = resume.last_commit
         {
@@ -190,6 +192,25 @@ impl PostgresSource {
         let (sql, server) = inspected?;
         let (session, identity) = identified?;
         Ok(Sessions { sql, server, session, identity })
+    }
+
+    /// Restarts the search for new tables, and finds out whether the stream can rely on notes.
+    async fn prepare_for_schema_changes(
+        &self,
+        sql: &mut Sql,
+        catalog: &dyn Catalog,
+    ) -> Result<NoteSupport, Failure> {
+        let restart = self.reports.new_tables.restart(sql, &self.options.publication);
+        let check_notes = async { Ok(catalog.follows_schema() && are_notes_reliable(sql).await?) };
+        let ((), has_notes) = try_join(restart, check_notes).await?;
+
+        // With the signer, the stream can verify notes without a query, even if the server is lost
+        // after it has sent them.
+        let mut signer = None;
+        if catalog.follows_schema() {
+            signer = Some(read_signer(sql, &self.target).await?);
+        }
+        Ok(NoteSupport { has_notes, signer })
     }
 
     /// Chooses the format in which the server sends values. It is text in UTF-8, unless an earlier

@@ -108,13 +108,7 @@ impl PostgresStream {
         let is_due = (is_needed && self.state.ddl.is_committing())
             || self.state.ddl.current_notes().is_some();
         if is_new && is_due && self.reports.timeline().is_current() {
-            let is_included = match self.read_ahead().await {
-                Some((end, notes)) if !notes.is_empty() => {
-                    self.add_transaction(xid, end, &notes).await? == Coverage::Included
-                }
-                Some((end, _)) => self.reports.timeline().includes(xid, end),
-                None => false,
-            };
+            let is_included = self.add_arriving(xid).await?;
             self.state.schema.searched = Some(SearchedTransaction { xid, is_included });
         }
         self.state.schema.ahead = None;
@@ -122,6 +116,17 @@ impl PostgresStream {
             self.catalog.tables_noted().await;
         }
         Ok(())
+    }
+
+    /// Adds the arriving transaction to the timeline ahead of its rows, if its notes can be found.
+    /// Returns whether the timeline then includes its changes.
+    async fn add_arriving(&mut self, xid: u32) -> Result<bool, SourceError> {
+        let Some((end, notes)) = self.read_ahead().await else { return Ok(false) };
+        if notes.is_empty() {
+            // A reading may have seen the transaction.
+            return Ok(self.reports.timeline().includes(xid, end));
+        }
+        Ok(self.add_transaction(xid, end, &notes).await? == Coverage::Included)
     }
 
     /// Returns the end of the arriving transaction and all its notes, unless it is too large for
@@ -214,6 +219,7 @@ impl PostgresStream {
         Ok(self.sql.insert(session))
     }
 
+    /// Waits until queries see a transaction, which the server may send before that.
     async fn wait_until_visible(
         &mut self,
         transaction: SentTransaction,
@@ -232,6 +238,15 @@ impl PostgresStream {
             }
         }
 
+        self.announce_streamed_tables().await?;
+        self.announce_rewrites().await?;
+        self.verify_notes().await?;
+        self.announce_noted().await
+    }
+
+    /// Announces the tables and columns that ended transactions have sent, and that the publication
+    /// did not list. This queries the catalog, so it first waits until that shows the transactions.
+    async fn announce_streamed_tables(&mut self) -> Result<(), SourceError> {
         // Each item is removed only after its wait, because the call may be canceled.
         while let Some(&transaction) = self.state.ddl.ended.last() {
             self.wait_until_visible(transaction).await?;
@@ -249,9 +264,7 @@ impl PostgresStream {
             self.catalog.refresh().await;
             self.state.ddl.has_altered = false;
         }
-        self.announce_rewrites().await?;
-        self.verify_notes().await?;
-        self.announce_noted().await
+        Ok(())
     }
 
     /// Announces the transactions with genuine notes. If they are not accepted at once, this waits
@@ -290,8 +303,8 @@ impl PostgresStream {
         Ok(())
     }
 
-    /// Keeps those of the ended transactions whose notes are genuine.
-    async fn verify_notes(&mut self) -> Result<(), SourceError> {
+    /// Reads the signer again if an ended transaction has notes that the known one does not match.
+    async fn refresh_signer(&mut self) -> Result<(), SourceError> {
         let signer = self.state.schema.signer.as_ref();
         let is_foreign =
             |noted: &&NotedTransaction| signer.is_none_or(|signer| noted.notes.has_foreign(signer));
@@ -303,6 +316,14 @@ impl PostgresStream {
             self.state.schema.signer =
                 Some(read.map_err(|failure| failure.to_source_error(&target.label()))?);
         }
+        Ok(())
+    }
+
+    /// Queues the ended transactions with genuine notes to be announced, and discards the others.
+    /// An application can write messages that look like notes.
+    async fn verify_notes(&mut self) -> Result<(), SourceError> {
+        self.refresh_signer().await?;
+
         let SchemaChanges { signer, unannounced, invisible, .. } = &mut self.state.schema;
         for NotedTransaction { xid, end, notes, .. } in self.state.ddl.notes.drain(..) {
             if let Some(signer) = signer.as_ref().filter(|signer| notes.has_mark(signer)) {

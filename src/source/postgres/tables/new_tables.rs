@@ -51,23 +51,21 @@ pub struct Rule {
 impl Rule {
     /// Whether a recent transaction began after the rule was first seen.
     fn precedes(&self, xid: i64) -> bool {
+        // The catalog's XIDs have 32 bits and wrap around, whereas `since` and `until` have 64.
         let age = (self.until - xid).rem_euclid(1 << 32);
         self.until - age >= self.since
     }
 }
 
+/// Reads a publication's rules, as if each were seen for the first time.
 pub async fn read_rules(sql: &Sql, publication: &str) -> Result<Rules, Failure> {
-    let rule = |row: &tokio_postgres::Row| {
-        (
-            row.get("rule"),
-            Rule {
-                version: row.get("version"),
-                since: row.get("next_xid"),
-                until: row.get("next_xid"),
-            },
-        )
-    };
-    Ok(sql.query_cached(RULES, &[&publication]).await?.iter().map(rule).collect())
+    let mut rules = Rules::new();
+    for row in sql.query_cached(RULES, &[&publication]).await? {
+        let next_xid = row.get("next_xid");
+        let rule = Rule { version: row.get("version"), since: next_xid, until: next_xid };
+        rules.insert(row.get("rule"), rule);
+    }
+    Ok(rules)
 }
 
 /// Returns the gid of a prepared transaction that creates one of these tables, or any table.

@@ -226,9 +226,17 @@ impl PublicationWatch {
     pub async fn oids_of(&self, names: &[String]) -> Option<Vec<u32>> {
         let names = BTreeSet::from_iter(names);
         let last = self.last.lock().await;
-        let tables = last.as_ref()?.tables.iter().map(|table| &table.relation);
-        let named = tables.filter(|table| names.contains(&table.name));
-        named.map(|table| table.distributed.is_none().then_some(table.relation.id)).collect()
+        let mut oids = Vec::new();
+        for table in last.as_ref()?.tables.iter().map(|table| &table.relation) {
+            if !names.contains(&table.name) {
+                continue;
+            }
+            if table.distributed.is_some() {
+                return None;
+            }
+            oids.push(table.relation.id);
+        }
+        Some(oids)
     }
 
     /// Returns the publication, from the cache as far as that is current. `has_news` says that it
@@ -244,6 +252,7 @@ impl PublicationWatch {
         stored: Option<ReadTables>,
     ) -> Result<Poll, Failure> {
         let mut last = self.last.lock().await;
+        // The catalog cannot have changed if the server has written nothing.
         if !has_news && let Some(found) = last.as_ref() {
             let now = Activity::read(sql).await?;
             if now.fingerprint == found.wal {
@@ -275,6 +284,7 @@ impl PublicationWatch {
             }
             (None, _) => (Outdated::Everything, Arc::default()),
         };
+        // These are the tables to describe again. `None` stands for all.
         let oids = match (outdated, last.as_mut()) {
             (Outdated::Nothing, Some(found)) => {
                 let after = commit(sql).await?;
@@ -285,9 +295,11 @@ impl PublicationWatch {
             (Outdated::Tables(oids), _) => Some(oids),
             _ => None,
         };
+        // A cached plan that was made for a few tables could take quadratic time for many.
         if oids.as_ref().is_none_or(|oids| oids.len() > CACHED_PLAN_OBJECTS_MAX) {
             sql.forget_plans();
         }
+        // Stored tables come without hazards, so only those of a cached reading can be updated.
         let known_hazards = self.hazards.lock().clone();
         let hazards = async {
             match &oids {

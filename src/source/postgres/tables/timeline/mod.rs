@@ -170,6 +170,7 @@ impl Timeline {
     pub fn on_opened(&mut self, server: &str, has_notes: bool) {
         self.connection += 1;
         if self.known.as_ref().is_some_and(|known| known.place.server != server) {
+            // A replacement server reuses XIDs and WAL positions, so the known ones mean nothing.
             self.forget();
             self.unread.clear();
         } else if !has_notes {
@@ -209,6 +210,7 @@ impl Timeline {
         }
     }
 
+    /// Whether the tables include every transaction that the stream has passed on.
     pub fn is_current(&self) -> bool {
         self.current().is_some()
     }
@@ -230,6 +232,7 @@ impl Timeline {
         self.unreported.as_ref().is_some_and(|known| units.any(|oid| known.changed.contains(oid)))
     }
 
+    /// Whether the tables are current, and show the changes of the transaction that ends at `end`.
     pub fn includes(&self, xid: u32, end: u64) -> bool {
         self.current().is_some_and(|known| known.place.includes(xid, end))
     }
@@ -246,6 +249,7 @@ impl Timeline {
         self.dropped.contains(name)
     }
 
+    /// Records that the tables have changed before this position, and must be reported and saved.
     fn add_unreported(&mut self, until: u64) -> &mut Unreported {
         self.changes += 1;
         self.has_grown = true;

@@ -9,6 +9,7 @@ use crate::postgres::tables::described::Tables;
 use std::sync::Arc;
 
 impl Timeline {
+    /// Stores a reading, which has no effect until [`Self::take_reading`] uses it.
     pub fn add_reading(&mut self, reading: Reading) {
         self.newest = Some(reading);
     }

@@ -46,18 +46,46 @@ pub struct Saved {
     version: Option<String>,
 }
 
+impl Saved {
+    /// Returns the changes that turn the saved tables' records into those of `tables`.
+    fn changes_to(&self, tables: &Tables) -> RecordChanges {
+        let mut changes = RecordChanges::new();
+        let saved_keys = self.tables.iter().map(|table| u64::from(table.entry.oid));
+        for key in saved_keys.chain(self.others.iter().copied()) {
+            // The header's key is too large for an OID, so it is never deleted here.
+            let is_gone = u32::try_from(key).is_ok_and(|oid| tables.get(oid).is_none());
+            if is_gone {
+                changes.push((key, None));
+            }
+        }
+
+        for table in tables.newer_than(&self.tables) {
+            let is_saved = self.tables.get(table.entry.oid).is_some_and(|saved| {
+                saved.entry == table.entry && saved.relation.scope == table.relation.scope
+            });
+            if !is_saved {
+                changes.push((table.entry.oid.into(), to_record(&table.entry)));
+            }
+        }
+        changes
+    }
+}
+
+/// Returns the tables in these records, and their [`ReadTables::version`] if they have one. Returns
+/// `None` if the header is missing, the format is another one, or any record is unreadable.
 fn parse(records: &BTreeMap<u64, Bytes>, rules: &TableRules) -> Option<(Known, Option<String>)> {
     let Header { format, place, version } = serde_json::from_slice(records.get(&HEADER)?).ok()?;
     if format != entries_format() {
         return None;
     }
-    let describe = |(_, record): (&u64, &Bytes)| {
+
+    let mut described = Vec::new();
+    for (_, record) in records.range(..HEADER) {
         let entry: Entry = serde_json::from_slice(record).ok()?;
-        Some(Described::of_noted(entry, rules))
-    };
-    let tables: Vec<Arc<Described>> =
-        records.range(..HEADER).map(describe).collect::<Option<_>>()?;
-    Some((Known { tables: Arc::new(Tables::default().replacing([], tables)), place }, version))
+        described.push(Described::of_noted(entry, rules));
+    }
+    let tables = Arc::new(Tables::default().replacing([], described));
+    Some((Known { tables, place }, version))
 }
 
 fn to_record(value: &impl Serialize) -> Option<Bytes> {
@@ -74,6 +102,8 @@ impl Timeline {
     ) -> Option<Arc<Tables>> {
         self.follows_notes = true;
         self.forget();
+
+        // If the records are unusable, the next save needs their keys to delete them.
         self.saved = Saved { others: records.keys().copied().collect(), ..Saved::default() };
         let (known, version) = parse(records, rules)?;
         let tables = Arc::clone(&known.tables);
@@ -111,19 +141,7 @@ impl Timeline {
                 Saved { changes: self.changes, version: None, ..self.saved.clone() },
             );
         };
-        let before = &self.saved.tables;
-        let saved = before.iter().map(|table| u64::from(table.entry.oid));
-        let is_gone = |key: &u64| u32::try_from(*key).is_ok_and(|oid| tables.get(oid).is_none());
-        let gone = saved.chain(self.saved.others.iter().copied()).filter(is_gone);
-        let mut changes: RecordChanges = gone.map(|key| (key, None)).collect();
-        for table in tables.newer_than(before) {
-            let is_saved = before.get(table.entry.oid).is_some_and(|known| {
-                known.entry == table.entry && known.relation.scope == table.relation.scope
-            });
-            if !is_saved {
-                changes.push((table.entry.oid.into(), to_record(&table.entry)));
-            }
-        }
+        let mut changes = self.saved.changes_to(tables);
         let version = self.version();
         let header = Header {
             format: entries_format().to_owned(),

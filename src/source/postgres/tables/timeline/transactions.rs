@@ -21,6 +21,7 @@ impl Timeline {
     /// every statement has a usable one. Transactions must be added in order, and may be repeated.
     pub fn add_transaction(&mut self, xid: u32, end: u64, notes: Option<&[Note]>) -> Coverage {
         let was_current = self.is_current();
+        // The stream has repeated the transaction, or a reading was ahead of it.
         if self.known.as_ref().is_some_and(|known| known.place.includes(xid, end)) {
             return if was_current { Coverage::Included } else { Coverage::Unknown };
         }
@@ -53,6 +54,7 @@ impl Timeline {
         known.place.position = end;
         known.place.noted.push(Noted { xid, end, units: Vec::from_iter(units) });
         if !changed.is_empty() {
+            // Unchanged tables keep their `Arc`, by which `Tables::newer_than` skips them.
             let described = changed.iter().filter_map(|oid| tables.get(*oid)).cloned();
             let tables = Arc::new(known.tables.replacing(changed.iter().copied(), described));
             let before = std::mem::replace(&mut known.tables, Arc::clone(&tables));
@@ -73,9 +75,15 @@ impl Timeline {
         if self.dropped.len() >= DROPPED_MAX {
             self.dropped.clear();
         }
-        let gone = changed.iter().filter(|oid| after.get(**oid).is_none());
-        let gone = gone.filter_map(|oid| before.get(*oid));
-        self.dropped.extend(gone.map(|table| table.relation.name.clone()));
+        for &oid in changed {
+            if after.get(oid).is_none()
+                && let Some(table) = before.get(oid)
+            {
+                self.dropped.insert(table.relation.name.clone());
+            }
+        }
+
+        // This comes second, because a transaction may drop a table and reuse its name.
         let mut created = Vec::new();
         for table in changed.iter().filter_map(|oid| after.get(*oid)) {
             self.dropped.remove(&table.relation.name);
