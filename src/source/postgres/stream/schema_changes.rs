@@ -2,7 +2,12 @@
 //! rows.
 //!
 //! Their notes go to the publication's timeline in the order of the commits. If the timeline can
-//! use them, the server is not asked anything. All calls may be canceled and repeated.
+//! use them, the server is not asked anything. There are two entry points: `follow_notes` updates
+//! the tables for the transaction that is arriving, and `announce_ddl` handles those that have
+//! ended.
+//!
+//! All calls may be canceled and repeated. Progress is therefore kept in the stream's state instead
+//! of in local variables, and an item leaves its queue only after the last `await` for it.
 
 use super::decoded::{DecodeState, PostgresStream};
 use crate::limits::READ_AHEAD_BYTES;
@@ -30,6 +35,21 @@ pub async fn read_signer(sql: &mut Sql, target: &Target) -> Result<Signer, Failu
     }
 }
 
+/// A transaction whose notes were searched for ahead of its rows.
+#[derive(Clone, Copy)]
+struct SearchedTransaction {
+    xid: u32,
+    /// Whether the timeline includes its changes.
+    is_included: bool,
+}
+
+/// A rewrite that has only widened a table's integers, so that the table needs no copy.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Widening {
+    xid: u32,
+    table: u32,
+}
+
 /// A connection's progress in verifying schema changes and announcing them.
 #[derive(Default)]
 pub(super) struct SchemaChanges {
@@ -42,12 +62,12 @@ pub(super) struct SchemaChanges {
     invisible: Vec<u32>,
     /// The search for the rest of the arriving transaction's notes.
     ahead: Option<ReadAhead>,
-    /// The last transaction that was read ahead, and whether the timeline includes changes of it.
-    read_ahead: Option<(u32, bool)>,
+    /// The last transaction that was read ahead. Each is searched only once.
+    searched: Option<SearchedTransaction>,
     /// The last transaction for which the leader has been told that the schema is changing.
     changing: Option<u32>,
-    /// The rewrites that have kept all values, each as a transaction's XID and a table's OID.
-    widened: BTreeSet<(u32, u32)>,
+    /// The rewrites that have kept all values, which are not announced.
+    widened: BTreeSet<Widening>,
 }
 
 impl SchemaChanges {
@@ -57,7 +77,7 @@ impl SchemaChanges {
 
     /// Whether the timeline includes the changes of the arriving transaction, which has this XID.
     pub(super) fn includes(&self, xid: u32) -> bool {
-        self.read_ahead == Some((xid, true))
+        self.searched.is_some_and(|searched| searched.xid == xid && searched.is_included)
     }
 }
 
@@ -84,24 +104,29 @@ impl PostgresStream {
         }
         self.add_ended().await?;
         let xid = self.state.ddl.current.xid;
-        let is_new = self.state.schema.read_ahead.is_none_or(|(known, _)| known != xid);
+        let is_new = self.state.schema.searched.is_none_or(|searched| searched.xid != xid);
         let is_due = (is_needed && self.state.ddl.is_committing())
             || self.state.ddl.current_notes().is_some();
         if is_new && is_due && self.reports.timeline().is_current() {
-            let is_included = match self.read_ahead().await {
-                Some((end, notes)) if !notes.is_empty() => {
-                    self.add_transaction(xid, end, &notes).await? == Coverage::Included
-                }
-                Some((end, _)) => self.reports.timeline().includes(xid, end),
-                None => false,
-            };
-            self.state.schema.read_ahead = Some((xid, is_included));
+            let is_included = self.add_arriving(xid).await?;
+            self.state.schema.searched = Some(SearchedTransaction { xid, is_included });
         }
         self.state.schema.ahead = None;
         if self.reports.timeline().has_unreported() {
             self.catalog.tables_noted().await;
         }
         Ok(())
+    }
+
+    /// Adds the arriving transaction to the timeline ahead of its rows, if its notes can be found.
+    /// Returns whether the timeline then includes its changes.
+    async fn add_arriving(&mut self, xid: u32) -> Result<bool, SourceError> {
+        let Some((end, notes)) = self.read_ahead().await else { return Ok(false) };
+        if notes.is_empty() {
+            // A reading may have seen the transaction.
+            return Ok(self.reports.timeline().includes(xid, end));
+        }
+        Ok(self.add_transaction(xid, end, &notes).await? == Coverage::Included)
     }
 
     /// Returns the end of the arriving transaction and all its notes, unless it is too large for
@@ -169,7 +194,9 @@ impl PostgresStream {
             // (rule "exact casts").
             let widened =
                 self.reports.timeline().add_new_files(end, parsed, notes.rewrites(), &self.rules);
-            self.state.schema.widened.extend(widened.into_iter().map(|oid| (xid, oid)));
+            for table in widened {
+                self.state.schema.widened.insert(Widening { xid, table });
+            }
             self.report_before(parsed).await;
         }
         Ok(self.reports.timeline().add_transaction(xid, end, parsed.as_deref()))
@@ -192,6 +219,7 @@ impl PostgresStream {
         Ok(self.sql.insert(session))
     }
 
+    /// Waits until queries see a transaction, which the server may send before that.
     async fn wait_until_visible(
         &mut self,
         transaction: SentTransaction,
@@ -210,6 +238,15 @@ impl PostgresStream {
             }
         }
 
+        self.announce_streamed_tables().await?;
+        self.announce_rewrites().await?;
+        self.verify_notes().await?;
+        self.announce_noted().await
+    }
+
+    /// Announces the tables and columns that ended transactions have sent, and that the publication
+    /// did not list. This queries the catalog, so it first waits until that shows the transactions.
+    async fn announce_streamed_tables(&mut self) -> Result<(), SourceError> {
         // Each item is removed only after its wait, because the call may be canceled.
         while let Some(&transaction) = self.state.ddl.ended.last() {
             self.wait_until_visible(transaction).await?;
@@ -227,9 +264,7 @@ impl PostgresStream {
             self.catalog.refresh().await;
             self.state.ddl.has_altered = false;
         }
-        self.announce_rewrites().await?;
-        self.verify_notes().await?;
-        self.announce_noted().await
+        Ok(())
     }
 
     /// Announces the transactions with genuine notes. If they are not accepted at once, this waits
@@ -255,7 +290,7 @@ impl PostgresStream {
         let DecodeState { ddl, schema, .. } = &mut self.state;
         let mut notes = BTreeSet::new();
         for (xid, note) in &ddl.rewritten {
-            if !schema.widened.contains(&(*xid, note.relation)) {
+            if !schema.widened.contains(&Widening { xid: *xid, table: note.relation }) {
                 notes.insert(note.clone());
             }
         }
@@ -263,13 +298,13 @@ impl PostgresStream {
             self.catalog.rewritten(&notes, true).await?;
         }
         for (xid, note) in std::mem::take(&mut ddl.rewritten) {
-            schema.widened.remove(&(xid, note.relation));
+            schema.widened.remove(&Widening { xid, table: note.relation });
         }
         Ok(())
     }
 
-    /// Keeps those of the ended transactions whose notes are genuine.
-    async fn verify_notes(&mut self) -> Result<(), SourceError> {
+    /// Reads the signer again if an ended transaction has notes that the known one does not match.
+    async fn refresh_signer(&mut self) -> Result<(), SourceError> {
         let signer = self.state.schema.signer.as_ref();
         let is_foreign =
             |noted: &&NotedTransaction| signer.is_none_or(|signer| noted.notes.has_foreign(signer));
@@ -281,6 +316,14 @@ impl PostgresStream {
             self.state.schema.signer =
                 Some(read.map_err(|failure| failure.to_source_error(&target.label()))?);
         }
+        Ok(())
+    }
+
+    /// Queues the ended transactions with genuine notes to be announced, and discards the others.
+    /// An application can write messages that look like notes.
+    async fn verify_notes(&mut self) -> Result<(), SourceError> {
+        self.refresh_signer().await?;
+
         let SchemaChanges { signer, unannounced, invisible, .. } = &mut self.state.schema;
         for NotedTransaction { xid, end, notes, .. } in self.state.ddl.notes.drain(..) {
             if let Some(signer) = signer.as_ref().filter(|signer| notes.has_mark(signer)) {
