@@ -4,6 +4,11 @@
 //! it. From then on, notes keep it current. A transaction without definitions makes the schema
 //! unknown, until the stream passes a reading that has seen that transaction. A stream that is
 //! opened again continues from the timeline's [`Past`].
+//!
+//! For example, a reading at WAL position 100 becomes the known schema when the stream reaches 100.
+//! A transaction that ends at 120 adds a column, and its note updates that table. One at 130
+//! changes too many objects to describe them, so the schema is unknown until the stream passes the
+//! next reading, at 150.
 
 mod past;
 
@@ -31,7 +36,8 @@ pub enum Effect {
     /// The schema after it is unknown.
     Unknown,
     Known {
-        /// The old and new names of the changed objects, or `None` if the schema was unknown before.
+        /// The old and new names of the changed objects, or `None` if the schema was unknown
+        /// before.
         names: Option<BTreeSet<String>>,
         /// Whether it may matter for the rows of a published table.
         affects_rows: bool,
@@ -57,7 +63,8 @@ struct Known {
     renamer: Option<u32>,
     /// The transactions that no later note has seen. A commit is in the WAL before it is visible.
     recent: Vec<u32>,
-    /// Those of the milestone that this continues, which may have changed any unit.
+    /// The recent transactions of the milestone that this continues. They may have changed any
+    /// unit.
     inherited: Vec<u32>,
 }
 
@@ -67,15 +74,26 @@ impl Known {
         Self { catalog, read_at, writers: BTreeMap::new(), renamer: None, recent, inherited }
     }
 
+    /// Whether a transaction other than `xid` may have changed one of these units, without being
+    /// visible in the snapshot in which `xid` described them.
+    fn has_unseen_writer<'a>(
+        &self,
+        xid: u32,
+        snapshot: &XidSnapshot,
+        units: impl Iterator<Item = &'a u32>,
+    ) -> bool {
+        let of_these_units = units.filter_map(|unit| self.writers.get(unit));
+        let of_any_unit = self.renamer.iter().chain(&self.inherited);
+        of_these_units.chain(of_any_unit).any(|&writer| writer != xid && !snapshot.contains(writer))
+    }
+
+    /// Applies a transaction's notes, or returns `None` if they do not give the schema after it.
+    ///
     /// A note is written before its transaction commits. If another transaction changed one of its
     /// units meanwhile, as two concurrent `CREATE INDEX` do, neither note has the result.
     fn after(mut self, Transaction { xid, notes, .. }: &Transaction) -> Option<Self> {
         for Note { began, snapshot, units, objects } in notes.as_ref()? {
-            let writers = units.iter().filter_map(|unit| self.writers.get(unit));
-            let mut writers = writers.chain(&self.renamer).chain(&self.inherited);
-            if *began < self.read_at
-                || writers.any(|writer| writer != xid && !snapshot.contains(*writer))
-            {
+            if *began < self.read_at || self.has_unseen_writer(*xid, snapshot, units.iter()) {
                 return None;
             }
             if objects.iter().any(|object| is_renamed(&self.catalog, object)) {
@@ -90,6 +108,7 @@ impl Known {
     }
 }
 
+/// Combines the readings of a source's catalog with the notes in its stream.
 #[derive(Default)]
 pub struct Timeline {
     known: Option<Known>,
@@ -161,9 +180,7 @@ impl Timeline {
     #[must_use]
     pub fn latest(&self) -> Option<Arc<Catalog>> {
         match &self.newest {
-            Some(read) if self.unread.iter().all(|unread| read.snapshot.contains(unread.xid)) => {
-                Some(Arc::clone(&read.catalog))
-            }
+            Some(read) if self.is_covered_by(read) => Some(Arc::clone(&read.catalog)),
             None if self.unread.is_empty() && self.before_restart.is_some() => {
                 self.before_restart.clone()
             }
@@ -177,11 +194,12 @@ impl Timeline {
         self.newest.as_ref().is_none_or(|reading| reading.has_notes)
     }
 
-    /// Whether the newest reading has seen every change that the stream has sent. `None` unless the notes can tell.
+    /// Whether the newest reading has seen every change that the stream has sent. `None` unless the
+    /// notes can tell.
     #[must_use]
     pub fn is_read(&self) -> Option<bool> {
         let newest = self.newest.as_ref().filter(|reading| reading.has_notes)?;
-        Some(self.unread.iter().all(|unread| newest.snapshot.contains(unread.xid)))
+        Some(self.is_covered_by(newest))
     }
 
     /// Records a reading that may have begun before the last restart.
@@ -189,10 +207,12 @@ impl Timeline {
         self.last_read = Some(reading.clone());
     }
 
+    /// Records a reading, which is used once the stream has passed it.
     pub fn add_reading(&mut self, reading: &Reading) {
         self.last_read = Some(reading.clone());
         self.newest = Some(reading.clone());
         if !reading.has_notes {
+            // Changes may go unannounced, so no schema can be tied to a position of the stream.
             self.known = None;
             self.ahead.clear();
             self.past.forget_schemas();
@@ -232,22 +252,34 @@ impl Timeline {
         let before = self.catalog();
         self.known = self.known.take().and_then(|known| known.after(&transaction));
         self.add_milestone();
+        self.keep_unread(transaction);
+
+        let Some(before) = before else { return Effect::Unknown };
+        let Some(Known { catalog: after, .. }) = &self.known else { return Effect::Unknown };
+        if !was_known {
+            return Effect::Known { names: None, affects_rows: true };
+        }
+        Effect::Known {
+            names: Some(before.changed_names(after)),
+            affects_rows: affects_rows(&before, after),
+        }
+    }
+
+    /// Keeps a transaction, so that its notes can be applied to a reading that has not seen it.
+    fn keep_unread(&mut self, transaction: Transaction) {
         self.unread_bytes += transaction.bytes;
         if self.unread_bytes > UNREAD_BYTES_MAX {
-            // Then only a reading that has seen this transaction can be used.
+            // Without the notes, only a reading that has seen this transaction can be used.
             self.unread = vec![Transaction { notes: None, bytes: 0, ..transaction }];
             self.unread_bytes = 0;
         } else {
             self.unread.push(transaction);
         }
-        match before.zip(self.known.as_ref()) {
-            None => Effect::Unknown,
-            Some(_) if !was_known => Effect::Known { names: None, affects_rows: true },
-            Some((before, Known { catalog, .. })) => Effect::Known {
-                names: Some(before.changed_names(catalog)),
-                affects_rows: affects_rows(&before, catalog),
-            },
-        }
+    }
+
+    /// Whether a reading has seen every transaction that was added.
+    fn is_covered_by(&self, reading: &Reading) -> bool {
+        self.unread.iter().all(|unread| reading.snapshot.contains(unread.xid))
     }
 
     /// Returns the WAL position of the newest reading.
@@ -267,6 +299,7 @@ impl Timeline {
         }
     }
 
+    /// Whether a migration has used a reading that is ahead of the stream and of the known schema.
     fn lacks_used(&self) -> bool {
         self.past.used_at > self.passed
             && self.known.as_ref().map(|known| &known.catalog) != self.used.as_ref()
@@ -288,7 +321,8 @@ impl Timeline {
         self.end <= position
     }
 
-    /// Records that all transactions up to a WAL position have been added, and will not be repeated.
+    /// Records that all transactions up to a WAL position have been added, and will not be
+    /// repeated.
     pub fn advance(&mut self, position: u64) {
         self.pass(position);
         self.past.forget_before(position);
@@ -300,6 +334,7 @@ impl Timeline {
         self.known.as_ref().map(|known| Arc::clone(&known.catalog))
     }
 
+    /// Records the current state in the [`Past`], so that a reopened stream can continue from it.
     fn add_milestone(&mut self) {
         let mut milestone =
             Milestone { end: self.end, catalog: None, read_at: 0, recent: Vec::new(), total: None };
@@ -326,10 +361,11 @@ impl Timeline {
         self.add_milestone();
     }
 
+    /// Derives the known schema from a reading and the notes of the transactions that it missed.
     fn continue_from(&mut self, Reading { catalog, snapshot, wal, .. }: Reading) {
         self.forget_unread(&snapshot);
-        // If the reading only confirms the notes, they stay the basis. Starting from the reading would
-        // reject the notes of every transaction that was running at its time.
+        // If the reading only confirms the notes, they stay the basis. Starting from the reading
+        // would reject the notes of every transaction that was running at its time.
         if let Some(known) = self.known.as_mut().filter(|known| known.writers.len() < WRITERS_MAX) {
             let mut expected = Catalog::clone(&catalog);
             for note in self.unread.iter().flat_map(|unread| unread.notes.iter().flatten()) {
@@ -341,6 +377,7 @@ impl Timeline {
                 return;
             }
         }
+
         let read = Known::new(catalog, wal, Vec::new());
         self.known = self.unread.iter().try_fold(read, Known::after);
     }
@@ -359,10 +396,11 @@ fn is_renamed(before: &Catalog, (unit, id, object): &(u32, Id, Object)) -> bool 
             && known.origin == object.origin
             && (old.name != id.name || id.kind == Kind::Type && known.parts != object.parts)
     };
-    (id.parent.is_empty() || id.kind == Kind::Column) && known.0.iter().any(has_other_name)
+    (id.parent.is_empty() || id.kind == Kind::Column) && known.iter().any(has_other_name)
 }
 
-/// Whether the transaction leader may have to copy, alter, add or remove a table because of a change.
+/// Whether the transaction leader may have to copy, alter, add or remove a table because of a
+/// change.
 fn affects_rows(before: &Catalog, after: &Catalog) -> bool {
     let mut changed = before.differing_from(after).chain(after.differing_from(before));
     changed.any(|(oid, _)| match (before.unit(oid), after.unit(oid)) {
@@ -380,19 +418,21 @@ fn is_table(unit: &Unit) -> bool {
 /// Returns the objects that decide which rows a unit sends, or what its values look like.
 fn row_format(unit: &Unit) -> impl Iterator<Item = (&Id, &Object)> {
     let has = |kind, name: &str| {
-        unit.objects.0.keys().any(|id| id.kind == kind && id.name.starts_with(name))
+        unit.objects.ids().any(|id| id.kind == kind && id.name.starts_with(name))
     };
     let is_sent = !has(Kind::Property, "UNLOGGED") || has(Kind::Parent, "");
-    unit.objects.0.iter().filter(move |(id, _)| {
-        is_sent
-            && match id.kind {
-                Kind::Type | Kind::Table | Kind::Column | Kind::Generated | Kind::Parent => true,
-                Kind::Key | Kind::UniqueIndex => true,
-                Kind::Restriction => !id.name.starts_with("CONSTRAINT"),
-                Kind::Property => matches!(&*id.name, "REPLICA IDENTITY" | "UNLOGGED"),
-                _ => false,
-            }
-    })
+    unit.objects.iter().filter(move |(id, _)| is_sent && is_part_of_row_format(id))
+}
+
+fn is_part_of_row_format(id: &Id) -> bool {
+    match id.kind {
+        Kind::Type | Kind::Table | Kind::Column | Kind::Generated | Kind::Parent => true,
+        // These may identify the row of an update or a deletion.
+        Kind::Key | Kind::UniqueIndex => true,
+        Kind::Restriction => !id.name.starts_with("CONSTRAINT"),
+        Kind::Property => matches!(&*id.name, "REPLICA IDENTITY" | "UNLOGGED"),
+        _ => false,
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
 //! The table catalog that a stream queries, which is the transaction leader's.
+//!
+//! A stream calls it while decoding, and so waits for each call. That is how the leader and the
+//! replica learn of a schema change before they get the rows that follow it. The calls run inside
+//! the puller's `select!`, so any of them may be canceled and repeated.
 
 use super::context::StreamContext;
 use crate::tablets::Tablet;
@@ -21,9 +25,37 @@ pub(crate) struct LeaderCatalog {
     context: Arc<StreamContext>,
     /// The tablet of a PostgreSQL replica.
     replica: Option<Arc<dyn TabletLeader>>,
-    /// The end of the last schema change that the replica has received, and what its notes said.
-    /// The stream's calls are canceled and repeated.
-    announced: Mutex<Option<(Option<u64>, Option<NotedChange>)>>,
+    /// The last schema change that the replica has received, so that a repeated call does not
+    /// announce it twice.
+    announced: Mutex<Option<AnnouncedChange>>,
+}
+
+#[derive(Clone, Copy)]
+struct AnnouncedChange {
+    /// The WAL position at which the change ends.
+    end: Option<u64>,
+    /// What its notes describe, or `None` if the replica's schema does not follow.
+    noted: Option<NotedChange>,
+}
+
+/// Where the replica gets the definitions after a schema change. It is only logged.
+#[derive(Clone, Copy)]
+enum DefinitionOrigin {
+    NotFollowed,
+    Stream,
+    StreamAndPublication,
+    Catalog,
+}
+
+impl DefinitionOrigin {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::NotFollowed => "not followed",
+            Self::Stream => "from the stream",
+            Self::StreamAndPublication => "from the stream, and its tables from the publication",
+            Self::Catalog => "from the catalog",
+        }
+    }
 }
 
 impl LeaderCatalog {
@@ -37,7 +69,7 @@ impl LeaderCatalog {
         Self { leader, puller, context, replica: None, announced: Mutex::default() }
     }
 
-    /// Makes it pass on the notes of a stream that is being opened after this position.
+    /// Makes the catalog pass notes to the replica, for a stream that resumes at `after`.
     pub(crate) async fn with_notes_for(
         mut self,
         tablets: &[Tablet],
@@ -55,20 +87,23 @@ impl LeaderCatalog {
         if pending == Some(NotedChange::Tables) && !has_tables {
             notes.require_report(reports.require());
         }
-        notes.close(false);
+
+        // The previous session may have ended in the middle of an announcement.
+        notes.close();
         if pending.is_some() {
             notes.examine_again();
         }
         Ok(self)
     }
 
-    /// Call it before the transaction log lets the stream skip transactions.
+    /// Has the replica discard the stream's notes. This must happen before the transaction log lets
+    /// the stream skip transactions, whose notes would be missing.
     pub(crate) async fn forget_notes(&self, cause: &str) -> Result<(), SourceError> {
         let Some(follower) = self.follower() else { return Ok(()) };
         follower.forget_notes(&self.context.name, cause).await.map_err(not_stored)
     }
 
-    /// Call it once the stream is open.
+    /// Tells the replica whether it can rely on the notes of the stream, which is now open.
     pub(crate) async fn resume_notes(&self, are_reliable: bool) -> Result<(), SourceError> {
         let Some(follower) = self.follower() else { return Ok(()) };
         follower.resume_notes(&self.context.name, are_reliable).await.map_err(not_stored)
@@ -78,12 +113,80 @@ impl LeaderCatalog {
         self.replica.as_ref()?.schema()?.follower()
     }
 
-    /// Returns whether the leader has received a report of the publication that was read after this call.
+    /// Returns whether the leader has received a report of the publication that was read after this
+    /// call.
     async fn wait_for_report(&self) -> bool {
-        self.context.progress().publication_error.is_none()
-            && self.context.reports.wait_for_new().await
+        if self.context.progress().publication_error.is_some() {
+            return false;
+        }
+        self.context.reports.wait_for_new().await
     }
 
+    /// Announces changes to the leader and the replica, unless a canceled call has done so. Returns
+    /// what their notes describe.
+    async fn announce_once(
+        &self,
+        changes: &[SchemaChange],
+    ) -> Result<Option<NotedChange>, SourceError> {
+        let end = changes.last().map(|change| change.end);
+        let last = *self.announced.lock();
+        if let Some(last) = last
+            && last.end == end
+        {
+            return Ok(last.noted);
+        }
+
+        let position = self.begin_schema_change().await?;
+        let name = &self.context.name;
+        let noted = self.follower().map(|follower| follower.add_notes(name, position, changes));
+        *self.announced.lock() = Some(AnnouncedChange { end, noted });
+        Ok(noted)
+    }
+
+    /// Whether the leader already has a report of the tables after each of these changes.
+    fn are_reported(&self, changes: &[SchemaChange]) -> bool {
+        changes.iter().all(|change| {
+            let Some(tables) = self.context.source.tables() else { return false };
+            tables.publication().is_reported(change.xid, change.end)
+        })
+    }
+
+    /// Obtains or requests a report of the publication for whatever the notes do not describe.
+    ///
+    /// Returns `None` if that needs the source's catalog, where the changes are not visible yet.
+    async fn report_changes(
+        &self,
+        changes: &[SchemaChange],
+        noted: Option<NotedChange>,
+        are_visible: bool,
+    ) -> Option<DefinitionOrigin> {
+        let StreamContext { notes, reports, .. } = &*self.context;
+        let Some(noted) = noted else { return Some(DefinitionOrigin::NotFollowed) };
+        match noted {
+            NotedChange::Definitions => Some(DefinitionOrigin::Stream),
+            NotedChange::Tables if self.are_reported(changes) => {
+                // A canceled call may have begun to wait for a report.
+                reports.end_wait();
+                Some(DefinitionOrigin::Stream)
+            }
+            // A commit is in the WAL before other sessions see it, so a reading could miss it.
+            NotedChange::Tables | NotedChange::Undescribed if !are_visible => None,
+            NotedChange::Tables => {
+                if !self.wait_for_report().await {
+                    // The stream continues, but the report is still owed.
+                    notes.require_report(reports.require());
+                }
+                reports.end_wait();
+                Some(DefinitionOrigin::StreamAndPublication)
+            }
+            NotedChange::Undescribed => {
+                notes.require_report(reports.require());
+                Some(DefinitionOrigin::Catalog)
+            }
+        }
+    }
+
+    /// Opens an announcement, and tells the leader that the schema is changing.
     async fn begin_schema_change(&self) -> Result<LogPosition, SourceError> {
         self.context.notes.open().await;
         self.leader.schema_changed().await.map_err(to_source_error)
@@ -105,8 +208,11 @@ impl Catalog for LeaderCatalog {
             // A column that replaces the last one of its table leaves the description as it was.
             let needs_report = !info.passed_drops.unreported.is_empty()
                 || reports.is_unknown(name, info.relation, &columns);
-            is_reported = needs_report && (info.is_reported || self.wait_for_report().await);
+            if needs_report {
+                is_reported = info.is_reported || self.wait_for_report().await;
+            }
         }
+
         // The leader finds a stream's table by its OID, which a copy does not pass.
         let names = reports.names();
         let name = match &mut relation_info {
@@ -116,7 +222,9 @@ impl Catalog for LeaderCatalog {
             }
             None => names.in_log(name),
         };
+
         let schema = self.leader.table(self.puller.stream, name, columns, relation_info).await;
+        // The wait ends only after the last await, so that a repeated call reuses its report.
         if is_streamed {
             reports.end_wait();
         }
@@ -133,55 +241,34 @@ impl Catalog for LeaderCatalog {
         is_changing: bool,
         are_visible: bool,
     ) -> Result<bool, SourceError> {
-        let StreamContext { name, notes, reports, source, .. } = &*self.context;
-        let end = changes.last().map(|change| change.end);
-        let known = self.announced.lock().filter(|(announced, _)| *announced == end);
-        let noted = match known {
-            Some((_, noted)) => noted,
-            None => {
-                let position = self.begin_schema_change().await?;
-                let follower = self.follower();
-                let noted = follower.map(|follower| follower.add_notes(name, position, changes));
-                *self.announced.lock() = Some((end, noted));
-                noted
-            }
-        };
+        let StreamContext { name, notes, .. } = &*self.context;
+        let noted = self.announce_once(changes).await?;
         if let Some(follower) = self.follower() {
             follower.save_notes().await.map_err(not_stored)?;
             self.context.note_stored_definitions();
         }
-        let is_reported = |change: &SchemaChange| {
-            source
-                .tables()
-                .is_some_and(|tables| tables.publication().is_reported(change.xid, change.end))
+
+        let Some(origin) = self.report_changes(changes, noted, are_visible).await else {
+            return Ok(false);
         };
-        let definitions = match noted {
-            None => "not followed",
-            Some(NotedChange::Definitions) => "from the stream",
-            Some(NotedChange::Tables) if changes.iter().all(is_reported) => {
-                reports.end_wait();
-                "from the stream"
-            }
-            Some(NotedChange::Tables | NotedChange::Undescribed) if !are_visible => {
-                return Ok(false);
-            }
-            Some(NotedChange::Tables) => {
-                if !self.wait_for_report().await {
-                    notes.require_report(reports.require());
-                }
-                reports.end_wait();
-                "from the stream, and its tables from the publication"
-            }
-            Some(NotedChange::Undescribed) => {
-                notes.require_report(reports.require());
-                "from the catalog"
-            }
-        };
+
         if !is_changing {
-            notes.close(matches!(noted, Some(NotedChange::Definitions | NotedChange::Tables)));
+            match noted {
+                Some(NotedChange::Definitions | NotedChange::Tables) => {
+                    notes.close_with_definitions()
+                }
+                Some(NotedChange::Undescribed) | None => notes.close(),
+            }
         }
+
         for SchemaChange { xid, .. } in changes {
-            tracing::info!(parent: None, stream = name, xid, definitions, "a transaction changed the schema");
+            tracing::info!(
+                parent: None,
+                stream = name,
+                xid,
+                definitions = origin.as_str(),
+                "a transaction changed the schema"
+            );
         }
         Ok(true)
     }

@@ -4,11 +4,12 @@ use crate::Console;
 use crate::database::{Database, Transaction};
 use crate::engine::{Context, View};
 use crate::error::{Result, SqlError, SqlState};
-use crate::settings::{Changes, Settings};
+use crate::settings::{Changes, Scope, Settings};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use untorn_api::access::{Peer, Role};
+use untorn_applier::ScanAt;
 
 /// An authenticated client.
 #[derive(Clone, Debug)]
@@ -70,33 +71,34 @@ impl Shared {
         &self,
         name: &str,
         value: Option<&str>,
-        is_local: bool,
+        scope: Scope,
         has_queried: bool,
     ) -> Result {
         let has_read = self.has_transaction();
         let mut settings = self.settings.lock();
         let (name, value) = settings.validate(name, value)?;
-        let too_late = match (&*name, &*value) {
-            _ if settings.get(&name) == value => None,
-            ("read_point", _) if has_read => Some((
+
+        let too_late = match name.as_str() {
+            "read_point" if has_read => Some((
                 SqlState::ACTIVE_SQL_TRANSACTION,
                 "read_point must be set before a transaction reads a table",
             )),
-            _ if !has_queried => None,
-            ("transaction_read_only", "off") => Some((
+            "transaction_read_only" if has_queried && value == "off" => Some((
                 SqlState::INVALID_TRANSACTION_STATE,
                 "transaction read-write mode must be set before any query",
             )),
-            ("transaction_isolation", _) => Some((
+            "transaction_isolation" if has_queried => Some((
                 SqlState::ACTIVE_SQL_TRANSACTION,
                 "SET TRANSACTION ISOLATION LEVEL must be called before any query",
             )),
             _ => None,
         };
-        if let Some((code, message)) = too_late {
+        let is_change = settings.get(&name) != value;
+        if is_change && let Some((code, message)) = too_late {
             return Err(SqlError::new(code, message).with_hint("End the transaction first."));
         }
-        settings.put((name, value), is_local);
+
+        settings.put(name, value, scope);
         Ok(())
     }
 
@@ -108,7 +110,7 @@ impl Shared {
         let read_point = settings.get("read_point").to_owned();
         settings.roll_back_to(changes);
         if has_read && settings.get("read_point") != read_point {
-            settings.put(("read_point".into(), read_point), true);
+            settings.put("read_point".into(), read_point, Scope::Local);
         }
     }
 
@@ -150,7 +152,10 @@ impl Context for Shared {
     }
 
     fn set(&self, name: &str, value: &str, is_local: bool) -> Result {
-        self.assign(name, Some(value), is_local, true)
+        let scope = if is_local { Scope::Local } else { Scope::Session };
+        // `set_config` is itself called by a query.
+        let has_queried = true;
+        self.assign(name, Some(value), scope, has_queried)
     }
 
     fn started_at_micros(&self) -> u64 {
@@ -179,10 +184,11 @@ impl Context for Shared {
         if let Some(current) = &*transaction {
             return Ok(Arc::clone(current));
         }
-        let at =
-            self.settings.lock().get("read_point").parse().map_err(|message: String| {
-                SqlError::new(SqlState::INVALID_PARAMETER_VALUE, message)
-            })?;
-        Ok(Arc::clone(transaction.insert(self.database()?.begin(at)?)))
+        let read_point = self.settings.lock().get("read_point").parse::<ScanAt>();
+        let read_point = read_point
+            .map_err(|error| SqlError::new(SqlState::INVALID_PARAMETER_VALUE, error.to_string()))?;
+        let begun = self.database()?.begin(read_point)?;
+        *transaction = Some(Arc::clone(&begun));
+        Ok(begun)
     }
 }

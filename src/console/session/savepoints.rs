@@ -40,15 +40,20 @@ impl Session {
 
     pub(super) fn release(&mut self, name: &str, client: &mut dyn Client) -> Result {
         self.apply(Event::Savepoint, client)?;
-        self.savepoint_index(name).map(|index| self.savepoints.truncate(index))
+        let index = self.savepoint_index(name)?;
+        self.savepoints.truncate(index);
+        Ok(())
     }
 
     pub(super) async fn roll_back_to(&mut self, name: &str, client: &mut dyn Client) -> Result {
+        // This event checks that a transaction block is open. A failed transaction would refuse it,
+        // although it allows `ROLLBACK TO`.
         if self.state.status != Status::Failed {
             self.apply(Event::Savepoint, client)?;
         }
         let index = self.savepoint_index(name)?;
         self.savepoints.truncate(index + 1);
+
         let Savepoint { operation, writes, ref settings, portals, .. } = self.savepoints[index];
         self.shared.roll_back_settings(settings);
         self.portals.retain(|_, portal| portal.sequence <= portals);

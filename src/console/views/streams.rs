@@ -1,11 +1,11 @@
-//! `untorn.streams`.
+//! The view `untorn.streams`: the state, positions and copy progress of each source stream.
 
 use super::{Columns, cell, seconds};
 use crate::daemon::Daemon;
 use crate::database::Values;
 use crate::error::Result;
 use crate::values::types::Type;
-use untorn_daemon::admin::status::{CopyPhase, StreamStatus};
+use untorn_daemon::status::{CopyPhase, StreamStatus};
 
 pub const COLUMNS: Columns = &[
     ("name", Type::TEXT),

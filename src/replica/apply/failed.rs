@@ -1,21 +1,50 @@
 //! Turns a failure on the server into a retryable error, or into a report of the refused write.
 
+use super::cleanup::Cleaner;
+use super::find_refused::RefusalFinder;
+use super::group::GroupWriter;
 use crate::checks::remedy;
 use crate::error::{RefusedCopy, ReplicaError, StatementError, is_refusal};
+use crate::follow::Follower;
+use crate::runs::RunReader;
 use crate::sessions::all_servers::Sessions;
-use crate::state::{PostgresReplica, ServerState};
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::tables::ReplicaTables;
 use crate::tables::types::is_missing_label;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Decided;
 use untorn_core::problem::Kind;
 use untorn_pg_client::Failure;
-use untorn_store::store::Store;
+use untorn_store::staging::Staging;
 
-impl<S: Store> PostgresReplica<S> {
+/// Rolls back a failed transaction, and describes its cause.
+pub(crate) struct FailureHandler {
+    staging: Arc<dyn Staging>,
+    follower: Option<Arc<Follower>>,
+    tables: Arc<ReplicaTables>,
+    refusals: RefusalFinder,
+}
+
+impl FailureHandler {
+    pub(crate) fn new(
+        shared: &Shared,
+        cleaner: &Arc<Cleaner>,
+        runs: &Arc<RunReader>,
+        groups: &Arc<GroupWriter>,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            follower: shared.follower.clone(),
+            tables: Arc::clone(&shared.tables),
+            refusals: RefusalFinder::new(shared, cleaner, runs, groups),
+        }
+    }
+
     /// Converts the failure of a group to a tablet error, and rolls back any open server
     /// transaction.
-    pub(super) async fn handle_failure(
+    pub(super) async fn handle(
         &self,
         server: &mut ServerState,
         mut session: Sessions,
@@ -40,8 +69,11 @@ impl<S: Store> PostgresReplica<S> {
                 (session.tablet_error(&failure), Some(failure))
             }
         };
-        self.follower.iter().for_each(|follower| follower.note_rejection(server_failure.clone()));
-        self.clear_table_cache();
+        if let Some(follower) = &self.follower {
+            follower.note_rejection(server_failure.clone());
+        }
+
+        self.tables.clear_cache();
         if session.roll_back().await.is_err() {
             return error;
         }
@@ -57,11 +89,10 @@ impl<S: Store> PostgresReplica<S> {
                 // There is no advice if the table was rolled back with its copy.
                 let problem = problem.with_message(message).with_table(&info.schema.name);
                 let session = session.current_session();
-                let advised = match is_missing_label(&failure) {
-                    true => session.advise_labels(problem.clone(), values).await,
-                    false => {
-                        remedy::advise(&mut session.sql, problem.clone(), &failure, &info).await
-                    }
+                let advised = if is_missing_label(&failure) {
+                    session.advise_labels(problem.clone(), values).await
+                } else {
+                    remedy::advise(&mut session.sql, problem.clone(), &failure, &info).await
                 };
                 TabletError::Refused(advised.unwrap_or(problem))
             }
@@ -74,15 +105,16 @@ impl<S: Store> PostgresReplica<S> {
             // This includes runs that could not even be prepared: a row that one of their
             // transactions needs may have been deleted.
             (error @ TabletError::Refused(_), ..) => {
-                Box::pin(self.find_refused_write(server, &mut session, work, error)).await
+                Box::pin(self.refusals.find_refused_write(server, &mut session, work, error)).await
             }
             (error, ..) => error,
         };
         if session.roll_back().await.is_ok() {
             server.session = Some(session);
         }
+
         // Any tables that were created in the meantime have been rolled back.
-        self.clear_table_cache();
+        self.tables.clear_cache();
         result
     }
 
@@ -93,22 +125,16 @@ impl<S: Store> PostgresReplica<S> {
         failure: &Failure,
     ) -> TabletError {
         let error = session.tablet_error(failure);
-        let (TabletError::Refused(problem), "aclcheck_error") = (&error, &*failure.origin.routine)
-        else {
+        let TabletError::Refused(problem) = &error else { return error };
+        // PostgreSQL reports missing privileges on an object from this routine.
+        if failure.origin.routine != "aclcheck_error" {
             return error;
-        };
-        // The error does not name the table's schema.
-        let tables: Vec<String> = self
-            .staging
-            .known_schemas()
-            .await
-            .into_iter()
-            .flatten()
-            .map(|schema| schema.name)
-            .collect();
-        TabletError::Refused(
-            remedy::advise_grants(&mut session.current_session().sql, problem.clone(), &tables)
-                .await,
-        )
+        }
+
+        // The error does not name the table's schema, so all replicated tables are checked.
+        let schemas = self.staging.known_schemas().await.unwrap_or_default();
+        let tables: Vec<String> = schemas.into_iter().map(|schema| schema.name).collect();
+        let sql = &mut session.current_session().sql;
+        TabletError::Refused(remedy::advise_grants(sql, problem.clone(), &tables).await)
     }
 }

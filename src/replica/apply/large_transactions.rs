@@ -22,28 +22,33 @@
 //!
 //! With several replica servers, nothing is written early.
 
-use super::run::{UncachedTables, build_run};
 use crate::error::ReplicaError;
 use crate::limits::REPLICA_RUN_BYTES;
+use crate::options::ReplicaOptions;
 use crate::rows::changes::Changes;
 use crate::rows::coalesce::KeyWriters;
+use crate::runs::{UncachedTables, build_run};
+use crate::servers::Servers;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::Owner;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::connection::Connection;
+use crate::state::incomplete::IncompleteTables;
 use crate::state::large_transactions::{
-    AbandonReason, EarlySession, EarlyTransaction, EarlyWrites, WrittenPrefix,
+    AbandonReason, EarlySession, EarlyTransaction, EarlyWrites, LargeTransactions, WrittenPrefix,
 };
+use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
-use crate::tables::find::MissingPolicy;
 use crate::tables::info::newest;
+use crate::tables::policy::LookupPolicy;
 use std::collections::BTreeSet;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::record::{OpId, SourceTabletId};
-use untorn_store::engine::{StagedWrites, StreamedTransaction, WrittenChunks};
-use untorn_store::store::Store;
+use untorn_store::staging::{StagedWrites, Staging, StreamedTransaction, WrittenChunks};
 
 /// How often to check whether a chunk's dependencies are applied.
 const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -53,7 +58,30 @@ const BLOCKING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// transaction does on the source.
 const IDLE_MAX: Duration = Duration::from_secs(300);
 
-impl<S: Store> PostgresReplica<S> {
+/// Writes large transactions before they are decided.
+pub(crate) struct EarlyWriter {
+    staging: Arc<dyn Staging>,
+    servers: Arc<Servers>,
+    options: ReplicaOptions,
+    incomplete: Arc<IncompleteTables>,
+    large_transactions: Arc<LargeTransactions>,
+    tables: Arc<ReplicaTables>,
+    connection: Arc<Connection>,
+}
+
+impl EarlyWriter {
+    pub(crate) fn new(shared: &Shared, connection: &Arc<Connection>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            servers: Arc::clone(&shared.servers),
+            options: shared.options,
+            incomplete: Arc::clone(&shared.incomplete),
+            large_transactions: Arc::clone(&shared.large_transactions),
+            tables: Arc::clone(&shared.tables),
+            connection: Arc::clone(connection),
+        }
+    }
+
     /// Writes large transactions early. Runs for as long as it is polled.
     pub(crate) async fn write_large_transactions(&self) {
         loop {
@@ -113,11 +141,11 @@ impl<S: Store> PostgresReplica<S> {
     /// position.
     async fn owner_once_applied(&self, stream: SourceTabletId, follows: OpId) -> Option<Owner> {
         let (owner, applied) = {
-            let server = self.server.lock().await;
-            let owner = server
-                .owner
-                .clone()
-                .filter(|_| server.progress.started && !server.is_copying && !server.is_held())?;
+            let server = self.connection.lock().await;
+            if !server.progress.started || server.is_copying || server.is_held() {
+                return None;
+            }
+            let owner = server.owner.clone()?;
             (owner, server.awaiting_cleanup.branches_through(stream, follows))
         };
         // Errors of the staging store are reported to its other callers.
@@ -160,6 +188,7 @@ impl<S: Store> PostgresReplica<S> {
             *slot = existing;
             return;
         }
+
         let written = async {
             let mut open = match existing {
                 Some(open) => open,
@@ -173,6 +202,7 @@ impl<S: Store> PostgresReplica<S> {
         }
     }
 
+    /// Opens the early session for a transaction.
     async fn open_early(
         &self,
         owner: &Owner,
@@ -231,6 +261,8 @@ impl<S: Store> PostgresReplica<S> {
         Ok(())
     }
 
+    /// Prepares the next run of a transaction's chunks, looking up tables as needed. Also returns
+    /// which chunks will have been written after it.
     async fn run_of_chunks(
         &self,
         session: &mut Sessions,
@@ -243,19 +275,21 @@ impl<S: Store> PostgresReplica<S> {
                 Ok(run) => return Ok(run),
                 // Missing tables and columns are created only by the owner's transaction.
                 Err(unknown) => {
-                    self.look_up_tables(session, &unknown, MissingPolicy::default()).await?
+                    self.tables.look_up(session, &unknown, LookupPolicy::create_nothing()).await?
                 }
             }
         }
     }
 
+    /// Prepares the next run without using the server. The inner error lists the tables that must
+    /// be looked up first.
     async fn build_from_chunks(
         &self,
         streamed: StreamedTransaction,
         written: WrittenChunks,
         newest: u64,
     ) -> Result<Result<(Changes, WrittenChunks), UncachedTables>, TabletError> {
-        let cache = self.table_cache();
+        let cache = self.tables.cache();
         let hidden = self.incomplete.hidden();
         let build_run = move |staged: &[StagedWrites<'_>]| {
             build_run(staged, &cache, |_| false, &hidden, &mut KeyWriters::default(), None)
@@ -268,13 +302,13 @@ impl<S: Store> PostgresReplica<S> {
     }
 
     /// Records, in the open transaction, that the early transaction's stream wrote to its tables.
-    pub(crate) async fn note_written_tables(
+    pub(super) async fn note_written_tables(
         &self,
         session: &mut Sessions,
         written: &WrittenPrefix,
     ) -> Result<(), ReplicaError> {
         for table in &written.tables {
-            if let Some(info) = newest(&self.table_cache(), *table) {
+            if let Some(info) = newest(&self.tables.cache(), *table) {
                 session
                     .first()
                     .note_writers(info, &BTreeSet::from([written.branch.stream]))
@@ -286,7 +320,7 @@ impl<S: Store> PostgresReplica<S> {
 
     /// Takes the early session that has written the beginning of one of these transactions, if its
     /// writes are usable. They never are while copies are involved.
-    pub(crate) async fn take_early_writes(
+    pub(super) async fn take_early_writes(
         &self,
         is_without_copies: bool,
         work: &[Decided],
@@ -299,6 +333,7 @@ impl<S: Store> PostgresReplica<S> {
             .and_modify(|pending| pending.is_due = true);
         let open = self.large_transactions.open.lock().await.take();
         self.large_transactions.pending().remove(&streamed);
+
         // Another large transaction may be ready by now.
         self.large_transactions.wake.notify_one();
         let EarlySession { written, mut session, tables, .. } =

@@ -1,27 +1,45 @@
 //! Applies consecutive groups of a backlog in several sessions.
 //!
-//! PostgreSQL cannot commit two sessions atomically, so each group stays one transaction, and they commit in order.
-//! Each session at once writes the rows that no earlier open group has. When its predecessor has committed, it writes
-//! the others, advances the progress row and commits. A reader thus sees the same states as with one session.
+//! PostgreSQL cannot commit two sessions atomically, so each group stays one transaction, and they
+//! commit in order. Each session at once writes the rows that no earlier open group has. When its
+//! predecessor has committed, it writes the others, advances the progress row and commits. A reader
+//! thus sees the same states as with one session.
 //!
-//! Only ordinary groups overlap. After an error, the later ones are rolled back, and the caller continues one by one.
+//! For example, if one group writes the keys `a` and `b`, and the next one `b` and `c`:
+//!
+//! ```text
+//! session 1:  BEGIN, write a and b, COMMIT
+//! session 2:  BEGIN, write c, wait ........ write b, COMMIT
+//! ```
+//!
+//! Only ordinary groups overlap. After an error, the later ones are rolled back, and the caller
+//! continues one by one.
 
+use super::cleanup::Cleaner;
 use super::group::DecisionBatch;
+use super::source_progress::source_progress;
 use crate::error::{ReplicaError, is_refusal};
+use crate::options::ReplicaOptions;
 use crate::rows::changes::Changes;
 use crate::rows::independent::{Divided, WrittenKeys};
+use crate::runs::RunReader;
+use crate::servers::Servers;
 use crate::sessions::advance::Advance;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::sessions::take_over::ProgressRow;
+use crate::shared::Shared;
+use crate::state::ServerState;
 use crate::state::group_size::GroupSize;
-use crate::state::{PostgresReplica, ServerState};
+use crate::state::large_transactions::LargeTransactions;
+use crate::state::sources::KnownSources;
+use crate::state::tables::ReplicaTables;
 use futures::future::join_all;
 use std::ops::Range;
+use std::sync::Arc;
 use tokio::sync::oneshot;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::Failure;
-use untorn_store::store::Store;
 
 /// A group whose changes are all in memory.
 struct ReadGroup {
@@ -30,7 +48,16 @@ struct ReadGroup {
     changes: Changes,
 }
 
-/// Returns whether the group has committed. It has not if its predecessor has failed.
+/// What is recorded about a group once it has committed.
+struct SentGroup {
+    decisions: Range<usize>,
+    progress: ProgressRow,
+    rows: u64,
+}
+
+/// Writes a group, and commits it after its predecessor. Returns whether it has committed.
+///
+/// A group that fails drops `successor` without sending, so all later groups roll back too.
 async fn write_in_turn(
     session: &mut ReplicaSession,
     advance: Advance,
@@ -56,7 +83,32 @@ async fn write_in_turn(
     result
 }
 
-impl<S: Store> PostgresReplica<S> {
+/// Writes consecutive groups in several sessions at once.
+pub(crate) struct OverlapWriter {
+    servers: Arc<Servers>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    large_transactions: Arc<LargeTransactions>,
+    tables: Arc<ReplicaTables>,
+    cleaner: Arc<Cleaner>,
+    runs: Arc<RunReader>,
+}
+
+impl OverlapWriter {
+    pub(crate) fn new(shared: &Shared, cleaner: &Arc<Cleaner>, runs: &Arc<RunReader>) -> Self {
+        Self {
+            servers: Arc::clone(&shared.servers),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            large_transactions: Arc::clone(&shared.large_transactions),
+            tables: Arc::clone(&shared.tables),
+            cleaner: Arc::clone(cleaner),
+            runs: Arc::clone(runs),
+        }
+    }
+
+    /// Whether the decisions from index `from` on form several groups, and nothing requires them to
+    /// be applied in one session.
     pub(super) fn may_overlap(
         &self,
         server: &ServerState,
@@ -74,7 +126,8 @@ impl<S: Store> PostgresReplica<S> {
             && self.large_transactions.find_early(batch.work).is_none()
     }
 
-    /// Applies groups for as long as they can overlap. Returns the index of the first decision that remains.
+    /// Applies groups for as long as they can overlap. Returns the index of the first decision that
+    /// remains.
     pub(super) async fn apply_overlapping(
         &self,
         server: &mut ServerState,
@@ -83,7 +136,7 @@ impl<S: Store> PostgresReplica<S> {
         mut from: usize,
     ) -> Result<usize, ReplicaError> {
         if session.have_triggers_changed().await? {
-            self.clear_table_cache();
+            self.tables.clear_cache();
         }
         let mut groups = self.read_groups(batch, from, server.group_size).await;
         while let Some(end) = groups.last().map(|last| last.decisions.end) {
@@ -96,7 +149,8 @@ impl<S: Store> PostgresReplica<S> {
         Ok(from)
     }
 
-    /// Reads one group for each session, and stops before one that is too large or has an unknown table.
+    /// Reads one group for each session, and stops before one that is too large or has an unknown
+    /// table.
     async fn read_groups(
         &self,
         batch: &DecisionBatch<'_>,
@@ -107,11 +161,11 @@ impl<S: Store> PostgresReplica<S> {
         let mut groups = Vec::new();
         while from < work.len() && groups.len() < self.options.sessions {
             let end = size.end(work, from);
-            let Some(run) =
-                self.prefetch(work, from, Some(end)).await.filter(|run| run.next.decision >= end)
-            else {
+            let Some(run) = self.runs.prefetch(work, from, Some(end)).await else { break };
+            let needs_more_runs = run.next.decision < end;
+            if needs_more_runs {
                 break;
-            };
+            }
             let to = if end == work.len() { batch.through } else { work[end - 1].position };
             groups.push(ReadGroup { decisions: from..end, to, changes: run.changes });
             from = end;
@@ -119,7 +173,8 @@ impl<S: Store> PostgresReplica<S> {
         groups
     }
 
-    /// Returns the end of the last group that has committed.
+    /// Writes the leading ordinary groups concurrently, each in its own session. Returns the end of
+    /// the last group that has committed.
     async fn commit_groups(
         &self,
         server: &mut ServerState,
@@ -134,7 +189,11 @@ impl<S: Store> PostgresReplica<S> {
             ordinary += 1;
         }
         groups.truncate(ordinary);
-        let Some(target) = self.servers.targets().next().filter(|_| ordinary > 0) else {
+        if groups.is_empty() {
+            return Ok(None);
+        }
+
+        let Some(target) = self.servers.targets().next() else {
             return Ok(None);
         };
         let mut assistants =
@@ -152,10 +211,10 @@ impl<S: Store> PostgresReplica<S> {
                 &owner,
                 progress,
                 to,
-                self.source_progress(&batch.work[decisions.clone()]),
+                source_progress(&self.sources.current(), &batch.work[decisions.clone()]),
             );
             progress = ProgressRow { started: true, position: to };
-            sent.push((decisions, progress, changes.row_count()));
+            sent.push(SentGroup { decisions, progress, rows: changes.row_count() });
             let (successor, committed) = oneshot::channel();
             writes.push(write_in_turn(
                 writer,
@@ -167,7 +226,8 @@ impl<S: Store> PostgresReplica<S> {
         }
 
         let mut reached = None;
-        for (result, (decisions, progress, rows)) in join_all(writes).await.into_iter().zip(sent) {
+        let results = join_all(writes).await;
+        for (result, SentGroup { decisions, progress, rows }) in results.into_iter().zip(sent) {
             if !matches!(result, Ok(true)) {
                 server.assistants.pause();
                 return match result {
@@ -175,7 +235,8 @@ impl<S: Store> PostgresReplica<S> {
                         Ok(reached)
                     }
                     Err(failure) if reached.is_none() => Err(failure.into()),
-                    // Only the progress row can tell whether the assistant has committed (rule "known outcome").
+                    // Only the progress row can tell whether the assistant has committed
+                    // (rule "known outcome").
                     _ => Err(ReplicaError::ProgressMoved),
                 };
             }
@@ -183,7 +244,7 @@ impl<S: Store> PostgresReplica<S> {
             server.needs_sync = !self.options.synchronous_commit;
             server.group_size.learn(decisions.len(), rows);
             reached = Some(decisions.end);
-            self.note_applied(server, &batch.work[decisions]);
+            self.cleaner.note_applied(server, &batch.work[decisions]);
         }
         server.assistants.give_back(assistants);
         Ok(reached)

@@ -6,7 +6,10 @@
 
 pub mod check;
 mod citus;
+mod layouts;
 pub mod onward_publication;
 pub mod remedy;
 mod schema;
 pub mod skip;
+
+pub(crate) use schema::SchemaCheck;

@@ -1,5 +1,6 @@
 //! Writes those rows of a copy whose keys other source servers have too. They become versions of
-//! these keys ([`crate::statements::shared_keys`]), and the other rows are written in bulk as usual.
+//! these keys ([`crate::statements::shared_keys`]), and the other rows are written in bulk as
+//! usual.
 
 use super::differences::COPY;
 use super::direct::scan;
@@ -8,17 +9,13 @@ use crate::limits::SHARED_ROWS_AT_ONCE;
 use crate::rows::changes::ColumnarRows;
 use crate::rows::coalesce::{CellRef, Origin};
 use crate::rows::versions::{Action, Value};
-use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
-use crate::state::PostgresReplica;
-use crate::state::table_parts::{PartSwitch, TableParts};
 use crate::statements::change::too_long;
 use crate::statements::shared_keys::output;
 use crate::tables::info::TableInfo;
 use std::sync::Arc;
 use untorn_core::record::{Cell, Row, SourceTabletId};
 use untorn_pg_client::Failure;
-use untorn_store::store::Store;
 
 /// The rows that were taken out of [`COPY`]. Exists only within the transaction.
 const SET_ASIDE: &str = "untorn.copied_versions";
@@ -70,15 +67,18 @@ impl ReplicaSession {
         scan(&mut self.sql, &create).await
     }
 
+    /// Writes the rows that were set aside as versions of their keys, and drops their table.
     pub(super) async fn write_set_aside(
         &mut self,
         info: &Arc<TableInfo>,
     ) -> Result<(), ReplicaError> {
         self.write_queried(info, Action::Put, &format!("SELECT * FROM {SET_ASIDE}")).await?;
-        Ok(self.sql.text(&format!("DROP TABLE {SET_ASIDE}")).await.map(drop)?)
+        self.sql.text(&format!("DROP TABLE {SET_ASIDE}")).await?;
+        Ok(())
     }
 
-    /// Applies the writes that a query returns as `stream`, `is_inserted` and the `texts` of all columns.
+    /// Applies the writes that a query returns as `stream`, `is_inserted` and the `texts` of all
+    /// columns.
     pub(super) async fn write_queried(
         &mut self,
         info: &Arc<TableInfo>,
@@ -90,7 +90,8 @@ impl ReplicaSession {
             let page =
                 self.sql.query(&format!("FETCH {SHARED_ROWS_AT_ONCE} FROM versions"), &[]).await?;
             if page.is_empty() {
-                return Ok(self.sql.text("CLOSE versions").await.map(drop)?);
+                self.sql.text("CLOSE versions").await?;
+                return Ok(());
             }
             let texts: Vec<Vec<Value>> = page.iter().map(|row| row.get("texts")).collect();
             let rows = page.iter().zip(&texts).map(|(row, texts)| {
@@ -105,39 +106,5 @@ impl ReplicaSession {
             let rows = ColumnarRows::from_cells(info, rows).ok_or_else(too_long)?;
             self.write_versions(action, rows).await?;
         }
-    }
-}
-
-impl<S: Store> PostgresReplica<S> {
-    /// Whether a row that has a key of this part can only be another server's, so that both are kept.
-    pub(super) async fn may_share_keys(
-        &self,
-        session: &mut Sessions,
-        part: PartSwitch,
-    ) -> Result<bool, Failure> {
-        let names = &self.sources().names;
-        let writers = session.first().all_writers_of(part.table).await?;
-        let is_other = |writer| names.get(writer) != names.get(&part.stream);
-        Ok(self.follower.is_some() && writers.iter().all(is_other))
-    }
-
-    /// Deletes the versions in the tables whose last parts these switches hide. Only copies that replace
-    /// all rows can follow.
-    pub(super) async fn forget_departed_keys(
-        &self,
-        session: &mut ReplicaSession,
-        parts: &[PartSwitch],
-    ) -> Result<(), ReplicaError> {
-        let leaving = parts.iter().filter(|part| !part.is_visible);
-        let leaving: TableParts = leaving.map(|part| (part.table, part.stream)).collect();
-        let hidden = self.incomplete.hidden();
-        for &(table, _) in &leaving {
-            let is_gone =
-                |stream| leaving.contains(&(table, stream)) || hidden.contains(&(table, stream));
-            if session.all_writers_of(table).await?.into_iter().all(is_gone) {
-                session.forget_shared_keys(table).await?;
-            }
-        }
-        Ok(())
     }
 }

@@ -2,12 +2,12 @@
 //! recopy.
 //!
 //! Readers access the server directly and see every committed row. A copy is therefore built in the
-//! staging store ([`untorn_store::engine::Engine::apply_to_copies`]), from the copied rows and, on
-//! top of them, whatever their stream writes to the table in the meantime. It becomes visible at a
-//! position in the transaction log ([`untorn_core::coordinator::TableSwitch::Visible`]). A group of
-//! decisions ends there, and its transaction also swaps in the complete part: the old rows are
-//! deleted and the copy's current rows are inserted. So a reader never sees a partial copy, or a
-//! transaction that is torn by one.
+//! staging store ([`untorn_store::staging::StagedCopies::apply_to_copies`]), from the copied rows
+//! and, on top of them, whatever their stream writes to the table in the meantime. It becomes
+//! visible at a position in the transaction log
+//! ([`untorn_core::coordinator::TableSwitch::Visible`]). A group of decisions ends there, and its
+//! transaction also swaps in the complete part: the old rows are deleted and the copy's current
+//! rows are inserted. So a reader never sees a partial copy, or a transaction that is torn by one.
 //!
 //! From the position at which a stream's part of a table is hidden
 //! ([`untorn_core::coordinator::TableSwitch::Hidden`]), the stream's writes to it are not applied
@@ -15,30 +15,42 @@
 //! copy replaces them, because they cannot be hidden from readers.
 //!
 //! Unless rows record their source server, `untorn.writers` only records which streams wrote to a
-//! table. Its visible rows are then replaced all at once: the
-//! transaction leader makes the copies of all its parts visible at one position, unless one has
-//! kept its keys ([`super::upsert`]). The others' copies may have only keys ([`super::kept_keys`]). The rows of a part
-//! that becomes visible for the first time are added. If the schema follows, a row whose key
-//! already exists becomes another version of it ([`super::shared_keys`]). Otherwise it is refused,
-//! unless both parts replace the table: then the later row wins and the overlap is recorded.
+//! table. Its visible rows are then replaced all at once: the transaction leader makes the copies
+//! of all its parts visible at one position, unless one has kept its keys ([`super::upsert`]). The
+//! others' copies may have only keys ([`super::kept_keys`]). The rows of a part that becomes
+//! visible for the first time are added. If the schema follows, a row whose key already exists
+//! becomes another version of it ([`super::shared_keys`]). Otherwise it is refused, unless both
+//! parts replace the table: then the later row wins and the overlap is recorded.
 
+use super::CopyWriter;
 use super::direct::LoadedCopy;
+use super::first_cut::in_load_order;
+use super::kept_keys::KeyCopies;
 use super::transfer::Transfer;
+use super::upsert::UpsertWriter;
 use crate::error::ReplicaError;
-use crate::follow::Copies;
+use crate::follow::{Copies, CopyMigrations, Follower};
+use crate::options::ReplicaOptions;
 use crate::sessions::all_servers::Sessions;
+use crate::sessions::session::ReplicaSession;
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::history::TableHistory;
+use crate::state::incomplete::IncompleteTables;
+use crate::state::sources::KnownSources;
 use crate::state::table_parts::{PartSwitch, TableParts};
-use crate::state::{PostgresReplica, ServerState};
+use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::statements::source_column::Scope;
-use crate::tables::find::MissingPolicy;
 use crate::tables::info::{StreamKey, TableInfo, newest};
+use crate::tables::policy::{CURRENT_VERSION, Incoming, LookupPolicy};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
-use untorn_core::record::{LogPosition, SourceTabletId};
-use untorn_store::engine::CopyId;
-use untorn_store::store::Store;
+use untorn_core::record::SourceTabletId;
+use untorn_pg_client::Failure;
+use untorn_store::staging::{CopyId, Staging};
 
 /// The result of swapping in a part.
 #[derive(Clone, Copy)]
@@ -51,64 +63,50 @@ enum Swapped {
     AllParts,
 }
 
-impl<S: Store> PostgresReplica<S> {
-    /// Applies decisions to the copies that are in progress.
-    pub(crate) async fn apply_to_copies(
-        &self,
-        server: &mut ServerState,
-        work: &[Decided],
-    ) -> Result<(), TabletError> {
-        if server.is_copying
-            || work.iter().any(|decided| matches!(decided.work, Work::TableSwitch { .. }))
-        {
-            server.is_copying = self.staging.apply_to_copies(work.to_vec()).await?;
-        }
-        Ok(())
-    }
+/// What happens to a copied row whose key the table already has.
+#[derive(Clone, Copy)]
+enum OnConflict {
+    /// The copy is refused.
+    Refuse,
+    /// The parts may overlap, so the row is written in this mode.
+    Write(PutMode),
+}
 
-    /// Recomputes the hidden parts and the bindings as of the server's position. Called when the server has passed a part
-    /// switch, or may have done so before its session was opened.
-    pub(crate) fn refresh_hidden_parts(&self, server: &ServerState) {
-        self.refresh_bindings(server.progress.position.max(server.releasing_to));
-        let mut hidden = TableParts::new();
-        let mut bases = BTreeMap::new();
-        let sources = self.sources();
-        let mut replaced = TableParts::new();
-        let key_copies = self.key_copies(LogPosition(0));
-        for (table, stream, switch) in self.staging.switches() {
-            let is_passed = switch.position <= server.progress.position;
-            match switch.base {
-                Some(base) if key_copies.contains(&(table, stream, switch.position)) => {
-                    bases.extend(is_passed.then_some(((table, stream), base)));
-                }
-                Some(_) if server.transient.contains(&(table, switch.position)) => {
-                    _ = hidden.insert((table, stream))
-                }
-                Some(base) if is_passed => {
-                    hidden.remove(&(table, stream));
-                    bases.insert((table, stream), base);
-                }
-                None if is_passed => _ = hidden.insert((table, stream)),
-                // The same server transaction replaces the part, and its old table may reject the writes.
-                Some(_) if switch.position <= server.releasing_to => {
-                    // If the server has rejoined, that includes the parts of its former streams.
-                    let name = sources.names.get(&stream);
-                    let former = sources.names.range(..stream).filter(|(_, of)| Some(*of) == name);
-                    replaced.extend(former.map(|(former, _)| (table, *former)));
-                    hidden.insert((table, stream));
-                }
-                _ => {}
-            }
+/// Makes copies visible while the server has readers.
+pub(crate) struct CopyInstaller {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    follower: Option<Arc<Follower>>,
+    incomplete: Arc<IncompleteTables>,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+    copy_migrations: Arc<CopyMigrations>,
+    copy_writer: Arc<CopyWriter>,
+    upserts: Arc<UpsertWriter>,
+    key_copies: KeyCopies,
+}
+
+impl CopyInstaller {
+    pub(crate) fn new(
+        shared: &Shared,
+        copy_migrations: &Arc<CopyMigrations>,
+        copy_writer: &Arc<CopyWriter>,
+        upserts: &Arc<UpsertWriter>,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            follower: shared.follower.clone(),
+            incomplete: Arc::clone(&shared.incomplete),
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+            copy_migrations: Arc::clone(copy_migrations),
+            copy_writer: Arc::clone(copy_writer),
+            upserts: Arc::clone(upserts),
+            key_copies: KeyCopies::new(shared, copy_writer),
         }
-        hidden.extend(replaced);
-        bases.retain(|part, _| !hidden.contains(part));
-        if std::mem::replace(&mut *self.copied_bases.lock(), bases.clone()) != bases {
-            // A part may have another key now.
-            self.clear_table_cache();
-        }
-        // An early transaction may have written rows that are now hidden, or skipped rows that are
-        // now visible.
-        self.incomplete.set_hidden(hidden, || self.large_transactions.clear());
     }
 
     /// Swaps in copies, in the open transaction. Parts that are still to be swapped in are treated
@@ -123,57 +121,55 @@ impl<S: Store> PostgresReplica<S> {
             self.forget_departed_keys(session.at(server), &parts).await?;
         }
         parts.retain(|part| part.is_visible);
-        Box::pin(self.take_key_copies(session, &mut parts)).await?;
+        Box::pin(self.key_copies.take_key_copies(session, &mut parts)).await?;
         if parts.is_empty() {
             return Ok(());
         }
+
         for replica in session.iter_mut() {
             // These tables may have been dropped and created again since their OIDs were recorded.
             for part in &parts {
                 replica.relations.remove(&part.table);
             }
         }
+
         // A user may have changed a column's type and requested the recopy for that reason.
-        self.clear_table_cache();
+        self.tables.clear_cache();
         let mut hidden = TableParts::clone(&self.incomplete.hidden());
         hidden.extend(parts.iter().map(|part| (part.table, part.stream)));
-        let stored_schemas =
-            if parts.len() > 1 { self.staging.known_schemas().await? } else { Vec::new() };
-        let schemas: BTreeMap<_, _> =
-            stored_schemas.iter().map(|schema| (schema.table, schema)).collect();
-        if let Some(known) = parts
-            .iter()
-            .map(|part| Some((*schemas.get(&part.table)?, *part)))
-            .collect::<Option<Vec<_>>>()
-            && !known.is_empty()
-        {
-            parts = self.in_load_order(session, known.into_iter()).await?;
-        }
-        if self.sources().has_common_clock {
+        let parts = self.sort_for_loading(session, parts).await?;
+        if self.sources.current().has_common_clock {
             return Box::pin(self.swap_in_tables(session, &parts)).await;
         }
+
         // Tables whose rows are all written by this transaction, so that a user could not delete a
         // conflicting one.
         let mut replaced = BTreeSet::new();
         let mut done = BTreeSet::new();
         let mut streams: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        parts
-            .iter()
-            .for_each(|part| streams.entry(part.table).or_default().push(Some(part.stream)));
-        Box::pin(self.migrate_for_copies(session, Copies::Parts(&streams))).await?;
+        for part in &parts {
+            streams.entry(part.table).or_default().push(Some(part.stream));
+        }
+
+        Box::pin(self.copy_migrations.migrate_for_copies(session, Copies::Parts(&streams))).await?;
         for part in parts {
             let may_overlap = replaced.contains(&part.table)
-                || self.sources().has_column
+                || self.sources.current().has_column
                 || self.may_share_keys(session, part).await?;
-            let put_mode = may_overlap.then_some(put_mode);
+            let on_conflict =
+                if may_overlap { OnConflict::Write(put_mode) } else { OnConflict::Refuse };
             if !done.contains(&part.table) {
                 match self
-                    .swap_in_part(session, part, &streams[&part.table], &hidden, put_mode)
+                    .swap_in_part(session, part, &streams[&part.table], &hidden, on_conflict)
                     .await?
                 {
                     Swapped::Added => {}
-                    Swapped::Replaced => _ = replaced.insert(part.table),
-                    Swapped::AllParts => _ = done.insert(part.table),
+                    Swapped::Replaced => {
+                        replaced.insert(part.table);
+                    }
+                    Swapped::AllParts => {
+                        done.insert(part.table);
+                    }
                 }
             }
             hidden.remove(&(part.table, part.stream));
@@ -181,13 +177,34 @@ impl<S: Store> PostgresReplica<S> {
         Ok(LoadedCopy::close_all(session).await?)
     }
 
-    /// With a common clock, all parts of a table are copied together, and one stream may overwrite another's rows.
+    /// Sorts parts with [`in_load_order`]. They keep their order if a table's schema is unknown.
+    async fn sort_for_loading(
+        &self,
+        session: &mut Sessions,
+        parts: Vec<PartSwitch>,
+    ) -> Result<Vec<PartSwitch>, ReplicaError> {
+        if parts.len() <= 1 {
+            return Ok(parts);
+        }
+        let stored_schemas = self.staging.known_schemas().await?;
+        let schemas: BTreeMap<_, _> =
+            stored_schemas.iter().map(|schema| (schema.table, schema)).collect();
+        let mut with_schemas = Vec::new();
+        for &part in &parts {
+            let Some(&schema) = schemas.get(&part.table) else { return Ok(parts) };
+            with_schemas.push((schema, part));
+        }
+        in_load_order(session, with_schemas.into_iter()).await
+    }
+
+    /// Swaps in whole tables. With a common clock, all parts of a table are copied together, and
+    /// one stream may overwrite another's rows.
     async fn swap_in_tables(
         &self,
         session: &mut Sessions,
         parts: &[PartSwitch],
     ) -> Result<(), ReplicaError> {
-        let missing = MissingPolicy { is_full_copy: true, ..self.options.missing };
+        let policy = LookupPolicy::new(self.options.missing, Incoming::FullCopy);
         let mut done = BTreeSet::new();
         for &part in parts {
             let PartSwitch { table, position, .. } = part;
@@ -195,42 +212,52 @@ impl<S: Store> PostgresReplica<S> {
                 continue;
             }
             let Some(version) = self.version_for(part).await? else { continue };
-            let info = self.table_info(session, table, version, missing).await?;
+            let info = self.tables.info(session, table, version, policy).await?;
             let transfer =
-                Transfer { table, position, missing, put_mode: PutMode::Merge, may_overlap: false };
-            if !self.replace_rows(session, &info, &transfer, &[None], &Scope::All).await? {
-                self.transfer_staged(session, &transfer, None, None).await?;
+                Transfer { table, position, policy, put_mode: PutMode::Merge, may_overlap: false };
+            let is_written = self
+                .copy_writer
+                .replace_rows(session, &info, &transfer, &[None], &Scope::All)
+                .await?;
+            if !is_written {
+                self.copy_writer.transfer_staged(session, &transfer, None, None).await?;
             }
         }
         Ok(())
     }
 
-    /// Returns the schema version that a copy needs: 0, unless that would create a newer key, which
-    /// its rows may violate. Without a schema, the table has no rows.
+    /// Returns the schema version that a copy needs: the current one, unless that would create a
+    /// newer key, which its rows may violate. Returns `None` for a table without a schema, which
+    /// has no rows.
     async fn version_for(&self, part: PartSwitch) -> Result<Option<u32>, TabletError> {
         let PartSwitch { position, table, stream, .. } = part;
         let mut versions = self.staging.known_schemas().await?;
         versions.retain(|schema| schema.table == table);
         let Some(newest) = versions.pop() else { return Ok(None) };
-        versions.retain(|schema| self.follower.is_some() && StreamKey::differs(schema, &newest));
-        let switches = if versions.is_empty() { Vec::new() } else { self.staging.switches() };
-        let base = switches.into_iter().find_map(|(of, by, switch)| {
-            switch.base.filter(|_| (of, by, switch.position) == (table, stream, position))
-        });
-        let Some(base) = base else { return Ok(Some(0)) };
+        versions.retain(|schema| StreamKey::differs(schema, &newest));
+        if self.follower.is_none() || versions.is_empty() {
+            return Ok(Some(CURRENT_VERSION));
+        }
+        let base = self
+            .staging
+            .switches()
+            .into_iter()
+            .filter(|(of, by, switch)| *of == table && *by == stream && switch.position == position)
+            .find_map(|(.., switch)| switch.base);
+        let Some(base) = base else { return Ok(Some(CURRENT_VERSION)) };
         let copied = self.staging.schema_of_copy(CopyId { table, stream, base }).await?;
-        Ok(copied.filter(|copied| versions.iter().any(|old| old.version == *copied)).or(Some(0)))
+        let has_older_key = versions.iter().any(|old| Some(old.version) == copied);
+        Ok(if has_older_key { copied } else { Some(CURRENT_VERSION) })
     }
 
-    /// Swaps in one part, or those of all these `streams` at once. Without a `put_mode`, a row whose key
-    /// exists is refused.
+    /// Swaps in one part, or those of all these `streams` at once.
     async fn swap_in_part(
         &self,
         session: &mut Sessions,
         part: PartSwitch,
         streams: &[Option<SourceTabletId>],
         hidden: &TableParts,
-        put_mode: Option<PutMode>,
+        on_conflict: OnConflict,
     ) -> Result<Swapped, ReplicaError> {
         let PartSwitch { position, table, stream, .. } = part;
         let mut has_other_rows = false;
@@ -238,31 +265,37 @@ impl<S: Store> PostgresReplica<S> {
             let writers = session.at(server).all_writers_of(table).await?;
             has_other_rows |= writers.iter().any(|other| !hidden.contains(&(table, *other)));
         }
+
         let swapped = if has_other_rows { Swapped::Added } else { Swapped::Replaced };
         // If no other stream has rows in the table, this copy supplies all of them.
-        let missing = MissingPolicy {
-            is_full_copy: !has_other_rows,
-            is_added_part: has_other_rows,
-            ..self.options.missing
-        };
+        let incoming = if has_other_rows { Incoming::AddedPart } else { Incoming::FullCopy };
+        let policy = LookupPolicy::new(self.options.missing, incoming);
         let transfer = Transfer {
             table,
             position,
-            missing,
-            put_mode: put_mode.unwrap_or(PutMode::Merge),
-            may_overlap: put_mode.is_some(),
+            policy,
+            put_mode: match on_conflict {
+                OnConflict::Write(mode) => mode,
+                OnConflict::Refuse => PutMode::Merge,
+            },
+            may_overlap: matches!(on_conflict, OnConflict::Write(_)),
         };
         let has_own_rows = session.first().is_writer(table, stream).await?;
-        if has_other_rows && has_own_rows && self.is_upsert(part) {
-            Box::pin(self.upsert_part(session, &transfer, stream)).await?;
+        // The other streams' rows must stay, so this stream's old rows are found by their keys.
+        if has_other_rows && has_own_rows && self.history.is_upsert(part) {
+            Box::pin(self.upserts.upsert_part(session, &transfer, stream)).await?;
             return Ok(swapped);
         }
-        if !self.table_cache().keys().any(|(known, _)| *known == table) {
+
+        if !self.tables.cache().keys().any(|(known, _)| *known == table) {
             let Some(version) = self.version_for(part).await? else { return Ok(swapped) };
-            self.look_up_tables(session, &[(table, version)], missing).await?;
+            self.tables.look_up(session, &[(table, version)], policy).await?;
         }
-        let cache = self.table_cache();
+        let cache = self.tables.cache();
         let Some(info) = newest(&cache, table) else { return Ok(swapped) };
+
+        // Old rows can be replaced if no others must stay, or if a source column tells them apart.
+        // A table that no stream has written to must be empty.
         let mut has_old_rows = false;
         for &server in info.sharding.servers() {
             let replica = session.at(server);
@@ -272,10 +305,12 @@ impl<S: Store> PostgresReplica<S> {
                 replica.ensure_empty(info).await?;
             }
         }
+
         let scope = replaced_scope(info, streams, has_other_rows);
-        let is_written =
-            has_old_rows && self.replace_rows(session, info, &transfer, streams, &scope).await?;
-        // Another server's part must not delete these rows again, so the parts are written together.
+        let is_written = has_old_rows
+            && self.copy_writer.replace_rows(session, info, &transfer, streams, &scope).await?;
+        // Another server's part must not delete these rows again, so the parts are written
+        // together.
         let (streams, swapped) = match &info.sources {
             _ if is_written => (&[][..], Swapped::AllParts),
             Some(_) => (streams, Swapped::AllParts),
@@ -285,15 +320,63 @@ impl<S: Store> PostgresReplica<S> {
             for &server in info.sharding.servers() {
                 session.at(server).note_writers(info, &BTreeSet::from([stream])).await?;
             }
-            // Everything that the same log entry decided, before or after the switch, becomes visible
-            // with the copy.
-            Box::pin(self.transfer_rows(session, transfer, Some(stream))).await?;
+            // Everything that the same log entry decided, before or after the switch, becomes
+            // visible with the copy.
+            Box::pin(self.copy_writer.transfer_rows(session, transfer, Some(stream))).await?;
         }
+
         for &server in info.sharding.servers() {
             session.at(server).restore_all(info).await?;
         }
         Ok(swapped)
     }
+
+    /// Whether a row that has a key of this part can only be another server's, so that both are
+    /// kept.
+    async fn may_share_keys(
+        &self,
+        session: &mut Sessions,
+        part: PartSwitch,
+    ) -> Result<bool, Failure> {
+        let names = &self.sources.current().names;
+        let writers = session.first().all_writers_of(part.table).await?;
+        let is_other = |writer| names.get(writer) != names.get(&part.stream);
+        Ok(self.follower.is_some() && writers.iter().all(is_other))
+    }
+
+    /// Deletes the versions in the tables whose last parts these switches hide. Only copies that
+    /// replace all rows can follow.
+    async fn forget_departed_keys(
+        &self,
+        session: &mut ReplicaSession,
+        parts: &[PartSwitch],
+    ) -> Result<(), ReplicaError> {
+        let leaving = parts.iter().filter(|part| !part.is_visible);
+        let leaving: TableParts = leaving.map(|part| (part.table, part.stream)).collect();
+        let hidden = self.incomplete.hidden();
+        for &(table, _) in &leaving {
+            let is_gone =
+                |stream| leaving.contains(&(table, stream)) || hidden.contains(&(table, stream));
+            if session.all_writers_of(table).await?.into_iter().all(is_gone) {
+                session.forget_shared_keys(table).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Applies decisions to the copies that are in progress.
+pub(crate) async fn apply_to_copies(
+    staging: &dyn Staging,
+    server: &mut ServerState,
+    work: &[Decided],
+) -> Result<(), TabletError> {
+    if server.is_copying
+        || work.iter().any(|decided| matches!(decided.work, Work::TableSwitch { .. }))
+    {
+        server.is_copying = staging.apply_to_copies(work.to_vec()).await?;
+    }
+    Ok(())
 }
 
 /// Returns the rows that these streams' copies replace.
@@ -304,5 +387,9 @@ fn replaced_scope(
 ) -> Scope {
     let Some(sources) = &info.sources else { return Scope::All };
     let names = streams.iter().flatten().filter_map(|stream| sources.names.get(stream)).cloned();
-    Scope::Servers(names.chain((!has_other_rows).then(String::new)).collect())
+    if has_other_rows {
+        return Scope::Servers(names.collect());
+    }
+    // The copies supply all rows, so they also replace those that name no server.
+    Scope::Servers(names.chain([String::new()]).collect())
 }

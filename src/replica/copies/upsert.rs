@@ -1,12 +1,13 @@
 //! Replaces one server's rows with its copy, in a table whose rows do not record their server.
 //!
-//! The transaction leader asks for this ([`Step::Upsert`]) if the server's migration has kept its keys.
-//! The server's old rows are then those that have a key of the copy, and those that it has updated or
-//! deleted since the replica's position. Its changes since then are not applied, because they may have
-//! other columns and the copy contains them. One transaction therefore does the following:
+//! The transaction leader asks for this ([`Step::Upsert`]) if the server's migration has kept its
+//! keys. The server's old rows are then those that have a key of the copy, and those that it has
+//! updated or deleted since the replica's position. Its changes since then are not applied, because
+//! they may have other columns and the copy contains them. One transaction therefore does the
+//! following:
 //!
-//! 1. It deletes the rows that those changes have replaced. That comes first, because another server
-//!    may have taken over their keys or unique values.
+//! 1. It deletes the rows that those changes have replaced. That comes first, because another
+//!    server may have taken over their keys or unique values.
 //! 2. It applies the other servers' changes as usual.
 //! 3. It checks that the table has exactly those of the copy's keys that the server has not written
 //!    meanwhile, and writes the rows that differ.
@@ -14,24 +15,36 @@
 //! Of a key that other servers have too, these steps delete and write only this server's version.
 //!
 //! If the check fails, the replica stays where it is until all servers' copies have arrived.
+//!
+//! For example, the replica has a server's keys 1 and 2, and the server deletes 2 and inserts 3
+//! before its copy. Step 1 deletes row 2. Step 3 expects to find key 1 but not key 3, rewrites row
+//! 1 if it differs, and inserts row 3.
 
+use super::CopyWriter;
 use super::differences::{COPY, column_list};
 use super::direct::scan;
+use super::recopy_cause::RecopyCause;
 use super::shared_keys::{Selection, texts};
 use super::transfer::Transfer;
 use crate::error::{ReplicaError, is_refusal};
-use crate::limits::{COMPARED_TABLES_MAX, REPLICA_RUN_BYTES};
+use crate::follow::UnalteredTables;
+use crate::limits::REPLICA_RUN_BYTES;
+use crate::options::ReplicaOptions;
 use crate::promotion::jobs;
 use crate::rows::versions::Action;
+use crate::runs::next_held;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::history::TableHistory;
 use crate::state::table_parts::PartSwitch;
+use crate::state::tables::ReplicaTables;
 use crate::statements::shared_keys::is_shared;
 use crate::statements::sql::{key_condition, key_of};
 use crate::tables::catalog::read_table;
 use crate::tables::info::TableInfo;
 use crate::tables::names::relation_expr;
+use crate::tables::policy::{CURRENT_VERSION, LookupPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, TabletError};
@@ -39,23 +52,28 @@ use untorn_core::coordinator::{Alteration, Step};
 use untorn_core::problem::Kind;
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
 use untorn_pg_client::{Failure, Sql, quote};
-use untorn_store::engine::{Cursor, StagedWrites};
 use untorn_store::format::StoredOp;
-use untorn_store::store::Store;
+use untorn_store::staging::{Cursor, StagedWrites, Staging};
 
-/// The keys that the skipped changes have written, in the encoding of `untorn_core::record::Key`, each
-/// with its first change in every run. It exists only within the transaction.
+/// The keys that the skipped changes have written, in the encoding of `untorn_core::record::Key`,
+/// each with its first change in every run. It exists only within the transaction.
 const WRITTEN: &str = "untorn.written_keys";
-const STORED_COLUMNS: &str = "SELECT attname::text FROM pg_catalog.pg_attribute
-    WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
 
-/// Citus would pull the whole table to its coordinator, and does not support some of these statements.
-pub(super) const NOT_WITH_CITUS: &str = "Citus cannot compare it with a copy";
+/// The columns of table $1 that are not generated.
+const STORED_COLUMNS: &str = "SELECT attname::text AS name FROM pg_catalog.pg_attribute
+    WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
 
 type Part = (TableId, SourceTabletId);
 
 /// The keys that one run writes to each part, each with whether its first change creates it.
 type WrittenKeys = BTreeMap<Part, BTreeMap<Vec<u8>, bool>>;
+
+/// The result of writing a copy by its keys.
+enum UpsertOutcome {
+    Written,
+    /// The keys cannot identify the server's old rows, so every server's part must be copied.
+    NeedsAllCopies(RecopyCause),
+}
 
 /// The parts whose rows one transaction replaces by their keys.
 #[derive(Default)]
@@ -72,7 +90,7 @@ impl Upserts {
         self.last_copies.get(&(part.table, part.stream)).is_some_and(|last| part.position < *last)
     }
 
-    /// Must precede the commit.
+    /// Drops the table of written keys. Must precede the commit.
     pub(crate) async fn finish(self, session: &mut Sessions) -> Result<(), Failure> {
         if self.has_written_keys {
             session.run_on_all(&format!("DROP TABLE {WRITTEN}")).await?;
@@ -81,13 +99,15 @@ impl Upserts {
     }
 }
 
-/// Returns the expression for a row's key in [`WRITTEN`]. `concat` prints a value as the stream does.
+/// Returns the expression for a row's key in [`WRITTEN`]. `concat` prints a value as the stream
+/// does.
 pub(super) fn encoded_key(columns: impl Iterator<Item = String>) -> String {
     let encode =
         |column| format!("pg_catalog.textsend(pg_catalog.concat({column})) || '\\x0001'::bytea");
     columns.map(encode).collect::<Vec<_>>().join(" || ")
 }
 
+/// Returns a FROM item with a WHERE clause that selects one part's written keys.
 fn of_part((table, stream): Part) -> String {
     format!("{WRITTEN} WHERE table_id = {} AND stream = {}", table.0, stream.0)
 }
@@ -103,6 +123,7 @@ fn written_keys(
         let position = work.get(*decision).map(|decided| &decided.position);
         for write in writes {
             let part = (write.table, *stream);
+            // `None` sorts first, so this also skips the parts that have no copy.
             if copies.get(&part) >= position {
                 let is_insert =
                     matches!(write.op, StoredOp::Insert(_) | StoredOp::Fill { from: Some(_), .. });
@@ -113,38 +134,85 @@ fn written_keys(
     keys
 }
 
-impl<S: Store> PostgresReplica<S> {
-    /// Whether the transaction leader has asked to write this copy by its keys.
-    pub(super) fn is_upsert(&self, part: PartSwitch) -> bool {
-        let before = LogPosition(part.position.0.saturating_sub(1));
-        let alterations = self.staging.alterations(before, part.position);
-        let own = alterations.iter().filter(|(_, alteration)| alteration.table == part.table);
-        let mut steps = own.flat_map(|(_, alteration)| &alteration.steps);
-        steps.any(|step| matches!(step, Step::Upsert { stream, .. } if *stream == part.stream))
-    }
+/// Writes one source server's copy in place of the rows that have its keys.
+pub(crate) struct UpsertWriter {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+    unaltered: Arc<UnalteredTables>,
+    copy_writer: Arc<CopyWriter>,
+}
 
-    /// Asks for copies from all servers of the tables that one transaction cannot compare as well.
-    pub(crate) fn limit_upserts(&self, (from, to): (LogPosition, LogPosition)) {
-        let mut upserts = self.staging.alterations(from, to);
-        upserts.retain(|(_, one)| one.steps.iter().any(|step| matches!(step, Step::Upsert { .. })));
-        if upserts.len() <= COMPARED_TABLES_MAX {
-            return;
-        }
-        let replaced = self.replaced_tables((from, to));
-        upserts.retain(|(_, one)| !replaced.contains(&one.table));
-        for (position, one) in upserts.iter().skip(COMPARED_TABLES_MAX) {
-            let cause = "too many tables were rewritten at once";
-            self.copy_instead((one.table, *position), &one.bindings.name, cause);
+impl UpsertWriter {
+    pub(crate) fn new(shared: &Shared, copy_writer: &Arc<CopyWriter>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+            unaltered: Arc::clone(&shared.unaltered),
+            copy_writer: Arc::clone(copy_writer),
         }
     }
 
-    /// Deletes the rows that the skipped changes have replaced, in the transaction that advances the
-    /// server from one position to another.
+    /// Deletes the rows that the skipped changes have replaced, in the transaction that advances
+    /// the server from one position to another.
     pub(crate) async fn begin_upserts(
         &self,
         session: &mut Sessions,
         (from, to): (LogPosition, LogPosition),
     ) -> Result<Upserts, ReplicaError> {
+        let keys = self.requested_upserts(from, to);
+
+        let mut upserts = Upserts::default();
+        if keys.is_empty() || session.first().sql.has_citus() {
+            return Ok(upserts);
+        }
+        let tables: BTreeSet<TableId> = keys.keys().map(|(table, _)| *table).collect();
+
+        // This transaction may change a column's type.
+        let names: Vec<String> =
+            tables.iter().map(|table| bound_name(&*self.staging, *table)).collect();
+        session.forget_layouts(&names).await?;
+        for (table, stream, switch) in self.history.row_switches(from) {
+            let is_within = from < switch.position && switch.position <= to;
+            if is_within && switch.base.is_some() && tables.contains(&table) {
+                upserts.last_copies.insert((table, stream), switch.position);
+            }
+        }
+
+        // Nothing needs to be deleted by key if the part has no rows yet, or if the whole table is
+        // replaced anyway.
+        let replaced = self.history.replaced_tables((from, to));
+        let mut copies = BTreeMap::new();
+        for (&(table, stream), &position) in &upserts.last_copies {
+            let has_rows = session.first().is_writer(table, stream).await?;
+            if has_rows && keys.contains_key(&(table, stream)) && !replaced.contains(&table) {
+                copies.insert((table, stream), position);
+            }
+        }
+
+        let create = format!(
+            "CREATE UNLOGGED TABLE {WRITTEN} (table_id int8, stream int8, run int8, key bytea, \
+             is_insert boolean)"
+        );
+        session.run_on_all(&create).await?;
+        upserts.has_written_keys = true;
+        let written = self.store_written_keys(session, from, copies).await?;
+        for (part, key) in keys.iter().filter(|(part, _)| written.contains(part)) {
+            for server in 0..session.count() {
+                let deleted = Box::pin(self.delete_written_rows(session, server, *part, key)).await;
+                deleted.map_err(|error| {
+                    blame_table(&*self.staging, session.current_session(), part.0, error)
+                })?;
+            }
+        }
+        Ok(upserts)
+    }
+
+    /// Returns the key columns of each part that has a [`Step::Upsert`] between two positions.
+    fn requested_upserts(&self, from: LogPosition, to: LogPosition) -> BTreeMap<Part, Vec<String>> {
         let mut keys = BTreeMap::new();
         for (_, Alteration { table, steps, .. }) in self.staging.alterations(from, to) {
             for step in steps {
@@ -153,42 +221,7 @@ impl<S: Store> PostgresReplica<S> {
                 }
             }
         }
-        let mut upserts = Upserts::default();
-        if keys.is_empty() || session.first().sql.has_citus() {
-            return Ok(upserts);
-        }
-        let tables: BTreeSet<TableId> = keys.keys().map(|(table, _)| *table).collect();
-        // This transaction may change a column's type.
-        let names: Vec<String> = tables.iter().map(|table| self.bound_name(*table)).collect();
-        session.forget_layouts(&names).await?;
-        for (table, stream, switch) in self.row_switches(from) {
-            let is_within = from < switch.position && switch.position <= to;
-            if is_within && switch.base.is_some() && tables.contains(&table) {
-                upserts.last_copies.insert((table, stream), switch.position);
-            }
-        }
-        let replaced = self.replaced_tables((from, to));
-        let mut copies = BTreeMap::new();
-        for (&(table, stream), &position) in &upserts.last_copies {
-            let has_rows = session.first().is_writer(table, stream).await?;
-            if has_rows && keys.contains_key(&(table, stream)) && !replaced.contains(&table) {
-                copies.insert((table, stream), position);
-            }
-        }
-        let create = format!(
-            "CREATE UNLOGGED TABLE {WRITTEN} (table_id int8, stream int8, run int8, key bytea, is_insert boolean)"
-        );
-        session.run_on_all(&create).await?;
-        upserts.has_written_keys = true;
-        let written = self.store_written_keys(session, from, copies).await?;
-        for (part, key) in keys.iter().filter(|(part, _)| written.contains(part)) {
-            for server in 0..session.count() {
-                let deleted = Box::pin(self.delete_written_rows(session, server, *part, key)).await;
-                deleted
-                    .map_err(|error| self.blame_table(session.current_session(), part.0, error))?;
-            }
-        }
-        Ok(upserts)
+        keys
     }
 
     /// Fills [`WRITTEN`], and returns the parts that have keys in it.
@@ -201,11 +234,12 @@ impl<S: Store> PostgresReplica<S> {
         let to = copies.values().copied().max().unwrap_or(from);
         let copies = Arc::new(copies);
         let insert = format!(
-            "INSERT INTO {WRITTEN} SELECT $1, $2, $3, pg_catalog.unnest($4::bytea[]), pg_catalog.unnest($5::boolean[])"
+            "INSERT INTO {WRITTEN} SELECT $1, $2, $3, pg_catalog.unnest($4::bytea[]), \
+             pg_catalog.unnest($5::boolean[])"
         );
         let mut written = BTreeSet::new();
         let mut run = 0_i64;
-        while let Some(work) = self.next_held(&mut from, to).await? {
+        while let Some(work) = next_held(&*self.staging, &mut from, to).await? {
             let mut at = Cursor::default();
             while at.decision < work.len() {
                 let decisions = Arc::clone(&work);
@@ -230,14 +264,16 @@ impl<S: Store> PostgresReplica<S> {
                     }
                     written.insert((table, stream));
                 }
-                (at, run) = (next, run + 1);
+                at = next;
+                run += 1;
             }
         }
         Ok(written)
     }
 
-    /// A key that the server inserts first may belong to another server until then. Keys are compared
-    /// as text, because the newer ones may not fit the column's type yet.
+    /// Deletes the rows that a part's skipped changes have updated or deleted. A key whose first
+    /// change is an insert is left alone, because it may belong to another server until then. Keys
+    /// are compared as text, because the newer ones may not fit the column's type yet.
     async fn delete_written_rows(
         &self,
         sessions: &mut Sessions,
@@ -264,11 +300,15 @@ impl<S: Store> PostgresReplica<S> {
         if !session.has_shared_keys(table).await? {
             return Ok(scan(&mut session.sql, &delete).await?);
         }
+
+        // A row whose key another server has too must stay, and loses only this server's version.
         let is_shared = is_shared(table, &key);
         scan(&mut session.sql, &format!("{delete} AND NOT {is_shared}")).await?;
-        let info = self.table_info(sessions, table, 0, self.options.missing).await?;
+        let policy = LookupPolicy::for_changes(self.options.missing);
+        let info = self.tables.info(sessions, table, CURRENT_VERSION, policy).await?;
         let remaining = format!(
-            "SELECT {}::int8 AS stream, false AS is_inserted, {} AS texts FROM {relation} AS t, {written}",
+            "SELECT {}::int8 AS stream, false AS is_inserted, {} AS texts FROM {relation} AS t, \
+             {written}",
             stream.0,
             texts(info.columns.iter().map(|column| format!("t.{}", column.name)))
         );
@@ -284,46 +324,54 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<(), ReplicaError> {
         let Transfer { table, position, .. } = *transfer;
         match self.write_by_key(session, transfer, stream).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(cause)) => {
-                self.copy_instead((table, position), &self.bound_name(table), cause);
-                Err(self.refusal(session.current_session(), table, cause))
+            Ok(UpsertOutcome::Written) => Ok(()),
+            Ok(UpsertOutcome::NeedsAllCopies(cause)) => {
+                let cause = cause.to_string();
+                let name = bound_name(&*self.staging, table);
+                self.unaltered.copy_instead((table, position), &name, &cause);
+                Err(refusal(&*self.staging, session.current_session(), table, &cause))
             }
-            Err(error) => Err(self.blame_table(session.current_session(), table, error)),
+            Err(error) => Err(blame_table(&*self.staging, session.current_session(), table, error)),
         }
     }
 
-    /// The inner error says why the copy cannot be written this way.
+    /// Loads a stream's copy, checks its keys, and writes the rows that differ.
     async fn write_by_key(
         &self,
         session: &mut Sessions,
         transfer: &Transfer,
         stream: SourceTabletId,
-    ) -> Result<Result<(), &'static str>, ReplicaError> {
+    ) -> Result<UpsertOutcome, ReplicaError> {
         if session.first().sql.has_citus() {
-            return Ok(Err(NOT_WITH_CITUS));
+            return Ok(UpsertOutcome::NeedsAllCopies(RecopyCause::Citus));
         }
-        let Some(loaded) = self.load_copy(session, transfer, &[Some(stream)]).await? else {
-            return Ok(Err("its columns changed while it was being copied"));
+        let Some(loaded) = self.copy_writer.load_copy(session, transfer, &[Some(stream)]).await?
+        else {
+            return Ok(UpsertOutcome::NeedsAllCopies(RecopyCause::ColumnsChanged));
         };
         session.first().compared_tables += 1;
-        let Some(info) = loaded.info else { return Ok(Ok(())) };
+        let Some(info) = loaded.info else { return Ok(UpsertOutcome::Written) };
         if info.key.is_empty() {
-            return Ok(Err("its copy has no key"));
+            return Ok(UpsertOutcome::NeedsAllCopies(RecopyCause::CopyWithoutKey));
         }
+
         for &server in info.sharding.servers() {
             let session = session.at(server);
             let stored = session.sql.query(STORED_COLUMNS, &[&info.quoted]).await?;
-            let mut lacking: Vec<String> = stored.iter().map(|row| quote(row.get(0))).collect();
+            let mut lacking: Vec<String> =
+                stored.iter().map(|row| quote(row.get("name"))).collect();
             lacking.retain(|name| info.columns.iter().all(|column| column.name != *name));
             let Statements { find_stray_key, shared, write } =
                 Statements::new(&info, stream, &lacking);
+
+            // An unexpected key may be one that another server has too. Such rows are set aside and
+            // written as versions. If a stray key remains after that, the keys have changed.
             let shares_keys = session.has_shared_keys(transfer.table).await?
                 || has_rows(&mut session.sql, &find_stray_key).await?;
             if shares_keys {
                 session.set_aside(&info, shared).await?;
                 if !info.keeps_versions() || has_rows(&mut session.sql, &find_stray_key).await? {
-                    return Ok(Err("the server's copy has other keys than its old rows"));
+                    return Ok(UpsertOutcome::NeedsAllCopies(RecopyCause::KeysChanged));
                 }
             }
             scan(&mut session.sql, &write).await?;
@@ -331,42 +379,44 @@ impl<S: Store> PostgresReplica<S> {
                 Box::pin(session.write_set_aside(&info)).await?;
             }
         }
-        Ok(Ok(()))
-    }
-
-    pub(super) fn bound_name(&self, table: TableId) -> String {
-        let bindings = self.staging.bindings();
-        bindings.get(&table).map(|bindings| bindings.name.clone()).unwrap_or_default()
-    }
-
-    /// Attributes a rejection to the table, so that its schema is adapted or all servers are copied.
-    pub(super) fn blame_table(
-        &self,
-        session: &ReplicaSession,
-        table: TableId,
-        error: ReplicaError,
-    ) -> ReplicaError {
-        match error {
-            ReplicaError::Server(error) if is_refusal(&error.failure) => {
-                self.refusal(session, table, &error.failure.message)
-            }
-            error => error,
-        }
-    }
-
-    pub(super) fn refusal(
-        &self,
-        session: &ReplicaSession,
-        table: TableId,
-        cause: &str,
-    ) -> ReplicaError {
-        let name = self.bound_name(table);
-        let message = format!("could not replace one server's rows of table {name}: {cause}");
-        let problem = session.label().problem(Kind::TableDefinition, message).with_table(&name);
-        TabletError::Refused(problem).into()
+        Ok(UpsertOutcome::Written)
     }
 }
 
+/// Returns a table's name according to its current bindings, or an empty string if it has none.
+pub(super) fn bound_name(staging: &dyn Staging, table: TableId) -> String {
+    let bindings = staging.bindings();
+    bindings.get(&table).map(|bindings| bindings.name.clone()).unwrap_or_default()
+}
+
+/// Attributes a rejection to the table, so that its schema is adapted or all servers are copied.
+pub(super) fn blame_table(
+    staging: &dyn Staging,
+    session: &ReplicaSession,
+    table: TableId,
+    error: ReplicaError,
+) -> ReplicaError {
+    match error {
+        ReplicaError::Server(error) if is_refusal(&error.failure) => {
+            refusal(staging, session, table, &error.failure.message)
+        }
+        error => error,
+    }
+}
+
+pub(super) fn refusal(
+    staging: &dyn Staging,
+    session: &ReplicaSession,
+    table: TableId,
+    cause: &str,
+) -> ReplicaError {
+    let name = bound_name(staging, table);
+    let message = format!("could not replace one server's rows of table {name}: {cause}");
+    let problem = session.label().problem(Kind::TableDefinition, message).with_table(&name);
+    TabletError::Refused(problem).into()
+}
+
+/// Whether a query that may scan its tables returns any row.
 pub(super) async fn has_rows(sql: &mut Sql, query: &str) -> Result<bool, Failure> {
     scan(sql, &format!("DECLARE stray NO SCROLL CURSOR FOR {query}")).await?;
     let first = sql.query("FETCH 1 FROM stray", &[]).await?;
@@ -378,14 +428,15 @@ pub(super) async fn has_rows(sql: &mut Sql, query: &str) -> Result<bool, Failure
 struct Statements {
     /// Finds a key that the table should have and lacks, or that belongs to another server.
     find_stray_key: String,
-    /// The rows whose keys another server has. This one has no version of a key that it has written.
+    /// The rows whose keys another server has. This one has no version of a key that it has
+    /// written.
     shared: Selection,
     write: String,
 }
 
 impl Statements {
-    /// `lacking` are the table's other columns. A row that has a value in one is written again, because
-    /// its server may have dropped that column.
+    /// Builds the statements for a stream's copy. `lacking` are the table's other columns. A row
+    /// that has a value in one is written again, because its server may have dropped that column.
     fn new(info: &TableInfo, stream: SourceTabletId, lacking: &[String]) -> Self {
         let key: Vec<(usize, String)> = info
             .key
@@ -397,7 +448,9 @@ impl Statements {
         let table = &info.relation_expr;
         let name = &info.quoted;
         let written = of_part((info.schema.table, stream));
-        let [names, old, new] = ["", "t.", "c."].map(|prefix| column_list(info, prefix));
+        let names = column_list(info, "");
+        let old = column_list(info, "t.");
+        let new = column_list(info, "c.");
         let has_value = |column| format!(" OR pg_catalog.num_nulls(t.{column}) = 0");
         let has_values: String = lacking.iter().map(has_value).collect();
         let is_shared = is_shared(info.schema.table, &key_of(info, "t"));
@@ -405,7 +458,8 @@ impl Statements {
         Self {
             shared: Selection {
                 rows: format!(
-                    "USING {table} AS t LEFT JOIN (SELECT DISTINCT key FROM {written}) AS w ON w.key = {stored}
+                    "USING {table} AS t
+                     LEFT JOIN (SELECT DISTINCT key FROM {written}) AS w ON w.key = {stored}
                      WHERE {same_key} AND (w.key IS NOT NULL OR {is_shared})"
                 ),
                 stream: stream.0.to_string(),

@@ -1,4 +1,11 @@
 //! Runs the statements for changes that touch no rows.
+//!
+//! These are renames and added columns. Each runs under a savepoint, so that a refused step fails
+//! only its own table, which `alterations` then has copied.
+//!
+//! The transaction log has a step for each replicated table, but partitions share their columns. If
+//! `orders_1` and `orders_2` both rename a column, for example, one `ALTER TABLE orders` takes both
+//! steps. It is refused if it would also change a replicated partition that lacks the step.
 
 use super::labels::rename_label;
 use crate::error::{ReplicaError, is_transient};
@@ -17,26 +24,18 @@ use untorn_pg_client::{Failure, Sql, literal, quote};
 use untorn_schema::{
     Describer, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, Renaming, forbid_own_views_sql,
 };
-use untorn_store::engine::TableBindings;
+use untorn_store::staging::TableBindings;
 
 /// A table and its ancestors, each with whether it is a partition and has the column $2.
-const ANCESTORS: &str = "
-    WITH RECURSIVE above (relation, height) AS (
-        SELECT pg_catalog.to_regclass($1)::oid, 0
-        UNION ALL SELECT inhparent, height + 1
-        FROM above, LATERAL (
-            SELECT inhparent FROM pg_catalog.pg_inherits WHERE inhrelid = relation ORDER BY inhseqno LIMIT 1) first)
-    SELECT nspname::text, relname::text, relispartition, EXISTS (
-        SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attname = $2::text) AS has_column
-    FROM above JOIN pg_catalog.pg_class c ON c.oid = relation
-    JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace ORDER BY height";
+const ANCESTORS: &str = include_str!("ancestors.sql");
 
 /// A table and its descendants.
 const DESCENDANTS: &str = "
     WITH RECURSIVE below (relation) AS (
         SELECT pg_catalog.to_regclass($1)::oid
         UNION SELECT inhrelid FROM below JOIN pg_catalog.pg_inherits ON inhparent = relation)
-    SELECT nspname::text, relname::text FROM below JOIN pg_catalog.pg_class c ON c.oid = relation
+    SELECT nspname::text AS schema, relname::text AS name
+    FROM below JOIN pg_catalog.pg_class c ON c.oid = relation
     JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace";
 
 /// The relation of a name, with the replicated tables that were written to it.
@@ -48,9 +47,41 @@ const OCCUPANT: &str = "
 /// The first step that failed for each table: its position, and the cause.
 pub(super) type Failures = BTreeMap<TableId, (LogPosition, String)>;
 
-/// The cause, if the server refused.
-pub(super) type Attempt = Result<(), String>;
+/// How a step ended. The transaction is usable in both cases, unlike after a [`Failure`].
+#[must_use]
+pub(super) enum StepOutcome {
+    /// The step was taken, or there was nothing to do.
+    Done,
+    /// The step cannot be taken in place, so its table must be copied.
+    Refused(StepError),
+}
 
+impl StepOutcome {
+    pub(super) fn is_done(&self) -> bool {
+        matches!(self, Self::Done)
+    }
+}
+
+/// Why a table could not be altered in place.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StepError {
+    #[error("{message}")]
+    Server { message: String },
+    #[error("another replicated table is still called {name}")]
+    NameTaken { name: String },
+    #[error("could not rename table {from} to {to}: {cause}")]
+    Rename { from: String, to: String, cause: Box<StepError> },
+    #[error("the table does not exist")]
+    TableMissing,
+    #[error("that would also change {table}, which no source has changed so")]
+    AffectsOther { table: String },
+    #[error("several servers have rows with the same key")]
+    DisplacedRows,
+    #[error("column {column} has another type here")]
+    OtherType { column: String },
+}
+
+/// Takes the steps of one transaction's alterations on a server.
 pub(super) struct TableAlterer {
     /// The tables whose rows stay, with their final names.
     pub(super) kept: BTreeMap<TableId, String>,
@@ -86,18 +117,21 @@ impl TableAlterer {
                     | Step::RenameLabel { .. }
             )
         };
-        let renaming = match steps.any(is_rename) {
-            true => Some(Renaming::begin(&mut session.sql, self.describer_for(alterations)).await?),
-            false => None,
+        let renaming = if steps.any(is_rename) {
+            Some(Renaming::begin(&mut session.sql, self.describer_for(alterations)).await?)
+        } else {
+            None
         };
         let mut failures = Failures::new();
         let entries = || alterations.chunk_by(|(one, _), (next, _)| one == next);
+
         // The tables come first, so that their columns are found under the final names.
         if let Some(renaming) = &renaming {
             for entry in entries() {
                 self.rename_tables(session, renaming, entry, &mut failures).await?;
             }
         }
+
         for entry in entries() {
             self.alter_columns(&mut session.sql, entry, &mut failures).await?;
         }
@@ -108,7 +142,8 @@ impl TableAlterer {
         Ok(failures)
     }
 
-    /// Returns a describer that looks only at the altered tables, unless a schema or a type may change too.
+    /// Returns a describer that looks only at the altered tables, unless a schema or a type may
+    /// change too.
     fn describer_for(&self, alterations: &[(LogPosition, Alteration)]) -> Describer {
         let mut describer = self.describer.clone();
         let mut names = BTreeSet::new();
@@ -128,6 +163,7 @@ impl TableAlterer {
         describer
     }
 
+    /// Takes the renames of tables in one log entry, and adds the refused ones to `failures`.
     async fn rename_tables(
         &self,
         session: &mut ReplicaSession,
@@ -135,6 +171,8 @@ impl TableAlterer {
         entry: &[(LogPosition, Alteration)],
         failures: &mut Failures,
     ) -> Result<(), ReplicaError> {
+        // Each schema is tried once. The value is its new name, or `None` if it stays and its
+        // tables must move one by one.
         let mut renamed_schemas = BTreeMap::new();
         for (position, Alteration { table, steps, .. }) in entry {
             let Some(Step::RenameTable { from, to, with_schema }) = steps.first() else { continue };
@@ -151,6 +189,8 @@ impl TableAlterer {
                     self.rename_schema(&mut session.sql, (&old_schema, &new_schema), entry).await?;
                 renamed_schemas.insert(old_schema.clone(), is_renamed.then_some(new_schema));
             }
+
+            // A table has already moved if its schema was renamed.
             let current = match renamed_schemas.get(&old_schema) {
                 Some(Some(schema)) => table_name(schema, old_name),
                 _ => from.clone(),
@@ -159,20 +199,13 @@ impl TableAlterer {
                 && exists(&mut session.sql, to).await?
                 && renaming.is_own(&mut session.sql, &quoted(to)).await?
             {
-                let message = format!(
-                    "the source renamed table {} to {}, but the replica has its own object of that name",
-                    quoted(from),
-                    quoted(to)
-                );
-                let problem = session.label().problem(Kind::TableNotEmpty, message).with_table(to);
-                return Err(TabletError::Refused(
-                    problem.with_remedy("rename or drop that object"),
-                )
-                .into());
+                return Err(own_object_error(session, from, to));
             }
             match self.rename_table(&mut session.sql, &current, to).await? {
-                Ok(()) => rename_in_records(session, *table, from, to).await?,
-                Err(cause) => _ = failures.insert(*table, (*position, cause)),
+                StepOutcome::Done => rename_in_records(session, *table, from, to).await?,
+                StepOutcome::Refused(cause) => {
+                    failures.insert(*table, (*position, cause.to_string()));
+                }
             }
         }
         Ok(())
@@ -198,18 +231,24 @@ impl TableAlterer {
             }
         }
         let statement = format!("ALTER SCHEMA {} RENAME TO {}", quote(from), quote(to));
-        Ok(attempt(sql, &statement).await?.is_ok())
+        Ok(attempt(sql, &statement).await?.is_done())
     }
 
     /// Renames a table, in place of one that no longer has its name at the source.
-    async fn rename_table(&self, sql: &mut Sql, from: &str, to: &str) -> Result<Attempt, Failure> {
+    async fn rename_table(
+        &self,
+        sql: &mut Sql,
+        from: &str,
+        to: &str,
+    ) -> Result<StepOutcome, Failure> {
         if from == to {
-            return Ok(Ok(()));
+            return Ok(StepOutcome::Done);
         }
         let (old_schema, old_name) = parts(from);
         let (new_schema, new_name) = parts(to);
-        // A renamed partition is often detached too, which locks its parent. Readers lock from the top
-        // down, and with any other order they would make every attempt fail.
+
+        // A renamed partition is often detached too, which locks its parent. Readers lock from the
+        // top down, and with any other order they would make every attempt fail.
         let mut statements = Vec::new();
         for ancestor in ancestors(sql, from, "").await?.iter().skip(1).rev() {
             statements.push(format!("LOCK ONLY {}", quoted(&ancestor.name)));
@@ -217,17 +256,18 @@ impl TableAlterer {
         if let Some(occupant) = sql.query(OCCUPANT, &[&quoted(to)]).await?.first() {
             let written_as: Vec<i64> = occupant.get("tables");
             if self.kept.keys().any(|table| written_as.contains(&i64::from(table.0))) {
-                return Ok(Err(format!("another replicated table is still called {to}")));
+                return Ok(StepOutcome::Refused(StepError::NameTaken { name: to.to_owned() }));
             }
             // The source may only have renamed a partitioned table. The next migration finds out.
-            statements.push(match occupant.get("is_partitioned") {
-                true => {
-                    let oid: u32 = occupant.get("oid");
-                    format!("ALTER TABLE {} RENAME TO {PROVISIONAL_PREFIX}{oid}", quoted(to))
-                }
-                false => format!("DROP TABLE {}", quoted(to)),
-            });
+            if occupant.get("is_partitioned") {
+                let oid: u32 = occupant.get("oid");
+                let table = quoted(to);
+                statements.push(format!("ALTER TABLE {table} RENAME TO {PROVISIONAL_PREFIX}{oid}"));
+            } else {
+                statements.push(format!("DROP TABLE {}", quoted(to)));
+            }
         }
+
         let schema = quote(&new_schema);
         let mut name = quote(old_name);
         if old_schema != new_schema {
@@ -242,11 +282,19 @@ impl TableAlterer {
             statements
                 .push(format!("ALTER TABLE {}.{name} SET SCHEMA {schema}", quote(&old_schema)));
         }
+
         statements.push(format!("ALTER TABLE {schema}.{name} RENAME TO {}", quote(new_name)));
-        let result = attempt(sql, &statements.join("; ")).await?;
-        Ok(result.map_err(|cause| format!("could not rename table {from} to {to}: {cause}")))
+        let outcome = attempt(sql, &statements.join("; ")).await?;
+        let StepOutcome::Refused(cause) = outcome else { return Ok(StepOutcome::Done) };
+        Ok(StepOutcome::Refused(StepError::Rename {
+            from: from.to_owned(),
+            to: to.to_owned(),
+            cause: Box::new(cause),
+        }))
     }
 
+    /// Takes the steps of one log entry that change columns or enum labels, and adds the refused
+    /// ones to `failures`.
     async fn alter_columns(
         &self,
         sql: &mut Sql,
@@ -258,19 +306,21 @@ impl TableAlterer {
         for (_, Alteration { table, steps, .. }) in entry {
             pending.extend(steps.iter().map(|step| (name_of(table), step)));
         }
+
         for (position, Alteration { table, steps, bindings }) in entry {
             let name = name_of(table);
             for step in steps {
+                // A step is no longer pending if another table's statement has covered it.
                 if failures.contains_key(table) || !pending.contains(&(name, step)) {
                     continue;
                 }
-                let result = match step {
+                let outcome = match step {
                     // The table's later copy may use the old name for another label.
-                    Step::RenameLabel { .. } if !self.kept.contains_key(table) => Ok(()),
+                    Step::RenameLabel { .. } if !self.kept.contains_key(table) => StepOutcome::Done,
                     Step::RenameLabel { .. } => rename_label(sql, name, bindings, step).await?,
                     _ => self.alter_column(sql, name, step, &mut pending).await?,
                 };
-                if let Err(cause) = result {
+                if let StepOutcome::Refused(cause) = outcome {
                     failures.insert(*table, (*position, format!("could not {step}: {cause}")));
                 }
             }
@@ -286,7 +336,7 @@ impl TableAlterer {
         table: &str,
         step: &Step,
         pending: &mut EntrySteps<'_>,
-    ) -> Result<Attempt, Failure> {
+    ) -> Result<StepOutcome, Failure> {
         let column = match step {
             Step::RenameTable { .. }
             | Step::Upsert { .. }
@@ -294,7 +344,7 @@ impl TableAlterer {
             | Step::RenameLabel { .. }
             | Step::ChangeKey
             | Step::DeleteRows { .. } => {
-                return Ok(Ok(()));
+                return Ok(StepOutcome::Done);
             }
             Step::RenameColumn { from: name, .. }
             | Step::SetColumnAside { from: name, .. }
@@ -302,41 +352,57 @@ impl TableAlterer {
             | Step::AddNullColumn { name, .. } => name,
         };
         let ancestors = ancestors(sql, table, column).await?;
+
+        // An inherited column can be changed only at the highest ancestor that shares it. Each pair
+        // is a table and its parent.
         let is_shared = |pair: &&[Ancestor]| match step {
             Step::RenameColumn { .. } | Step::SetColumnAside { .. } => pair[1].has_column,
             _ => pair[0].is_partition || pending.contains(&(&*pair[1].name, step)),
         };
-        let Some(top) = ancestors.get(ancestors.windows(2).take_while(is_shared).count()) else {
-            return Ok(Err("the table does not exist".into()));
+        let height = ancestors.windows(2).take_while(is_shared).count();
+        let Some(top) = ancestors.get(height) else {
+            return Ok(StepOutcome::Refused(StepError::TableMissing));
         };
         let rows = sql.query(DESCENDANTS, &[&quoted(&top.name)]).await?;
         let affected: BTreeSet<String> =
-            rows.iter().map(|row| table_name(row.get(0), row.get(1))).collect();
+            rows.iter().map(|row| table_name(row.get("schema"), row.get("name"))).collect();
         forget_layouts(sql, &Vec::from_iter(&affected)).await?;
-        // A row or a migration may have added or dropped the column already.
-        let early = match step {
-            Step::AddNullColumn { .. } if top.has_column => Some(Ok(())),
-            Step::SetColumnAside { .. } if !top.has_column => Some(Ok(())),
+        let outcome = match step {
+            // A row or a migration may have added or dropped the column already.
+            Step::AddNullColumn { .. } if top.has_column => StepOutcome::Done,
+            Step::SetColumnAside { .. } if !top.has_column => StepOutcome::Done,
             Step::AddNullColumn { sql_type, .. } => {
-                Some(attempt(sql, &add_column_sql(&top.name, column, sql_type, None)).await?)
+                attempt(sql, &add_column_sql(&top.name, column, sql_type, None)).await?
             }
-            _ => None,
+            _ => {
+                for name in self.kept.values() {
+                    if affected.contains(name) && !pending.contains(&(name.as_str(), step)) {
+                        return Ok(StepOutcome::Refused(StepError::AffectsOther {
+                            table: name.clone(),
+                        }));
+                    }
+                }
+                Self::fill_or_rename_column(sql, top, column, step, &affected).await?
+            }
         };
-        if let Some(result) = early {
-            if result.is_ok() {
-                pending.retain(|(name, other)| *other != step || !affected.contains(*name));
-            }
-            return Ok(result);
+        if outcome.is_done() {
+            pending.retain(|(name, other)| *other != step || !affected.contains(*name));
         }
-        let mut kept = self.kept.values().filter(|name| affected.contains(*name));
-        if let Some(other) = kept.find(|name| !pending.contains(&(&***name, step))) {
-            return Ok(Err(format!(
-                "that would also change {other}, which no source has changed so"
-            )));
-        }
-        let shown = "SELECT FROM untorn.displaced_rows WHERE table_name = ANY ($1) LIMIT 1";
-        if !sql.query(shown, &[&Vec::from_iter(&affected)]).await?.is_empty() {
-            return Ok(Err("several servers have rows with the same key".into()));
+        Ok(outcome)
+    }
+
+    /// Adds a column with a value for the existing rows, or renames one. `affected` contains `top`
+    /// and its descendants.
+    async fn fill_or_rename_column(
+        sql: &mut Sql,
+        top: &Ancestor,
+        column: &str,
+        step: &Step,
+        affected: &BTreeSet<String>,
+    ) -> Result<StepOutcome, Failure> {
+        let displaced = "SELECT FROM untorn.displaced_rows WHERE table_name = ANY ($1) LIMIT 1";
+        if !sql.query(displaced, &[&Vec::from_iter(affected)]).await?.is_empty() {
+            return Ok(StepOutcome::Refused(StepError::DisplacedRows));
         }
         let statement = match step {
             Step::AddColumn { fill: Fill { sql_type, value, .. }, .. } => {
@@ -357,7 +423,7 @@ impl TableAlterer {
             | Step::RenameLabel { .. }
             | Step::ChangeKey
             | Step::DeleteRows { .. } => {
-                return Ok(Ok(()));
+                return Ok(StepOutcome::Done);
             }
         };
         let mut statements = Vec::new();
@@ -366,18 +432,31 @@ impl TableAlterer {
                 affected.iter().map(|table| forbid_own_views_sql(&quoted(table), Some(column))),
             );
         }
+
         statements.push(statement);
-        let result = attempt(sql, &statements.join("; ")).await?;
-        if result.is_ok() {
-            if let Step::RenameColumn { to, .. } | Step::SetColumnAside { to, .. } = step {
-                shared_keys::rename_column(sql, &Vec::from_iter(&affected), (column, to)).await?;
-            }
-            pending.retain(|(name, other)| *other != step || !affected.contains(*name));
+        let outcome = attempt(sql, &statements.join("; ")).await?;
+        if outcome.is_done()
+            && let Step::RenameColumn { to, .. } | Step::SetColumnAside { to, .. } = step
+        {
+            shared_keys::rename_column(sql, &Vec::from_iter(affected), (column, to)).await?;
         }
-        Ok(result)
+        Ok(outcome)
     }
 }
 
+/// Returns the error for a rename to a name that one of the replica's own objects has.
+fn own_object_error(session: &ReplicaSession, from: &str, to: &str) -> ReplicaError {
+    let message = format!(
+        "the source renamed table {} to {}, but the replica has its own object of \
+         that name",
+        quoted(from),
+        quoted(to)
+    );
+    let problem = session.label().problem(Kind::TableNotEmpty, message).with_table(to);
+    TabletError::Refused(problem.with_remedy("rename or drop that object")).into()
+}
+
+/// Returns a table followed by its ancestors, nearest first.
 async fn ancestors(sql: &mut Sql, table: &str, column: &str) -> Result<Vec<Ancestor>, Failure> {
     let ancestor = |row: &tokio_postgres::Row| Ancestor {
         name: table_name(row.get("nspname"), row.get("relname")),
@@ -387,8 +466,9 @@ async fn ancestors(sql: &mut Sql, table: &str, column: &str) -> Result<Vec<Ances
     Ok(sql.query(ANCESTORS, &[&quoted(table), &column]).await?.iter().map(ancestor).collect())
 }
 
-/// The server keeps the value for the existing rows in its catalog. The source's own default, which
-/// may be another one by now, arrives with its other definitions.
+/// Returns the statements that add a column, with `value` in the existing rows. The server keeps
+/// the value for the existing rows in its catalog. The source's own default, which may be another
+/// one by now, arrives with its other definitions.
 fn add_column_sql(table: &str, column: &str, sql_type: &str, value: Option<&str>) -> String {
     let table = quoted(table);
     let column = quote(column);
@@ -396,7 +476,8 @@ fn add_column_sql(table: &str, column: &str, sql_type: &str, value: Option<&str>
         Some(value) => {
             format!("{}; ALTER TABLE {table} ALTER {column} DROP DEFAULT", literal(value))
         }
-        // This overrides the default of a domain, also for the older rows that are yet to be inserted.
+        // This overrides the default of a domain, also for the older rows that are yet to be
+        // inserted.
         None => "NULL".to_owned(),
     };
     format!(
@@ -410,7 +491,7 @@ async fn exists(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
     Ok(sql.text(&query).await?.is_some())
 }
 
-/// Updates untorn's own tables.
+/// Records a table's new name in untorn's own tables.
 async fn rename_in_records(
     session: &mut ReplicaSession,
     table: TableId,
@@ -428,14 +509,14 @@ async fn rename_in_records(
 }
 
 /// Runs all of the statements or none.
-pub(super) async fn attempt(sql: &mut Sql, statements: &str) -> Result<Attempt, Failure> {
+pub(super) async fn attempt(sql: &mut Sql, statements: &str) -> Result<StepOutcome, Failure> {
     // A syntax error would prevent a savepoint in the same message.
     sql.text(&briefly("SAVEPOINT altered")).await?;
     match sql.text(&format!("{statements}; RELEASE altered")).await {
-        Ok(_) => Ok(Ok(())),
+        Ok(_) => Ok(StepOutcome::Done),
         Err(failure) if !is_transient(&failure) => {
             sql.text("ROLLBACK TO altered; RELEASE altered").await?;
-            Ok(Err(failure.message))
+            Ok(StepOutcome::Refused(StepError::Server { message: failure.message }))
         }
         Err(failure) => Err(failure),
     }

@@ -1,25 +1,32 @@
-//! Removes the rows of a table that a server has dropped, together with its transaction's other changes.
-//! That transaction may have moved them to another table, and the table's last changes are never applied.
+//! Removes the rows of a table that a server has dropped, together with its transaction's other
+//! changes. That transaction may have moved them to another table, and the table's last changes are
+//! never applied.
 
 use super::Follower;
 use super::alter_table::attempt;
-use super::alterations::Span;
 use crate::error::ReplicaError;
 use crate::limits::DELETED_TABLE_BYTES_MAX;
+use crate::options::ReplicaOptions;
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::history::{Span, TableHistory};
+use crate::state::incomplete::IncompleteTables;
+use crate::state::sources::KnownSources;
+use crate::state::tables::ReplicaTables;
 use crate::statements::source_column::Scope;
 use crate::tables::names::quoted;
+use crate::tables::policy::{CURRENT_VERSION, LookupPolicy};
 use std::collections::{BTreeMap, BTreeSet};
-use untorn_core::coordinator::{Alteration, Step};
-use untorn_core::record::{SourceTabletId, TableId};
+use std::sync::Arc;
+use untorn_core::record::TableId;
 use untorn_pg_client::{Failure, Sql, literal};
-use untorn_schema::{SourceCatalogs, forbid_own_views_sql, vanished_tables};
-use untorn_store::store::Store;
+use untorn_schema::{SourceCatalogs, vanished_tables};
+use untorn_store::staging::Staging;
 
 /// Those of the tables $1 whose rows are still in the relations named $2.
 const REMAINING: &str = "
-    SELECT quoted FROM ROWS FROM (pg_catalog.unnest($1::int8[]), pg_catalog.unnest($2::text[])) AS t (id, quoted)
+    SELECT quoted
+    FROM ROWS FROM (pg_catalog.unnest($1::int8[]), pg_catalog.unnest($2::text[])) AS t (id, quoted)
     JOIN untorn.relations ON table_id = id AND relation = pg_catalog.to_regclass(quoted)";
 
 impl Follower {
@@ -33,61 +40,80 @@ impl Follower {
     }
 }
 
-/// Deletes a table's rows. Only a large one is locked.
+/// Deletes a table's rows. Only a large table is truncated, because that locks out its readers.
 async fn empty(sql: &mut Sql, table: &str) -> Result<(), Failure> {
     let large = format!(
         "SELECT true WHERE pg_catalog.pg_table_size({}) > {DELETED_TABLE_BYTES_MAX}",
         literal(table)
     );
     // A foreign key forbids TRUNCATE, and with Citus it would need a trigger.
-    if sql.has_citus()
-        || sql.text(&large).await?.is_none()
-        || attempt(sql, &format!("TRUNCATE ONLY {table}")).await?.is_err()
-    {
-        sql.text(&format!("DELETE FROM ONLY {table}")).await?;
+    if !sql.has_citus() && sql.text(&large).await?.is_some() {
+        let truncated = attempt(sql, &format!("TRUNCATE ONLY {table}")).await?;
+        if truncated.is_done() {
+            return Ok(());
+        }
     }
+    sql.text(&format!("DELETE FROM ONLY {table}")).await?;
     Ok(())
 }
 
 /// A table that has left the publications of all servers whose rows it has.
 struct Departed {
-    /// Quoted.
+    /// The table's quoted name.
     name: String,
+    /// The source servers that have written to it.
     servers: BTreeSet<String>,
 }
 
+/// The tables whose rows must be gone when the open transaction commits.
 #[derive(Default)]
 pub(crate) struct DroppedTables {
-    /// Quoted.
+    /// The quoted name of each table.
     names: BTreeMap<TableId, String>,
-    /// Those that stay, because another server has an unpublished table of that name.
-    staying: BTreeSet<String>,
 }
 
 impl DroppedTables {
-    /// Empties those that the migration has not dropped. It may have been postponed because of a reader's
-    /// lock or a later change, or have altered one into a table that is not published.
+    /// Empties those that the migration has not dropped. It may have been postponed because of a
+    /// reader's lock, a later change or one of the replica's own views. A table also stays if
+    /// another server has an unpublished one of that name.
     pub(crate) async fn empty_remaining(&self, sql: &mut Sql) -> Result<(), Failure> {
         if self.names.is_empty() {
             return Ok(());
         }
         let ids: Vec<i64> = self.names.keys().map(|table| i64::from(table.0)).collect();
         for row in sql.query(REMAINING, &[&ids, &Vec::from_iter(self.names.values())]).await? {
-            let table: &str = row.try_get("quoted")?;
-            // An operator decides about a table whose drop one of the replica's own views prevents.
-            if self.staying.contains(table)
-                || attempt(sql, &forbid_own_views_sql(table, None)).await?.is_ok()
-            {
-                empty(sql, table).await?;
-            }
+            empty(sql, row.try_get("quoted")?).await?;
         }
         Ok(())
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
-    /// Returns the tables that their last writer has dropped within a span. Call it before the migration,
-    /// which forgets whether a table of the same name is another one.
+/// Finds and deletes the rows of tables that source servers have dropped.
+pub(crate) struct DroppedParts {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    follower: Option<Arc<Follower>>,
+    incomplete: Arc<IncompleteTables>,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+}
+
+impl DroppedParts {
+    pub(crate) fn new(shared: &Shared) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            follower: shared.follower.clone(),
+            incomplete: Arc::clone(&shared.incomplete),
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+        }
+    }
+
+    /// Returns the tables that their last writer has dropped within a span. Call it before the
+    /// migration, which forgets whether a table of the same name is another one.
     pub(crate) async fn dropped_tables(
         &self,
         session: &mut Sessions,
@@ -99,6 +125,7 @@ impl<S: Store> PostgresReplica<S> {
         if tables.is_empty() {
             return Ok(dropped);
         }
+
         let Some(catalogs) = follower.schemas_after_rows().await else { return Ok(dropped) };
         let names = tables.values().map(|table| &*table.name).collect();
         let vanished = vanished_tables(&mut session.first().sql, &catalogs, &names).await?;
@@ -108,34 +135,22 @@ impl<S: Store> PostgresReplica<S> {
                 bindings.get(&table).into_iter().flat_map(|bound| bound.source_names.values());
             let names: Vec<String> =
                 renamed.map(|other| quoted(other)).chain([name.clone()]).collect();
-            let mut owners = catalogs
-                .iter()
-                .filter(|(_, catalog)| names.iter().any(|name| catalog.has_named(name)))
-                .map(|(server, _)| server)
-                .peekable();
-            if !vanished.contains(&name) && owners.peek().is_some() {
-                // A table that is merely unpublished keeps its rows.
-                if servers.is_empty() || owners.any(|server| servers.contains(server)) {
-                    continue;
+            let mut owners = Vec::new();
+            for (server, catalog) in &catalogs {
+                if names.iter().any(|name| catalog.has_named(name)) {
+                    owners.push(server);
                 }
-                dropped.staying.insert(name.clone());
+            }
+            // A table that is merely unpublished keeps its rows.
+            let still_exists = !vanished.contains(&name) && !owners.is_empty();
+            let is_at_a_writer =
+                servers.is_empty() || owners.iter().any(|server| servers.contains(*server));
+            if still_exists && is_at_a_writer {
+                continue;
             }
             dropped.names.insert(table, name);
         }
         Ok(dropped)
-    }
-
-    /// Returns the parts that have a [`Step::DeleteRows`] within a span.
-    fn deleted_parts(&self, (from, to): Span) -> Vec<(TableId, SourceTabletId)> {
-        let mut parts = Vec::new();
-        for (_, Alteration { table, steps, .. }) in self.staging.alterations(from, to) {
-            for step in steps {
-                if let Step::DeleteRows { stream } = step {
-                    parts.push((table, stream));
-                }
-            }
-        }
-        parts
     }
 
     /// Returns the tables that have departed within a span, or whose rows it is to delete.
@@ -149,17 +164,18 @@ impl<S: Store> PostgresReplica<S> {
             switch.base.is_none() && from < switch.position && switch.position <= to
         });
         let mut tables: BTreeSet<TableId> = switches.iter().map(|(table, ..)| *table).collect();
-        tables.extend(self.deleted_parts(span).iter().map(|(table, _)| table));
+        tables.extend(self.history.deleted_parts(span).iter().map(|(table, _)| table));
         if tables.is_empty() {
             return Ok(BTreeMap::new());
         }
+
         let schemas = self.staging.known_schemas().await?;
         let names: BTreeMap<TableId, &String> =
             schemas.iter().map(|schema| (schema.table, &schema.name)).collect();
         let in_use: BTreeSet<_> =
-            self.copied_bases.lock().keys().filter_map(|(table, _)| names.get(table)).collect();
+            self.tables.copied_tables().iter().filter_map(|table| names.get(table)).collect();
         let hidden = self.incomplete.hidden();
-        let sources = self.sources();
+        let sources = self.sources.current();
         let mut departed = BTreeMap::new();
         for table in tables {
             let Some(name) = names.get(&table).filter(|name| !in_use.contains(name)) else {
@@ -183,18 +199,19 @@ impl<S: Store> PostgresReplica<S> {
         Ok(departed)
     }
 
-    /// Takes the [`Step::DeleteRows`] within a span, for the tables that other servers still publish. Its
-    /// rows must have been applied, because they include the server's last changes to the table.
+    /// Takes the `Step::DeleteRows` within a span, for the tables that other servers still publish.
+    /// Its rows must have been applied, because they include the server's last changes to the
+    /// table.
     pub(crate) async fn delete_dropped_parts(
         &self,
         session: &mut Sessions,
         span: Span,
     ) -> Result<(), ReplicaError> {
-        let sources = self.sources();
-        for (table, stream) in self.deleted_parts(span) {
+        let sources = self.sources.current();
+        for (table, stream) in self.history.deleted_parts(span) {
             // The server may have created the table again, or all others may have dropped it too.
-            let is_gone = !self.copied_bases.lock().contains_key(&(table, stream));
-            let remains = self.copied_bases.lock().keys().any(|(other, _)| *other == table);
+            let is_gone = !self.tables.has_copy_of_part(table, stream);
+            let remains = self.tables.has_copy_of(table);
             if !is_gone || !remains || !sources.has_column {
                 continue;
             }
@@ -203,7 +220,8 @@ impl<S: Store> PostgresReplica<S> {
             if !session.first().all_writers_of(table).await?.iter().any(is_same_server) {
                 continue;
             }
-            let info = self.table_info(session, table, 0, self.options.missing).await?;
+            let policy = LookupPolicy::for_changes(self.options.missing);
+            let info = self.tables.info(session, table, CURRENT_VERSION, policy).await?;
             let own = Scope::of(&info, stream)?;
             let replica = session.first();
             replica.forget_displaced(&info, &own).await?;

@@ -1,27 +1,63 @@
-//! Adapts the schema after the server has rejected rows, which were written under other definitions.
+//! Adapts the schema after the server has rejected rows, which were written under other
+//! definitions.
+//!
+//! For example, a source widens `varchar(10)` to `varchar(20)`, and a longer value arrives before
+//! the replica has migrated. These remedies are tried in order, and the rows are written again
+//! after the first one that changes anything:
+//!
+//! 1. If the transaction alters tables, create the types that it needs, or copy the table.
+//! 2. Migrate toward the noted schemas, and then toward the sources' current ones.
+//! 3. If the value may be a former enum label, copy the table.
+//! 4. Make a concession, such as storing the column as text (see `concessions`).
 
 use super::concessions::as_text_stage;
+use super::labels::renames_label;
+use super::migrator::Migrator;
+use super::unaltered::UnalteredTables;
 use super::{Follower, Schemas};
 use crate::error::{is_data_exception, sql_state};
 use crate::limits::SCHEMA_ADAPTATIONS_MAX;
 use crate::sessions::all_servers::Sessions;
-use crate::state::{PostgresReplica, ServerState};
+use crate::shared::Shared;
+use crate::state::ServerState;
+use crate::state::history::{Span, TableHistory};
 use crate::tables::names::quoted;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tracing::info;
 use untorn_api::tablet::TabletError;
+use untorn_core::coordinator::Alteration;
 use untorn_core::problem::{Details, Kind, Problem, REBUILD};
 use untorn_core::record::{Column, TableSchema};
 use untorn_pg_client::Failure;
 use untorn_schema::{PROVISIONAL_PREFIX, Stage};
-use untorn_store::store::Store;
+use untorn_store::staging::Staging;
 
+/// The types whose modifier limits the size of a value.
 const SIZED_TYPES: [&str; 5] = ["varchar", "bpchar", "numeric", "bit", "varbit"];
+/// The types whose modifier limits the digits of a second.
 const TIME_TYPES: [&str; 5] = ["time", "timetz", "timestamp", "timestamptz", "interval"];
 
+/// The result of looking for a remedy for rejected rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub(crate) enum Adaptation {
+    /// Something has changed, so the transaction is worth another attempt.
+    Retry,
+    /// Nothing has helped. The next remedy is tried, or the error is reported if there is none.
+    NoRemedy,
+}
+
+impl Adaptation {
+    pub(crate) fn should_retry(self) -> bool {
+        self == Self::Retry
+    }
+}
+
 impl Follower {
+    /// Records the server's error for the rejected rows, from which the remedy is chosen.
     pub(crate) fn note_rejection(&self, failure: Option<Failure>) {
         self.state.lock().rejection = failure;
     }
@@ -57,23 +93,31 @@ impl Follower {
         routine == Some("ExecPartitionCheckEmitError")
     }
 
-    /// Lets the transaction that ends a hold run a rejection's remedy itself. Returns whether that is new.
-    fn relax_in_next_attempt(&self, server: &ServerState, problem: &Problem) -> bool {
-        let (Some(table), Some(sql)) = (&problem.table, &problem.sql) else { return false };
-        let is_new = server.is_held()
-            && problem.kind == Kind::RowRefused
-            && self.state.lock().concessions.add_remedy(table, sql);
-        if is_new {
-            info!(parent: None, table, sql, "relaxing a table within the transaction of its rows");
+    /// Lets the transaction that ends a hold run a rejection's remedy itself, unless that has been
+    /// tried already.
+    fn relax_in_next_attempt(&self, server: &ServerState, problem: &Problem) -> Adaptation {
+        let Some(table) = &problem.table else { return Adaptation::NoRemedy };
+        let Some(sql) = &problem.sql else { return Adaptation::NoRemedy };
+        if !server.is_held() || problem.kind != Kind::RowRefused {
+            return Adaptation::NoRemedy;
         }
-        is_new
+        let is_new = self.state.lock().concessions.add_remedy(table, sql);
+        if !is_new {
+            return Adaptation::NoRemedy;
+        }
+        info!(parent: None, table, sql, "relaxing a table within the transaction of its rows");
+        Adaptation::Retry
     }
 
-    /// Makes a table's concessions in the transaction that ends a hold, whose migration undoes them before
-    /// a reader can see them. Returns whether that has changed anything.
-    pub(crate) async fn relax(&self, session: &mut Sessions, table: &str) -> Result<bool, Failure> {
+    /// Makes a table's concessions in the transaction that ends a hold, whose migration undoes them
+    /// before a reader can see them. Returns whether that has changed anything.
+    pub(super) async fn make_concessions(
+        &self,
+        session: &mut Sessions,
+        table: &str,
+    ) -> Result<bool, Failure> {
         let stages = self.state.lock().concessions.stages(table);
-        if stages.is_empty() || !session.current_session().is_nested {
+        if stages.is_empty() || !session.current_session().is_nested() {
             return Ok(false);
         }
         let mut schemas = self.schemas_for(&[]).await;
@@ -86,7 +130,13 @@ impl Follower {
     }
 }
 
-/// Returns the columns whose types may have caused a rejection: the likely ones, then all possible ones.
+/// Returns the span that the next transaction applies.
+fn next_span(server: &ServerState) -> Span {
+    (server.progress.position, server.hold.consistent_through(server.hold.queued_through))
+}
+
+/// Returns the columns whose types may have caused a rejection: the likely ones, then all possible
+/// ones.
 fn suspected_columns(
     problem: &Problem,
     failure: Option<&Failure>,
@@ -115,87 +165,135 @@ fn suspected_columns(
     );
     let built_in: Vec<Type> = (0..10_000).filter_map(Type::from_oid).collect();
     let all = || versions.iter().flat_map(|schema| &schema.columns);
-    // The error for a field or a bound does not name its composite or range type.
-    [is_from_custom_type, is_invalid].map(|suspects_custom| {
-        let is_suspected = |Column { name, type_name, .. }: &&Column| {
-            let is_built_in = built_in.iter().any(|known| known.name() == type_name);
-            let element = type_name.trim_start_matches('_');
-            suspects_custom && !is_built_in
-                || lacks_object && is_built_in && element.starts_with("reg")
-                || has_wrong_size && SIZED_TYPES.contains(&element)
-                || is_too_precise && TIME_TYPES.contains(&element)
-                || (problem.kind == Kind::ColumnType || is_invalid)
-                    && all().any(|other| other.name == *name && other.type_name != *type_name)
-        };
-        all().filter(is_suspected).map(|column| column.name.clone()).collect()
-    })
+    let suspects_changed_type = problem.kind == Kind::ColumnType || is_invalid;
+
+    let mut likely = BTreeSet::new();
+    let mut possible = BTreeSet::new();
+    for Column { name, type_name, .. } in all() {
+        let is_built_in = built_in.iter().any(|known| known.name() == type_name);
+        // The name of an array type is that of its element after an underscore.
+        let element = type_name.trim_start_matches('_');
+        let has_changed_type =
+            || all().any(|other| other.name == *name && other.type_name != *type_name);
+        let explains_error = (lacks_object && is_built_in && element.starts_with("reg"))
+            || (has_wrong_size && SIZED_TYPES.contains(&element))
+            || (is_too_precise && TIME_TYPES.contains(&element))
+            || (suspects_changed_type && has_changed_type());
+
+        if explains_error || (is_from_custom_type && !is_built_in) {
+            likely.insert(name.clone());
+        }
+        // The error for a field or a bound does not name its composite or range type.
+        if explains_error || (is_invalid && !is_built_in) {
+            possible.insert(name.clone());
+        }
+    }
+    [likely, possible]
 }
 
-impl<S: Store> PostgresReplica<S> {
-    /// Runs these stages until one changes something, and returns whether one did.
+/// Changes the schema, or asks for a copy, so that the server accepts rows that it has rejected.
+pub(crate) struct RejectionAdapter {
+    staging: Arc<dyn Staging>,
+    follower: Option<Arc<Follower>>,
+    history: Arc<TableHistory>,
+    unaltered: Arc<UnalteredTables>,
+    migrator: Arc<Migrator>,
+}
+
+impl RejectionAdapter {
+    pub(crate) fn new(shared: &Shared, migrator: &Arc<Migrator>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            follower: shared.follower.clone(),
+            history: Arc::clone(&shared.history),
+            unaltered: Arc::clone(&shared.unaltered),
+            migrator: Arc::clone(migrator),
+        }
+    }
+
+    /// Runs these stages until one changes something.
     async fn adapt(
         &self,
         follower: &Follower,
         server: &mut ServerState,
-        (schemas, stages): (&Schemas, &[Stage]),
+        schemas: &Schemas,
+        stages: &[Stage],
         problem: &Problem,
-    ) -> Result<bool, TabletError> {
+    ) -> Result<Adaptation, TabletError> {
         for stage in stages {
-            if self.migrate(follower, server, schemas, stage).await?.has_changed() {
-                info!(parent: None, cause = problem.message, "adapted the replica's schema to its rows");
-                return Ok(true);
+            if self.migrator.migrate(follower, server, schemas, stage).await?.has_changed() {
+                info!(
+                    parent: None,
+                    cause = problem.message,
+                    "adapted the replica's schema to its rows"
+                );
+                return Ok(Adaptation::Retry);
             }
         }
-        Ok(false)
+        Ok(Adaptation::NoRemedy)
     }
 
-    /// Changes the schema so that rejected rows may fit. Returns whether they are worth another try.
+    /// Changes the schema so that rejected rows may fit.
     pub(crate) async fn migrate_for_rejected(
         &self,
         server: &mut ServerState,
         error: &TabletError,
-    ) -> Result<bool, TabletError> {
-        let Some(follower) = &self.follower else { return Ok(false) };
+    ) -> Result<Adaptation, TabletError> {
+        let Some(follower) = &self.follower else { return Ok(Adaptation::NoRemedy) };
         let problem = error.problem(follower.first().target.name());
         if !problem.kind.is_table_mismatch()
             || problem.kind == Kind::TableNotEmpty
             || server.adaptations >= SCHEMA_ADAPTATIONS_MAX
         {
             server.adaptations = 0;
-            return Ok(false);
+            return Ok(Adaptation::NoRemedy);
         }
-        // Readers would miss the rows of a partition that a separate transaction detaches. This does not count
-        // as an attempt, because it happens once for each partition.
-        if follower.is_out_of_bounds() && follower.relax_in_next_attempt(server, &problem) {
-            return Ok(true);
+
+        // Readers would miss the rows of a partition that a separate transaction detaches. This
+        // does not count as an attempt, because it happens once for each partition.
+        if follower.is_out_of_bounds()
+            && follower.relax_in_next_attempt(server, &problem).should_retry()
+        {
+            return Ok(Adaptation::Retry);
         }
+
         server.adaptations += 1;
-        if self.adapt_for_alterations(server, &problem).await? {
+        if self.adapt_for_alterations(server, &problem).await?.should_retry() {
             // Each further failure gives up on one table, so they need no limit.
             server.adaptations = 1;
-            return Ok(true);
+            return Ok(Adaptation::Retry);
         }
-        // These remedies change no rows.
-        let is_safe =
-            matches!(problem.kind, Kind::RowRefused | Kind::KeyMissing | Kind::TableDefinition);
+
         let mut stages = vec![Stage::Rejected];
-        if is_safe {
+        if has_safe_remedy(&problem) {
             stages.extend(problem.sql.clone().map(Stage::Remedy));
         }
         let noted = follower.state.lock().noted.clone();
         if let Some(noted) = noted
-            && self.adapt(follower, server, (&noted, &stages), &problem).await?
+            && self.adapt(follower, server, &noted, &stages, &problem).await?.should_retry()
         {
-            return Ok(true);
+            return Ok(Adaptation::Retry);
         }
+
         let sources = follower.recent_sources().await;
-        if self.adapt(follower, server, (&sources, &stages), &problem).await? {
-            return Ok(true);
+        if self.adapt(follower, server, &sources, &stages, &problem).await?.should_retry() {
+            return Ok(Adaptation::Retry);
         }
-        if self.copy_for_former_label(server, &problem).await {
-            return Ok(true);
+        if self.copy_for_former_label(server, &problem).await.should_retry() {
+            return Ok(Adaptation::Retry);
         }
-        let Some(table) = &problem.table else { return Ok(false) };
+        self.add_concession(follower, server, &sources, &problem).await
+    }
+
+    /// Gives up a part of a table's definition, because no known schema accepts its rows.
+    async fn add_concession(
+        &self,
+        follower: &Follower,
+        server: &mut ServerState,
+        sources: &Schemas,
+        problem: &Problem,
+    ) -> Result<Adaptation, TabletError> {
+        let Some(table) = &problem.table else { return Ok(Adaptation::NoRemedy) };
         let schemas = self.staging.known_schemas().await?;
         // The problem uses the names of the rejected transaction, whose renames were rolled back.
         let pending = self.pending_alteration(server, table);
@@ -208,24 +306,146 @@ impl<S: Store> PostgresReplica<S> {
             let new_name = |name| pending.as_ref()?.bindings.aliases.get(name);
             columns.iter().chain(columns.iter().filter_map(new_name)).cloned().collect()
         };
+
+        // The likely columns become text first, and all possible ones only if that was not enough.
         let suspected =
-            suspected_columns(&problem, follower.state.lock().rejection.as_ref(), &versions)
+            suspected_columns(problem, follower.state.lock().rejection.as_ref(), &versions)
                 .map(with_new_names);
         let as_text = follower.state.lock().concessions.text_columns(table);
         let Some(columns) = suspected.into_iter().find(|columns| !columns.is_subset(&as_text))
         else {
             // The rejected transaction may itself have created the definition that is in the way.
-            let is_older = is_safe && follower.state.lock().concessions.expect_older_copy(table);
-            return Ok(is_older || follower.relax_in_next_attempt(server, &problem));
+            if has_safe_remedy(problem) {
+                let is_new = follower.state.lock().concessions.expect_older_copy(table);
+                if is_new {
+                    return Ok(Adaptation::Retry);
+                }
+            }
+            return Ok(follower.relax_in_next_attempt(server, problem));
         };
+
+        // The transaction that ends a hold changes the columns itself (rule "concessions").
         if !server.is_held() {
             let stage = as_text_stage(table, &columns);
-            if self.migrate(follower, server, &sources, &stage).await?.is_refused() {
-                return Ok(false);
+            if self.migrator.migrate(follower, server, sources, &stage).await?.is_refused() {
+                return Ok(Adaptation::NoRemedy);
             }
         }
-        info!(parent: None, table, ?columns, "storing columns as text until the schema has caught up");
+
+        info!(
+            parent: None,
+            table,
+            ?columns,
+            "storing columns as text until the schema has caught up"
+        );
         follower.state.lock().concessions.store_as_text(table, columns);
-        Ok(true)
+        Ok(Adaptation::Retry)
     }
+
+    /// Whether the last rejected value was an unknown enum label.
+    fn is_label_rejected(&self) -> bool {
+        self.follower.as_ref().is_some_and(|follower| {
+            let state = follower.state.lock();
+            state.rejection.as_ref().is_some_and(|failure| failure.origin.routine == "enum_in")
+        })
+    }
+
+    /// Whether a table has rejected a label in the transaction that renames one of its labels.
+    /// Adding the sources' newest labels could then give a row the wrong one.
+    fn rejects_renamed_label(&self, span: Span, problem: &Problem) -> bool {
+        let alterations = self.staging.alterations(span.0, span.1);
+        let is_own = |one: &Alteration| problem.table.as_ref() == Some(&one.bindings.name);
+        self.is_label_rejected()
+            && alterations.iter().any(|(_, one)| is_own(one) && renames_label(one))
+    }
+
+    /// Asks for a copy of a table whose rows have a label that no source has, if that may be a
+    /// former name. A transaction that was open during a rename may send one at any later time.
+    async fn copy_for_former_label(
+        &self,
+        server: &mut ServerState,
+        problem: &Problem,
+    ) -> Adaptation {
+        let has_renames = self.staging.bindings().values().any(|found| found.labels.is_some());
+        if !has_renames || !server.progress.started || !self.is_label_rejected() {
+            return Adaptation::NoRemedy;
+        }
+        let schemas = self.staging.known_schemas().await.unwrap_or_default();
+        let Some(schema) = schemas.iter().find(|known| problem.table.as_ref() == Some(&known.name))
+        else {
+            return Adaptation::NoRemedy;
+        };
+        let from = server.progress.position;
+        let to = server.hold.queued_through.max(from);
+        // Another copy would not help if the rejected rows are those of a copy.
+        if self.history.replaced_tables((from, to)).contains(&schema.table) {
+            return Adaptation::NoRemedy;
+        }
+        self.unaltered.copy_instead((schema.table, from.next()), &schema.name, &problem.message);
+        Adaptation::Retry
+    }
+
+    /// Reacts to a problem with a transaction that changes the schema. It creates the types that
+    /// the transaction needs or, failing that, has the altered table copied.
+    async fn adapt_for_alterations(
+        &self,
+        server: &mut ServerState,
+        problem: &Problem,
+    ) -> Result<Adaptation, TabletError> {
+        let span = next_span(server);
+        let alterations = self.history.alterations_with_steps(span);
+        let Some(follower) = &self.follower else { return Ok(Adaptation::NoRemedy) };
+        if !server.progress.started {
+            return Ok(Adaptation::NoRemedy);
+        }
+
+        let has_migration = server.is_held() && follower.state.lock().noted.is_some();
+        if alterations.is_empty() && !has_migration {
+            return Ok(Adaptation::NoRemedy);
+        }
+        if server.adaptations == 1 && !self.rejects_renamed_label(span, problem) {
+            // A new enum label cannot be used by the transaction that adds it.
+            let sources = follower.schemas_for(&[]).await;
+            self.migrator.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
+            return Ok(Adaptation::Retry);
+        }
+
+        // An alteration comes from a reading of the catalog, which may be ahead of the notes. The
+        // span may also have grown since the first attempt.
+        let prepared = follower.state.lock().prerequisites_through;
+        if problem.kind == Kind::TableDefinition
+            && alterations.iter().any(|(position, _)| *position > prepared)
+        {
+            let sources = follower.recent_sources().await;
+            self.migrator.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
+            follower.state.lock().prerequisites_through = span.1;
+            return Ok(Adaptation::Retry);
+        }
+
+        // The prerequisites have not helped, so a copy replaces all of the table's alterations. The
+        // problem has the table's final name, which only the last alteration is sure to have.
+        let last = problem.table.as_ref().and_then(|name| self.pending_alteration(server, name));
+        let first =
+            last.and_then(|last| alterations.iter().find(|(_, one)| one.table == last.table));
+        let Some((position, Alteration { table, bindings, .. })) = first else {
+            return Ok(Adaptation::NoRemedy);
+        };
+        if self.history.replaced_tables(span).contains(table) {
+            return Ok(Adaptation::NoRemedy);
+        }
+        self.unaltered.copy_instead((*table, *position), &bindings.name, &problem.message);
+        Ok(Adaptation::Retry)
+    }
+
+    /// Returns the next transaction's last alteration that leaves a table with this name.
+    fn pending_alteration(&self, server: &ServerState, name: &str) -> Option<Alteration> {
+        let (from, to) = next_span(server);
+        let all = self.staging.alterations(from, to).into_iter();
+        all.map(|(_, alteration)| alteration).rfind(|one| one.bindings.name == name)
+    }
+}
+
+/// Whether the SQL that remedies a problem changes no rows, so that untorn may run it itself.
+fn has_safe_remedy(problem: &Problem) -> bool {
+    matches!(problem.kind, Kind::RowRefused | Kind::KeyMissing | Kind::TableDefinition)
 }

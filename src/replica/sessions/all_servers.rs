@@ -2,7 +2,7 @@
 
 use super::advance::Advance;
 use super::joint_commit::gid;
-use super::session::ReplicaSession;
+use super::session::{ReplicaSession, TransactionMode};
 use super::take_over::{Leftovers, Owner, ProgressRow};
 use crate::error::{ReplicaError, StatementError, tablet_error};
 use crate::servers::Servers;
@@ -12,8 +12,7 @@ use std::sync::Arc;
 use untorn_api::tablet::{JointCommitLog, TabletError};
 use untorn_core::coordinator::JointCommitId;
 use untorn_core::problem::{Kind, Problem, Server};
-use untorn_core::record::LogPosition;
-use untorn_core::record::TableId;
+use untorn_core::record::{LogPosition, TableId};
 use untorn_pg_client::{Failure, literal};
 
 /// An open session on every server.
@@ -59,6 +58,7 @@ impl Sessions {
                 break;
             }
         }
+
         let mut all: Vec<ReplicaSession> = Vec::new();
         let mut common: Option<ProgressRow> = None;
         for (session, progress) in opened.into_iter().collect::<Result<Vec<_>, _>>()? {
@@ -79,6 +79,7 @@ impl Sessions {
             common = Some(progress);
             all.push(session);
         }
+
         let progress =
             common.ok_or_else(|| TabletError::Refused("the replica has no server".into()))?;
         // The number of a decided joint commit is never reused.
@@ -230,7 +231,7 @@ impl Sessions {
         owner: &Owner,
         to: LogPosition,
     ) -> Result<(), ReplicaError> {
-        if self.first().is_nested {
+        if self.first().is_nested() {
             return Ok(self.end_nested_group().await?);
         }
         let Some(commit_log) = self.commit_log.clone() else {
@@ -240,6 +241,9 @@ impl Sessions {
         let id = JointCommitId { epoch: owner.epoch, number };
         self.joint_commit = Some(id);
         self.has_prepared_parts = true;
+
+        // In the first phase, any server may still refuse. Nothing is decided yet, so the parts of
+        // the others can be rolled back.
         let prepared =
             join_all(self.all.iter_mut().map(|session| session.prepare_transaction(id))).await;
         if prepared.iter().any(Result::is_err) {
@@ -252,6 +256,8 @@ impl Sessions {
         }
         self.first_error(prepared)?;
 
+        // From here on, only the log knows the outcome. After an error, the parts stay prepared
+        // until the sessions are reopened.
         commit_log.decide(owner.tablet, id, to).await?;
         let committed =
             join_all(self.all.iter_mut().map(|session| session.commit_prepared(id))).await;
@@ -260,13 +266,14 @@ impl Sessions {
         Ok(())
     }
 
-    /// Starts a transaction that spans groups. Until [`Sessions::commit_nested`], committing or rolling
-    /// back a group affects only a savepoint.
+    /// Starts a transaction that spans groups. Until [`Sessions::commit_nested`], committing or
+    /// rolling back a group affects only a savepoint.
     pub(crate) async fn begin_nesting(&mut self) -> Result<(), Failure> {
         self.run_on_all("BEGIN; SAVEPOINT done").await?;
-        self.all
-            .iter_mut()
-            .for_each(|session| (session.is_nested, session.compared_tables) = (true, 0));
+        for session in &mut self.all {
+            session.mode = TransactionMode::Nested;
+            session.compared_tables = 0;
+        }
         Ok(())
     }
 
@@ -275,12 +282,15 @@ impl Sessions {
         self.run_on_all("RELEASE done; SAVEPOINT done").await
     }
 
+    /// Commits the transaction that [`Sessions::begin_nesting`] has started.
     pub(crate) async fn commit_nested(
         &mut self,
         owner: &Owner,
         to: LogPosition,
     ) -> Result<(), ReplicaError> {
-        self.all.iter_mut().for_each(|session| session.is_nested = false);
+        for session in &mut self.all {
+            session.mode = TransactionMode::PerGroup;
+        }
         self.commit(owner, to).await
     }
 
@@ -330,16 +340,14 @@ impl ReplicaSession {
     }
 
     async fn commit_prepared(&mut self, id: JointCommitId) -> Result<(), Failure> {
-        self.sql
-            .text(&format!("COMMIT PREPARED {}", literal(&gid(&self.gid_prefix, id))))
-            .await
-            .map(|_| ())
+        let gid = literal(&gid(&self.gid_prefix, id));
+        self.sql.text(&format!("COMMIT PREPARED {gid}")).await?;
+        Ok(())
     }
 
     async fn roll_back_prepared(&mut self, id: JointCommitId) -> Result<(), Failure> {
-        self.sql
-            .text(&format!("ROLLBACK PREPARED {}", literal(&gid(&self.gid_prefix, id))))
-            .await
-            .map(|_| ())
+        let gid = literal(&gid(&self.gid_prefix, id));
+        self.sql.text(&format!("ROLLBACK PREPARED {gid}")).await?;
+        Ok(())
     }
 }

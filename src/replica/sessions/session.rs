@@ -25,6 +25,20 @@ use untorn_pg_client::{Failure, Sql, Target};
 const TRIGGER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The lock timeout of an early session. It gives up before the owner's session does.
 const EARLY_LOCK_TIMEOUT: &str = "500ms";
+
+/// How a session's transaction relates to the groups that it applies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum TransactionMode {
+    /// Each group begins and commits a transaction of its own.
+    PerGroup,
+    /// The open transaction writes rows before they are decided. It updates the progress row only
+    /// when their group begins, and is an ordinary one from then on.
+    Early,
+    /// One transaction stays open across groups, which end at the savepoint `done`.
+    Nested,
+}
+
+/// A session that writes to one of the replica's servers.
 pub struct ReplicaSession {
     pub(crate) sql: Sql,
     label: Server,
@@ -42,11 +56,7 @@ pub struct ReplicaSession {
     pub(crate) shared_tables: Option<BTreeSet<i64>>,
     /// Whether a key has become shared since this was last reset.
     pub(crate) has_shared_new_keys: bool,
-    /// Whether the transaction is an early one, which writes rows before it updates the progress
-    /// row.
-    pub(crate) is_early: bool,
-    /// Whether a transaction stays open across groups, which end at the savepoint `done`.
-    pub(crate) is_nested: bool,
+    pub(super) mode: TransactionMode,
     /// Whether copied rows are written with COPY FREEZE, so that older snapshots see them too.
     pub(crate) freezes: bool,
     /// The number of tables that the open transaction has compared with their copies.
@@ -118,8 +128,7 @@ impl ReplicaSession {
             are_overlaps_known: false,
             shared_tables: None,
             has_shared_new_keys: false,
-            is_early: false,
-            is_nested: false,
+            mode: TransactionMode::PerGroup,
             freezes: false,
             compared_tables: 0,
             filled: BTreeSet::new(),
@@ -135,18 +144,13 @@ impl ReplicaSession {
     /// Whether the active triggers or rules have changed since the last check. The server is
     /// queried only periodically.
     pub async fn have_triggers_changed(&mut self) -> Result<bool, Failure> {
-        let hash_query = "SELECT pg_catalog.hashtextextended(coalesce(pg_catalog.string_agg(acts, ',' ORDER BY acts), ''), 0)
-                    FROM (SELECT tgrelid::text || tgenabled::text || tgtype::text FROM pg_catalog.pg_trigger
-                          WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal
-                          UNION ALL SELECT ev_class::text || ev_enabled::text || ev_type::text FROM pg_catalog.pg_rewrite
-                          WHERE ev_type <> '1') AS t (acts)";
-        if self
-            .triggers_checked
-            .is_some_and(|(checked_at, _)| checked_at.elapsed() < TRIGGER_POLL_INTERVAL)
+        if let Some((checked_at, _)) = self.triggers_checked
+            && checked_at.elapsed() < TRIGGER_POLL_INTERVAL
         {
             return Ok(false);
         }
-        let hash = self.query(hash_query, &[]).await?.first().map_or(0, |row| row.get(0));
+        let rows = self.query(include_str!("triggers_hash.sql"), &[]).await?;
+        let hash = rows.first().map_or(0, |row| row.get("hash"));
         let before = self.triggers_checked.replace((Instant::now(), hash));
         Ok(before.is_none_or(|(_, before)| before != hash))
     }
@@ -167,7 +171,8 @@ impl ReplicaSession {
         let settings = settings(EARLY_LOCK_TIMEOUT, durable);
         sql.text(&format!("SET application_name = '{EARLY_APPLICATION_NAME}'; {settings}")).await?;
         // An early session never prepares a transaction, so it needs no gid prefix.
-        let mut session = Self { is_early: true, ..Self::new(sql, target, String::new()) };
+        let mut session =
+            Self { mode: TransactionMode::Early, ..Self::new(sql, target, String::new()) };
         let is_owned = session.is_owned(owner).await?;
         // Each statement sees what was committed before it.
         session.sql.text("BEGIN ISOLATION LEVEL READ COMMITTED").await?;
@@ -181,7 +186,7 @@ impl ReplicaSession {
         Ok(Self::new(sql, target, String::new()))
     }
 
-    /// Must be called outside of a transaction.
+    /// Sets how long DDL waits for a lock. It must be called outside of a transaction.
     pub(crate) async fn set_ddl_lock_timeout(&mut self, milliseconds: u64) -> Result<(), Failure> {
         if self.ddl_lock_timeout_ms != milliseconds {
             self.sql.text(&format!("SET {DDL_LOCK_TIMEOUT} = {milliseconds}")).await?;
@@ -193,8 +198,9 @@ impl ReplicaSession {
     /// Whether another session is waiting for a lock that this session's transaction holds.
     pub async fn is_blocking_others(&mut self) -> Result<bool, Failure> {
         let waits = "SELECT EXISTS (SELECT FROM pg_catalog.pg_locks WHERE NOT granted
-                         AND pg_catalog.pg_backend_pid() = ANY (pg_catalog.pg_blocking_pids(pid)))";
-        Ok(self.query(waits, &[]).await?.first().is_some_and(|row| row.get(0)))
+                         AND pg_catalog.pg_backend_pid() = ANY (pg_catalog.pg_blocking_pids(pid))
+                     ) AS is_blocking";
+        Ok(self.query(waits, &[]).await?.first().is_some_and(|row| row.get("is_blocking")))
     }
 
     /// The server's label for messages.
@@ -209,19 +215,23 @@ impl ReplicaSession {
         &self.role
     }
 
-    /// Starts a transaction and advances the progress row. Returns `false` if the row has another position or
-    /// owner, in which case nothing may be written.
+    /// Starts a transaction and advances the progress row. Returns `false` if the row has another
+    /// position or owner, in which case nothing may be written.
     pub(crate) async fn begin(&mut self, advance: &Advance) -> Result<bool, Failure> {
         self.filled.clear();
-        let begin = if std::mem::take(&mut self.is_early) {
-            self.clear_caches();
-            format!("SET LOCAL lock_timeout = {WRITE_LOCK_TIMEOUT_MS}; ")
-        } else if self.is_nested {
-            String::new()
-        } else {
-            self.compared_tables = 0;
-            "BEGIN; ".to_owned()
+        let begin = match self.mode {
+            TransactionMode::Early => {
+                self.mode = TransactionMode::PerGroup;
+                self.clear_caches();
+                format!("SET LOCAL lock_timeout = {WRITE_LOCK_TIMEOUT_MS}; ")
+            }
+            TransactionMode::Nested => String::new(),
+            TransactionMode::PerGroup => {
+                self.compared_tables = 0;
+                "BEGIN; ".to_owned()
+            }
         };
+
         // Use a single round trip: on a busy machine, another one costs more than planning this
         // statement again.
         let statements = format!("{begin}{} RETURNING true", advance.to_sql());
@@ -230,9 +240,19 @@ impl ReplicaSession {
         Ok(has_advanced)
     }
 
+    /// Whether the open transaction writes rows before they are decided.
+    pub(crate) fn is_early(&self) -> bool {
+        self.mode == TransactionMode::Early
+    }
+
+    /// Whether the open transaction spans several groups.
+    pub(crate) fn is_nested(&self) -> bool {
+        self.mode == TransactionMode::Nested
+    }
+
     /// Whether no transaction is open, and a plain COMMIT ends the next one.
     pub(crate) fn may_pipeline(&self) -> bool {
-        !self.is_early && !self.is_nested && self.citus.is_none()
+        self.mode == TransactionMode::PerGroup && self.citus.is_none()
     }
 
     /// See [`CitusSession::on_begin`].
@@ -255,6 +275,7 @@ impl ReplicaSession {
 
     /// Makes all earlier commits durable. Needed when commits are asynchronous.
     pub async fn sync(&mut self) -> Result<(), Failure> {
+        // A commit flushes the WAL only if its transaction has written something.
         let statement = "BEGIN; SET LOCAL synchronous_commit = on; \
                          UPDATE untorn.progress SET position = position; COMMIT";
         self.sql.text(statement).await.map(|_| ())
@@ -263,12 +284,12 @@ impl ReplicaSession {
     /// Returns the server's WAL flush and insert positions. Everything committed so far is durable
     /// once the WAL is flushed up to that insert position.
     pub async fn wal_positions(&mut self) -> Result<(u64, u64), Failure> {
-        let query = "SELECT (pg_catalog.pg_current_wal_flush_lsn() - '0/0'::pg_lsn)::int8,
-                            (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::int8";
+        let query =
+            "SELECT (pg_catalog.pg_current_wal_flush_lsn() - '0/0'::pg_lsn)::int8 AS flushed,
+                    (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::int8 AS written";
         let rows = self.query(query, &[]).await?;
-        Ok(rows
-            .first()
-            .map_or((0, u64::MAX), |row| (from_bigint(row.get(0)), from_bigint(row.get(1)))))
+        let Some(row) = rows.first() else { return Ok((0, u64::MAX)) };
+        Ok((from_bigint(row.get("flushed")), from_bigint(row.get("written"))))
     }
 
     /// Rolls back the open transaction, if any.
@@ -277,14 +298,15 @@ impl ReplicaSession {
     /// The session is lost.
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
         self.clear_caches();
-        self.sql
-            .text(if self.is_nested { "ROLLBACK TO done" } else { "ROLLBACK" })
-            .await
-            .map(|_| ())
+        let statement = if self.is_nested() { "ROLLBACK TO done" } else { "ROLLBACK" };
+        self.sql.text(statement).await?;
+        Ok(())
     }
 
-    /// A prepared statement fails once the types of its columns have changed. Those of a pipeline state all their
-    /// types, and the server plans them again by itself.
+    /// Drops the cached statements, except those of pipelines.
+    ///
+    /// A prepared statement fails once the types of its columns have changed. Those of a pipeline
+    /// state all their types, and the server plans them again by itself.
     pub(crate) fn forget_statements(&mut self) {
         self.statements.retain(|sql, _| sql.starts_with(pipeline::PREFIX));
     }
@@ -304,16 +326,23 @@ impl ReplicaSession {
         table: TableId,
         stream: SourceTabletId,
     ) -> Result<bool, Failure> {
-        if let Some(writers) = &self.writers {
-            return Ok(writers.contains(&(table, stream)));
+        self.load_writers().await?;
+        Ok(self.writers.as_ref().is_some_and(|writers| writers.contains(&(table, stream))))
+    }
+
+    /// Reads `untorn.writers`, unless it is cached.
+    async fn load_writers(&mut self) -> Result<(), Failure> {
+        if self.writers.is_some() {
+            return Ok(());
         }
         let rows = self.query("SELECT table_id, stream FROM untorn.writers", &[]).await?;
         let known = rows.iter().filter_map(|row| {
-            let table = u32::try_from(row.get::<_, i64>(0));
-            let stream = u32::try_from(row.get::<_, i64>(1));
-            Some((TableId(table.ok()?), SourceTabletId(stream.ok()?)))
+            let table = u32::try_from(row.get::<_, i64>("table_id")).ok()?;
+            let stream = u32::try_from(row.get::<_, i64>("stream")).ok()?;
+            Some((TableId(table), SourceTabletId(stream)))
         });
-        Ok(self.writers.insert(known.collect()).contains(&(table, stream)))
+        self.writers = Some(known.collect());
+        Ok(())
     }
 
     /// Records that a stream writes to a table, in the open transaction.
@@ -337,7 +366,9 @@ impl ReplicaSession {
     ) -> Result<(), Failure> {
         let delete = "DELETE FROM untorn.writers WHERE table_id = $1 AND stream = $2";
         self.execute(delete, &[&i64::from(table.0), &i64::from(stream.0)]).await?;
-        self.writers.iter_mut().for_each(|writers| _ = writers.remove(&(table, stream)));
+        if let Some(writers) = &mut self.writers {
+            writers.remove(&(table, stream));
+        }
         Ok(())
     }
 
@@ -348,7 +379,8 @@ impl ReplicaSession {
         rule: &str,
     ) -> Result<(), Failure> {
         let upsert = "INSERT INTO untorn.sharded (table_id, name, rule) VALUES ($1, $2, $3)
-                    ON CONFLICT (table_id) DO UPDATE SET name = excluded.name, rule = excluded.rule";
+                    ON CONFLICT (table_id) DO UPDATE
+                    SET name = excluded.name, rule = excluded.rule";
         self.execute(upsert, &[&i64::from(schema.table.0), &schema.name, &rule]).await.map(|_| ())
     }
 
@@ -358,42 +390,36 @@ impl ReplicaSession {
         let rows = self
             .query("SELECT rule FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)])
             .await?;
-        Ok(rows.first().map(|row| row.get(0)))
+        Ok(rows.first().map(|row| row.get("rule")))
     }
 
     /// Whether any stream has written to a table on this server.
     pub async fn has_writers(&mut self, table: TableId) -> Result<bool, Failure> {
-        self.is_writer(table, SourceTabletId(u32::MAX)).await?;
+        self.load_writers().await?;
         Ok(self.writer_count(table) > 0)
     }
 
     /// The streams that have written to a table.
     pub async fn all_writers_of(&mut self, table: TableId) -> Result<Vec<SourceTabletId>, Failure> {
-        self.is_writer(table, SourceTabletId(u32::MAX)).await?;
+        self.load_writers().await?;
         let all = (table, SourceTabletId(0))..=(table, SourceTabletId(u32::MAX));
-        Ok(self
-            .writers
-            .iter()
-            .flat_map(|writers| writers.range(all.clone()))
-            .map(|(_, stream)| *stream)
-            .collect())
+        let Some(writers) = &self.writers else { return Ok(Vec::new()) };
+        Ok(writers.range(all).map(|(_, stream)| *stream).collect())
     }
 
     /// Deletes the bookkeeping for a table whose rows have all been removed, in the open
     /// transaction.
     pub async fn clear_writers_of(&mut self, table: TableId) -> Result<(), Failure> {
-        self.execute("DELETE FROM untorn.writers WHERE table_id = $1", &[&i64::from(table.0)])
-            .await?;
-        self.execute("DELETE FROM untorn.sharded WHERE table_id = $1", &[&i64::from(table.0)])
-            .await?;
-        self.execute("DELETE FROM untorn.unlogged WHERE table_id = $1", &[&i64::from(table.0)])
-            .await?;
-        self.execute("DELETE FROM untorn.key_overlaps WHERE table_id = $1", &[&i64::from(table.0)])
-            .await?;
+        let id = i64::from(table.0);
+        self.execute("DELETE FROM untorn.writers WHERE table_id = $1", &[&id]).await?;
+        self.execute("DELETE FROM untorn.sharded WHERE table_id = $1", &[&id]).await?;
+        self.execute("DELETE FROM untorn.unlogged WHERE table_id = $1", &[&id]).await?;
+        self.execute("DELETE FROM untorn.key_overlaps WHERE table_id = $1", &[&id]).await?;
+
         self.are_overlaps_known = false;
-        self.writers
-            .iter_mut()
-            .for_each(|writers| writers.retain(|(written, _)| *written != table));
+        if let Some(writers) = &mut self.writers {
+            writers.retain(|(written, _)| *written != table);
+        }
         Ok(())
     }
 

@@ -8,14 +8,13 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
-use untorn_api::tablet::Sources;
-use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::TableProblems;
+use untorn_api::tablet::{Sources, TabletError};
 use untorn_core::record::{TableId, TableSchema};
 use untorn_pg_client::Failure;
-use untorn_store::engine::Engine;
-use untorn_store::store::Store;
+use untorn_store::staging::Staging;
 
+/// The tables that differ from their sources for a known reason, by that reason.
 #[derive(Default)]
 pub(crate) struct IncompleteTables {
     /// The table parts that are hidden, so that writes to them are not applied.
@@ -102,21 +101,19 @@ impl IncompleteTables {
     }
 
     /// Queries which tables a crash has emptied. The inner error is the server's.
-    pub(crate) async fn refresh_emptied<S: Store>(
+    pub(crate) async fn refresh_emptied(
         &self,
-        staging: &Engine<S>,
+        staging: &dyn Staging,
         session: &mut Sessions,
     ) -> Result<Result<(), Failure>, TabletError> {
         let visible = visible_tables(staging);
         let mut newest = BTreeMap::new();
-        for schema in staging
-            .known_schemas()
-            .await?
-            .into_iter()
-            .filter(|schema| visible.contains(&schema.table))
-        {
-            newest.insert(schema.table, schema);
+        for schema in staging.known_schemas().await? {
+            if visible.contains(&schema.table) {
+                newest.insert(schema.table, schema);
+            }
         }
+
         let tables: Vec<TableSchema> = newest.into_values().collect();
         let mut emptied = EmptiedTables::new();
         for server in 0..session.count() {
@@ -125,6 +122,7 @@ impl IncompleteTables {
                 Err(failure) => return Ok(Err(failure)),
             }
         }
+
         self.emptied.send_if_modified(|known| {
             let has_changed = *known != emptied;
             *known = emptied;

@@ -1,17 +1,17 @@
 //! Looks up a table on all servers that store rows of it.
 
-use super::find::{Lineage, MissingPolicy, TableLookupError, find};
+use super::find::{Lineage, TableLookupError, find};
 use super::info::TableInfo;
 use crate::error::ReplicaError;
 use crate::promotion::jobs;
 use crate::servers::sharding::Sharding;
 use crate::sessions::all_servers::Sessions;
 use crate::tables::names::alter_type;
+use crate::tables::policy::{CURRENT_VERSION, Emptying, LookupPolicy, OldRows};
 use std::collections::BTreeMap;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Kind, REBUILD, Server};
-use untorn_core::record::TableId;
-use untorn_core::record::TableSchema;
+use untorn_core::record::{TableId, TableSchema};
 use untorn_pg_client::{Failure, Sql};
 
 /// Returns the rule by which each table was placed, as a server has recorded it.
@@ -29,35 +29,38 @@ pub(crate) fn checksum_sql(relation: &str, schema: &TableSchema) -> String {
         Vec::from_iter(schema.columns.iter().map(|column| untorn_pg_client::quote(&column.name)))
             .join(", ");
     format!(
-        "SELECT pg_catalog.sum(pg_catalog.hashtextextended(ROW({columns})::text COLLATE \"C\", 0)) FROM {relation}"
+        "SELECT pg_catalog.sum(pg_catalog.hashtextextended(ROW({columns})::text COLLATE \"C\", 0))
+         FROM {relation}"
     )
 }
 
 impl Sessions {
     /// Looks up a table, which must have the same column types on all its servers, and creates what
-    /// is missing if `missing` allows it. Version 0 accepts any version that provides the name and
+    /// is missing if `policy` allows it. Version 0 accepts any version that provides the name and
     /// key.
     pub(crate) async fn look_up_table(
         &mut self,
         schema: &TableSchema,
         sharding: Sharding,
         version: u32,
-        mut missing: MissingPolicy,
+        mut policy: LookupPolicy,
         lineage: &Lineage<'_>,
     ) -> Result<TableInfo, ReplicaError> {
         let has_distribution = self.has_distribution();
         for server in 0..self.count() {
             let replica = self.at(server);
-            missing.keeps_rows |= replica.filled.contains(&schema.table);
+            if replica.filled.contains(&schema.table) {
+                policy.emptying = Emptying::Forbidden;
+            }
             if !replica.has_writers(schema.table).await? {
                 continue;
             }
             let rule = replica.shard_rule(schema.table).await?;
-            if sharding.servers().contains(&server)
-                && (has_distribution && missing.is_full_copy || rule.as_deref() == sharding.rule())
-            {
-                (missing.has_rows, missing.replaces_rows) =
-                    (!missing.is_full_copy, missing.is_full_copy);
+            let is_redistributed = has_distribution && policy.is_full_copy();
+            let has_same_rule = rule.as_deref() == sharding.rule();
+            if sharding.servers().contains(&server) && (is_redistributed || has_same_rule) {
+                policy.old_rows =
+                    if policy.is_full_copy() { OldRows::Replaced } else { OldRows::Kept };
                 continue;
             }
             let remedy = match rule {
@@ -77,24 +80,21 @@ impl Sessions {
                 replica.label().problem(Kind::TableDefinition, message).with_remedy(remedy);
             return Err(TabletError::Refused(problem.with_table(&schema.name)).into());
         }
+
         // A copy needs the columns of the newest version, but a delete needs only the key columns.
-        let add_columns = missing.add_columns && (version > 0 || missing.is_copy());
-        let mut found = self
-            .look_up_on_servers(
-                &sharding,
-                schema,
-                MissingPolicy { add_columns, ..missing },
-                lineage,
-            )
-            .await;
-        if version == 0 && matches!(found, Err(TableLookupError::Mismatch(_))) {
+        if version == CURRENT_VERSION && !policy.is_copy() {
+            policy.missing.add_columns = false;
+        }
+        let mut found = self.look_up_on_servers(&sharding, schema, policy, lineage).await;
+        if version == CURRENT_VERSION && matches!(found, Err(TableLookupError::Mismatch(_))) {
             // The source may since have dropped the columns that the server lacks.
             let columns = schema.columns.iter().filter(|column| column.key).cloned().collect();
             let key = TableSchema { version: 0, columns, ..schema.clone() };
-            let create_tables = false;
-            let missing = MissingPolicy { create_tables, add_columns: false, ..missing };
-            found = self.look_up_on_servers(&sharding, &key, missing, lineage).await.or(found);
+            policy.missing.create_tables = false;
+            policy.missing.add_columns = false;
+            found = self.look_up_on_servers(&sharding, &key, policy, lineage).await.or(found);
         }
+
         let info = found.map_err(|error| match error {
             TableLookupError::Server(failure) => ReplicaError::from(failure),
             TableLookupError::Mismatch(mismatch) => {
@@ -110,25 +110,24 @@ impl Sessions {
         &mut self,
         sharding: &Sharding,
         schema: &TableSchema,
-        missing: MissingPolicy,
+        policy: LookupPolicy,
         lineage: &Lineage<'_>,
     ) -> Result<TableInfo, TableLookupError> {
         let mut first: Option<(TableInfo, Server)> = None;
         for &server in sharding.servers() {
             let replica = self.at(server);
             if schema.name == jobs::TABLE {
-                let has_rows = missing.has_rows || missing.replaces_rows || missing.adopts_rows;
+                let has_rows = policy.old_rows != OldRows::Absent || policy.missing.adopts_rows;
                 jobs::suspend(&mut replica.sql, has_rows).await?;
             }
             let label = replica.label().clone();
-            let found = find(&mut replica.sql, schema, missing, lineage).await.map_err(
-                |error| match error {
-                    TableLookupError::Mismatch(problem) => {
-                        TableLookupError::Mismatch(problem.at(&label))
-                    }
-                    server => server,
-                },
-            )?;
+            let found = match find(&mut replica.sql, schema, policy, lineage).await {
+                Ok(found) => found,
+                Err(TableLookupError::Mismatch(problem)) => {
+                    return Err(TableLookupError::Mismatch(problem.at(&label)));
+                }
+                Err(error) => return Err(error),
+            };
             let Some((info, other)) = &mut first else {
                 first = Some((found, label));
                 continue;
@@ -149,6 +148,7 @@ impl Sessions {
                     label.problem(Kind::ColumnType, message).with_sql(sql),
                 ));
             }
+            // The same statements go to all servers, so they must suit the most demanding one.
             info.has_other_unique |= found.has_other_unique;
             info.is_order_sensitive |= found.is_order_sensitive;
             info.has_check_functions |= found.has_check_functions;
@@ -160,6 +160,7 @@ impl Sessions {
                 info.relation_expr.clone_from(&info.quoted);
             }
         }
+
         let not_placed = || {
             TableLookupError::Mismatch(
                 format!("table {} is not placed on any server", schema.name).into(),

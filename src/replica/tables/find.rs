@@ -1,13 +1,13 @@
 //! Looks up a table on a server, and creates what is missing if that is enabled.
 
 use super::catalog::{CatalogColumn, CatalogTable, read_table};
-use super::create;
 use super::info::{ColumnInfo, StreamKey, TableInfo};
 use super::names::{alter_type, relation_expr, type_in_sql};
-use super::partitions;
 use super::renamed::current_name;
+use super::{create, partitions};
 use crate::promotion::jobs;
 use crate::servers::sharding::Sharding;
+use crate::tables::policy::LookupPolicy;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::definition::Partition;
 use untorn_core::problem::{Kind, Problem};
@@ -37,35 +37,6 @@ const CANONICAL_TEXT_TYPES: [&str; 16] = [
 
 /// Integer types. Their keys are sorted numerically, like the server's index.
 const INTEGERS: [&str; 3] = ["int2", "int4", "int8"];
-
-/// How to handle tables and columns that the server lacks.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct MissingPolicy {
-    pub create_tables: bool,
-    pub add_columns: bool,
-    /// Whether what is created is provisional, because the source's definition will follow.
-    pub follows: bool,
-    /// Whether the table has replicated rows that will not be sent again. If it was dropped, they
-    /// are lost, so it is not recreated automatically.
-    pub has_rows: bool,
-    /// Whether all of the table's rows are about to be written.
-    pub is_full_copy: bool,
-    /// Whether one source's copy is about to be written beside the rows of others.
-    pub is_added_part: bool,
-    /// Whether the table's existing rows were replicated, and the incoming rows replace them.
-    pub replaces_rows: bool,
-    /// Whether the rows of removed source servers outlast even a full copy.
-    pub keeps_rows: bool,
-    /// Whether the tables are known to have the sources' rows before the first cut, as after a
-    /// switchover.
-    pub adopts_rows: bool,
-}
-
-impl MissingPolicy {
-    pub(crate) fn is_copy(self) -> bool {
-        self.is_full_copy || self.is_added_part
-    }
-}
 
 /// Why a table lookup failed.
 #[derive(Debug)]
@@ -135,15 +106,15 @@ impl<'a> Lineage<'a> {
     }
 }
 
-/// Looks up a table on the server, and creates what is missing if `missing` allows it.
+/// Looks up a table on the server, and creates what is missing if `policy` allows it.
 pub async fn find(
     sql: &mut Sql,
     schema: &TableSchema,
-    missing: MissingPolicy,
+    policy: LookupPolicy,
     lineage: &Lineage<'_>,
 ) -> Result<TableInfo, TableLookupError> {
     let mut quoted = jobs::stored_in(sql, &schema.name).await?;
-    if schema.columns.is_empty() && schema.version > 0 && !missing.follows {
+    if schema.columns.is_empty() && schema.version > 0 && !policy.missing.follows {
         let problem = Problem::new(
             Kind::TableDefinition,
             format!("table {quoted} has no columns at the source, so there is nothing to write"),
@@ -152,16 +123,18 @@ pub async fn find(
             problem.with_remedy(format!("exclude it: exclude = [\"{}\"]", schema.name)),
         ));
     }
+
     let mut found = read_table(sql, &quoted).await?;
     if found.is_none()
-        && missing.has_rows
+        && policy.keeps_old_rows()
         && let Some(name) = current_name(sql, schema.table).await?
     {
         found = read_table(sql, &name).await?;
         quoted = name;
     }
+
     if found.is_none() {
-        create::table(sql, schema, missing, lineage).await?;
+        create::table(sql, schema, policy, lineage).await?;
         found = read_table(sql, &quoted).await?;
     }
     let Some(mut table) = found else {
@@ -176,7 +149,8 @@ pub async fn find(
             problem.with_remedy("rename it, and create the table"),
         ));
     }
-    if create::alter(sql, schema, &quoted, &table, missing, lineage).await? {
+
+    if create::alter(sql, schema, &quoted, &table, policy, lineage).await? {
         table = read_table(sql, &quoted).await?.unwrap_or(table);
     }
     table_info(schema, quoted, &table)
@@ -204,6 +178,7 @@ pub(crate) fn mismatched_types(schema: &TableSchema, table: &CatalogTable) -> Ve
     schema.columns.iter().filter_map(mismatched).collect()
 }
 
+/// Checks that a table can store the rows of this schema version, and describes how to write them.
 fn table_info(
     schema: &TableSchema,
     quoted: String,
@@ -227,28 +202,27 @@ fn table_info(
         );
         return Err(mismatch(Kind::TableDefinition, message, fix));
     }
+
     let key: Vec<usize> =
         (0..schema.columns.len()).filter(|&index| schema.columns[index].key).collect();
-    let numbers: BTreeSet<i16> = key
-        .iter()
-        .filter_map(|&index| table.columns.get(&schema.columns[index].name))
-        .map(|found| found.number)
-        .collect();
-    key.iter().try_for_each(|&index| check_key_column(&schema.columns[index], &quoted, table))?;
-    let arbiter = arbiter(schema, &quoted, table, (&key, &numbers))?;
-    let equal = |index: &usize| {
-        let found = table.columns.get(&schema.columns[*index].name);
-        let operator = found
-            .and_then(|found| arbiter?.get(&found.number).cloned())
-            .unwrap_or_else(|| "=".into());
-        (found.map_or_else(String::new, |found| found.comparison_cast.clone()), operator)
-    };
-    let key_operators = key.iter().map(equal).collect();
-    let is_ambiguous = |index: &usize| {
-        let found = table.columns.get(&schema.columns[*index].name);
-        found.is_none_or(|found| !CANONICAL_TEXT_TYPES.contains(&&*found.base_type))
-    };
-    let ambiguous_keys = key.iter().copied().filter(is_ambiguous).collect();
+    let numbers: BTreeSet<i16> = key.iter().map(|&index| written[index].number).collect();
+    for &index in &key {
+        check_key_column(&schema.columns[index], &quoted, table)?;
+    }
+    let arbiter = arbiter(schema, &quoted, table, &key, &numbers)?;
+
+    let mut key_operators = Vec::new();
+    let mut ambiguous_keys = Vec::new();
+    for &index in &key {
+        let column = written[index];
+        let operator = arbiter.and_then(|operators| operators.get(&column.number));
+        let operator = operator.map_or("=", String::as_str);
+        key_operators.push((column.comparison_cast.clone(), operator.to_owned()));
+        if !CANONICAL_TEXT_TYPES.contains(&column.base_type.as_str()) {
+            ambiguous_keys.push(index);
+        }
+    }
+
     let integer_key = key
         .first()
         .is_some_and(|&index| INTEGERS.contains(&schema.columns[index].type_name.as_str()));
@@ -302,7 +276,11 @@ fn written_columns<'a>(
             mismatch(Kind::ColumnMissing, format!("table {quoted} lacks column {name}"), "")
         })?;
         let is_updated = !column.key && has_key;
-        match found.make_writable.as_ref().filter(|_| is_updated || !found.is_identity) {
+        if found.is_identity && !is_updated {
+            // Inserts override the identity, so only an update would be rejected.
+            return Ok(found);
+        }
+        match &found.make_writable {
             None => Ok(found),
             Some(fix) => Err(mismatch(
                 Kind::TableDefinition,
@@ -336,6 +314,7 @@ fn check_key_column(
         );
         return Err(mismatch(Kind::TableDefinition, message, sql));
     }
+
     if !stays_distinct(&column.type_name, replica_type) {
         let name = quote(&column.name);
         let source_type = type_in_sql(&column.type_name);
@@ -356,7 +335,8 @@ fn arbiter<'a>(
     schema: &TableSchema,
     quoted: &str,
     table: &'a CatalogTable,
-    (key, numbers): (&[usize], &BTreeSet<i16>),
+    key: &[usize],
+    numbers: &BTreeSet<i16>,
 ) -> Result<Option<&'a BTreeMap<i16, String>>, TableLookupError> {
     let arbiter = table.arbiters.iter().find(|arbiter| arbiter.keys().eq(numbers));
     let is_key = |name: &String| key.iter().any(|&index| schema.columns[index].name == *name);

@@ -1,13 +1,19 @@
 //! Finds what a role can do at the replica but not at a source, and how to prevent it. It is pure.
+//!
+//! Suppose that a source has added a restrictive policy to a table, and the replica could not
+//! create it. The replica would then show rows that the source hides. So the table is *closed*: the
+//! plan revokes the privileges that came from the sources. If a role needs no privilege, as a
+//! member of `pg_read_all_data` does not, the table is also *sealed* with a policy that hides every
+//! row.
 
 use super::dependents;
 use super::grants::{common, covers_view, grants_any, includes};
 use crate::catalog::Catalog;
+use crate::ddl::create_sql;
 use crate::ledger::Ledger;
 use crate::merge::SourceSchemas;
 use crate::object::{Id, Kind, Object, Schema};
 use crate::roles::{PUBLIC, RoleState, named_roles};
-use crate::steps::create_sql;
 use crate::tokens::{split_name, tokens};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,8 +27,8 @@ const FORCED: &str = "FORCE ROW LEVEL SECURITY";
 #[derive(PartialEq)]
 pub(super) struct Restriction {
     pub(super) object: Id,
-    /// Alternatives, beginning with the one that takes the least. There is none if only a change of the
-    /// roles would help.
+    /// Alternatives, beginning with the one that takes the least. There is none if only a change of
+    /// the roles would help.
     pub(super) attempts: Vec<String>,
     /// Whether somebody could read too many rows without it.
     pub(super) hides_rows: bool,
@@ -40,11 +46,25 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    fn add_restriction(&mut self, id: &Id, object: &Object, attempts: Vec<String>) {
+        let hides_rows = shows_rows(id, object);
+        self.restrictions.push(Restriction { object: id.clone(), attempts, hides_rows });
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.restrictions.is_empty() && self.reopenings.is_empty() && self.suspects.is_empty()
     }
 }
 
+/// One source's version of an object.
+struct Holder<'a> {
+    server: &'a str,
+    schema: &'a Schema,
+    object: &'a Object,
+}
+
+/// The inputs of a [`Plan`]. In its methods, `known` is the replica's version of an object, and
+/// `wanted` is a source's.
 pub(super) struct Planner<'a> {
     pub(super) sources: &'a SourceSchemas,
     /// The same part of `catalog` as `sources` is of theirs.
@@ -67,6 +87,7 @@ fn acts_as_owner(id: &Id, object: &Object) -> bool {
     match id.kind {
         Kind::Function => header.any(|token| token == "DEFINER"),
         Kind::View => {
+            // The option is followed by `=` and its value.
             let value = header.skip_while(|token| *token != "security_invoker").nth(2);
             !matches!(value, Some("true" | "on" | "yes" | "1"))
         }
@@ -87,9 +108,26 @@ impl<'a> Planner<'a> {
             .children("")
             .filter(|(id, _)| id.kind != Kind::Extension && self.follows(id));
         let followed: Vec<(&Id, &Object)> = followed.collect();
+        let causes = self.causes(&followed);
+
+        let mut plan = Plan {
+            suspects: causes.keys().map(|name| (*name).to_owned()).collect(),
+            ..Plan::default()
+        };
+        for (id, object) in followed {
+            let may_be_closed = shows_rows(id, object) || self.is_made_invoker(id, object);
+            let cause = if may_be_closed { causes.get(&*id.name) } else { None };
+            self.restrict(&mut plan, id, object, cause);
+        }
+        plan
+    }
+
+    /// Returns the names of the objects that may show more than a source's do, with the reasons.
+    fn causes(&self, followed: &[(&'a Id, &'a Object)]) -> BTreeMap<&'a str, String> {
         let mut causes = BTreeMap::new();
+        // An outdated view or function also changes what the objects that use it show.
         let mut outdated = Vec::new();
-        for (id, object) in &followed {
+        for &(id, object) in followed {
             if let Some(cause) = self.cause(id, object) {
                 causes.insert(&*id.name, cause);
                 if id.kind != Kind::Table {
@@ -97,6 +135,7 @@ impl<'a> Planner<'a> {
                 }
             }
         }
+
         // Without the ledger, the plan only has to say whether there may be anything to do.
         if self.ledger.is_some() {
             for (user, used) in dependents::of(self.catalog, &outdated) {
@@ -105,17 +144,7 @@ impl<'a> Planner<'a> {
                     .or_insert_with(|| format!("it uses {used}, which differs from a source's"));
             }
         }
-        let mut plan = Plan {
-            suspects: causes.keys().map(|name| (*name).to_owned()).collect(),
-            ..Plan::default()
-        };
-        for (id, object) in followed {
-            let cause = causes
-                .get(&*id.name)
-                .filter(|_| shows_rows(id, object) || self.is_made_invoker(id, object));
-            self.restrict(&mut plan, (id, object), cause);
-        }
-        plan
+        causes
     }
 
     fn follows(&self, id: &Id) -> bool {
@@ -123,10 +152,10 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the servers that have an object.
-    fn holders(&self, id: &Id) -> impl Iterator<Item = (&'a String, &'a Schema, &'a Object)> {
-        self.sources
-            .iter()
-            .filter_map(move |(server, schema)| Some((server, &**schema, schema.0.get(id)?)))
+    fn holders(&self, id: &Id) -> impl Iterator<Item = Holder<'a>> {
+        self.sources.iter().filter_map(move |(server, schema)| {
+            Some(Holder { server, schema, object: schema.get(id)? })
+        })
     }
 
     /// Whether untorn's role stands for a source's owner.
@@ -140,8 +169,7 @@ impl<'a> Planner<'a> {
 
     /// Whether a view or a function has the privileges of its user only at the replica.
     fn is_made_invoker(&self, id: &Id, known: &Object) -> bool {
-        !acts_as_owner(id, known)
-            && self.holders(id).any(|(_, _, wanted)| acts_as_owner(id, wanted))
+        !acts_as_owner(id, known) && self.holders(id).any(|holder| acts_as_owner(id, holder.object))
     }
 
     /// Returns why an object may show more than a source's does.
@@ -152,22 +180,26 @@ impl<'a> Planner<'a> {
         if self.holders(id).next().is_none() {
             return Some("the sources have dropped or renamed it".to_owned());
         }
-        self.holders(id).find_map(|(server, source, wanted)| {
-            let has_rules = self.replica.of_kind(&id.name, Kind::Rule).next().is_some();
-            if self.has_other_owner(object, source, wanted)
-                && (has_rules || acts_as_owner(id, object))
-            {
-                Some(format!("it does not belong to {}, as at {server}", wanted.owner))
-            } else if id.kind == Kind::Table {
-                self.row_security_cause(&id.name, server, source)
-            } else if object.is_like(wanted) {
-                None
-            } else {
-                Some(format!("its definition differs from that at {server}"))
-            }
-        })
+        self.holders(id).find_map(|holder| self.difference_from(&holder, id, object))
     }
 
+    /// Returns how the replica's object differs from one source's, if that can expose rows.
+    fn difference_from(&self, holder: &Holder<'_>, id: &Id, known: &Object) -> Option<String> {
+        let Holder { server, schema: source, object: wanted } = *holder;
+        // A rule runs with the privileges of its table's owner.
+        let has_rules = self.replica.of_kind(&id.name, Kind::Rule).next().is_some();
+        if self.has_other_owner(known, source, wanted) && (has_rules || acts_as_owner(id, known)) {
+            Some(format!("it does not belong to {}, as at {server}", wanted.owner))
+        } else if id.kind == Kind::Table {
+            self.row_security_cause(&id.name, server, source)
+        } else if known.is_like(wanted) {
+            None
+        } else {
+            Some(format!("its definition differs from that at {server}"))
+        }
+    }
+
+    /// Returns why a table's row security may hide less at the replica than at one source.
     fn row_security_cause(&self, table: &str, server: &str, source: &Schema) -> Option<String> {
         if !has_property(source, table, ROW_SECURITY) {
             return None;
@@ -178,14 +210,17 @@ impl<'a> Planner<'a> {
                 return Some(format!("it lacks the row security that it has at {server}"));
             }
         }
+
         let differs =
             |id: &Id| Some(format!("its policy {} differs from that at {server}", id.name));
         let role_in = |roles: &BTreeSet<String>, id, policy| {
             named_roles(id, policy).find(|role| roles.contains(*role))
         };
-        for (id, policy) in
-            source.of_kind(table, Kind::Policy).filter(|(_, policy)| policy.is_restrictive())
-        {
+        // A restrictive policy hides rows, so the replica must have each of the source's.
+        for (id, policy) in source.of_kind(table, Kind::Policy) {
+            if !policy.is_restrictive() {
+                continue;
+            }
             if !self.replica.has_like(id, policy) {
                 return differs(id);
             }
@@ -196,9 +231,12 @@ impl<'a> Planner<'a> {
                 ));
             }
         }
-        for (id, policy) in
-            self.replica.of_kind(table, Kind::Policy).filter(|(id, _)| self.follows(id))
-        {
+
+        // A permissive policy shows rows, so the source must have each of the replica's.
+        for (id, policy) in self.replica.of_kind(table, Kind::Policy) {
+            if !self.follows(id) {
+                continue;
+            }
             if !policy.is_restrictive() && !source.has_like(id, policy) {
                 return differs(id);
             }
@@ -214,73 +252,96 @@ impl<'a> Planner<'a> {
         None
     }
 
-    /// `cause` is why the object is closed, if it is.
-    fn restrict(&self, plan: &mut Plan, (id, object): (&Id, &Object), cause: Option<&String>) {
+    /// Adds the restrictions for one object. `cause` is why the object is closed, if it is.
+    fn restrict(&self, plan: &mut Plan, id: &Id, object: &Object, cause: Option<&String>) {
         let name = &id.name;
-        let mut add = |attempts: Vec<String>| {
-            plan.restrictions.push(Restriction {
-                object: id.clone(),
-                attempts,
-                hides_rows: shows_rows(id, object),
-            });
-        };
-        let refusal = |grant: &Id, privileges: &Object| {
-            if self.roles.excess.contains(grant.grantee()) {
-                return Some(format!("{} has a member that a source has removed", grant.grantee()));
-            }
-            cause
-                .filter(|_| !self.gains_nothing((id, object), grant.grantee(), privileges))
-                .cloned()
-        };
-        for (grant, known) in self.replica.of_kind(name, Kind::Privileges) {
-            if !self.follows(grant)
-                || !grants_any(known)
-                || self.replica.role_is(grant.grantee(), "superuser")
-            {
-                continue;
-            }
-            if refusal(grant, known).is_some() {
-                add(vec![known.removal.clone()]);
-            } else if let Some(attempts) = self.narrowing(id, (grant, known)) {
-                add(attempts);
-            }
-        }
-        let granted =
-            self.holders(id).flat_map(|(_, source, _)| source.of_kind(name, Kind::Privileges));
-        let mut denial = granted
-            .filter(|(_, wanted)| grants_any(wanted))
-            .find_map(|(grant, wanted)| refusal(grant, wanted));
+        self.revoke_privileges(plan, id, object, cause);
         if let Some(statement) = self.dispossession(id, object) {
-            add(vec![statement]);
+            plan.add_restriction(id, object, vec![statement]);
         }
         if self.is_beyond_privileges(id, object) {
-            add(Vec::new());
+            // No statement on the table helps, so this restriction is reported as an exposure.
+            plan.add_restriction(id, object, Vec::new());
         }
-        let deny_all = self.replica.0.get(&Id::new(name, Kind::Policy, DENY_ALL));
-        match cause.and_then(|_| self.sealing(id, object)) {
-            Some(statements) => {
-                denial = cause.cloned();
-                if !statements.is_empty() {
-                    add(vec![statements.join("; ")]);
-                }
+
+        let mut denial = self.first_refused_grant(id, object, cause);
+
+        if cause.is_some()
+            && let Some(statements) = self.sealing(id, object)
+        {
+            denial = cause.cloned();
+            if !statements.is_empty() {
+                plan.add_restriction(id, object, vec![statements.join("; ")]);
             }
-            None => {
-                if let Some(policy) = deny_all {
-                    plan.reopenings.push(policy.removal.clone());
-                    plan.suspects.insert(name.clone());
-                }
-            }
+        } else if let Some(seal) = self.replica.get(&Id::new(name, Kind::Policy, DENY_ALL)) {
+            plan.reopenings.push(seal.removal.clone());
+            plan.suspects.insert(name.clone());
         }
+
         if let Some(denial) = denial.or_else(|| self.missing_owner(id, object)) {
             plan.suspects.insert(name.clone());
             plan.denied.insert(name.clone(), denial);
         }
     }
 
+    /// Returns why the replica withholds a privilege that a source grants, if it withholds any.
+    fn first_refused_grant(
+        &self,
+        id: &Id,
+        object: &Object,
+        cause: Option<&String>,
+    ) -> Option<String> {
+        for holder in self.holders(id) {
+            for (grant, wanted) in holder.schema.of_kind(&id.name, Kind::Privileges) {
+                if grants_any(wanted)
+                    && let Some(reason) = self.refusal(id, object, cause, grant.grantee(), wanted)
+                {
+                    return Some(reason);
+                }
+            }
+        }
+        None
+    }
+
+    /// Plans to revoke all privileges of a refused role, and the surplus ones of any other role.
+    fn revoke_privileges(&self, plan: &mut Plan, id: &Id, object: &Object, cause: Option<&String>) {
+        for (grant, known) in self.replica.of_kind(&id.name, Kind::Privileges) {
+            let role = grant.grantee();
+            if !self.follows(grant) || !grants_any(known) || self.replica.role_is(role, "superuser")
+            {
+                continue;
+            }
+            if self.refusal(id, object, cause, role, known).is_some() {
+                plan.add_restriction(id, object, vec![known.removal.clone()]);
+            } else if let Some(attempts) = self.narrowing(id, grant, known) {
+                plan.add_restriction(id, object, attempts);
+            }
+        }
+    }
+
+    /// Returns why a role must not have these privileges on an object, even if the sources grant
+    /// them.
+    fn refusal(
+        &self,
+        id: &Id,
+        object: &Object,
+        cause: Option<&String>,
+        role: &str,
+        privileges: &Object,
+    ) -> Option<String> {
+        if self.roles.excess.contains(role) {
+            return Some(format!("{role} has a member that a source has removed"));
+        }
+
+        let cause = cause?;
+        if self.gains_nothing(id, object, role, privileges) { None } else { Some(cause.clone()) }
+    }
+
     /// Returns how to revoke those of a role's privileges that a source does not grant.
-    fn narrowing(&self, id: &Id, (grant, known): (&Id, &Object)) -> Option<Vec<String>> {
+    fn narrowing(&self, id: &Id, grant: &Id, known: &Object) -> Option<Vec<String>> {
         let wanted: Option<Vec<&Object>> =
-            self.holders(id).map(|(_, source, _)| source.0.get(grant)).collect();
+            self.holders(id).map(|holder| holder.schema.get(grant)).collect();
+        // If one source grants the role nothing, it keeps nothing.
         let Some(mut all) = wanted else { return Some(vec![known.removal.clone()]) };
         if all.iter().all(|wanted| includes(wanted, known)) {
             return None;
@@ -294,43 +355,49 @@ impl<'a> Planner<'a> {
     /// Returns the statement that takes an object from a role that does not own it at a source.
     fn dispossession(&self, id: &Id, object: &Object) -> Option<String> {
         let ownership = &Id::new(&id.name, Kind::Owner, "OWNER");
-        let known = self.replica.0.get(ownership)?;
+        let known = self.replica.get(ownership)?;
         let owner = &object.owner;
-        let is_sources = self.replica.role_is(owner, "inherited")
+        let is_source_role = self.replica.role_is(owner, "inherited")
             || self.sources.values().any(|source| source.has(&Id::new("", Kind::Role, owner)));
-        let is_wrong = self.follows(ownership)
-            && is_sources
-            && !self.replica.role_is(owner, "superuser")
-            && self.holders(id).any(|(_, _, wanted)| {
-                wanted.owner != *owner && !self.roles.untorns.contains(&wanted.owner)
-            });
+        // The replica's own roles are its administrator's, and a superuser would lose nothing.
+        if !self.follows(ownership) || !is_source_role || self.replica.role_is(owner, "superuser") {
+            return None;
+        }
+
+        let mut source_owners = self.holders(id).map(|holder| &holder.object.owner);
+        let is_wrong =
+            source_owners.any(|other| other != owner && !self.roles.untorns.contains(other));
         is_wrong.then(|| known.give_to_sql(&self.roles.writer))
     }
 
     /// Returns a cause if all sources give a table to one role, which the replica does not.
     fn missing_owner(&self, id: &Id, object: &Object) -> Option<String> {
-        let (server, source, Object { owner, .. }) = self.holders(id).next()?;
+        let Holder { server, schema: source, object: wanted } = self.holders(id).next()?;
+        let owner = &wanted.owner;
         let is_missing = id.kind == Kind::Table
             && object.owner == self.roles.writer
             && object.owner != *owner
             && !self.is_unrestricted(source, owner)
-            && self.holders(id).all(|(_, _, wanted)| wanted.owner == *owner);
+            && self.holders(id).all(|holder| holder.object.owner == *owner);
         is_missing.then(|| format!("it does not belong to {owner}, as at {server}"))
     }
 
-    /// Whether a role has kept something with which it reads a table whatever the privileges and policies say.
+    /// Whether a role has kept something with which it reads a table whatever the privileges and
+    /// policies say.
     fn is_beyond_privileges(&self, id: &Id, object: &Object) -> bool {
-        id.kind == Kind::Table
-            && (self.roles.has_excess_of_all_data()
-                || self.roles.excess.contains(&object.owner)
-                || self.roles.has_excess_bypass
-                    && self
-                        .holders(id)
-                        .any(|(_, source, _)| has_property(source, &id.name, ROW_SECURITY)))
+        if id.kind != Kind::Table {
+            return false;
+        }
+        let bypasses_policies = self.roles.has_excess_bypass
+            && self.holders(id).any(|holder| has_property(holder.schema, &id.name, ROW_SECURITY));
+        let can_act_as_owner = self.roles.excess.contains(&object.owner);
+        self.roles.has_excess_of_all_data() || can_act_as_owner || bypasses_policies
     }
 
-    /// Returns what is left to do if revoking its privileges does not close an object. Unlike REVOKE, these
-    /// statements need an exclusive lock.
+    /// Returns what is left to do if revoking its privileges does not close an object. Unlike
+    /// REVOKE, these statements need an exclusive lock.
+    ///
+    /// `None` means that the object needs no seal, and an empty list that it is sealed already.
     fn sealing(&self, id: &Id, object: &Object) -> Option<Vec<String>> {
         let name = &id.name;
         if self.is_made_invoker(id, object) {
@@ -340,12 +407,13 @@ impl<'a> Planner<'a> {
         let lends_privileges = object.owner == self.roles.writer
             && self
                 .holders(id)
-                .any(|(_, source, wanted)| self.has_other_owner(object, source, wanted))
+                .any(|holder| self.has_other_owner(object, holder.schema, holder.object))
             && self.replica.of_kind(name, Kind::Privileges).any(|(grant, _)| !self.follows(grant));
         if id.kind == Kind::Function {
             return lends_privileges
                 .then(|| vec![format!("ALTER ROUTINE {name} SECURITY INVOKER")]);
         }
+
         if id.kind == Kind::View {
             let may_hide_rows = |(table, unit): (&str, &Schema)| {
                 !unit.has(&Id::table(table)) || has_property(unit, table, ROW_SECURITY)
@@ -356,8 +424,14 @@ impl<'a> Planner<'a> {
             return is_needed
                 .then(|| vec![format!("ALTER VIEW {name} SET (security_invoker = true)")]);
         }
+        self.table_sealing(id, object)
+    }
+
+    /// Returns the statements that hide a table's rows from its owner and from unchecked readers.
+    fn table_sealing(&self, id: &Id, object: &Object) -> Option<Vec<String>> {
+        let name = &id.name;
         let is_set =
-            |property| self.holders(id).any(|(_, source, _)| has_property(source, name, property));
+            |property| self.holders(id).any(|holder| has_property(holder.schema, name, property));
         let binds_owner = is_set(FORCED) && object.owner != self.roles.writer;
         if !is_set(ROW_SECURITY) || !(binds_owner || self.roles.has_unchecked_readers) {
             return None;
@@ -368,6 +442,7 @@ impl<'a> Planner<'a> {
                 statements.push(format!("ALTER TABLE {name} {clause}"));
             }
         }
+
         if !self.replica.has(&Id::new(name, Kind::Policy, DENY_ALL)) {
             statements
                 .push(format!("CREATE POLICY {DENY_ALL} ON {name} AS RESTRICTIVE USING (false)"));
@@ -390,8 +465,9 @@ impl<'a> Planner<'a> {
             .map(|(name, unit)| (*name, *unit))
     }
 
-    /// Whether a role may use all that a view reads, so that the view's definition hides nothing from it.
-    fn gains_nothing(&self, (id, view): (&Id, &Object), role: &str, privileges: &Object) -> bool {
+    /// Whether a role may use all that a view reads, so that the view's definition hides nothing
+    /// from it.
+    fn gains_nothing(&self, id: &Id, view: &Object, role: &str, privileges: &Object) -> bool {
         let schema = |name| split_name(name).map(|(schema, _)| schema);
         id.kind == Kind::View
             && self.relations_of(id, view).all(|(table, unit)| {

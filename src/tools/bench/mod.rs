@@ -43,7 +43,7 @@ pub mod workload;
 use clap::{Args, Subcommand, ValueEnum};
 use scale::Dimension;
 use std::path::PathBuf;
-use untorn_daemon::admin::Format;
+use untorn_daemon::terminal::Format;
 use workload::RaceWorkload;
 
 /// The benchmark to run.
@@ -66,7 +66,8 @@ pub enum Bench {
     /// Count what migrations cost at a PostgreSQL replica, and what untorn runs at an idle source,
     /// compared with the required values
     Changes(changes::ChangesArgs),
-    /// Measure how long untorn makes DDL and readers wait, compared with the same statements without it
+    /// Measure how long untorn makes DDL and readers wait, compared with the same statements
+    /// without it
     Impact(impact::ImpactArgs),
     /// Apply transactions from gRPC sources to embedded tablets, compared with writing to the store
     /// directly

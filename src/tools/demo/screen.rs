@@ -7,9 +7,9 @@ use ratatui::style::{Color, Style, Stylize};
 use ratatui::text::Line;
 use ratatui::widgets::{Padding, Paragraph, Wrap};
 use std::fmt;
-use untorn_daemon::admin::explain::{Explanation, WaitsFor};
-use untorn_daemon::admin::screen::{RateHistory, block, grouped, lag_bar, rate, seconds};
-use untorn_daemon::admin::status::{Status, StreamHealth, TransactionCounts};
+use untorn_daemon::status::explain::{Explanation, WaitsFor};
+use untorn_daemon::status::{Status, StreamHealth, TransactionCounts};
+use untorn_daemon::terminal::screen::{RateHistory, block, grouped, lag_bar, rate, seconds};
 
 /// The lag that fills a stream's bar.
 const BAR_SECONDS: f64 = 0.1;
@@ -157,9 +157,10 @@ impl DemoView {
     fn draw_streams(&self, frame: &mut Frame<'_>, area: Rect) {
         let max_lines = usize::from(area.height.saturating_sub(2));
         let mut lines = Vec::new();
-        for stream in self.status.iter().flat_map(|status| &status.streams).take(max_lines) {
-            let limits_safe_time = self.status.as_ref().and_then(|status| status.held_by.as_ref())
-                == Some(&stream.name);
+        let held_by = self.status.as_ref().and_then(|status| status.held_by.as_ref());
+        let streams = self.status.iter().flat_map(|status| &status.streams);
+        for stream in streams.take(max_lines) {
+            let limits_safe_time = held_by == Some(&stream.name);
             let label = match stream.state {
                 StreamHealth::Running if limits_safe_time => " ◂ safe".dim(),
                 StreamHealth::Running => "".into(),
@@ -204,15 +205,15 @@ impl DemoView {
 
     fn draw_footer(&self, frame: &mut Frame<'_>, area: Rect) {
         let mut keys = vec![" q".bold(), " quit".dim()];
-        if let Some(psql) = self.psql.as_deref().filter(|_| self.notice.is_none()) {
-            keys.extend([" · ".dim(), psql.bold()]);
-        }
-        match (self.notice, &self.admin) {
-            (Some(notice), _) => keys.extend([" · ".dim(), notice.yellow()]),
-            (None, Some(admin)) => {
-                keys.push(format!(" · untorn status, explain, scan: {admin}").dim())
+        if let Some(notice) = self.notice {
+            keys.extend([" · ".dim(), notice.yellow()]);
+        } else {
+            if let Some(psql) = self.psql.as_deref() {
+                keys.extend([" · ".dim(), psql.bold()]);
             }
-            (None, None) => {}
+            if let Some(admin) = &self.admin {
+                keys.push(format!(" · untorn status, explain, scan: {admin}").dim());
+            }
         }
         frame.render_widget(Line::from(keys), area);
     }
@@ -271,8 +272,8 @@ mod tests {
     use ratatui::backend::TestBackend;
     use std::time::Duration;
     use untorn_core::record::{Epoch, OpId};
-    use untorn_daemon::admin::explain::{Cause, TransactionStatus};
-    use untorn_daemon::admin::status::{CopyPhase, CopyStatus, DaemonRole, Position, StreamStatus};
+    use untorn_daemon::status::explain::{Cause, TransactionStatus};
+    use untorn_daemon::status::{CopyPhase, CopyStatus, DaemonRole, Position, StreamStatus};
 
     fn view(torn: u64) -> DemoView {
         let admin = Some("http://127.0.0.1:7100".into());

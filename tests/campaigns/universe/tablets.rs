@@ -27,6 +27,7 @@ use untorn_core::record::{
 };
 use untorn_store::engine::{Engine, TabletOptions, start};
 use untorn_store::keys::KeyKind as Kept;
+use untorn_store::staging::StagedTransactions;
 use untorn_store::store::Read;
 
 struct Running {

@@ -22,11 +22,19 @@ struct Bookmarks {
     ended: usize,
     /// For each stream, the number of leading uses that accept no branch from it.
     closed: BTreeMap<SourceTabletId, usize>,
-    /// For each stream, the latest position at which a branch opened, and the use that may contain
-    /// that branch.
-    last_opened: BTreeMap<SourceTabletId, (OpId, TransactionId)>,
+    /// Where to look for each stream's latest branch.
+    last_opened: BTreeMap<SourceTabletId, LastOpened>,
     /// The most recently created use, which has the highest incarnation.
     newest: Option<TransactionId>,
+}
+
+/// A bookmark for the branch that a stream opened last.
+#[derive(Clone, Copy)]
+struct LastOpened {
+    /// No branch of the stream opened after this position, in any of the uses.
+    position: OpId,
+    /// The use that last got a branch from the stream. It is only a hint, and must be verified.
+    likely_use: TransactionId,
 }
 
 impl LaterUses {
@@ -43,6 +51,7 @@ impl LaterUses {
         id.and_then(|id| self.index_of(id)).map_or(0, |index| index + 1)
     }
 
+    /// Adds a use directly after another, or at the front if that is not one of the later uses.
     pub(super) fn insert(&mut self, id: TransactionId, after: Option<TransactionId>) {
         let index = self.index_after(after);
         if index < self.ids.len() {
@@ -56,11 +65,13 @@ impl LaterUses {
         let Some(index) = self.index_of(id) else { return };
         self.ids.remove(index);
         for count in self.bookmarks.closed.values_mut().chain([&mut self.bookmarks.ended]) {
-            *count -= usize::from(index < *count);
+            if index < *count {
+                *count -= 1;
+            }
         }
     }
 
-    /// Must be called when branches move between uses.
+    /// Forgets the bookmarks. It must be called when branches move between uses.
     pub(super) fn drop_bookmarks(&mut self) {
         self.bookmarks = Bookmarks::default();
     }
@@ -69,6 +80,8 @@ impl LaterUses {
         self.bookmarks.newest.and_then(|id| all.get(id)).or_else(|| all.get(self.iter().max()?))
     }
 
+    /// Returns the use that contains a branch. The bookmarks answer for the stream's last branch,
+    /// and for a new one.
     pub(super) fn find_by_branch(
         &self,
         all: &Transactions,
@@ -77,8 +90,8 @@ impl LaterUses {
         let has_branch =
             |id: &TransactionId| all.get(*id).is_some_and(|t| t.branch(stream, opened).is_some());
         let found = match self.bookmarks.last_opened.get(&stream) {
-            Some((last, _)) if *last < opened => None,
-            Some((_, id)) if has_branch(id) => Some(*id),
+            Some(last) if last.position < opened => None,
+            Some(last) if has_branch(&last.likely_use) => Some(last.likely_use),
             _ => return self.iter().rfind(has_branch),
         };
         debug_assert_eq!(found, self.iter().rfind(has_branch));
@@ -93,12 +106,23 @@ impl LaterUses {
         BranchId { stream, opened }: BranchId,
     ) {
         let Some(index) = self.index_of(id) else { return };
+        // The new branch has not ended, so the leading ended uses stop before this one.
         self.bookmarks.ended = self.bookmarks.ended.min(index);
-        let last = self.bookmarks.last_opened.entry(stream).or_insert_with(|| {
-            let branches = self.ids.iter().filter_map(|id| all.get(*id)).flat_map(|t| &t.branches);
-            (branches.filter(|b| b.stream == stream).map(|b| b.opened).max().unwrap_or(opened), id)
-        });
-        *last = (last.0.max(opened), id);
+
+        let previous = match self.bookmarks.last_opened.get(&stream) {
+            Some(last) => Some(last.position),
+            // Bookmarks are not stored, and may be dropped, so there may be branches all the same.
+            None => self.scan_last_opened(all, stream),
+        };
+        let position = previous.map_or(opened, |previous| previous.max(opened));
+        self.bookmarks.last_opened.insert(stream, LastOpened { position, likely_use: id });
+    }
+
+    /// Scans all uses for the latest position at which a branch of the stream opened.
+    fn scan_last_opened(&self, all: &Transactions, stream: SourceTabletId) -> Option<OpId> {
+        let transactions = self.iter().filter_map(|id| all.get(id));
+        let branches = transactions.flat_map(|transaction| &transaction.branches);
+        branches.filter(|branch| branch.stream == stream).map(|branch| branch.opened).max()
     }
 
     /// Returns the uses after `after`, skipping the leading ones that are permanently closed to the
@@ -116,6 +140,7 @@ impl LaterUses {
         self.ids.range(from.max(*closed)..).copied()
     }
 
+    /// Advances the bookmark past the leading uses that have ended in every stream.
     pub(super) fn skip_ended(&mut self, all: &Transactions) {
         let rest = self.ids.range(self.bookmarks.ended..);
         self.bookmarks.ended += rest.take_while(|id| unended(all, **id).is_none()).count();
@@ -134,6 +159,7 @@ impl LaterUses {
     }
 }
 
+/// Returns a transaction if one of its branches has not ended.
 pub(super) fn unended(all: &Transactions, id: TransactionId) -> Option<&Transaction> {
     all.get(id).filter(|found| found.branches.iter().any(|branch| !branch.ended))
 }

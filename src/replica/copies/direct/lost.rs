@@ -1,22 +1,31 @@
 //! Finds the copy tables that a crash or failover has emptied.
 
 use super::receipt::Receipt;
-use super::table_name;
+use super::{Loader, table_name};
+use crate::follow::UnalteredTables;
 use crate::sessions::all_servers::Sessions;
-use crate::state::PostgresReplica;
+use crate::shared::Shared;
+use crate::state::history::TableHistory;
+use crate::state::incomplete::IncompleteTables;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio::sync::watch;
 use untorn_api::direct_copy::LostCopies;
 use untorn_api::tablet::{Decided, Result, TableSwitch, Work};
 use untorn_core::mvcc::SwitchAt;
 use untorn_core::record::{LogPosition, TableId};
 use untorn_pg_client::{Failure, Sql};
-use untorn_store::store::Store;
+use untorn_store::staging::Staging;
 
 async fn has_rows(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
-    Ok(sql.text(&format!("SELECT pg_catalog.to_regclass('{table}')")).await?.is_some()
-        && sql.text(&format!("SELECT true FROM {table} LIMIT 1")).await?.is_some())
+    if sql.text(&format!("SELECT pg_catalog.to_regclass('{table}')")).await?.is_none() {
+        return Ok(false);
+    }
+    Ok(sql.text(&format!("SELECT true FROM {table} LIMIT 1")).await?.is_some())
 }
 
+/// Whether a copy table still has its rows on every server. A crash empties an UNLOGGED table
+/// entirely, so one row proves that.
 async fn is_intact(session: &mut Sessions, table: &str) -> Result<bool, Failure> {
     if session.count() == 1 {
         return has_rows(&mut session.first().sql, table).await;
@@ -31,54 +40,79 @@ async fn is_intact(session: &mut Sessions, table: &str) -> Result<bool, Failure>
     Ok(true)
 }
 
-impl<S: Store> PostgresReplica<S> {
-    /// Whether these decisions make a direct copy visible.
-    pub(crate) async fn shows_direct_copy(&self, work: &[Decided]) -> Result<bool> {
-        let switches = work.iter().filter_map(|&Decided { position, ref work }| match *work {
-            Work::TableSwitch { stream, table, switch: TableSwitch::Visible { base, time } } => {
-                Some((table, stream, SwitchAt { position, time, base: Some(base) }))
-            }
-            _ => None,
-        });
-        let switches: Vec<_> = switches.collect();
-        Ok(!switches.is_empty() && !self.staging.direct_copies_of(switches).await?.is_empty())
+/// Whether the server has the copies that it needs to advance.
+pub(crate) enum CopyCheck {
+    /// It can advance without the `omitted` copies, which are lost but replaced by later ones.
+    Ready { omitted: BTreeSet<(TableId, LogPosition)> },
+    /// It must wait for new copies, because one is lost or a table could not be altered.
+    AwaitsCopies,
+}
+
+/// Finds the copies that must be made again before the server can advance, and reports them to the
+/// transaction leader.
+pub(crate) struct LostCopyCheck {
+    lost: watch::Sender<LostCopies>,
+
+    staging: Arc<dyn Staging>,
+    incomplete: Arc<IncompleteTables>,
+    history: Arc<TableHistory>,
+    unaltered: Arc<UnalteredTables>,
+    loader: Arc<Loader>,
+}
+
+impl LostCopyCheck {
+    pub(crate) fn new(shared: &Shared, loader: &Arc<Loader>) -> Self {
+        Self {
+            lost: watch::Sender::default(),
+            staging: Arc::clone(&shared.staging),
+            incomplete: Arc::clone(&shared.incomplete),
+            history: Arc::clone(&shared.history),
+            unaltered: Arc::clone(&shared.unaltered),
+            loader: Arc::clone(loader),
+        }
     }
 
-    /// Returns `None` if the server cannot advance from one position to another, because a copy is
-    /// lost or a table could not be altered. Otherwise returns the swaps to omit: their copies are lost, but later ones replace them.
-    /// The result holds for as long as the session lasts.
+    /// Checks the copies that the server needs to advance from one position to another. The
+    /// result holds for as long as the session lasts.
     pub(crate) async fn check_copy_tables(
         &self,
         session: &mut Sessions,
         from: LogPosition,
         to: LogPosition,
-    ) -> Result<Option<BTreeSet<(TableId, LogPosition)>>> {
+    ) -> Result<CopyCheck> {
         let mut switches = self.staging.switches();
         switches.retain(|(.., switch)| from < switch.position && switch.position <= to);
         // A later copy of only the keys replaces no copy of rows.
-        let key_copies = self.key_copies(from);
-        let mut last = BTreeMap::new();
+        let key_copies = self.history.key_copies(from);
+        let mut last_switches = BTreeMap::new();
+        let mut last_row_switches = BTreeMap::new();
         for &(table, stream, switch) in &switches {
             let has_only_keys = key_copies.contains(&(table, stream, switch.position));
-            last.insert((table, stream, true), switch);
+            last_switches.insert((table, stream), switch);
             if !has_only_keys {
-                last.insert((table, stream, false), switch);
+                last_row_switches.insert((table, stream), switch);
             }
         }
+
         let mut omitted = BTreeSet::new();
-        let mut needed = self.unaltered_tables((from, to));
+        let mut needed = self.unaltered.needing_copies((from, to));
         for (copy, position) in self.staging.direct_copies_of(switches).await? {
-            let found = is_intact(session, &table_name(copy)).await;
+            let checked = is_intact(session, &table_name(copy)).await;
             let is_discarded = self.loader.is_discarded(copy);
-            if !found.map_err(|failure| session.tablet_error(&failure))? || is_discarded {
+            let has_its_rows = checked.map_err(|failure| session.tablet_error(&failure))?;
+            if !has_its_rows || is_discarded {
                 omitted.insert((copy.table, position));
                 // The parts of a table that become visible together are omitted together.
-                let is_needed = last.iter().any(|((table, ..), switch)| {
-                    (*table, switch.position) == (copy.table, position) && switch.base.is_some()
+                let mut last = last_switches.iter().chain(&last_row_switches);
+                let is_needed = last.any(|((table, _), switch)| {
+                    *table == copy.table && switch.position == position && switch.base.is_some()
                 });
-                needed.extend(is_needed.then_some((copy.table, position)));
+                if is_needed {
+                    needed.push((copy.table, position));
+                }
             }
         }
+
         let schemas =
             if needed.is_empty() { Vec::new() } else { self.staging.known_schemas().await? };
         // The transaction leader knows the tables by their newest names.
@@ -92,7 +126,43 @@ impl<S: Store> PostgresReplica<S> {
             let later = key_copies.iter().filter(|(of, ..)| of == table).map(|(.., at)| *at);
             Some((name.clone(), later.fold(*position, Ord::max)))
         });
-        self.lost_copies.send_replace(LostCopies::from_iter(lost));
-        Ok(needed.is_empty().then_some(omitted))
+        self.lost.send_replace(LostCopies::from_iter(lost));
+        if !needed.is_empty() {
+            return Ok(CopyCheck::AwaitsCopies);
+        }
+        Ok(CopyCheck::Ready { omitted })
     }
+
+    /// Returns the tables whose rows or direct copies the server has lost.
+    pub(crate) fn emptied_tables(&self) -> Vec<String> {
+        let mut tables: Vec<_> = self.incomplete.emptied().into_values().collect();
+        let unaltered: Vec<LogPosition> = self.unaltered.positions();
+        let lost = self.lost.borrow();
+        let lost = lost.iter().filter(|(_, position)| !unaltered.contains(position));
+        tables.extend(lost.map(|(table, _)| table.clone()));
+        tables.dedup();
+        tables
+    }
+
+    /// Watches the result of the last check.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<LostCopies> {
+        self.lost.subscribe()
+    }
+
+    /// Forgets the lost copies, because a rebuild repeats all copies.
+    pub(crate) fn clear(&self) {
+        self.lost.send_modify(|lost| lost.clear());
+    }
+}
+
+/// Whether these decisions make a direct copy visible.
+pub(crate) async fn shows_direct_copy(staging: &dyn Staging, work: &[Decided]) -> Result<bool> {
+    let switches = work.iter().filter_map(|&Decided { position, ref work }| match *work {
+        Work::TableSwitch { stream, table, switch: TableSwitch::Visible { base, time } } => {
+            Some((table, stream, SwitchAt { position, time, base: Some(base) }))
+        }
+        _ => None,
+    });
+    let switches: Vec<_> = switches.collect();
+    Ok(!switches.is_empty() && !staging.direct_copies_of(switches).await?.is_empty())
 }

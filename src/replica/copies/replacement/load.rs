@@ -3,31 +3,38 @@
 use super::obstacles::{check_empty, check_server, check_table, obstacle};
 use super::{Replacement, TAG, as_copy_table, tag};
 use crate::copies::direct::table_name;
-use crate::state::PostgresReplica;
+use crate::follow::Follower;
+use crate::options::ReplicaOptions;
+use crate::shared::Shared;
+use crate::state::connection::Connection;
+use crate::state::history::TableHistory;
+use crate::state::sources::KnownSources;
 use crate::tables::names::quoted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Mutex;
 use tracing::info;
 use untorn_core::definition::column_types::{ColumnType, ColumnTypes};
 use untorn_core::record::{LogPosition, TableSchema};
 use untorn_pg_client::column_types::read_column_types;
 use untorn_pg_client::{Failure, Sql, literal, quote};
-use untorn_store::engine::CopyId;
-use untorn_store::store::Store;
+use untorn_store::staging::{CopyId, Staging};
 
 /// The names of a table's columns that are not generated.
-pub(super) const WRITTEN_COLUMNS: &str = "SELECT attrelid, attname::text FROM pg_catalog.pg_attribute
-    WHERE attrelid = pg_catalog.to_regclass($1) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
+pub(super) const WRITTEN_COLUMNS: &str = "SELECT attrelid, attname::text
+    FROM pg_catalog.pg_attribute
+    WHERE attrelid = pg_catalog.to_regclass($1)
+      AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
 
 /// The replacements to which this process has written. Each [`Load`] has a clone of the value.
 #[derive(Default)]
 pub(crate) struct Loads(Mutex<BTreeMap<Replacement, Arc<()>>>);
 
 impl Loads {
-    /// Drops the replacements among these relations that have neither one of the `needed` copies nor a running one.
-    /// Returns how many remain.
+    /// Drops the replacements among these relations that have neither one of the `needed` copies
+    /// nor a running one. Returns how many remain.
     pub(crate) async fn drop_unused(
         &self,
         sql: &Sql,
@@ -72,8 +79,9 @@ impl Load {
         format!("SET LOCAL untorn.copy = {tag}; INSERT INTO {pages} VALUES ({tag})")
     }
 
-    /// Returns the statement that lets every column be NULL. A source sends that for one that is dropped during the copy.
-    /// The constraints are there until then, because adding them later would scan the table.
+    /// Returns the statement that lets every column be NULL. A source sends that for one that is
+    /// dropped during the copy. The constraints are there until then, because adding them later
+    /// would scan the table.
     pub(crate) fn allow_nulls(&self) -> String {
         let actions = Vec::from_iter(
             self.columns.iter().map(|column| format!("ALTER {column} DROP NOT NULL")),
@@ -81,12 +89,13 @@ impl Load {
         format!("ALTER TABLE {} {}", Replacement(self.copy.table).rows(), actions.join(", "))
     }
 
-    /// Creates the copy's view, and returns `false` instead if pages are missing. The view follows its rows in the
-    /// WAL, so no crash or failover leaves it with only some of them.
+    /// Creates the copy's view, and returns `false` instead if pages are missing. The view follows
+    /// its rows in the WAL, so no crash or failover leaves it with only some of them.
     pub(crate) async fn finish(&self, sql: &Sql) -> Result<bool, Failure> {
         let replacement = Replacement(self.copy.table);
         let count = format!(
-            "BEGIN; SET LOCAL synchronous_commit = local; SELECT pg_catalog.count(*) FROM {} WHERE {TAG} = {}",
+            "BEGIN; SET LOCAL synchronous_commit = local; SELECT pg_catalog.count(*) FROM {} \
+             WHERE {TAG} = {}",
             replacement.pages(),
             tag(self.copy)
         );
@@ -106,8 +115,30 @@ pub(super) fn has_enum(column: &ColumnType) -> bool {
     column.scalars.iter().any(|scalar| scalar.name == "enum")
 }
 
-impl<S: Store> PostgresReplica<S> {
-    /// Returns `None` if the copy needs a copy table of its own. `types` are those at its source.
+/// Decides whether a first copy can be loaded into a replacement, and creates that.
+pub(crate) struct ReplacementLoader {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    follower: Option<Arc<Follower>>,
+    history: Arc<TableHistory>,
+    connection: Arc<Connection>,
+}
+
+impl ReplacementLoader {
+    pub(crate) fn new(shared: &Shared, connection: &Arc<Connection>) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            follower: shared.follower.clone(),
+            history: Arc::clone(&shared.history),
+            connection: Arc::clone(connection),
+        }
+    }
+
+    /// Starts to load a copy into its table's replacement. Returns `None` if the copy needs a copy
+    /// table of its own. `types` are those at its source.
     pub(crate) async fn begin_load(
         &self,
         sql: &Sql,
@@ -118,18 +149,29 @@ impl<S: Store> PostgresReplica<S> {
     ) -> Result<Option<Load>, Failure> {
         let hold = self.staging.hold_state().await.map_err(Failure::connection)?;
         let is_first =
-            hold.rebuild_at == LogPosition(0) && *self.visible.borrow() == LogPosition(0);
-        if !is_first || self.follower.is_none() || self.sources().has_column || sql.has_citus() {
+            hold.rebuild_at == LogPosition(0) && self.connection.visible() == LogPosition(0);
+        if !is_first
+            || self.follower.is_none()
+            || self.sources.current().has_column
+            || sql.has_citus()
+        {
             return Ok(None);
         }
+
         let replacement = Replacement(copy.table);
         let mut running = loads.0.lock().await;
         sql.shared_text("BEGIN; SET LOCAL search_path = ''; SET LOCAL enable_seqscan = on").await?;
         if let Err(failure) = self.open_replacement(sql, replacement, schema, types).await {
             sql.shared_text("ROLLBACK").await?;
-            info!(parent: None, table = schema.name, cause = failure.message, "the first copy of a table is written twice");
+            info!(
+                parent: None,
+                table = schema.name,
+                cause = failure.message,
+                "the first copy of a table is written twice"
+            );
             return Ok(None);
         }
+
         sql.shared_text("COMMIT").await?;
         Ok(Some(Load {
             copy,
@@ -139,6 +181,8 @@ impl<S: Store> PostgresReplica<S> {
         }))
     }
 
+    /// Creates a replacement unless it exists, and checks that it has exactly the columns that the
+    /// source sends.
     async fn open_replacement(
         &self,
         sql: &Sql,
@@ -146,31 +190,30 @@ impl<S: Store> PostgresReplica<S> {
         schema: &TableSchema,
         types: &ColumnTypes,
     ) -> Result<(), Failure> {
-        if types.values().any(has_enum) && self.will_rename_labels() {
+        if types.values().any(has_enum) && self.history.will_rename_labels() {
             return Err(obstacle("an enum label was renamed"));
         }
         // Types such as `regclass` store OIDs, and the first cut changes some.
-        if types
-            .values()
-            .flat_map(|column| &column.scalars)
-            .any(|scalar| scalar.name.starts_with("reg"))
-        {
+        let mut scalars = types.values().flat_map(|column| &column.scalars);
+        if scalars.any(|scalar| scalar.name.starts_with("reg")) {
             return Err(obstacle("a column refers to the catalog"));
         }
-        if sql
-            .shared_text(&format!("SELECT to_regclass('{}')", replacement.pages()))
-            .await?
-            .is_none()
-        {
+
+        let find_pages = format!("SELECT to_regclass('{}')", replacement.pages());
+        if sql.shared_text(&find_pages).await?.is_none() {
             check_server(sql, self.options.standby_readers).await?;
             create(sql, replacement, &quoted(&schema.name)).await?;
         }
-        // The table has its definition from `untorn init`, and a type that is outdated could round values.
+
+        // The table has its definition from `untorn init`, and a type that is outdated could round
+        // values.
         let written = sql.query_cached(WRITTEN_COLUMNS, &[&replacement.rows()]).await?;
         let oid = written.first().map_or(0, |row| row.get("attrelid"));
         let own = read_column_types(sql, &[oid]).await?.remove(&oid).unwrap_or_default();
         let is_same =
             |name: &String| types.get(name).is_some_and(|sent| own.get(name) == Some(sent));
+
+        // The replacement's additional column is the tag.
         if written.len() != schema.columns.len() + 1
             || !schema.columns.iter().all(|column| is_same(&column.name))
         {
@@ -180,6 +223,7 @@ impl<S: Store> PostgresReplica<S> {
     }
 }
 
+/// Creates the replacement of an empty table, with the same storage options but no indexes.
 async fn create(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), Failure> {
     check_empty(sql, &[table.to_owned()]).await?;
     check_table(sql, table).await?;
@@ -190,6 +234,7 @@ async fn create(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), 
     );
     let options = sql.shared_text(&options).await?.unwrap_or_default();
     let rows = replacement.rows();
+
     // Row security keeps out the members of `pg_read_all_data`.
     let create = format!(
         "CREATE TABLE {rows} (
@@ -200,5 +245,6 @@ async fn create(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), 
          CREATE TABLE {} ({TAG} int) WITH (autovacuum_enabled = off)",
         replacement.pages()
     );
-    sql.shared_text(&create).await.map(drop)
+    sql.shared_text(&create).await?;
+    Ok(())
 }

@@ -1,17 +1,20 @@
 //! A first copy that is written only once.
 //!
-//! A large table is loaded into its **replacement**: a logged table in untorn's schema with the same columns, which
-//! later takes the empty table's place. Its rows are thus committed long before the first cut, and a reader with an
-//! older snapshot would see them as soon as the table has its name. So such a reader must see the whole cut:
+//! A large table is loaded into its **replacement**: a logged table in untorn's schema with the
+//! same columns, which later takes the empty table's place. Its rows are thus committed long before
+//! the first cut, and a reader with an older snapshot would see them as soon as the table has its
+//! name. So such a reader must see the whole cut:
 //!
-//! 1. [`load`]: all sources write to the replacement, in any number of sessions. A view presents each finished
-//!    copy as a [copy table](super::direct).
+//! 1. [`load`]: all sources write to the replacement, in any number of sessions. A view presents
+//!    each finished copy as a [copy table](super::direct).
 //! 2. [`prepare`]: the staged changes are applied to it, and its indexes are built in parallel.
-//! 3. [`publish`]: once no snapshot is older than those changes, one transaction puts the replacements in place. It
-//!    writes the other tables with `COPY FREEZE`, whose rows every snapshot sees. It locks all of these tables, so no
-//!    open transaction has found one of them empty.
+//! 3. [`publish`]: once no snapshot is older than those changes, one transaction puts the
+//!    replacements in place. It writes the other tables with `COPY FREEZE`, whose rows every
+//!    snapshot sees. It locks all of these tables, so no open transaction has found one of them
+//!    empty.
 //!
-//! If anything is in the way ([`obstacles`]), step 2 is undone, and the views serve as ordinary copy tables.
+//! If anything is in the way ([`obstacles`]), step 2 is undone, and the views serve as ordinary
+//! copy tables.
 
 pub(super) mod load;
 mod obstacles;
@@ -20,13 +23,24 @@ mod publish;
 
 pub(super) use prepare::Prepared;
 
+use super::CopyWriter;
+use super::direct::Loader;
+use super::first_cut::CutWriter;
+use crate::follow::Follower;
+use crate::options::ReplicaOptions;
+use crate::shared::Shared;
+use crate::state::history::TableHistory;
+use crate::state::sources::KnownSources;
+use crate::state::tables::ReplicaTables;
+use std::sync::Arc;
 use untorn_core::record::TableId;
-use untorn_store::engine::CopyId;
+use untorn_store::staging::{CopyId, Staging};
 
 /// A replacement's last column, which says which copy has loaded a row. It is NULL in a staged row.
 const TAG: &str = "untorn_copy";
 
-/// Returns the value of [`TAG`]. If two copies of a table get the same, the later one finds too many pages and fails.
+/// Returns the value of [`TAG`]. If two copies of a table get the same, the later one finds too
+/// many pages and fails.
 fn tag(copy: CopyId) -> i32 {
     let mixed = copy.base.to_u64() ^ u64::from(copy.stream.0).rotate_right(24);
     (mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as i32
@@ -47,16 +61,19 @@ impl Replacement {
         (found == suffix).then_some(Self(TableId(table.parse().ok()?)))
     }
 
+    /// The table with the copied rows.
     fn rows(self) -> String {
         format!("untorn.{}", self.name("rows"))
     }
 
-    /// Has a row for each committed page, so that a copy can be checked without reading all others.
+    /// The table with a row for each committed page, so that a copy can be checked without reading
+    /// all others.
     fn pages(self) -> String {
         format!("untorn.{}", self.name("pages"))
     }
 
-    /// The name of [`Self::pages`] while the replacement is prepared, so that nothing more can be loaded.
+    /// The name of [`Self::pages`] while the replacement is prepared, so that nothing more can be
+    /// loaded.
     fn closed(self) -> String {
         format!("untorn.{}", self.name("closed"))
     }
@@ -84,4 +101,38 @@ fn as_copy_table(table: &str, columns: &[String], copy: CopyId) -> String {
         list += &format!(", {column} AS c{index}");
     }
     format!("SELECT {list} FROM {table} WHERE {TAG} = {}", tag(copy))
+}
+
+/// Makes the first cut by putting the loaded replacements in the place of their tables.
+pub(crate) struct ReplacementPublisher {
+    staging: Arc<dyn Staging>,
+    options: ReplicaOptions,
+    sources: Arc<KnownSources>,
+    follower: Option<Arc<Follower>>,
+    history: Arc<TableHistory>,
+    tables: Arc<ReplicaTables>,
+    loader: Arc<Loader>,
+    copy_writer: Arc<CopyWriter>,
+    cut_writer: Arc<CutWriter>,
+}
+
+impl ReplacementPublisher {
+    pub(crate) fn new(
+        shared: &Shared,
+        loader: &Arc<Loader>,
+        copy_writer: &Arc<CopyWriter>,
+        cut_writer: &Arc<CutWriter>,
+    ) -> Self {
+        Self {
+            staging: Arc::clone(&shared.staging),
+            options: shared.options,
+            sources: Arc::clone(&shared.sources),
+            follower: shared.follower.clone(),
+            history: Arc::clone(&shared.history),
+            tables: Arc::clone(&shared.tables),
+            loader: Arc::clone(loader),
+            copy_writer: Arc::clone(copy_writer),
+            cut_writer: Arc::clone(cut_writer),
+        }
+    }
 }

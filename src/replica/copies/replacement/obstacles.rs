@@ -1,16 +1,13 @@
 //! Finds what keeps a table from being replaced. An obstacle is an error with its own SQLSTATE.
 
 use crate::limits::LOCKS_PER_REPLACEMENT;
-use crate::state::PostgresReplica;
-use untorn_core::coordinator::Step;
-use untorn_core::record::LogPosition;
 use untorn_pg_client::{Failure, Sql};
-use untorn_store::store::Store;
 
 pub(super) fn obstacle(cause: impl Into<String>) -> Failure {
     Failure::new("UN200", cause.into())
 }
 
+/// Fails if anything about the server as a whole rules out replacements.
 pub(super) async fn check_server(sql: &Sql, standby_readers: bool) -> Result<(), Failure> {
     let rows = sql
         .query_cached(
@@ -24,7 +21,8 @@ pub(super) async fn check_server(sql: &Sql, standby_readers: bool) -> Result<(),
     }
 }
 
-/// Checks that dropping a quoted table loses nothing. Returns the statements that lock the views on it.
+/// Checks that dropping a quoted table loses nothing. Returns the statements that lock the views on
+/// it.
 pub(super) async fn check_table(sql: &Sql, table: &str) -> Result<Vec<String>, Failure> {
     let rows = sql.query_cached(include_str!("dependents.sql"), &[&table]).await?;
     // The oldest is the cause, and the others belong to it.
@@ -35,6 +33,7 @@ pub(super) async fn check_table(sql: &Sql, table: &str) -> Result<Vec<String>, F
     Ok(rows.iter().filter_map(|row| row.get("lock")).collect())
 }
 
+/// Fails if one of these quoted tables has a row.
 pub(super) async fn check_empty(sql: &Sql, tables: &[String]) -> Result<(), Failure> {
     let mut queries = String::new();
     for table in tables {
@@ -43,14 +42,5 @@ pub(super) async fn check_empty(sql: &Sql, tables: &[String]) -> Result<(), Fail
     match sql.shared_text(&queries).await? {
         Some(table) => Err(obstacle(format!("table {table} is not empty"))),
         None => Ok(()),
-    }
-}
-
-impl<S: Store> PostgresReplica<S> {
-    /// Whether the first cut will rename an enum label. A value that is loaded before then could get another meaning.
-    pub(super) fn will_rename_labels(&self) -> bool {
-        let alterations = self.staging.alterations(LogPosition(0), LogPosition(u64::MAX));
-        let mut steps = alterations.iter().flat_map(|(_, alteration)| &alteration.steps);
-        steps.any(|step| matches!(step, Step::RenameLabel { .. }))
     }
 }

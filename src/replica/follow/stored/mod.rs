@@ -1,8 +1,10 @@
-//! Keeps the [`Notes`] in the staging store, so that a source's definitions are as durable as its rows.
+//! Keeps the [`Notes`] in the staging store, so that a source's definitions are as durable as its
+//! rows.
 //!
 //! Each save is one atomic batch with what has changed since the last, and none if nothing has. The
 //! records are valid only if every owner of the store since has kept them. An outdated copy of the
-//! store is rejected as a whole, because a schema change advances its stream's watermark like a row.
+//! store is rejected as a whole, because a schema change advances its stream's watermark like a
+//! row.
 
 pub(super) mod description;
 mod format;
@@ -13,7 +15,6 @@ mod versions;
 
 use super::Follower;
 use super::notes::{Noted, Notes, Server};
-use crate::state::PostgresReplica;
 use format::{ALL, Format, Header, StoredDue, StoredServer, encode};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -27,14 +28,14 @@ use untorn_api::tablet::schema::RecordKind;
 use untorn_core::record::{Epoch, LogPosition};
 use untorn_schema::roles::RoleState;
 use untorn_schema::{Catalog, Published};
-use untorn_store::engine::{Engine, RecordChanges};
-use untorn_store::store::Store;
+use untorn_store::staging::{RecordChanges, Staging};
 use versions::Versions;
 
 const HEADER_ID: u64 = 0;
 
 type Write = BoxFuture<'static, Result<(), TabletError>>;
 
+/// The stored notes, and the writes that are under way.
 pub(super) struct Stored {
     contents: Contents,
     owner: Epoch,
@@ -70,6 +71,7 @@ impl Contents {
         for (number, _) in self.due.extract_if(.., |number, _| !notes.due.contains_key(number)) {
             changes.set(ALL, RecordKind::DueSchemas, number, None);
         }
+
         for (number, noted) in &notes.due {
             self.add_due(*number, noted, &mut changes);
         }
@@ -80,6 +82,7 @@ impl Contents {
             let units = versions.finish(&mut changes);
             servers.insert(name.clone(), StoredServer { past, pending: *pending, units });
         }
+
         let published = notes.published.as_ref().map(|map| self.published.add(map, &mut changes));
         let header = encode(&Header {
             format: Format::current(),
@@ -98,6 +101,8 @@ impl Contents {
         changes
     }
 
+    /// Keeps the versions that due schemas refer to, and writes their record if it is new or has
+    /// changed.
     fn add_due(&mut self, number: u64, noted: &Noted, changes: &mut RecordChanges) {
         let mut catalogs = BTreeMap::new();
         for (server, catalog) in &noted.catalogs {
@@ -148,12 +153,14 @@ impl Follower {
         written.await
     }
 
-    async fn load_notes<S: Store>(
+    /// Restores the previous process's notes. If they cannot be trusted, deletes them and starts
+    /// without any.
+    async fn load_notes(
         &self,
-        staging: &Engine<S>,
+        staging: &Arc<dyn Staging>,
         owner: Epoch,
     ) -> Result<Mutex<Stored>, TabletError> {
-        let records = Records::read(staging, &self.server_names()).await?;
+        let records = Records::read(staging.as_ref(), &self.server_names()).await?;
         let contents = match records.restore(self.first().target.user()) {
             Ok(Restored { contents, notes, roles }) => {
                 self.notes.lock().restore(notes);
@@ -161,23 +168,25 @@ impl Follower {
                 let roles = Arc::new(roles);
                 for server in &self.servers {
                     let mut schema = server.schema.lock();
-                    if !std::mem::replace(&mut schema.has_roles, true) {
+                    if !schema.has_roles {
+                        schema.has_roles = true;
                         schema.roles = Arc::clone(&roles);
                     }
                 }
                 contents
             }
-            Err(cause) => {
+            Err(error) => {
                 if records.owner.is_some() {
+                    let cause = error.to_string();
                     info!(parent: None, cause, "starting without stored definitions");
                 }
                 staging.save_records(records.deletions()).await?;
                 Contents::default()
             }
         };
-        let staging = staging.clone();
+        let staging = Arc::clone(staging);
         let write = Box::new(move |changes| {
-            let staging = staging.clone();
+            let staging = Arc::clone(&staging);
             async move { staging.save_records(changes).await }.boxed()
         });
         let written = futures::future::ok(()).boxed().shared();
@@ -185,25 +194,31 @@ impl Follower {
     }
 }
 
-impl<S: Store> PostgresReplica<S> {
-    /// Loads the notes, and records who keeps them. Call it before the staging store learns of that owner.
-    pub(crate) async fn take_over_notes(&self, owner: Epoch) -> Result<(), TabletError> {
-        let Some(follower) = &self.follower else { return Ok(()) };
-        let load = || follower.load_notes(&self.staging, owner);
-        {
-            let mut stored = follower.stored.get_or_try_init(load).await?.lock();
-            stored.owner = stored.owner.max(owner);
-        }
-        follower.save_notes().await
+/// Loads the notes, and records who keeps them. Call it before the staging store learns of that
+/// owner.
+pub(crate) async fn take_over_notes(
+    staging: &Arc<dyn Staging>,
+    follower: Option<&Follower>,
+    owner: Epoch,
+) -> Result<(), TabletError> {
+    let Some(follower) = follower else { return Ok(()) };
+    let load = || follower.load_notes(staging, owner);
+    {
+        let mut stored = follower.stored.get_or_try_init(load).await?.lock();
+        stored.owner = stored.owner.max(owner);
     }
+    follower.save_notes().await
+}
 
-    /// Deletes the records of the servers whose schemas are not followed.
-    pub(crate) async fn drop_unused_records(&self) -> Result<(), TabletError> {
-        let mut servers = BTreeSet::new();
-        if let Some(follower) = &self.follower {
-            servers.extend(follower.server_names());
-            servers.insert(ALL.to_owned());
-        }
-        self.staging.retain_records(servers).await
+/// Deletes the records of the servers whose schemas are not followed.
+pub(crate) async fn drop_unused_records(
+    staging: &dyn Staging,
+    follower: Option<&Follower>,
+) -> Result<(), TabletError> {
+    let mut servers = BTreeSet::new();
+    if let Some(follower) = follower {
+        servers.extend(follower.server_names());
+        servers.insert(ALL.to_owned());
     }
+    staging.retain_records(servers).await
 }

@@ -1,5 +1,6 @@
 use super::format::decode;
 use super::*;
+use crate::follow::notes::Names;
 use crate::follow::notes::Pending;
 use bytes::Bytes;
 use futures::executor::block_on;
@@ -7,8 +8,9 @@ use serde_json::{Value, json};
 use untorn_api::tablet::TabletLeader;
 use untorn_core::record::ReplicaTabletId;
 use untorn_schema::{Past, PublishedTable};
-use untorn_store::engine::TabletOptions;
+use untorn_store::engine::{Engine, TabletOptions};
 use untorn_store::memory::{self, MemoryStore};
+use untorn_store::staging::SchemaRecords;
 
 const SERVER: &str = "a";
 const WRITER: &str = "untorn";
@@ -64,11 +66,11 @@ impl Process {
         self.records().iter().filter(|(key, record)| before.get(key) != Some(record)).count()
     }
 
-    fn restore_for(&self, servers: &[String]) -> Result<Restored, &'static str> {
+    fn restore_for(&self, servers: &[String]) -> Result<Restored, load::RestoreError> {
         block_on(Records::read(&self.staging, servers)).unwrap().restore(WRITER)
     }
 
-    fn restore(&self) -> Result<Restored, &'static str> {
+    fn restore(&self) -> Result<Restored, load::RestoreError> {
         self.restore_for(&[SERVER.to_owned()])
     }
 
@@ -87,7 +89,7 @@ impl Process {
             until: None,
             catalogs: [(SERVER.to_owned(), catalog)].into(),
             reached: [(SERVER.to_owned(), position)].into(),
-            names: Some(["t".to_owned()].into()),
+            names: Names::Only(["t".to_owned()].into()),
             published: Arc::new([(format!("t{position}"), PublishedTable::default())].into()),
         };
         self.notes.due.insert(position, noted);
@@ -97,7 +99,8 @@ impl Process {
 fn unit(oid: u32, definition: &str) -> Value {
     json!([[
         {"parent": "", "kind": "view", "name": format!("v{oid}")},
-        {"definition": definition, "removal": "", "parts": [], "maintain": null, "owner": "", "origin": "", "rank": 0}
+        {"definition": definition, "removal": "", "parts": [], "maintain": null,
+         "owner": "", "origin": "", "rank": 0}
     ]])
 }
 
@@ -136,6 +139,7 @@ fn only_changes_are_written_and_every_due_schema_is_restored() {
         }
         assert!(process.changes().is_empty());
     }
+
     process.notes.due.clear();
     process.save();
     assert_eq!(process.records().len(), 300 - 7 + 2);
@@ -150,6 +154,7 @@ fn nothing_is_restored_from_doubtful_records() {
         process.migrate(position, &catalog);
         process.save();
     }
+
     let records = process.records();
     for (key, record) in &records {
         let mut damaged = record.to_vec();
@@ -169,9 +174,9 @@ fn nothing_is_restored_from_doubtful_records() {
     announce(Epoch(1)).unwrap();
     assert_eq!(process.restore().unwrap().notes.due.len(), 2);
     announce(Epoch(2)).unwrap();
-    assert!(process.restore().is_err_and(|cause| cause.starts_with("another process")));
+    assert!(process.restore().is_err_and(|cause| cause.to_string().starts_with("another process")));
     process.set((0, HEADER_ID), Some(encode(&json!({"format": "2"}))));
-    assert!(process.restore().is_err_and(|cause| cause.starts_with("another version")));
+    assert!(process.restore().is_err_and(|cause| cause.to_string().starts_with("another version")));
 
     let found = block_on(Records::read(&process.staging, &[SERVER.to_owned()])).unwrap();
     block_on(process.staging.save_records(found.deletions())).unwrap();
@@ -197,12 +202,14 @@ fn golden_records() {
     let past = json!({"milestones": [{"end": 10, "catalog": 1, "read_at": 10, "recent": [7]}], "used_at": 1});
     let one = json!({"count": 1, "next_id": 1});
     let header = json!({
-        "format": format!("1 {}", untorn_schema::describe_query().format()), "owner": 1, "roles": roles,
+        "format": format!("1 {}", untorn_schema::describe_query().format()),
+        "owner": 1, "roles": roles,
         "servers": {"a": {"past": past, "pending": "Tables", "units": one}},
         "names": null, "published": null, "published_tables": one, "due_count": 1
     });
     let due = json!({
-        "position": 10, "until": null, "catalogs": {"a": 1}, "reached": {"a": 10}, "names": ["t"], "published": 1
+        "position": 10, "until": null, "catalogs": {"a": 1}, "reached": {"a": 10},
+        "names": ["t"], "published": 1
     });
     let table = json!(["t10", {"columns": [], "keys": []}]);
     assert_eq!(found, [header, due, table, json!([5, unit(5, "SELECT")])]);

@@ -1,4 +1,11 @@
 //! Reads the versions of some keys, applies writes to them, and stores them again.
+//!
+//! If several source servers have a row with the same key, each of those rows is a version. The
+//! table shows the last version. `untorn.shared_keys` has a record for each one, with the values in
+//! which it differs from the visible row. A key with a single version has no records.
+//!
+//! For example, servers A and B both have key 1, and B's row is visible. When B deletes it, the
+//! table gets A's values instead of losing the row, and both records are deleted.
 
 use super::is_version_of;
 use crate::error::StatementError;
@@ -11,7 +18,6 @@ use crate::statements::sql::{key_join, key_of, numbered, parameters};
 use crate::tables::info::{ColumnInfo, TableInfo};
 use indexmap::IndexMap;
 use std::sync::Arc;
-use tokio_postgres::Row;
 use untorn_core::record::{Column, Key, SourceTabletId};
 use untorn_pg_client::{literal, quote};
 
@@ -34,6 +40,7 @@ struct Records {
 }
 
 impl Records {
+    /// Adds a record for each version of a key.
     fn add(&mut self, info: &TableInfo, key: &str, versions: &Versions) {
         let visible = versions.visible().unwrap_or_default();
         for (rank, Version { stream, values }) in (1..).zip(&versions.0) {
@@ -62,6 +69,7 @@ fn normalized(text: &str, ColumnInfo { type_name, .. }: &ColumnInfo) -> String {
     format!("CASE WHEN {text} IS NOT NULL THEN pg_catalog.concat({text}::{type_name}) END")
 }
 
+/// Returns the key of the row that has these values.
 fn key_in(info: &TableInfo, values: &[Value]) -> Key {
     let texts = info.key.iter().map(|&index| values[index].as_deref().unwrap_or_default());
     Key::from_columns(texts.map(str::as_bytes))
@@ -74,15 +82,16 @@ fn in_all_columns<'a>(rows: &'a ColumnarRows, all: &TableInfo) -> Vec<Vec<CellRe
         let mut sent = rows.column_indexes().zip(&rows.texts);
         if let Some((_, texts)) = sent.find(|(own, _)| rows.info.schema.columns[*own].name == *name)
         {
-            widened
-                .iter_mut()
-                .zip(texts.cells())
-                .for_each(|(row, text)| row[index] = CellRef::of(text));
+            for (row, text) in widened.iter_mut().zip(texts.cells()) {
+                row[index] = CellRef::of(text);
+            }
         } else if rows.info.absent.contains(name) {
             // As in any other new row of a server that lacks this column.
-            let inserted =
-                widened.iter_mut().zip(&rows.origins).filter(|(_, origin)| origin.is_inserted);
-            inserted.for_each(|(row, _)| row[index] = CellRef::Null);
+            for (row, origin) in widened.iter_mut().zip(&rows.origins) {
+                if origin.is_inserted {
+                    row[index] = CellRef::Null;
+                }
+            }
         }
     }
     widened
@@ -94,7 +103,7 @@ impl ReplicaSession {
         &mut self,
         taken: &[(Action, ColumnarRows)],
     ) -> Result<Visible, StatementError> {
-        if self.is_early {
+        if self.is_early() {
             // A version that is not visible has no row to lock.
             return Err(not_locked("untorn.shared_keys".to_owned()));
         }
@@ -104,6 +113,7 @@ impl ReplicaSession {
         let info = self.with_all_columns(&first.info, taken).await?;
         let (writes, keys) = self.group_writes(&info, taken).await?;
         let stored = self.read_versions(&keys).await?;
+
         let mut outdated = Vec::new();
         let mut records = Records::default();
         let mut puts = Vec::new();
@@ -112,6 +122,8 @@ impl ReplicaSession {
             let was_shared = versions.0.len() > 1;
             let before = versions.visible().map(<[Value]>::to_vec);
             apply_in_order(&info, &key, &mut versions, writes)?;
+
+            // Records are relative to the visible row, so all records of a key are replaced.
             if versions.0.len() > 1 {
                 records.add(&info, &key, &versions);
                 self.has_shared_new_keys |= !was_shared;
@@ -119,6 +131,9 @@ impl ReplicaSession {
             if was_shared {
                 outdated.push(key);
             }
+
+            // The table follows the visible version. Its row is deleted if no version remains, or
+            // if the key's text has changed.
             let old_key = before.as_ref().map(|before| key_in(&info, before));
             let after = versions.0.pop().map(|version| version.values);
             if old_key != after.as_ref().map(|after| key_in(&info, after)) {
@@ -128,6 +143,7 @@ impl ReplicaSession {
                 puts.extend(after);
             }
         }
+
         self.replace_records(&info, &outdated, &records).await?;
         let rows = puts.iter().map(|values| (CellRef::of_texts(values), None));
         let rows = ColumnarRows::from_cells(&info, rows).ok_or_else(too_long)?;
@@ -154,6 +170,7 @@ impl ReplicaSession {
                 add(&column.name, &info.columns[index].type_name, &info.exact_types[index]);
             }
         }
+
         let query = include_str!("columns.sql");
         let stored =
             self.query(query, &[&info.quoted, &Vec::from_iter(info.source_columns())]).await;
@@ -163,8 +180,8 @@ impl ReplicaSession {
         Ok(Arc::new(all))
     }
 
-    /// Returns the writes with their values as the server prints them, and their distinct keys in the
-    /// same order. Equal keys may have different texts, so the text of the table's row counts.
+    /// Returns the writes with their values as the server prints them, and their distinct keys in
+    /// the same order. Equal keys may have different texts, so the text of the table's row counts.
     async fn group_writes(
         &mut self,
         info: &Arc<TableInfo>,
@@ -175,6 +192,7 @@ impl ReplicaSession {
             let widened = in_all_columns(rows, info).into_iter().zip(&rows.origins);
             sent.extend(widened.map(|(cells, origin)| (*action, *origin, cells)));
         }
+
         let rows = sent.iter().map(|(.., cells)| (cells.clone(), None));
         let rows = ColumnarRows::from_cells(info, rows).ok_or_else(too_long)?;
         let given = key_join(&rows);
@@ -193,6 +211,8 @@ impl ReplicaSession {
         );
         let found = self.query(&query, &parameters(&rows, rows.column_indexes())).await;
         let found = found.map_err(StatementError::at(&query))?;
+
+        // The query returns one row for each write, in the same order.
         let mut writes = WritesByKey::new();
         let mut is_first = Vec::new();
         for ((action, origin, cells), row) in sent.into_iter().zip(found) {
@@ -230,18 +250,23 @@ impl ReplicaSession {
         );
         let found = self.query(&query, &parameters(keys, info.key.iter().copied())).await;
         let mut found = found.map_err(StatementError::at(&query))?.into_iter().peekable();
-        let version = |row: Row| {
-            let stream = row.get::<_, Option<i64>>("stream").and_then(|id| id.try_into().ok());
-            Version { stream: stream.map(SourceTabletId), values: row.get("texts") }
-        };
-        let versions_of = |number: i64| {
-            let own =
-                std::iter::from_fn(|| found.next_if(|row| row.get::<_, i64>("number") == number));
-            Versions(own.map(version).collect())
-        };
-        Ok((1..).take(keys.count as usize).map(versions_of).collect())
+
+        // The result is sorted by the number of the key. A key that the table lacks has no rows in
+        // it, and gets an empty list.
+        let mut versions_by_key = Vec::new();
+        for number in (1..).take(keys.count as usize) {
+            let mut versions = Vec::new();
+            while let Some(row) = found.next_if(|row| row.get::<_, i64>("number") == number) {
+                let stream: Option<i64> = row.get("stream");
+                let stream = stream.and_then(|id| id.try_into().ok()).map(SourceTabletId);
+                versions.push(Version { stream, values: row.get("texts") });
+            }
+            versions_by_key.push(Versions(versions));
+        }
+        Ok(versions_by_key)
     }
 
+    /// Deletes the stored versions of the `outdated` keys, and inserts the new records.
     async fn replace_records(
         &mut self,
         info: &TableInfo,
@@ -257,6 +282,7 @@ impl ReplicaSession {
             self.shared_tables = None;
             self.are_overlaps_known = false;
         }
+
         if !keys.is_empty() {
             let name = &info.schema.name;
             self.run(
@@ -271,6 +297,7 @@ impl ReplicaSession {
     }
 }
 
+/// Applies the writes to one key to its versions, in the order of the run.
 fn apply_in_order(
     info: &TableInfo,
     key: &str,
@@ -282,16 +309,18 @@ fn apply_in_order(
         None => writes.first()?.values[index].clone()?,
     };
     let known_key: Vec<Value> = info.key.iter().copied().map(key_values).collect();
+
     // A stream that changes only the text of a key sends the new one before it deletes the old one.
-    let is_first =
+    let is_early_delete =
         |write: &Write| write.action == Action::Delete && !info.ambiguous_keys.is_empty();
-    writes.sort_by_key(|write| (!is_first(write), write.origin.last_write));
+    writes.sort_by_key(|write| (!is_early_delete(write), write.origin.last_write));
     for write in writes {
         if !versions.apply(write) && !info.may_lack_rows() {
             let failure = no_row(info, key.trim_matches(['(', ')']));
             return Err(StatementError { failure, statement: String::new() });
         }
     }
+
     // The versions are found by the text of the visible row's key, so that must stay.
     if versions.0.len() > 1 {
         for version in &mut versions.0 {

@@ -1,7 +1,13 @@
-//! Tells the transaction leader how a stream's transactions change the schema, before it gets their rows.
+//! Tells the transaction leader how a stream's transactions change the schema, before it gets their
+//! rows.
 //!
-//! Their notes go to the publication's timeline in the order of the commits. If the timeline can use them,
-//! the server is not asked anything. All calls may be canceled and repeated.
+//! Their notes go to the publication's timeline in the order of the commits. If the timeline can
+//! use them, the server is not asked anything. There are two entry points: `follow_notes` updates
+//! the tables for the transaction that is arriving, and `announce_ddl` handles those that have
+//! ended.
+//!
+//! All calls may be canceled and repeated. Progress is therefore kept in the stream's state instead
+//! of in local variables, and an item leaves its queue only after the last `await` for it.
 
 use super::decoded::{DecodeState, PostgresStream};
 use crate::limits::READ_AHEAD_BYTES;
@@ -16,18 +22,39 @@ use untorn_pg_client::triggers::Triggers;
 use untorn_pg_client::triggers::notes::{Notes, Signer};
 use untorn_pg_client::{Failure, Sql, Target};
 
-/// Reads what identifies the triggers' notes. Only a connection failure is an error, because polling
-/// finds a change whose notes are ignored.
+/// Reads what identifies the triggers' notes. Only a connection failure is an error, because
+/// polling finds a change whose notes are ignored.
 pub async fn read_signer(sql: &mut Sql, target: &Target) -> Result<Signer, Failure> {
-    match async { Triggers::read(sql, target.user()).await?.signer(sql).await }.await {
+    let read = async {
+        let triggers = Triggers::read(sql, target.user()).await?;
+        triggers.signer(sql).await
+    };
+    match read.await {
         Err(failure) if failure.code.is_empty() || !sql.is_alive() => Err(failure),
         read => Ok(read.unwrap_or_default()),
     }
 }
 
+/// A transaction whose notes were searched for ahead of its rows.
+#[derive(Clone, Copy)]
+struct SearchedTransaction {
+    xid: u32,
+    /// Whether the timeline includes its changes.
+    is_included: bool,
+}
+
+/// A rewrite that has only widened a table's integers, so that the table needs no copy.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Widening {
+    xid: u32,
+    table: u32,
+}
+
+/// A connection's progress in verifying schema changes and announcing them.
 #[derive(Default)]
 pub(super) struct SchemaChanges {
-    /// It is read when the stream is opened or for its first note, and again for notes that do not match it.
+    /// Recognizes genuine notes. It is read when the stream is opened or for its first note, and
+    /// again for notes that do not match it.
     pub(super) signer: Option<Signer>,
     /// The committed transactions with genuine notes, until they are announced.
     pub(super) unannounced: Vec<SchemaChange>,
@@ -35,12 +62,12 @@ pub(super) struct SchemaChanges {
     invisible: Vec<u32>,
     /// The search for the rest of the arriving transaction's notes.
     ahead: Option<ReadAhead>,
-    /// The last transaction that was read ahead, and whether the timeline includes changes of it.
-    read_ahead: Option<(u32, bool)>,
+    /// The last transaction that was read ahead. Each is searched only once.
+    searched: Option<SearchedTransaction>,
     /// The last transaction for which the leader has been told that the schema is changing.
     changing: Option<u32>,
-    /// The rewrites that have kept all values, each as a transaction's XID and a table's OID.
-    widened: BTreeSet<(u32, u32)>,
+    /// The rewrites that have kept all values, which are not announced.
+    widened: BTreeSet<Widening>,
 }
 
 impl SchemaChanges {
@@ -50,7 +77,7 @@ impl SchemaChanges {
 
     /// Whether the timeline includes the changes of the arriving transaction, which has this XID.
     pub(super) fn includes(&self, xid: u32) -> bool {
-        self.read_ahead == Some((xid, true))
+        self.searched.is_some_and(|searched| searched.xid == xid && searched.is_included)
     }
 }
 
@@ -58,31 +85,31 @@ impl PostgresStream {
     /// Whether the transaction that is arriving has committed, and changes the schema.
     pub(super) fn is_changing_schema(&self) -> bool {
         let DecodeState { ddl, schema, .. } = &self.state;
-        let marked = ddl.current_notes().zip(schema.signer.as_ref());
-        ddl.is_committing() && schema.changing == Some(ddl.current.xid)
-            || marked.is_some_and(|(notes, signer)| notes.has_mark(signer))
+        if ddl.is_committing() && schema.changing == Some(ddl.current.xid) {
+            return true;
+        }
+        match (ddl.current_notes(), &schema.signer) {
+            (Some(notes), Some(signer)) => notes.has_mark(signer),
+            _ => false,
+        }
     }
 
-    /// Makes the leader's tables those after the transactions that have ended. With `is_needed`, or if the
-    /// arriving transaction has notes, it adds that one's too. Its rows may precede their table's note.
+    /// Updates the leader's tables with the notes of the transactions that have ended.
+    ///
+    /// With `is_needed`, or if the arriving transaction has sent a note, this also reads ahead for
+    /// all notes of that transaction, because rows may precede the note about their table.
     pub(super) async fn follow_notes(&mut self, is_needed: bool) -> Result<(), SourceError> {
         if !self.catalog.follows_schema() {
             return Ok(());
         }
         self.add_ended().await?;
         let xid = self.state.ddl.current.xid;
-        let is_new = self.state.schema.read_ahead.is_none_or(|(known, _)| known != xid);
-        let is_due =
-            is_needed && self.state.ddl.is_committing() || self.state.ddl.current_notes().is_some();
+        let is_new = self.state.schema.searched.is_none_or(|searched| searched.xid != xid);
+        let is_due = (is_needed && self.state.ddl.is_committing())
+            || self.state.ddl.current_notes().is_some();
         if is_new && is_due && self.reports.timeline().is_current() {
-            let is_included = match self.read_ahead().await {
-                Some((end, notes)) if !notes.is_empty() => {
-                    self.add_transaction(xid, end, &notes).await? == Coverage::Included
-                }
-                Some((end, _)) => self.reports.timeline().includes(xid, end),
-                None => false,
-            };
-            self.state.schema.read_ahead = Some((xid, is_included));
+            let is_included = self.add_arriving(xid).await?;
+            self.state.schema.searched = Some(SearchedTransaction { xid, is_included });
         }
         self.state.schema.ahead = None;
         if self.reports.timeline().has_unreported() {
@@ -91,7 +118,19 @@ impl PostgresStream {
         Ok(())
     }
 
-    /// Returns the end of the arriving transaction and all its notes, unless it is too large for that.
+    /// Adds the arriving transaction to the timeline ahead of its rows, if its notes can be found.
+    /// Returns whether the timeline then includes its changes.
+    async fn add_arriving(&mut self, xid: u32) -> Result<bool, SourceError> {
+        let Some((end, notes)) = self.read_ahead().await else { return Ok(false) };
+        if notes.is_empty() {
+            // A reading may have seen the transaction.
+            return Ok(self.reports.timeline().includes(xid, end));
+        }
+        Ok(self.add_transaction(xid, end, &notes).await? == Coverage::Included)
+    }
+
+    /// Returns the end of the arriving transaction and all its notes, unless it is too large for
+    /// that.
     async fn read_ahead(&mut self) -> Option<(u64, Notes)> {
         loop {
             let state = &mut self.state;
@@ -120,6 +159,18 @@ impl PostgresStream {
         Ok(())
     }
 
+    /// Parses a transaction's notes. Returns `None` unless they are genuine, and all have usable
+    /// definitions.
+    fn parse_notes(&self, notes: &Notes) -> Option<Vec<Note>> {
+        let signer = self.state.schema.signer.as_ref()?;
+        if !notes.has_mark(signer) {
+            return None;
+        }
+        let definitions = notes.definitions(signer)?;
+        definitions.iter().map(|json| Note::parse(json, &self.publication, &self.rules)).collect()
+    }
+
+    /// Adds a committed transaction to the timeline.
     async fn add_transaction(
         &mut self,
         xid: u32,
@@ -130,33 +181,36 @@ impl PostgresStream {
             let timeline = self.reports.timeline();
             timeline.is_current() && !timeline.includes(xid, end)
         };
-        let signer =
-            self.state.schema.signer.as_ref().filter(|signer| is_new && notes.has_mark(signer));
-        let parse = |json: &bytes::Bytes| Note::parse(json, &self.publication, &self.rules);
-        let definitions = signer.and_then(|signer| notes.definitions(signer));
-        let parsed: Option<Vec<Note>> = definitions.and_then(|all| all.iter().map(parse).collect());
+        let parsed = if is_new { self.parse_notes(notes) } else { None };
         if let Some(parsed) = &parsed {
-            // Otherwise readers could see a new table before its first rows.
+            // The leader is told first, or readers could see a new table before its first rows.
             if self.state.schema.changing != Some(xid) {
                 self.catalog.schema_changing().await?;
                 self.state.schema.changing = Some(xid);
             }
             self.report_before(parsed).await;
+
+            // The leader gets a table's new file in a report of its own, before the new types
+            // (rule "exact casts").
             let widened =
                 self.reports.timeline().add_new_files(end, parsed, notes.rewrites(), &self.rules);
-            self.state.schema.widened.extend(widened.into_iter().map(|oid| (xid, oid)));
+            for table in widened {
+                self.state.schema.widened.insert(Widening { xid, table });
+            }
             self.report_before(parsed).await;
         }
         Ok(self.reports.timeline().add_transaction(xid, end, parsed.as_deref()))
     }
 
+    /// Reports the earlier changes of the tables that these notes change again. The leader can
+    /// often follow two changes without a copy, but not their sum.
     async fn report_before(&mut self, notes: &[Note]) {
         if self.reports.timeline().changes_unreported(notes) {
             self.catalog.tables_noted().await;
         }
     }
 
-    /// Returns the session for queries, which an idle stream has closed.
+    /// Returns the session for queries, and opens one if the stream has released it.
     pub(super) async fn session(&mut self) -> Result<&mut Sql, SourceError> {
         let session = match self.sql.take() {
             Some(session) => session,
@@ -165,6 +219,7 @@ impl PostgresStream {
         Ok(self.sql.insert(session))
     }
 
+    /// Waits until queries see a transaction, which the server may send before that.
     async fn wait_until_visible(
         &mut self,
         transaction: SentTransaction,
@@ -182,6 +237,17 @@ impl PostgresStream {
                 self.catalog.tables_noted().await;
             }
         }
+
+        self.announce_streamed_tables().await?;
+        self.announce_rewrites().await?;
+        self.verify_notes().await?;
+        self.announce_noted().await
+    }
+
+    /// Announces the tables and columns that ended transactions have sent, and that the publication
+    /// did not list. This queries the catalog, so it first waits until that shows the transactions.
+    async fn announce_streamed_tables(&mut self) -> Result<(), SourceError> {
+        // Each item is removed only after its wait, because the call may be canceled.
         while let Some(&transaction) = self.state.ddl.ended.last() {
             self.wait_until_visible(transaction).await?;
             self.state.ddl.ended.pop();
@@ -198,8 +264,12 @@ impl PostgresStream {
             self.catalog.refresh().await;
             self.state.ddl.has_altered = false;
         }
-        self.announce_rewrites().await?;
-        self.verify_notes().await?;
+        Ok(())
+    }
+
+    /// Announces the transactions with genuine notes. If they are not accepted at once, this waits
+    /// until the catalog shows them, and announces them again.
+    async fn announce_noted(&mut self) -> Result<(), SourceError> {
         while !self.state.schema.unannounced.is_empty() {
             let SchemaChanges { unannounced, invisible, .. } = &self.state.schema;
             let is_changing = self.is_changing_schema();
@@ -220,7 +290,7 @@ impl PostgresStream {
         let DecodeState { ddl, schema, .. } = &mut self.state;
         let mut notes = BTreeSet::new();
         for (xid, note) in &ddl.rewritten {
-            if !schema.widened.contains(&(*xid, note.relation)) {
+            if !schema.widened.contains(&Widening { xid: *xid, table: note.relation }) {
                 notes.insert(note.clone());
             }
         }
@@ -228,13 +298,13 @@ impl PostgresStream {
             self.catalog.rewritten(&notes, true).await?;
         }
         for (xid, note) in std::mem::take(&mut ddl.rewritten) {
-            schema.widened.remove(&(xid, note.relation));
+            schema.widened.remove(&Widening { xid, table: note.relation });
         }
         Ok(())
     }
 
-    /// Keeps those of the ended transactions whose notes are genuine.
-    async fn verify_notes(&mut self) -> Result<(), SourceError> {
+    /// Reads the signer again if an ended transaction has notes that the known one does not match.
+    async fn refresh_signer(&mut self) -> Result<(), SourceError> {
         let signer = self.state.schema.signer.as_ref();
         let is_foreign =
             |noted: &&NotedTransaction| signer.is_none_or(|signer| noted.notes.has_foreign(signer));
@@ -246,6 +316,14 @@ impl PostgresStream {
             self.state.schema.signer =
                 Some(read.map_err(|failure| failure.to_source_error(&target.label()))?);
         }
+        Ok(())
+    }
+
+    /// Queues the ended transactions with genuine notes to be announced, and discards the others.
+    /// An application can write messages that look like notes.
+    async fn verify_notes(&mut self) -> Result<(), SourceError> {
+        self.refresh_signer().await?;
+
         let SchemaChanges { signer, unannounced, invisible, .. } = &mut self.state.schema;
         for NotedTransaction { xid, end, notes, .. } in self.state.ddl.notes.drain(..) {
             if let Some(signer) = signer.as_ref().filter(|signer| notes.has_mark(signer)) {

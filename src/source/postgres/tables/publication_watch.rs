@@ -1,15 +1,16 @@
-//! Polls a publication. Describing thousands of tables takes the server a second, so only those whose
-//! catalog rows have changed are described again. Even that check is skipped if the server has
-//! written no WAL since.
+//! Polls a publication. Describing thousands of tables takes the server a second, so only those
+//! whose catalog rows have changed are described again. Even that check is skipped if the server
+//! has written no WAL since.
 //!
-//! A stream may be waiting, so independent queries are sent together. After an ordinary migration, a reading takes
-//! four round trips: it finds the changed objects, finds their dependents, describes the tables, and commits.
+//! A stream may be waiting, so independent queries are sent together. After an ordinary migration,
+//! a reading takes four round trips: it finds the changed objects, finds their dependents,
+//! describes the tables, and commits.
 
 use super::activity::Activity;
 use super::described::{Described, Tables};
 use super::hazards::Hazards;
 use super::new_tables::{Rules, read_rules};
-use super::relation::{self, PublishedRelation};
+use super::published::{self, NameClash, PublishedRelation};
 use super::rules::TableRules;
 use super::timeline::ReadTables;
 use super::{shards, type_parts};
@@ -50,7 +51,7 @@ pub enum PublicationError {
     /// It does not exist, or was replaced while it was read.
     Missing,
     /// Two tables would have the same name on the replica.
-    NameClash(String),
+    NameClash(NameClash),
 }
 
 /// Caches the publication while the catalog is unchanged.
@@ -67,7 +68,8 @@ impl Described {
         Scope::parse(&self.relation.scope).types.split(',')
     }
 
-    /// Returns the next XID at the time of the reading, if `ALTER TYPE` can change its values' text.
+    /// Returns the next XID at the time of the reading, if `ALTER TYPE` can change its values'
+    /// text.
     fn next_xid(&self) -> Option<u64> {
         self.type_parts().find_map(|part| part.strip_prefix(NOW)?.split_once('.')?.1.parse().ok())
     }
@@ -82,9 +84,22 @@ struct OpenWriters {
     below: u64,
 }
 
+impl OpenWriters {
+    /// Whether all transactions that may write the old form have ended.
+    async fn have_ended(&self, sql: &Sql) -> Result<bool, Failure> {
+        let query = "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text";
+        let oldest = sql.shared_text(query).await?.and_then(|text| text.parse::<u64>().ok());
+        Ok(oldest.is_none_or(|oldest| oldest >= self.below))
+    }
+}
+
+/// The last reading, with what is needed to find out which parts of it are outdated.
 struct CachedPublication {
+    /// The fingerprint of the server's [`Activity`]. While it is the same, nothing has changed.
     wal: String,
+    /// See [`ReadTables::version`].
     version: String,
+    /// The state of the catalog. Comparing it with a later one finds the changed objects.
     fingerprints: Fingerprints,
     /// Empty unless the server has Citus.
     placements: String,
@@ -93,7 +108,7 @@ struct CachedPublication {
     open: Option<OpenWriters>,
     tables: Arc<Tables>,
     rules: Arc<Rules>,
-    name_clash: Option<String>,
+    name_clash: Option<NameClash>,
     /// See [`ARE_RELIABLE`].
     are_notes_reliable: bool,
 }
@@ -114,13 +129,15 @@ impl CachedPublication {
             tables: Arc::clone(&self.tables),
             rules: Arc::clone(&self.rules),
             version: self.version.clone(),
-            // No note says that a shard has moved, or that an object which a value names was renamed.
+            // No note says that a shard has moved, or that an object which a value names was
+            // renamed.
             has_notes: self.are_notes_reliable
                 && self.placements.is_empty()
                 && self.names.is_empty(),
         })
     }
 
+    /// Determines which tables must be described again after these changes of the catalog.
     async fn outdated(
         &self,
         sql: &Sql,
@@ -131,13 +148,10 @@ impl CachedPublication {
             return Ok(Outdated::Everything);
         }
         let mut oids = Vec::new();
-        if let Some(OpenWriters { tables, below }) = &self.open {
-            let oldest =
-                "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text";
-            let oldest = sql.shared_text(oldest).await?.and_then(|text| text.parse::<u64>().ok());
-            if oldest.is_none_or(|oldest| oldest >= *below) {
-                oids.extend(tables);
-            }
+        if let Some(writers) = &self.open
+            && writers.have_ended(sql).await?
+        {
+            oids.extend(&writers.tables);
         }
         if changes.is_none() && oids.is_empty() {
             return Ok(Outdated::Nothing);
@@ -148,31 +162,86 @@ impl CachedPublication {
             return Ok(Outdated::Everything);
         }
         let Some(changes) = changes else { return Ok(Outdated::Tables(oids)) };
-        let affected =
-            if changes.has_publications() { None } else { changes.affected(sql).await? };
-        let Some(affected) = affected else { return Ok(Outdated::Everything) };
-        // The catalog has no trace of a dropped partition in its parent. The number of renamed
-        // labels is counted for all enums together.
-        let others = self.tables.iter().filter(|table| {
-            table.relation.partitioned || changes.has_enums() && table.next_xid().is_some()
-        });
-        oids.extend(affected.into_iter().chain(others.map(|table| table.relation.relation.id)));
+        if changes.has_publications() {
+            return Ok(Outdated::Everything);
+        }
+        let Some(affected) = changes.affected(sql).await? else { return Ok(Outdated::Everything) };
+        oids.extend(affected);
+
+        for table in self.tables.iter() {
+            // The catalog has no trace of a dropped partition in its parent.
+            let may_have_lost_partition = table.relation.partitioned;
+            // The number of renamed labels is counted for all enums together.
+            let may_count_labels = changes.has_enums() && table.next_xid().is_some();
+            if may_have_lost_partition || may_count_labels {
+                oids.push(table.relation.relation.id);
+            }
+        }
         Ok(Outdated::Tables(oids))
     }
 }
 
+/// What the server has said about the outdated tables.
+struct Fetched {
+    described: Vec<Arc<Described>>,
+    hazards: Hazards,
+    publication_rules: Rules,
+}
+
+/// Describes the tables with these OIDs, or else all, and commits the reading's transaction.
+/// Returns the server's state afterward, and the results unless the publication is missing.
+async fn fetch_and_commit(
+    sql: &Sql,
+    publication: &str,
+    oids: Option<&[u32]>,
+    rules: &TableRules,
+    read_hazards: impl Future<Output = Result<Hazards, Failure>>,
+) -> Result<(Activity, Option<Fetched>), Failure> {
+    let (id_in_snapshot, entries, hazards) = try_join3(
+        published::publication_id(sql, publication),
+        published::entries(sql, publication, oids),
+        read_hazards,
+    )
+    .await?;
+
+    // The ID is read again outside the snapshot, to notice a publication that was replaced.
+    let (after, current_id, publication_rules) = try_join3(
+        commit(sql),
+        published::publication_id(sql, publication),
+        read_rules(sql, publication),
+    )
+    .await?;
+    if id_in_snapshot.is_none() || id_in_snapshot != current_id {
+        return Ok((after, None));
+    }
+
+    let describe = |(entry, relation)| Arc::new(Described::new(entry, relation, rules));
+    let described = entries.into_iter().map(describe).collect();
+    Ok((after, Some(Fetched { described, hazards, publication_rules })))
+}
+
 impl PublicationWatch {
-    /// Returns the OIDs that these tables had in the last reading, unless Citus stores one in others.
+    /// Returns the OIDs that these tables had in the last reading, unless Citus stores one in
+    /// others.
     pub async fn oids_of(&self, names: &[String]) -> Option<Vec<u32>> {
         let names = BTreeSet::from_iter(names);
         let last = self.last.lock().await;
-        let tables = last.as_ref()?.tables.iter().map(|table| &table.relation);
-        let named = tables.filter(|table| names.contains(&table.name));
-        named.map(|table| table.distributed.is_none().then_some(table.relation.id)).collect()
+        let mut oids = Vec::new();
+        for table in last.as_ref()?.tables.iter().map(|table| &table.relation) {
+            if !names.contains(&table.name) {
+                continue;
+            }
+            if table.distributed.is_some() {
+                return None;
+            }
+            oids.push(table.relation.id);
+        }
+        Some(oids)
     }
 
-    /// Returns the publication, from the cache as far as that is current. `has_news` says that it probably is not.
-    /// Without a cache, the `stored` tables serve if the catalog has not changed since they were read.
+    /// Returns the publication, from the cache as far as that is current. `has_news` says that it
+    /// probably is not. Without a cache, the `stored` tables serve if the catalog has not changed
+    /// since they were read.
     pub async fn read(
         &self,
         sql: &Sql,
@@ -183,7 +252,8 @@ impl PublicationWatch {
         stored: Option<ReadTables>,
     ) -> Result<Poll, Failure> {
         let mut last = self.last.lock().await;
-        if let Some(found) = last.as_ref().filter(|_| !has_news) {
+        // The catalog cannot have changed if the server has written nothing.
+        if !has_news && let Some(found) = last.as_ref() {
             let now = Activity::read(sql).await?;
             if now.fingerprint == found.wal {
                 target.watcher().confirm(&found.wal);
@@ -191,8 +261,8 @@ impl PublicationWatch {
             }
         }
 
-        // Everything is read in the watcher's snapshot. Otherwise a migration between two of the queries could
-        // look like one that needs a copy, or hide one that does.
+        // Everything is read in the watcher's snapshot. Otherwise a migration between two of the
+        // queries could look like one that needs a copy, or hide one that does.
         let (observation, placements) =
             try_join(target.watcher().begin(sql), shards::placement_fingerprint(sql)).await?;
         let known = last.as_ref().map(|found| found.fingerprints.clone()).unwrap_or_default();
@@ -214,6 +284,7 @@ impl PublicationWatch {
             }
             (None, _) => (Outdated::Everything, Arc::default()),
         };
+        // These are the tables to describe again. `None` stands for all.
         let oids = match (outdated, last.as_mut()) {
             (Outdated::Nothing, Some(found)) => {
                 let after = commit(sql).await?;
@@ -224,9 +295,11 @@ impl PublicationWatch {
             (Outdated::Tables(oids), _) => Some(oids),
             _ => None,
         };
+        // A cached plan that was made for a few tables could take quadratic time for many.
         if oids.as_ref().is_none_or(|oids| oids.len() > CACHED_PLAN_OBJECTS_MAX) {
             sql.forget_plans();
         }
+        // Stored tables come without hazards, so only those of a cached reading can be updated.
         let known_hazards = self.hazards.lock().clone();
         let hazards = async {
             match &oids {
@@ -234,28 +307,17 @@ impl PublicationWatch {
                 _ => Hazards::read(sql, target.user(), publication).await,
             }
         };
-        let (id, entries, hazards) = try_join3(
-            relation::publication_id(sql, publication),
-            relation::entries(sql, publication, oids.as_deref()),
-            hazards,
-        )
-        .await?;
-        let (after, current_id, publication_rules) = try_join3(
-            commit(sql),
-            relation::publication_id(sql, publication),
-            read_rules(sql, publication),
-        )
-        .await?;
-        // A dropped publication, which may be about to be recreated, says nothing about its tables.
-        // Treating them all as unpublished would remove their rows for readers.
-        if id.is_none() || id != current_id {
+        let (after, fetched) =
+            fetch_and_commit(sql, publication, oids.as_deref(), rules, hazards).await?;
+        let Some(Fetched { described, hazards, publication_rules }) = fetched else {
+            // A dropped publication, which may be about to be recreated, says nothing about its
+            // tables. Treating them all as unpublished would remove their rows for readers.
             *last = None;
             return Ok(Poll { result: Err(PublicationError::Missing), seen, after });
-        }
+        };
         *self.hazards.lock() = hazards;
-        let describe = |(entry, relation)| Arc::new(Described::new(entry, relation, rules));
-        let described: Vec<Arc<Described>> = entries.into_iter().map(describe).collect();
-        // Without changes, this reading was made because those transactions have ended.
+
+        // Without changes, this reading was made because the open writers have ended.
         let mut open = None;
         if changes.is_some() || last.as_ref().is_some_and(|found| found.placements != placements) {
             open = open_writers(last.as_ref().and_then(|found| found.open.clone()), &described);
@@ -266,9 +328,9 @@ impl PublicationWatch {
         };
         let relations: Vec<&PublishedRelation> =
             tables.iter().map(|table| &table.relation).collect();
-        let name_clash = relation::name_clash(&relations, rules);
-        let parts = tables.iter().flat_map(|table| table.type_parts());
-        let names = parts.filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect();
+        let name_clash = published::name_clash(&relations, rules);
+        let names = name_fingerprints(&tables);
+
         let found = last.insert(CachedPublication {
             wal,
             version,
@@ -290,6 +352,13 @@ pub async fn are_notes_reliable(sql: &Sql) -> Result<bool, Failure> {
     Ok(sql.shared_text(&format!("SELECT {ARE_RELIABLE}")).await?.as_deref() == Some("t"))
 }
 
+/// Returns the fingerprints of the object names that the values of these tables may refer to.
+fn name_fingerprints(tables: &Tables) -> BTreeSet<String> {
+    let parts = tables.iter().flat_map(|table| table.type_parts());
+    parts.filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect()
+}
+
+/// Ends the transaction of a reading, and returns the server's state after it.
 async fn commit(sql: &Sql) -> Result<Activity, Failure> {
     let (_, after) = try_join(sql.shared_text("COMMIT"), Activity::read(sql)).await?;
     Ok(after)

@@ -42,12 +42,14 @@ impl<S: Store> TabletState<S> {
         if self.lookup().is_in_copy((table, stream), (applying.time, xid)) {
             return Ok(None);
         }
+
         // The row may be in the step that has not been written yet.
         self.write_step(applying.step)?;
         let copying = self.copies.get((table, stream));
         if copying.is_none() && self.shared.truncations().is_hidden(table, stream) {
             return Ok(None);
         }
+
         let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
         if copying.is_none_or(|copying| copying.complete) {
             if let Some(found) =
@@ -55,6 +57,7 @@ impl<S: Store> TabletState<S> {
             {
                 return Ok(Some(found));
             }
+            // The rows of a direct copy are not stored here, so the replica must find this one.
             if lookup.placeholder(applying.time, (table, stream))?.is_some() {
                 let key =
                     placeholder::removal_key(content, applying.time, applying.pending_removals);
@@ -62,6 +65,7 @@ impl<S: Store> TabletState<S> {
                 return Ok(Some(key));
             }
         }
+
         if planted(Bug::RemovalNotDeferred) {
             return Ok(None);
         }
@@ -92,6 +96,7 @@ impl<S: Store> TabletState<S> {
         if planted(Bug::RemovedTwice) {
             return Ok(());
         }
+
         let table = write.table;
         let content = write.key.0;
         let (from, below) = keys::content_versions(table, content);
@@ -103,6 +108,7 @@ impl<S: Store> TabletState<S> {
                 step.batch.delete(Space::Versions, key.as_ref().to_vec());
             }
         }
+
         let (from, below) = keys::pending_removals_of((table, stream), time, content);
         self.removals.discard_range(&store, &mut step.batch, (table, stream), &from, &below)?;
         // Several removals of the same contents undo the same entries, which must not be counted
@@ -136,6 +142,7 @@ impl<S: Store> TabletState<S> {
                             .ok_or_else(|| damaged("pending removal"))?;
                         placeholder::removal_key(content, time, u32::from_be_bytes(*nth))
                     }
+                    // The removal stays pending, and stops the stream once the copy has ended.
                     None => continue,
                 };
                 let version = StoredVersion { position, row: None, xid };

@@ -35,6 +35,7 @@ impl<S: Store> TabletState<S> {
                 "the tablet is applying a large transaction".into(),
             ));
         }
+
         let mut start = OpId::ZERO;
         let mut since = HybridTime::MIN;
         let safe = self.received.safe_time;
@@ -50,6 +51,7 @@ impl<S: Store> TabletState<S> {
             self.gc.pin(since, safe);
             self.local_gc.pin(since);
         }
+
         if let Some(reader) = reader {
             self.wal.readers.retain_after(&self.store, reader, start.index)?;
         }
@@ -60,21 +62,25 @@ impl<S: Store> TabletState<S> {
         })
     }
 
+    /// Checks a request for rows on the write worker, and pins its time against garbage collection.
+    /// A read worker then executes the plan. A request without a table asks for the schemas.
     pub(crate) fn plan_rows(&mut self, request: GetRowsRequest) -> Result<RowsPlan> {
         let time = HybridTime::from_u64(request.hybrid_time);
         let safe = self.received.safe_time;
         self.local_gc.pin(time);
         if time > safe {
-            return Err(TabletError::Indeterminate(
-                format!("the tablet's safe time is {safe}, and has not reached {time} yet").into(),
-            ));
+            let message =
+                format!("the tablet's safe time is {safe}, and has not reached {time} yet");
+            return Err(TabletError::Indeterminate(message.into()));
         }
+
         // Before a copy became visible, rows may have been hidden that a reader must not miss.
         let last_copy_time = self
             .shared
             .truncations()
             .switches()
-            .filter_map(|(.., switch)| switch.base.map(|_| switch.time))
+            .filter(|(.., switch)| switch.base.is_some())
+            .map(|(.., switch)| switch.time)
             .max();
         let oldest = self.shared.horizon().time.max(last_copy_time.unwrap_or_default());
         if time < oldest {
@@ -83,13 +89,17 @@ impl<S: Store> TabletState<S> {
                 oldest: oldest.to_string(),
             });
         }
+
         let exists = |schema: &&TableSchema| {
             self.local_gc.dropped.get(&schema.table).is_none_or(|dropped| *dropped > time)
         };
         let Some(schema) =
             self.schemas.all().filter(exists).find(|schema| schema.name == request.table)
         else {
-            let all = self.schemas.all().filter(exists).filter(|_| request.table.is_empty());
+            if !request.table.is_empty() {
+                return Ok(RowsPlan::Schemas(Vec::new()));
+            }
+            let all = self.schemas.all().filter(exists);
             return Ok(RowsPlan::Schemas(all.map(schema_record).collect()));
         };
         self.gc.pin(time, safe);
@@ -97,7 +107,7 @@ impl<S: Store> TabletState<S> {
             table: schema.table,
             at: ReadPoint { position: self.received.position, time },
             key: None,
-            after: (!request.page.is_empty()).then_some(Key(request.page)),
+            after: if request.page.is_empty() { None } else { Some(Key(request.page)) },
             history: false,
             max_bytes: usize::try_from(request.max_bytes).unwrap_or(usize::MAX),
         };

@@ -56,12 +56,14 @@ pub(crate) struct RemainingBranches(Vec<u8>);
 impl RemainingBranches {
     fn all(branches: usize) -> Self {
         let mut bits = Self(vec![0; branches.div_ceil(8)]);
-        (0..branches).for_each(|index| bits.0[index / 8] |= 1 << (index % 8));
+        for index in 0..branches {
+            bits.0[index / 8] |= 1 << (index % 8);
+        }
         bits
     }
 
     fn has(&self, index: usize) -> bool {
-        self.0.get(index / 8).is_some_and(|bits| bits & 1 << (index % 8) != 0)
+        self.0.get(index / 8).is_some_and(|bits| bits & (1 << (index % 8)) != 0)
     }
 
     fn remove(&mut self, index: usize) {
@@ -91,9 +93,11 @@ impl Run {
         self.branches.binary_search_by_key(&opened, |(opened, _)| *opened).ok()
     }
 
+    /// Returns the byte range of a branch's record.
     fn record(&self, index: usize) -> Range<usize> {
         let end = |index: usize| self.branches.get(index).map_or(0, |(_, end)| *end as usize);
-        index.checked_sub(1).map_or(0, end)..end(index)
+        let start = if index == 0 { 0 } else { end(index - 1) };
+        start..end(index)
     }
 
     fn bytes(&self) -> usize {
@@ -138,7 +142,10 @@ impl Runs {
     /// Returns the size of a branch that has only one record, if that is in memory.
     pub(crate) fn size_in_memory(&self, branch: BranchId) -> Option<usize> {
         let (_, run, index) = self.find(branch)?;
-        (run.records.is_some() && !self.is_continued(branch)).then(|| run.record(index).len())
+        if run.records.is_none() || self.is_continued(branch) {
+            return None;
+        }
+        Some(run.record(index).len())
     }
 
     /// Whether a run that starts with this branch would overlap no other run.
@@ -162,7 +169,11 @@ impl Runs {
         run.records = Some(records);
         self.in_memory.push_back(id);
         // Limit the cache even if all runs are read, as may happen after a restart.
-        while self.bytes_in_memory > 2 * max_bytes && self.evict_oldest().is_some() {}
+        while self.bytes_in_memory > 2 * max_bytes {
+            if self.evict_oldest().is_none() {
+                break;
+            }
+        }
     }
 
     /// Evicts the oldest cached run, and returns its records.
@@ -198,6 +209,7 @@ impl Runs {
                 Some(stored) => {
                     RemainingBranches(decode("a run's remaining branches", stored.as_ref())?)
                 }
+                // The companion key is written only when the first branch is removed.
                 None => RemainingBranches::all(branches.len()),
             };
             let run = Run { branches, remaining, records: None };
@@ -227,7 +239,8 @@ impl Runs {
         {
             let Some(run) = self.runs.get(&id) else { continue };
             let remaining_bytes: usize = run.remaining().map(|(_, record)| record.len()).sum();
-            if 4 * remaining_bytes >= run.bytes() {
+            let is_mostly_decided = 4 * remaining_bytes < run.bytes();
+            if !is_mostly_decided {
                 continue;
             }
             // The individual keys are written first, because they sort first. A reader may see part
@@ -247,7 +260,9 @@ impl Runs {
     /// Updates the state after a batch that added and dissolved these runs has been stored.
     pub(crate) fn written(&mut self, new: Vec<(BranchId, Run)>, dissolved: Vec<BranchId>) {
         // A reader may have cached a dissolved run again.
-        dissolved.into_iter().for_each(|id| self.remove(id));
+        for id in dissolved {
+            self.remove(id);
+        }
         for (id, run) in new {
             self.bytes_in_memory += run.bytes();
             self.in_memory.push_back(id);
@@ -266,6 +281,7 @@ impl Runs {
         for (id, run, index) in removed.iter().filter_map(|branch| self.find(*branch)) {
             touched.entry(id).or_insert_with(|| run.remaining.clone()).remove(index);
         }
+
         for (id, remaining) in &touched {
             if remaining.is_empty() {
                 delete_run(batch, *id);
@@ -288,6 +304,7 @@ impl Runs {
         for branch in removed {
             self.continued.remove(branch);
         }
+
         for (id, remaining) in touched {
             if remaining.is_empty() {
                 self.remove(id);
@@ -295,6 +312,7 @@ impl Runs {
                 run.remaining = remaining;
             }
         }
+
         // Clear the eviction queue of runs that were deleted before they were evicted.
         if self.in_memory.len() > 2 * self.runs.len() + IN_MEMORY_SLACK {
             self.in_memory.retain(|id| self.runs.contains_key(id));
@@ -349,7 +367,8 @@ impl RunBuilder {
         for (opened, record) in self.branches {
             records.extend_from_slice(&self.records[record]);
             branches.push((opened, records.len() as u32));
-            if records.len() < RUN_BYTES && Some(opened) != last {
+            let ends_run = records.len() >= RUN_BYTES || Some(opened) == last;
+            if !ends_run {
                 continue;
             }
             let id = BranchId { stream, opened };
@@ -382,6 +401,7 @@ pub(crate) fn record_in_run<S: Store>(
         },
         None => return Ok(None),
     };
+
     // If the run has been dissolved meanwhile, the record has its own key.
     let Some(value) = store.get(Space::Undecided, &keys::run(id))? else { return Ok(None) };
     let stored: StoredRun<'_> = decode("a run of provisional records", value.as_ref())?;
@@ -467,7 +487,8 @@ mod tests {
     }
 
     async fn decide(tablet: &dyn TabletLeader, position: u64, work: Work) {
-        let (position, follows) = (LogPosition(position), LogPosition(position - 1));
+        let follows = LogPosition(position - 1);
+        let position = LogPosition(position);
         let work = vec![Decided { position, work }];
         let batch = ApplyBatch {
             owner: Epoch(1),

@@ -1,6 +1,6 @@
-//! Staging for a PostgreSQL replica, whose rows are stored on its server. Provisional records are
-//! stored here by the usual rules, read when their transactions are decided, and deleted once the
-//! server has them durably.
+//! Implements [`Staging`] for a PostgreSQL replica, whose rows are stored on its server.
+//! Provisional records are stored here by the usual rules, read when their transactions are
+//! decided, and deleted once the server has them durably.
 
 mod alterations;
 mod copies;
@@ -9,84 +9,26 @@ mod held;
 mod large_transactions;
 mod schema_records;
 
-pub use direct::CopyId;
-pub use large_transactions::WrittenChunks;
-pub use schema_records::RecordChanges;
-
 use super::handle::Engine;
 use super::parts::runs::StoredRecord;
 use super::parts::shared::Shared;
 use super::parts::step::Step;
 use super::state::TabletState;
 use super::worker::ReplyWhen;
-use crate::format::HeldWrites;
-use crate::format::{
-    AppliedThrough, Chunk, ProvisionalRecord, StoredOp, StoredWrite, decode, encode,
-};
+use crate::format::{AppliedThrough, Chunk, HeldWrites, ProvisionalRecord, decode, encode};
 use crate::keys::{self, KeyKind};
 use crate::limits::{APPLY_BYTES, INLINE_READ_BYTES};
+use crate::staging::StagedAlterations;
+use crate::staging::{
+    Cursor, StagedTransactions, StagedWrites, Staging, TableFilter, Visited, Visitor,
+};
 use crate::store::{Read, Space, Store};
+use async_trait::async_trait;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::{Result, TabletError};
 use untorn_core::coordinator::{Applied, Decided, ReadPoint, TableSwitch, Work};
-use untorn_core::record::{
-    BranchId, Epoch, HybridTime, LogPosition, SourceTabletId, TableId, TableSchema,
-};
-
-/// The position at which reading resumes within a list of decisions.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct Cursor {
-    pub decision: usize,
-    branch: usize,
-    record: u32,
-    chunk: usize,
-    written: Option<(BranchId, u64)>,
-}
-
-impl Cursor {
-    /// Returns the cursor at the start of a decision.
-    #[must_use]
-    pub fn at(decision: usize) -> Self {
-        Self { decision, ..Self::default() }
-    }
-
-    /// Returns a cursor that skips a branch's chunks up to this number, which the server already
-    /// has.
-    #[must_use]
-    pub fn skipping(self, branch: BranchId, chunks: u64) -> Self {
-        Self { written: Some((branch, chunks)), ..self }
-    }
-
-    fn next(self) -> Self {
-        Self { written: self.written, ..Self::at(self.decision + 1) }
-    }
-
-    fn is_written(&self, branch: BranchId, chunk: u64) -> bool {
-        self.written
-            .is_some_and(|(written_branch, through)| written_branch == branch && chunk <= through)
-    }
-}
-
-/// Writes that were staged together, in stream order.
-pub struct StagedWrites<'a> {
-    /// The index of the decision that they belong to.
-    pub decision: usize,
-    /// The stream that they came from.
-    pub stream: SourceTabletId,
-    pub writes: Vec<StoredWrite<'a>>,
-}
-
-impl StagedWrites<'_> {
-    /// Turns the deletes that name their schema version into ordinary ones.
-    pub fn forget_delete_versions(&mut self) {
-        for write in &mut self.writes {
-            if write.is_delete() {
-                write.op = StoredOp::Delete;
-            }
-        }
-    }
-}
+use untorn_core::record::{BranchId, Epoch, HybridTime, LogPosition, SourceTabletId, TableSchema};
 
 /// A provisional record or chunk in its stored form.
 struct StagedItem<T> {
@@ -105,38 +47,18 @@ fn missing_chunk() -> TabletError {
     TabletError::Poisoned("a staged chunk is missing".into())
 }
 
-impl<S: Store> Engine<S> {
-    /// Passes to `visit` the writes of the decisions from a cursor up to, but excluding, decision
-    /// `end`: at least one record or chunk, and not much more than `max_bytes`. Also returns the
-    /// cursor to resume from, which is at `end` when all have been read. Discarded branches have no
-    /// writes.
-    ///
-    /// # Errors
-    /// [`untorn_api::tablet::TabletError::Poisoned`], or the error of `visit`.
-    pub async fn read_staged<T: Send + 'static>(
-        &self,
-        work: Arc<[Decided]>,
-        from: Cursor,
-        end: usize,
-        max_bytes: usize,
-        visit: impl FnOnce(&[StagedWrites<'_>]) -> Result<T> + Send + 'static,
-    ) -> Result<(T, Cursor)> {
-        let visit = |staged: &mut [StagedWrites<'_>]| {
-            staged.iter_mut().for_each(StagedWrites::forget_delete_versions);
-            visit(staged)
-        };
-        self.read_versioned(work, from, end, max_bytes, visit).await
-    }
+impl<S: Store> Staging for Engine<S> {}
 
-    /// Like [`Self::read_staged`], before [`StagedWrites::forget_delete_versions`].
-    pub async fn read_versioned<T: Send + 'static>(
+#[async_trait]
+impl<S: Store> StagedTransactions for Engine<S> {
+    async fn visit_writes(
         &self,
         work: Arc<[Decided]>,
         from: Cursor,
         end: usize,
         max_bytes: usize,
-        visit: impl FnOnce(&mut [StagedWrites<'_>]) -> Result<T> + Send + 'static,
-    ) -> Result<(T, Cursor)> {
+        visit: Visitor,
+    ) -> Result<(Visited, Cursor)> {
         let shared = Arc::clone(&self.shared);
         let is_small = is_small(&shared, work.get(from.decision..end).unwrap_or_default());
         let read = move || {
@@ -152,12 +74,7 @@ impl<S: Store> Engine<S> {
         if is_small { self.queue.run_here(read) } else { self.queue.read(read).await }
     }
 
-    /// Deletes the records of decisions that the server has durably applied. The server has applied
-    /// the transaction log up to `through`, and its newest applied decision is at `at_server`.
-    ///
-    /// # Errors
-    /// [`TabletError::Fenced`] and [`untorn_api::tablet::TabletError::Poisoned`].
-    pub async fn delete_applied(
+    async fn delete_applied(
         &self,
         owner: Epoch,
         through: LogPosition,
@@ -170,77 +87,30 @@ impl<S: Store> Engine<S> {
         .await
     }
 
-    /// Returns how far the transaction log has been durably applied here.
-    pub async fn applied(&self) -> Result<LogPosition> {
-        self.call(ReplyWhen::Now, |state| Ok(state.applied().applied)).await
-    }
-
-    /// Returns the newest decision that the server is known to have applied. The server must never
-    /// have less.
-    pub async fn applied_at_server(&self) -> Result<LogPosition> {
-        let read_stored = |state: &mut TabletState<S>| match state
-            .store
-            .get(Space::Undecided, &KeyKind::AppliedAtServer.single_key())?
-        {
-            Some(value) => decode("the position applied at the server", value.as_ref()),
-            None => Ok(LogPosition::default()),
+    async fn applied_at_server(&self) -> Result<LogPosition> {
+        let read_stored = |state: &mut TabletState<S>| {
+            let key = KeyKind::AppliedAtServer.single_key();
+            match state.store.get(Space::Undecided, &key)? {
+                Some(value) => decode("the position applied at the server", value.as_ref()),
+                None => Ok(LogPosition::default()),
+            }
         };
         self.call(ReplyWhen::Now, read_stored).await
     }
 
-    /// Returns how far the transaction log has been received.
-    #[must_use]
-    pub fn received(&self) -> LogPosition {
+    fn received(&self) -> LogPosition {
         *self.shared.received.borrow()
     }
 
-    /// Records that all visible rows are about to be transferred to the server. Every version here
-    /// is older than `from`, and what readers see does not change. The versions can be deleted once
-    /// the server has them durably ([`Engine::drop_copied`]), except those of copies in progress.
-    /// The `uncopied` streams may have rows in tables that they never copied.
-    pub async fn mark_transferred(&self, from: ReadPoint, uncopied: Vec<SourceTabletId>) -> Result {
-        let record = move |state: &mut TabletState<S>| {
-            let mut step = Step::default();
-            let truncations = state.shared.truncations();
-            let mut bases = BTreeMap::new();
-            for schema in state.schemas.all() {
-                bases.extend(
-                    uncopied.iter().map(|stream| ((schema.table, *stream), Some(HybridTime::MIN))),
-                );
-            }
-            bases.extend(
-                truncations
-                    .switches()
-                    .map(|(table, stream, switch)| ((table, stream), switch.base)),
-            );
-            for (part, base) in bases {
-                if let Some(base) = base
-                    && state.copies.get(part).is_none()
-                    && !state.copies.has_early(part)
-                {
-                    state.switch(
-                        &mut step,
-                        from.position,
-                        part,
-                        TableSwitch::Visible { base, time: from.time },
-                    )?;
-                }
-            }
-            state.write_step(&mut step)
-        };
-        self.call(ReplyWhen::Now, record).await
+    async fn mark_transferred(&self, from: ReadPoint, uncopied: Vec<SourceTabletId>) -> Result {
+        self.call(ReplyWhen::Now, move |state| state.mark_transferred(from, &uncopied)).await
     }
 
-    /// Returns every table schema that the tablet has received, under the names of [`Self::bindings`].
-    pub async fn known_schemas(&self) -> Result<Vec<TableSchema>> {
-        self.schemas_where(|_| true).await
+    async fn known_schemas(&self) -> Result<Vec<TableSchema>> {
+        self.schemas_where(Box::new(|_| true)).await
     }
 
-    /// Like [`Self::known_schemas`], for some of the tables.
-    pub async fn schemas_where(
-        &self,
-        is_wanted: impl Fn(TableId) -> bool + Send + 'static,
-    ) -> Result<Vec<TableSchema>> {
+    async fn schemas_where(&self, is_wanted: TableFilter) -> Result<Vec<TableSchema>> {
         let bindings = self.bindings();
         let bind = move |schema: &TableSchema| match bindings.get(&schema.table) {
             Some(bindings) => bindings.bind(schema),
@@ -267,8 +137,10 @@ fn is_small<S: Store>(shared: &Shared<S>, work: &[Decided]) -> bool {
     true
 }
 
+/// Some items, and the cursor after them.
 type StagedItems<T> = (Vec<StagedItem<T>>, Cursor);
 
+/// Decodes the writes of items, without copying their rows.
 fn decode_items<T: AsRef<[u8]>>(items: &[StagedItem<T>]) -> Result<Vec<StagedWrites<'_>>> {
     let mut staged = Vec::with_capacity(items.len());
     for &StagedItem { decision, stream, ref stored } in items {
@@ -292,6 +164,11 @@ fn decode_items<T: AsRef<[u8]>>(items: &[StagedItem<T>]) -> Result<Vec<StagedWri
     Ok(staged)
 }
 
+/// Reads the records and chunks of the commits from a cursor up to the decision `end`, and stops
+/// after about `max_bytes`.
+///
+/// The loops follow the fields of the cursor: decisions, their branches, each branch's records, and
+/// the chunks that a record adopts. So the next call can resume within any of them.
 fn read_items<S: Store>(
     shared: &Shared<S>,
     work: &[Decided],
@@ -321,6 +198,7 @@ fn read_items<S: Store>(
             while let Some(record) = shared.probe_record(branch, at.record)? {
                 if let ProvisionalRecord::Adopted { connection, xid, chunks } = record.read()? {
                     while let Some(&number) = chunks.get(at.chunk) {
+                        // The server may have received this chunk before the commit.
                         if at.is_written(branch, number) {
                             at.chunk += 1;
                             continue;
@@ -329,11 +207,8 @@ fn read_items<S: Store>(
                         let value =
                             shared.store.get(Space::Undecided, &key)?.ok_or_else(missing_chunk)?;
                         bytes += value.as_ref().len();
-                        items.push(StagedItem {
-                            decision,
-                            stream,
-                            stored: StagedValue::Chunk(value),
-                        });
+                        let stored = StagedValue::Chunk(value);
+                        items.push(StagedItem { decision, stream, stored });
                         at.chunk += 1;
                         if bytes >= max_bytes {
                             return Ok((items, at));
@@ -341,18 +216,17 @@ fn read_items<S: Store>(
                     }
                 } else {
                     bytes += record.len();
-                    items.push(StagedItem {
-                        decision,
-                        stream,
-                        stored: StagedValue::Record(record),
-                    });
+                    let stored = StagedValue::Record(record);
+                    items.push(StagedItem { decision, stream, stored });
                 }
-                (at.record, at.chunk) = (at.record + 1, 0);
+                at.record += 1;
+                at.chunk = 0;
                 if bytes >= max_bytes {
                     return Ok((items, at));
                 }
             }
-            (at.branch, at.record) = (at.branch + 1, 0);
+            at.branch += 1;
+            at.record = 0;
         }
         at = at.next();
     }
@@ -360,6 +234,34 @@ fn read_items<S: Store>(
 }
 
 impl<S: Store> TabletState<S> {
+    /// Records a switch at `from` for each visible table part that is not being copied again.
+    fn mark_transferred(&mut self, from: ReadPoint, uncopied: &[SourceTabletId]) -> Result {
+        let truncations = self.shared.truncations();
+        let mut bases = BTreeMap::new();
+        for schema in self.schemas.all() {
+            for &stream in uncopied {
+                bases.insert((schema.table, stream), Some(HybridTime::MIN));
+            }
+        }
+
+        for (table, stream, switch) in truncations.switches() {
+            bases.insert((table, stream), switch.base);
+        }
+
+        let mut step = Step::default();
+        for (part, base) in bases {
+            let Some(base) = base else { continue };
+            let is_being_copied = self.copies.get(part).is_some() || self.copies.has_early(part);
+            if !is_being_copied {
+                let switch = TableSwitch::Visible { base, time: from.time };
+                self.switch(&mut step, from.position, part, switch)?;
+            }
+        }
+        self.write_step(&mut step)
+    }
+
+    /// Deletes the provisional records of decisions that are durable on the server, and stores the
+    /// positions that have been reached.
     fn delete_applied(
         &mut self,
         owner: Epoch,
@@ -383,6 +285,7 @@ impl<S: Store> TabletState<S> {
                 self.write_step(&mut step)?;
             }
         }
+
         let received =
             AppliedThrough { position: through.max(self.received.position), ..self.received };
         step.batch.put(Space::Undecided, KeyKind::Applied.single_key(), encode(&received)?);
@@ -393,6 +296,7 @@ impl<S: Store> TabletState<S> {
                 encode(&at_server)?,
             );
         }
+
         self.write_step(&mut step)?;
         self.received = received;
         self.shared.received.send_replace(received.position);

@@ -1,7 +1,8 @@
-//! The form in which a timeline outlives its process: one record for each table, and one for its place.
+//! The form in which a timeline outlives its process: one record for each table, and one for its
+//! place.
 //!
-//! They are saved after the transaction leader has acted on the tables, so a crash may leave older ones.
-//! Whoever restores them must therefore compare the tables with the transaction log.
+//! They are saved after the transaction leader has acted on the tables, so a crash may leave older
+//! ones. Whoever restores them must therefore compare the tables with the transaction log.
 
 use super::{Known, Place, Timeline};
 use crate::postgres::tables::described::{Described, Tables};
@@ -45,18 +46,46 @@ pub struct Saved {
     version: Option<String>,
 }
 
+impl Saved {
+    /// Returns the changes that turn the saved tables' records into those of `tables`.
+    fn changes_to(&self, tables: &Tables) -> RecordChanges {
+        let mut changes = RecordChanges::new();
+        let saved_keys = self.tables.iter().map(|table| u64::from(table.entry.oid));
+        for key in saved_keys.chain(self.others.iter().copied()) {
+            // The header's key is too large for an OID, so it is never deleted here.
+            let is_gone = u32::try_from(key).is_ok_and(|oid| tables.get(oid).is_none());
+            if is_gone {
+                changes.push((key, None));
+            }
+        }
+
+        for table in tables.newer_than(&self.tables) {
+            let is_saved = self.tables.get(table.entry.oid).is_some_and(|saved| {
+                saved.entry == table.entry && saved.relation.scope == table.relation.scope
+            });
+            if !is_saved {
+                changes.push((table.entry.oid.into(), to_record(&table.entry)));
+            }
+        }
+        changes
+    }
+}
+
+/// Returns the tables in these records, and their [`ReadTables::version`] if they have one. Returns
+/// `None` if the header is missing, the format is another one, or any record is unreadable.
 fn parse(records: &BTreeMap<u64, Bytes>, rules: &TableRules) -> Option<(Known, Option<String>)> {
     let Header { format, place, version } = serde_json::from_slice(records.get(&HEADER)?).ok()?;
     if format != entries_format() {
         return None;
     }
-    let describe = |(_, record): (&u64, &Bytes)| {
+
+    let mut described = Vec::new();
+    for (_, record) in records.range(..HEADER) {
         let entry: Entry = serde_json::from_slice(record).ok()?;
-        Some(Described::of_noted(entry, rules))
-    };
-    let tables: Vec<Arc<Described>> =
-        records.range(..HEADER).map(describe).collect::<Option<_>>()?;
-    Some((Known { tables: Arc::new(Tables::default().replacing([], tables)), place }, version))
+        described.push(Described::of_noted(entry, rules));
+    }
+    let tables = Arc::new(Tables::default().replacing([], described));
+    Some((Known { tables, place }, version))
 }
 
 fn to_record(value: &impl Serialize) -> Option<Bytes> {
@@ -64,8 +93,8 @@ fn to_record(value: &impl Serialize) -> Option<Bytes> {
 }
 
 impl Timeline {
-    /// Makes it use notes from now on, and begins with the tables of these records. Returns those, unless the
-    /// records are unusable.
+    /// Makes it use notes from now on, and begins with the tables of these records. Returns those,
+    /// unless the records are unusable.
     pub fn restore(
         &mut self,
         records: &BTreeMap<u64, Bytes>,
@@ -73,6 +102,8 @@ impl Timeline {
     ) -> Option<Arc<Tables>> {
         self.follows_notes = true;
         self.forget();
+
+        // If the records are unusable, the next save needs their keys to delete them.
         self.saved = Saved { others: records.keys().copied().collect(), ..Saved::default() };
         let (known, version) = parse(records, rules)?;
         let tables = Arc::clone(&known.tables);
@@ -100,8 +131,9 @@ impl Timeline {
         self.current()?.tables.has_same_entries(&read.tables).then(|| read.version.clone())
     }
 
-    /// Returns how the records must change, and what to pass to [`Self::on_saved`] afterward. Tables that are
-    /// not current lose only their header, because most of them will be needed again.
+    /// Returns how the records must change, and what to pass to [`Self::on_saved`] afterward.
+    /// Tables that are not current lose only their header, because most of them will be needed
+    /// again.
     pub fn unsaved(&self) -> (RecordChanges, Saved) {
         let Some(Known { tables, place }) = self.current() else {
             return (
@@ -109,19 +141,7 @@ impl Timeline {
                 Saved { changes: self.changes, version: None, ..self.saved.clone() },
             );
         };
-        let before = &self.saved.tables;
-        let saved = before.iter().map(|table| u64::from(table.entry.oid));
-        let is_gone = |key: &u64| u32::try_from(*key).is_ok_and(|oid| tables.get(oid).is_none());
-        let gone = saved.chain(self.saved.others.iter().copied()).filter(is_gone);
-        let mut changes: RecordChanges = gone.map(|key| (key, None)).collect();
-        for table in tables.newer_than(before) {
-            let is_saved = before.get(table.entry.oid).is_some_and(|known| {
-                known.entry == table.entry && known.relation.scope == table.relation.scope
-            });
-            if !is_saved {
-                changes.push((table.entry.oid.into(), to_record(&table.entry)));
-            }
-        }
+        let mut changes = self.saved.changes_to(tables);
         let version = self.version();
         let header = Header {
             format: entries_format().to_owned(),
@@ -129,15 +149,13 @@ impl Timeline {
             version: version.clone(),
         };
         changes.push((HEADER, to_record(&header)));
-        (
-            changes,
-            Saved {
-                changes: self.changes,
-                tables: Arc::clone(tables),
-                others: BTreeSet::new(),
-                version,
-            },
-        )
+        let saved = Saved {
+            changes: self.changes,
+            tables: Arc::clone(tables),
+            others: BTreeSet::new(),
+            version,
+        };
+        (changes, saved)
     }
 
     pub fn on_saved(&mut self, saved: Saved) {

@@ -1,0 +1,269 @@
+//! Looks up tables on the servers, and combines the result with what is staged about them.
+
+use super::ReplicaTables;
+use crate::error::ReplicaError;
+use crate::servers::sharding::EVERYWHERE;
+use crate::sessions::all_servers::Sessions;
+use crate::state::table_parts::visible_tables;
+use crate::tables::find::Lineage;
+use crate::tables::info::{StreamKey, TableInfo, newest};
+use crate::tables::policy::{CURRENT_VERSION, Emptying, LookupPolicy};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use untorn_api::tablet::TabletError;
+use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
+use untorn_store::staging::CopyId;
+
+impl ReplicaTables {
+    /// Looks up tables on the servers and caches them. Each comes with a schema version, which may
+    /// be [`CURRENT_VERSION`].
+    pub(crate) async fn look_up(
+        &self,
+        session: &mut Sessions,
+        tables: &[(TableId, u32)],
+        policy: LookupPolicy,
+    ) -> Result<(), ReplicaError> {
+        let mut ids: Vec<TableId> = tables.iter().map(|(table, _)| *table).collect();
+        ids.sort_unstable();
+        let schemas = self
+            .staging
+            .schemas_where(Box::new(move |table| ids.binary_search(&table).is_ok()))
+            .await?;
+        let create_types = self.create_types.lock().clone();
+        let emptying = if self.sources.current().has_column && !policy.replaces_rows() {
+            Emptying::Forbidden
+        } else {
+            Emptying::Allowed
+        };
+        let policy = LookupPolicy { emptying, ..policy };
+        for &(table, version) in tables {
+            let versions = schemas.iter().filter(|other| other.table == table);
+            let stream_keys = self.stream_keys(&versions.clone().collect::<Vec<_>>()).await?;
+            let Some(schema) = choose_schema(versions.clone(), version, &stream_keys, policy)
+            else {
+                let message = format!(
+                    "a staged row belongs to table {table} version {version}, whose schema is \
+                     unknown"
+                );
+                return Err(TabletError::Poisoned(message).into());
+            };
+            let partition = self.partitions.lock().get(&schema.name).cloned();
+            let exact = self.follower.as_ref().map(|follower| follower.column_types(schema));
+            let lineage = Lineage::new(schema, &schemas, &create_types)
+                .with_partition(partition)
+                .with_types(exact.unwrap_or_default());
+            let is_distributed = self.is_distributed(session, table, &schemas, policy).await?;
+            let sharding = self.servers.sharding_as(schema, is_distributed)?;
+            let mut result =
+                session.look_up_table(schema, sharding.clone(), version, policy, &lineage).await;
+            // The lookup comes first, because it may create the table. An error that has aborted
+            // the transaction takes precedence over the one that it causes here.
+            if let Some(follower) = &self.follower {
+                match follower.relax(session, &schema.name).await {
+                    Ok(true) => {
+                        result =
+                            session.look_up_table(schema, sharding, version, policy, &lineage).await
+                    }
+                    Ok(false) => {}
+                    Err(failure) => result = result.and(Err(failure.into())),
+                }
+            }
+            let mut found = result?;
+            if !found.ancestors.is_empty() {
+                found
+                    .check_not_partition_of(self.visible_schemas(policy).await?.iter())
+                    .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
+            }
+            found.stream_keys = stream_keys;
+            self.add_source_details(&mut found, table, policy);
+            found.compare_with(versions);
+            found.awaits_copy = self.incomplete.awaits_rows(table);
+            self.track_row_origins(session, &mut found, table, policy).await?;
+            self.cache_table(found);
+        }
+        Ok(())
+    }
+
+    /// Adds what the bindings and the source servers say about a table's rows.
+    fn add_source_details(&self, info: &mut TableInfo, table: TableId, policy: LookupPolicy) {
+        if let Some(bindings) = self.staging.bindings().get(&table) {
+            let fill_of = |column: &Column| Some(bindings.fills.get(&column.name)?.value.clone());
+            info.fills = info.schema.columns.iter().map(fill_of).collect();
+            info.labels.clone_from(&bindings.labels);
+        }
+        info.has_several_sources = self.sources.current().live.len() > 1;
+        info.marks_inserts = !self.sources.current().has_common_clock;
+        info.follows_source = policy.missing.follows;
+    }
+
+    /// Decides how a table tells the rows of different source servers apart: by a source column,
+    /// which this adds if it is missing, by versions of shared keys, or not at all.
+    async fn track_row_origins(
+        &self,
+        session: &mut Sessions,
+        info: &mut TableInfo,
+        table: TableId,
+        policy: LookupPolicy,
+    ) -> Result<(), ReplicaError> {
+        let sources = self.sources.current();
+        info.sources = sources.has_column.then_some(sources);
+        if info.sources.is_some() {
+            for &server in info.sharding.servers() {
+                session.at(server).ensure_source_column(info, policy).await?;
+            }
+        }
+
+        // Versions that were kept while the schema followed must not become outdated.
+        let wants_versions = self.follower.is_some() || session.has_shared_keys(table).await?;
+        let supports_versions = info.sources.is_none()
+            && !info.has_citus
+            && !info.sharding.is_outside_key()
+            && !info.key.is_empty();
+        info.shares_keys = wants_versions && supports_versions;
+        Ok(())
+    }
+
+    /// Whether a table is spread by the distribution column. One that is on every server stays
+    /// there until all its rows are written again.
+    async fn is_distributed(
+        &self,
+        session: &mut Sessions,
+        table: TableId,
+        schemas: &[TableSchema],
+        policy: LookupPolicy,
+    ) -> Result<bool, ReplicaError> {
+        let Some(distribution) = self.servers.distribution() else { return Ok(false) };
+        if let Some(cached) = newest(&self.cache(), table) {
+            return Ok(!cached.sharding.is_everywhere());
+        }
+        let first = session.first();
+        let keeps_rows = !policy.is_full_copy() || first.filled.contains(&table);
+        let rule = first.shard_rule(table).await?;
+        if keeps_rows && rule.as_deref() == Some(EVERYWHERE) {
+            return Ok(false);
+        }
+
+        // The table may have lost the column since it was placed.
+        let copied = if keeps_rows || rule.is_none() {
+            Vec::new()
+        } else {
+            self.copied_versions(table).await?
+        };
+        let is_in_use = |schema: &&TableSchema| {
+            schema.table == table && (copied.is_empty() || copied.contains(&schema.version))
+        };
+        Ok(schemas.iter().filter(is_in_use).any(|schema| distribution.applies_to(schema)))
+    }
+
+    /// Returns the schema version of each server's last copy of a table's rows.
+    async fn copied_versions(&self, table: TableId) -> Result<Vec<u32>, TabletError> {
+        let mut bases = BTreeMap::new();
+        for (of, stream, switch) in self.history.row_switches(untorn_core::record::LogPosition(0)) {
+            if of == table && self.sources.current().live.contains(&stream) {
+                bases.insert(stream, switch.base);
+            }
+        }
+        let mut versions = Vec::new();
+        for (stream, base) in bases {
+            if let Some(base) = base {
+                versions.extend(self.staging.schema_of_copy(CopyId { table, stream, base }).await?);
+            }
+        }
+        Ok(versions)
+    }
+
+    /// Returns all schema versions of the visible tables.
+    async fn visible_schemas(&self, policy: LookupPolicy) -> Result<Vec<TableSchema>, TabletError> {
+        let mut visible = visible_tables(&*self.staging);
+        // After the first cut, a table that appears later may have the name that a partitioned
+        // table has now.
+        if policy.missing.follows && !self.copied_bases.lock().is_empty() {
+            let bases = self.copied_bases.lock();
+            visible.retain(|other| {
+                let mut parts = bases.range((*other, SourceTabletId(0))..);
+                parts.next().is_some_and(|((table, _), _)| table == other)
+            });
+        }
+        self.staging.schemas_where(Box::new(move |table| visible.contains(&table))).await
+    }
+
+    /// Returns the key that each stream uses, or nothing if all versions have the same key. See
+    /// [`TableInfo::stream_keys`]. A stream's key is that of its copy, unless the bindings have
+    /// another.
+    async fn stream_keys(
+        &self,
+        versions: &[&TableSchema],
+    ) -> Result<BTreeMap<SourceTabletId, StreamKey>, TabletError> {
+        let all = Vec::from_iter(versions.iter().copied().map(StreamKey::of));
+        let mut keys = BTreeMap::new();
+        if all.iter().all(|key| key.columns == all[0].columns) {
+            return Ok(keys);
+        }
+
+        let table = versions[0].table;
+        for stream in self.staging.streams_of(table) {
+            let Some(base) = self.copied_bases.lock().get(&(table, stream)).copied() else {
+                continue;
+            };
+            let version = self.staging.schema_of_copy(CopyId { table, stream, base }).await?;
+            let copied = all.iter().find(|key| Some(key.version) == version);
+            let bindings = self.staging.bindings();
+            let changed = bindings
+                .get(&table)
+                .and_then(|bindings| bindings.key.as_ref())
+                .filter(|key| key.stream == stream && key.base == base);
+            // While a key is being changed, the writes with an earlier key are applied first.
+            let earlier = all.iter().find(|key| self.selection.lock().is_ahead(table, key.version));
+            let columns = earlier
+                .map(|key| &key.columns)
+                .or(changed.map(|key| &key.columns))
+                .or(copied.map(|key| &key.columns));
+            let newest = all.iter().rfind(|key| Some(&key.columns) == columns);
+            if let Some(key) = newest {
+                keys.insert(stream, key.clone());
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Returns the information about a table version, looking it up if it is not cached.
+    pub(crate) async fn info(
+        &self,
+        session: &mut Sessions,
+        table: TableId,
+        version: u32,
+        policy: LookupPolicy,
+    ) -> Result<Arc<TableInfo>, ReplicaError> {
+        if !self.cache().contains_key(&(table, version)) {
+            self.look_up(session, &[(table, version)], policy).await?;
+        }
+        let cache = self.cache();
+        let found = cache.get(&(table, version)).or_else(|| newest(&cache, table));
+        let not_found = || {
+            TabletError::Poisoned(format!(
+                "the schema of table {table} version {version} is missing"
+            ))
+        };
+        Ok(Arc::clone(found.ok_or_else(not_found)?))
+    }
+}
+
+/// Returns the one of a table's `versions` that a lookup of the `requested` version refers to.
+fn choose_schema<'a>(
+    versions: impl Iterator<Item = &'a TableSchema>,
+    requested: u32,
+    stream_keys: &BTreeMap<SourceTabletId, StreamKey>,
+    policy: LookupPolicy,
+) -> Option<&'a TableSchema> {
+    if requested != CURRENT_VERSION {
+        return versions.filter(|schema| schema.version == requested).last();
+    }
+
+    // A new key is not in use before its copy, and the rows may not satisfy it until then.
+    if !policy.is_copy()
+        && let Some(in_use) = stream_keys.values().map(|key| key.version).max()
+    {
+        return versions.filter(|schema| schema.version == in_use).last();
+    }
+    versions.max_by_key(|schema| schema.version)
+}
