@@ -222,11 +222,11 @@ impl<S: Store> TabletState<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use untorn_core::mvcc::SwitchAt;
     use crate::engine::crash_tests::{S1, TABLE, running, schema};
     use crate::memory::MemoryStore;
     use crate::store::Read;
     use untorn_api::tablet::{CopyBatch, TabletLeader};
+    use untorn_core::mvcc::SwitchAt;
     use untorn_core::record::{Cell, Epoch, HybridTime, Key, ReplicaTabletId, Row, XidSnapshot};
 
     /// A switch that hides a part takes effect after the rest of its entry, including the start of
