@@ -28,13 +28,14 @@ pub struct Fill {
     pub value: String,
 }
 
-/// A name that has passed from one column to another.
+/// A name that has passed from one column to another. Rows of older versions still use it for the
+/// former column.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct ReusedName {
     pub name: String,
-    /// The last version of the table's columns in which it has its former meaning.
+    /// The last version of the table's columns in which the name has its former meaning.
     pub through_version: u32,
-    /// The replica's name for the column that it meant.
+    /// The replica's name for the column that the name used to mean.
     pub column: String,
 }
 
@@ -42,15 +43,17 @@ pub struct ReusedName {
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct LaggingName {
     pub stream: SourceTabletId,
-    /// The table's OID and the column's attribute number at that server.
+    /// The table's OID at that server.
     pub relation: u32,
+    /// The column's attribute number at that server.
     pub number: i16,
+    /// The name that the server still uses.
     pub name: String,
     /// The name under which the transaction log has the column.
     pub column: String,
 }
 
-/// The key with which a stream writes, if that is no longer the one of its copy.
+/// The key with which a stream now writes, if it has changed since the stream's part was copied.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct ChangedKey {
     pub stream: SourceTabletId,
@@ -67,7 +70,7 @@ pub struct Bindings {
     pub name: String,
     /// The other names that any server has had for it.
     pub former_names: BTreeSet<String>,
-    /// Its name at the servers that use another one.
+    /// The table's name at each server where it differs from `name`.
     pub source_names: BTreeMap<SourceTabletId, String>,
     /// The replica's name for each other name that a column has had.
     pub aliases: BTreeMap<String, String>,
@@ -76,8 +79,9 @@ pub struct Bindings {
     pub reused: Vec<ReusedName>,
     /// The values for rows that lack a column, by the replica's name of the column.
     pub fills: BTreeMap<String, Fill>,
-    /// Set if a label that its columns use was renamed since its last copy.
+    /// Set if an enum label that the table's columns use was renamed since its last copy.
     pub labels: Option<Labels>,
+    /// Set if a change of the key was followed without a copy.
     pub key: Option<ChangedKey>,
     /// The names that some servers still use for other columns. They are translated before a
     /// server's columns are logged, so no stored row depends on them.
@@ -104,8 +108,8 @@ impl Bindings {
         former.map_or_else(|| self.column(name), |former| &former.column)
     }
 
-    /// Returns the names in the transaction log for the columns of a server's table, or `None` if
-    /// two of them would have the same. That server has then migrated.
+    /// Translates the names of a server's columns into the transaction log's names. Returns `None`
+    /// if two columns would get the same name, which shows that the server has migrated.
     #[must_use]
     pub fn logged_names<'a>(
         &self,
@@ -136,7 +140,8 @@ impl Bindings {
         true
     }
 
-    /// Returns how many of the table's versions cannot describe new rows.
+    /// Returns the last version of the table in which a reused name has its former meaning, or 0.
+    /// New rows need a later version, even if their columns have the same names.
     pub(crate) fn outdated_versions(&self) -> u32 {
         self.reused.last().map_or(0, |former| former.through_version)
     }
@@ -152,8 +157,8 @@ impl Bindings {
         self.fills.iter().filter(move |(name, _)| !has(name))
     }
 
-    /// Returns a schema under the replica's names. The columns of [`Self::missing_from`] follow
-    /// its own.
+    /// Returns a schema under the replica's names, with the columns of [`Self::missing_from`]
+    /// appended.
     #[must_use]
     pub fn bind(&self, schema: &TableSchema) -> TableSchema {
         let own = schema.columns.iter().map(|column| Column {
@@ -177,6 +182,9 @@ impl Bindings {
     ) -> TableDefinition {
         let mut bound = definition.clone();
         bound.name.clone_from(&self.name);
+
+        // Translate in two steps: from the server's names to the log's, and from those to the
+        // replica's.
         let logged = self
             .logged_names(stream, definition.columns.iter().map(|defined| &defined.column.name));
         for (defined, name) in bound.columns.iter_mut().zip(logged.unwrap_or_default()) {
@@ -195,7 +203,10 @@ impl Bindings {
 
     /// Gives the replica's column another name, and makes its current one an alias.
     pub(crate) fn rename_column(&mut self, from: &str, to: &str) {
+        // The column may be returning to an earlier name, which then stops being an alias.
         self.aliases.remove(to);
+        // Aliases are resolved in a single lookup, so everything that led to the old name must lead
+        // directly to the new one.
         let reused = self.reused.iter_mut().map(|former| &mut former.column);
         let key = self.key.iter_mut().flat_map(|key| &mut key.columns);
         for target in
@@ -228,23 +239,25 @@ pub enum Step {
         from: String,
         to: String,
     },
+    /// Adds a column, and gives it the value `fill` in the existing rows.
     AddColumn {
         name: String,
         fill: Fill,
     },
-    /// Adds a column that is NULL in old rows, so that it precedes one that has a value in them, or
-    /// does not get the default of its domain.
+    /// Adds a column that is NULL in old rows. Such a column needs a step only if it must exist
+    /// before a later step, or must not get the default of its domain.
     AddNullColumn {
         name: String,
         sql_type: String,
     },
-    /// The stream's copy that the same entry makes visible has the keys of its old rows. It
-    /// replaces those, and the other streams' rows stay.
+    /// Replaces one stream's rows by key, with the copy that the same entry makes visible. The
+    /// other streams' rows stay.
     Upsert {
         stream: SourceTabletId,
         /// The names of the key's columns, in order.
         key: Vec<String>,
     },
+    /// Renames a label of an enum type.
     RenameLabel {
         /// The enum's OID at the source.
         id: u32,
@@ -253,16 +266,18 @@ pub enum Step {
         from: String,
         to: String,
     },
-    /// The stream's server has dropped the table, whose rows record their server.
+    /// Deletes the rows of a server that has dropped the table.
     DeleteRows {
         stream: SourceTabletId,
     },
-    /// Renames a column whose name another one needs, if the replica has it.
+    /// Gives a column a provisional name, because another column needs its name. Does nothing if
+    /// the replica lacks the column.
     SetColumnAside {
         from: String,
         to: String,
     },
-    /// The rows until the end of the hold may have other keys before [`Bindings::key`].
+    /// Changes the key to [`Bindings::key`]. The rows of the current hold may still have been
+    /// written under earlier keys.
     ChangeKey,
     /// These streams' copies, which the same entry makes visible, have only keys. Their rows stay,
     /// and all others are deleted.
@@ -300,12 +315,13 @@ pub struct Alteration {
     pub bindings: Bindings,
 }
 
-/// What is known about the columns that a stream's rows of a table may have, besides those in the
-/// last reading of the catalog.
+/// The recent migrations of one stream's table. A reading of the catalog is usually ahead of the
+/// stream, so the stream's next rows may have other columns than the last reading shows.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct ColumnHistory {
-    /// Rows up to this position may predate the last change. The next five fields describe all
-    /// changes that the stream had not passed when that one was read.
+    /// The server's flush position after the reading that showed the last change. Rows up to here
+    /// may predate that change. The next five fields sum up all changes that the stream had not
+    /// passed at the time of that reading.
     pub until: OpId,
     /// The highest attribute number before those changes.
     pub highest_before: i16,
@@ -315,7 +331,8 @@ pub struct ColumnHistory {
     pub has_new_key: bool,
     /// The attribute numbers of the columns that they dropped.
     pub dropped: BTreeSet<i16>,
-    /// Whether a name does not identify a column among them, so that rows are attributed by number.
+    /// Whether a name may have meant different columns during those changes, so that rows must be
+    /// attributed by attribute number.
     pub is_numbered: bool,
     /// The stream's notes about dropped columns, by attribute number. `None` if a column has
     /// several.
@@ -340,12 +357,13 @@ pub struct DropNote {
     pub number: i16,
     /// Whether the column had a default, or was generated.
     pub had_expression: bool,
-    /// Where the transaction ends in the WAL, once it has.
+    /// Where the transaction ends in the WAL; zero until that is known.
     pub end: u64,
 }
 
 impl DropNote {
-    /// Parses a table's OID, an attribute number and a Boolean.
+    /// Parses a note such as `16400 3 f`: the table's OID, the attribute number, and
+    /// `had_expression`. Returns `None` if it is malformed.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
@@ -362,8 +380,9 @@ impl DropNote {
 /// How well it is known that a part's next copy has the keys that the stream has sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum KeptKeys {
-    /// The catalog allows it, but the note about the rewrite has not arrived.
+    /// The catalog shows no obstacle, but the note about the rewrite has not arrived.
     AwaitingNote,
+    /// The keys are unchanged, so the copy can replace the old rows by key.
     Proved,
     /// Its rows are unchanged, and the copy has nothing but their keys.
     OnlyKeys,
@@ -374,6 +393,7 @@ pub enum KeptKeys {
 pub enum BindingItem {
     /// The replica makes these changes in order, in one transaction.
     Altered(Vec<Alteration>),
+    /// Replaces the column history of a stream's part of a table.
     History {
         stream: SourceTabletId,
         /// `schema.table`.

@@ -1,10 +1,15 @@
 //! How a cluster distributes a table over its nodes, as reported by one node.
+//!
+//! This describes a Citus table. A *group* is Citus's number for a node. The distribution is stored
+//! as a part of the table's scope, and `machine/distributed.rs` compares the nodes' reports before
+//! it makes their copies visible.
 
 use std::fmt;
 
 /// The key of the distribution in [`super::Scope::types`].
 pub(super) const SHARDS: &str = "shards";
 
+/// One node's view of where a table's shards are.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Distribution {
     /// A hash of the shard-to-node assignment; equal on nodes that agree.

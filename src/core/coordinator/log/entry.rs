@@ -110,6 +110,7 @@ pub enum Item {
     },
     /// The key → tablet map from this item on.
     Map(TabletMap),
+    /// A stream was added. Its ID is the number of streams that the log had before.
     StreamJoined {
         stream: SourceTabletId,
         /// Its name in the configuration.
@@ -118,14 +119,9 @@ pub enum Item {
         at: HybridTime,
     },
     /// A stream left permanently (`source drop`, or the parent of a split).
-    StreamLeft {
-        stream: SourceTabletId,
-    },
+    StreamLeft { stream: SourceTabletId },
     /// A puller opened a stream; lower epochs are rejected from this item on.
-    PullerOpened {
-        stream: SourceTabletId,
-        epoch: Epoch,
-    },
+    PullerOpened { stream: SourceTabletId, epoch: Epoch },
     /// A table, or a new version of its columns.
     Table {
         table: TableId,
@@ -170,18 +166,13 @@ pub enum Item {
         /// The flush position of each stream's server.
         positions: Vec<(SourceTabletId, OpId)>,
     },
+    /// A puller's facts, and its stream's new checkpoint.
     Report(Report),
     /// The decision on a transaction. The first decision wins; a decision on a transaction that is
     /// not open has no effect.
-    Decision {
-        transaction: TransactionId,
-        outcome: Outcome,
-    },
+    Decision { transaction: TransactionId, outcome: Outcome },
     /// A replica tablet has durably applied every decision up to and including this position.
-    Applied {
-        tablet: ReplicaTabletId,
-        through: LogPosition,
-    },
+    Applied { tablet: ReplicaTabletId, through: LogPosition },
     /// Reads at this time are complete at any tablet that has applied the log up to this entry.
     SafeTime {
         /// The safe time, which never decreases.
@@ -197,10 +188,7 @@ pub enum Item {
         after: OpId,
     },
     /// The server's description of a table in the stream's publication, from this item on.
-    Published {
-        stream: SourceTabletId,
-        table: PublishedTable,
-    },
+    Published { stream: SourceTabletId, table: PublishedTable },
     /// The relation and column version under which the stream sends a table's changes, from this
     /// item on.
     Spoken {
@@ -233,9 +221,7 @@ pub enum Item {
         time: HybridTime,
     },
     /// The stream's tables are copied, so discovery rounds include its server from this item on.
-    StreamCounted {
-        stream: SourceTabletId,
-    },
+    StreamCounted { stream: SourceTabletId },
     /// The start fence for joining streams.
     JoinFence {
         streams: Vec<SourceTabletId>,
@@ -243,10 +229,7 @@ pub enum Item {
         fence: Fence,
     },
     /// The stream has joined: its tables are visible from this entry and time on.
-    StreamShown {
-        stream: SourceTabletId,
-        time: HybridTime,
-    },
+    StreamShown { stream: SourceTabletId, time: HybridTime },
     /// Every server of a multi-server replica tablet has prepared this joint commit, so it will be
     /// committed on all of them.
     Released {
@@ -263,30 +246,28 @@ pub enum Item {
         /// See [`PublishedTable::scope`].
         scope: String,
     },
+    /// An item about a CDC service.
     Cdc(CdcItem),
     /// The decision to commit transactions that wait for each other. The replica applies them as
     /// one, under the first one's ID.
-    CommittedTogether {
-        transactions: Vec<TransactionId>,
-        time: HybridTime,
-    },
+    CommittedTogether { transactions: Vec<TransactionId>, time: HybridTime },
     /// Marked transactions are numbered in order of first arrival. Those up to this number stop
     /// waiting for missing parts.
-    PartsGivenUp {
-        upto: u64,
-    },
+    PartsGivenUp { upto: u64 },
+    /// An item about local tables.
     Local(LocalItem),
+    /// A problem that must outlive a restart was found or closed.
     Incident(IncidentItem),
     /// Every source now has this version of a table's columns, even if no stream has sent a change
     /// under it yet.
-    CurrentColumns {
-        table: TableId,
-        version: u32,
-    },
+    CurrentColumns { table: TableId, version: u32 },
+    /// An item about holding readers at a consistent point.
     Hold(HoldItem),
+    /// An item about removed source servers and their rows.
     Removal(RemovalItem),
     /// All branches of a transaction are known, although no round has shown that.
     Discovered(TransactionId),
+    /// An item about a schema change that needs no copy.
     Binding(super::BindingItem),
 }
 
@@ -329,6 +310,7 @@ pub enum CopyState {
 /// One append to the log.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default, Serialize, Deserialize)]
 pub struct Entry {
+    /// The epoch of the owner that wrote the entry (rule "fencing").
     pub epoch: Epoch,
     /// The position at which the entry must be stored. In a total-order log, replay accepts it only
     /// at that position.

@@ -1,4 +1,8 @@
 //! Facts: what a puller reports about its stream, and the log stores. They never contain rows.
+//!
+//! A *branch* is one stream's share of a transaction, and is identified by the position at which it
+//! opened. Its *Applying record* says that the stream has carried all of the branch's writes.
+//! `state/check.rs` validates the facts, and `state/apply_facts.rs` applies them.
 
 use crate::record::{
     BranchId, Epoch, HybridTime, Marker, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
@@ -105,7 +109,8 @@ pub enum Fact {
 }
 
 impl Fact {
-    /// Returns the transaction that the fact refers to, and its position in the stream.
+    /// Returns the transaction that the fact refers to, and the fact's position in the stream.
+    /// Returns `None` for a fact that lacks either.
     #[must_use]
     pub fn subject(&self) -> Option<(&SourceTransactionId, OpId)> {
         match self {

@@ -15,6 +15,8 @@ pub enum Awaited {
     Schema,
 }
 
+/// A log item about a hold: a period during which the leader keeps deciding, but readers stay at
+/// the last consistent point.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum HoldItem {
     /// Readers see nothing from this entry on, until the hold ends. It is the entry's first item.
@@ -30,6 +32,7 @@ pub enum HoldItem {
     Ended,
 }
 
+/// A log item about a removed source server, or about the rows that it leaves behind.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum RemovalItem {
     /// The stream's server is no longer configured.

@@ -3,6 +3,8 @@
 use crate::record::SourceTabletId;
 use serde::{Deserialize, Serialize};
 
+/// Opens or closes an incident: a problem that the log retains, because it could not be detected
+/// again after a restart.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum IncidentItem {
     /// The stream's server has lost part of the history that was read from it.

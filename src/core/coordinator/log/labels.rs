@@ -30,7 +30,8 @@ pub enum Shape {
 }
 
 impl Shape {
-    /// Returns the name of this enum, if its labels occur in the values.
+    /// Returns the name of the enum with the OID `wanted`, or `None` if the values do not contain
+    /// it.
     #[must_use]
     pub fn name_of(&self, wanted: u32) -> Option<&str> {
         match self {
@@ -46,17 +47,20 @@ impl Shape {
 pub struct FormerNames {
     /// Every former name, with its label's current name.
     pub(crate) all: BTreeMap<String, String>,
-    /// The former names of the label that was changed last. That change may have used any other
-    /// name for a while.
+    /// The former names that are safe to translate: those of the label that was renamed last.
+    /// Between two readings, that label may briefly have had any other label's former name.
     pub(crate) translated: BTreeSet<String>,
 }
 
 impl FormerNames {
     /// Records a rename. Returns `false` if the new name was another label's.
     pub(crate) fn rename(&mut self, from: &str, to: &str) -> bool {
+        // A label may return to one of its own former names, but must not take another label's.
         if self.all.remove(to).is_some_and(|current| current != from) {
             return false;
         }
+
+        // Only this label's former names stay translated, and they now lead to its new name.
         let all = &self.all;
         self.translated.retain(|name| all.get(name).is_some_and(|current| current == from));
         for current in self.all.values_mut().filter(|current| *current == from) {
@@ -94,12 +98,14 @@ impl Labels {
         self.former.get(&id).is_some_and(|names| names.translated.contains(name))
     }
 
-    /// Returns a column's value with the current names, or `None` if it has no others.
+    /// Returns a column's value with the labels' current names, or `None` if there is nothing to
+    /// translate.
     #[must_use]
     pub fn translate(&self, column: &str, text: &str) -> Option<String> {
         self.translate_as(self.shapes.get(column)?, text)
     }
 
+    /// Translates a value in PostgreSQL's text form, descending into arrays and composite values.
     fn translate_as(&self, shape: &Shape, text: &str) -> Option<String> {
         match shape {
             Shape::Enum { id, .. } if self.translates(*id, text) => {
@@ -160,11 +166,13 @@ impl<'a> Scope<'a> {
         self.types.split(',').filter_map(|part| part.split_once(":e")?.0.parse().ok())
     }
 
+    /// Returns the parts of the scope that describe the type with this OID.
     pub(crate) fn parts_of(&self, id: u32) -> impl Iterator<Item = &'a str> + use<'a> {
         self.types.split(',').filter(move |part| is_part_of(part, id))
     }
 
-    /// Returns an enum's labels in the order of their creation.
+    /// Returns an enum's labels in the order of their creation, or `None` if the scope lacks their
+    /// names.
     pub(crate) fn labels(&self, id: u32) -> Option<Vec<Label<'a>>> {
         let value = |is_suffix: fn(&str) -> bool| {
             self.parts_of(id).find_map(|part| {
@@ -175,6 +183,7 @@ impl<'a> Scope<'a> {
         };
         let names = value(|suffix| suffix == "l")?.strip_prefix('l')?;
         let writers = value(|suffix| suffix != "l")?;
+
         let mut labels = Vec::new();
         for (index, hex_name) in names.split_terminator('.').enumerate() {
             let name = String::from_utf8(from_hex(hex_name)?).ok()?;

@@ -1,12 +1,15 @@
-//! Log items about local tables. Replica tablets receive the same items.
+//! Log items about local tables, which have no source and are written through untorn. Replica
+//! tablets receive the same items.
 
 use crate::record::{
     HybridTime, LocalHorizon, LocalTable, LocalTransactionId, ReplicaTabletId, TableId,
 };
 use serde::{Deserialize, Serialize};
 
+/// A change to the local tables.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub enum LocalItem {
+    /// A table was created.
     Created(LocalTable),
     /// From this time on the table has no rows, and its name is free.
     Dropped {
@@ -22,6 +25,8 @@ pub enum LocalItem {
         /// How many of the transaction's provisional records each tablet has stored durably.
         records: Vec<(ReplicaTabletId, u32)>,
     },
+    /// A new horizon, which reserves transaction IDs, aborts old uncommitted transactions, and lets
+    /// outcomes and row versions age out.
     Horizon(LocalHorizon),
 }
 

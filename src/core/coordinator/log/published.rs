@@ -1,10 +1,15 @@
 //! A source server's description of the tables that its stream carries.
+//!
+//! `PublishedTable` comes from a query of the catalog, and is usually ahead of the stream.
+//! `RelationInfo` comes from the stream itself, just before a table's changes. The leader compares
+//! both with the description in the log to decide whether a table needs a copy.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How the part [`super::NOW`] of a scope begins. It is neither the first nor the last.
+/// How the part [`super::NOW`] of a scope begins. That part is never the first or the last, so it
+/// has a comma on both sides.
 const NOW_PART: &str = ",now:";
 
 /// A column as the source's catalog describes it.
@@ -37,7 +42,8 @@ pub struct PublishedTable {
     /// Not stored in the log.
     #[serde(skip)]
     pub is_new: bool,
-    /// By attribute number, or `None` if the source has none. Not stored in the log.
+    /// The columns' details by attribute number, or `None` if the source provides none. Not stored
+    /// in the log.
     #[serde(skip)]
     pub details: Option<Arc<BTreeMap<i16, ColumnDetails>>>,
 }
@@ -57,11 +63,13 @@ pub struct ColumnDetails {
 #[derive(Clone, PartialEq, Eq, Debug, Hash)]
 pub enum OldValue {
     Null,
+    /// Every old row has this value, given in its text form.
     Constant {
         /// See [`crate::record::Column::type_name`].
         type_name: String,
         value: String,
     },
+    /// The catalog does not show the values, so only a copy can provide them.
     Unknown,
 }
 
@@ -72,21 +80,25 @@ impl PublishedTable {
         Self { scope: String::new(), is_new: false, details: None, ..self.clone() }
     }
 
-    /// Whether the log's scope of this table says the same as its own. The log does not store which
-    /// transactions were running, and they matter only while it waits for
-    /// [some](super::Scope::stored_successor).
+    /// Whether the `logged` scope equals this table's, ignoring the running transactions, which the
+    /// log does not store. A logged scope that [waits for transactions to
+    /// end](super::Scope::stored_successor) never matches.
     #[must_use]
     pub fn has_scope(&self, logged: &str) -> bool {
         if logged == self.scope {
             return true;
         }
+
+        // Compare the text before and after the part that lists the running transactions.
         let Some((before, rest)) = self.scope.split_once(NOW_PART) else { return false };
         rest.find(',').is_some_and(|end| logged.strip_prefix(before) == Some(&rest[end..]))
     }
 
-    /// Returns what the log stores for `newer` if the existing rows stay. A dropped column is
-    /// remembered while they contain it: rows without a key are identified by it, and another
-    /// column of the same name may be added.
+    /// Returns what the log stores for `newer` if the existing rows stay.
+    ///
+    /// Dropped columns are appended, because the replica's rows may still have their values. Those
+    /// values identify rows without a key, and must not be mistaken for those of a later column
+    /// with the same name.
     #[must_use]
     pub fn succeeded_by(&self, newer: &Self) -> Self {
         let is_dropped = |known: &&PublishedColumn| {
@@ -128,6 +140,7 @@ impl PublishedTable {
     #[must_use]
     pub fn changes_row_content(&self, newer: &[PublishedColumn]) -> bool {
         let is_same = |known: &PublishedColumn, column: &PublishedColumn| {
+            // The number 0 means that the attribute number is unknown, so it matches any.
             let same_number =
                 known.number == column.number || known.number == 0 || column.number == 0;
             same_number && column.name == known.name && column.type_id == known.type_id
@@ -137,6 +150,7 @@ impl PublishedTable {
         let existed =
             |column: &PublishedColumn| self.columns.iter().any(|known| known.name == column.name);
         let is_filled = |column: &PublishedColumn| column.filled && !existed(column);
+
         let known = !self.columns.is_empty() && !newer.is_empty();
         known && (!self.columns.iter().all(is_retained) || newer.iter().any(is_filled))
     }
@@ -152,7 +166,8 @@ pub struct RelationInfo {
     /// The columns that identify a row of a table without a key: all of them. Empty if the table
     /// has a key or its rows are never changed. Columns that have since been dropped have number 0.
     pub content: Vec<PublishedColumn>,
-    /// Whether the publication was reported after the changes' transaction had committed.
+    /// Whether the publication was read and reported after the transaction with these changes had
+    /// committed.
     pub is_read: bool,
     /// Whether such a report had been made before the stream arrived here, so that it need not wait
     /// for one.
@@ -181,9 +196,9 @@ impl RelationInfo {
 /// Says which of a table's [`super::DropNote`]s precede a place in its stream.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct PassedDrops {
-    /// Those of the transactions that end at or before this position in the WAL.
+    /// The notes of all transactions that end at or before this WAL position precede it.
     pub through: u64,
-    /// Those for these attribute numbers, which the transaction leader has not received yet.
+    /// So do the notes for these attribute numbers, which the leader has not received yet.
     pub unreported: Vec<i16>,
 }
 

@@ -46,8 +46,8 @@ pub const GENERATED: &str = "generated";
 pub const NOW: &str = "now";
 
 /// The key that the log stores instead of `NOW` if text forms changed while transactions were
-/// running: the upper bound of their xids. They may still send rows with the old text forms, even
-/// after the base of a copy that started in the meantime.
+/// running. Its value is the upper bound of their xids. They may still send rows with the old text
+/// forms, even after a copy has started, so the table is copied again when they have ended.
 const OPEN: &str = "open";
 
 /// The reason for copying a table whose values were changed without being sent.
@@ -104,8 +104,10 @@ impl<'a> Scope<'a> {
         self.lack(newer).is_some()
     }
 
-    /// Returns the reason, if [`Self::lacks`] is true.
+    /// Returns why the table needs a copy under `newer`, in words for operators, or `None` if it
+    /// needs none.
     pub(crate) fn lack(&self, newer: &Self) -> Option<&'static str> {
+        // A scope without a publication has only `sent`, so nothing else can be compared.
         let is_known = !self.publication.is_empty() && !newer.publication.is_empty();
         if self.sent != newer.sent {
             Some("the publication sends other rows or columns of it")
@@ -125,6 +127,7 @@ impl<'a> Scope<'a> {
 
     /// Whether the table may have been outside the publication between this scope and `newer`.
     fn was_unpublished(&self, newer: &Self) -> bool {
+        // The tokens of two different publications are not comparable.
         if self.publication != newer.publication {
             return false;
         }
@@ -132,8 +135,9 @@ impl<'a> Scope<'a> {
             || (self.types != newer.types && self.traces().indicate_gap(&newer.traces()))
     }
 
-    /// Returns why the table may have other keys under `newer` than its stream has sent, apart from
-    /// what a note about a rewrite can say.
+    /// Returns why the source's rows may have other keys under `newer` than those that the stream
+    /// has sent, or `None` if the catalog gives no reason. After a rewrite, the caller must also
+    /// check the rewrite's note.
     pub(crate) fn doubt_about_keys(&self, newer: &Self) -> Option<&'static str> {
         if self.key().is_none_or(|key| key.is_empty()) {
             Some("it has no key")
@@ -173,6 +177,9 @@ impl<'a> Scope<'a> {
         if self.columns == newer.columns {
             return false;
         }
+
+        // `columns` is a sum of the `xmin` of the columns' catalog rows, so it can be checked
+        // whether `VACUUM FULL` accounts for the whole difference.
         let raised = self.traces().raised_by_vacuum(&newer.traces());
         let expected = self.columns.parse::<i64>().ok().map(|sum| sum.saturating_add(raised));
         expected.is_none() || expected != newer.columns.parse().ok()
@@ -183,7 +190,8 @@ impl<'a> Scope<'a> {
         self.file == newer.file && !self.lacks(newer)
     }
 
-    /// Whether the table has another file under `newer`, and only a note would reveal other rows.
+    /// Whether the table has a new file under `newer`, and the event trigger's notes are relied on
+    /// to say whether its rows have changed.
     pub(crate) fn relies_on_notes(&self, newer: &Self) -> bool {
         let traces = self.traces();
         let newer_traces = newer.traces();
@@ -247,6 +255,7 @@ impl<'a> Scope<'a> {
     /// Returns how many of INSERT, UPDATE, DELETE and TRUNCATE the publication omits.
     #[must_use]
     pub fn omitted_operations(&self) -> usize {
+        // `since` begins with the publication's four flags, each `t` or `f`.
         self.since.split('.').take(4).filter(|is_sent| *is_sent == "f").count()
     }
 
@@ -255,9 +264,12 @@ impl<'a> Scope<'a> {
     #[must_use]
     pub fn stored_successor(&self, newer: &Self) -> Option<String> {
         let RunningXids { oldest_running, next_xid } = newer.running_xids()?;
+        // After a change of text forms, wait for every transaction that may be running now.
+        // Otherwise keep any earlier bound.
         let is_text_changed = !self.publication.is_empty() && self.is_text_form_changed(newer);
         let open_below = if is_text_changed { Some(next_xid) } else { self.open_xid_bound() };
 
+        // Replace the running transactions with that bound, unless all below it have ended.
         let mut parts: Vec<String> = newer
             .types
             .split(',')
@@ -338,8 +350,8 @@ impl<'a> Scope<'a> {
             let is_changed = match self.part(id) {
                 Some(before) if before == value => false,
                 Some(before) if id.starts_with(NAMES) && id != NAMES => is_renamed(before, value),
-                // Appending to a definition changes no existing value, with one exception.
-                // Rows may have arrived with a new label before it was renamed.
+                // Appending to a definition changes no existing value. The exception is a new enum
+                // label if any label was renamed: rows may have arrived with its earlier name.
                 Some(before) => !value.starts_with(before) || (is_enum && was_label_renamed),
                 // Earlier versions of untorn did not record this, and stored table and type names
                 // without their schemas.

@@ -1,9 +1,10 @@
 //! Evidence that a table was unpublished between two readings of the catalog, although it looks the
 //! same in both.
 //!
-//! PostgreSQL sends nothing about that, but a catalog row that was changed and changed back has a
-//! new `xmin`. A false alarm costs a copy of the table; a missed one loses rows. Further traces
-//! show which changes of a table left its rows as they were.
+//! PostgreSQL sends nothing about such a *gap*. But a catalog row that was changed and changed back
+//! has a new `xmin`, the ID of the transaction that last wrote it. A false alarm costs a copy of
+//! the table, whereas a missed gap loses rows. Further traces show which changes of a table left
+//! its rows as they were. All traces are stored in the table's `Scope`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -52,6 +53,7 @@ pub(super) fn pairs(list: Option<&str>) -> impl Iterator<Item = (i16, u32)> {
 }
 
 impl<'a> Traces<'a> {
+    /// The keys of the traces in a scope, without their prefix, in the order of the fields.
     const NAMES: [&'static str; 11] = [
         "options",
         "name",
@@ -66,6 +68,7 @@ impl<'a> Traces<'a> {
         "cleared",
     ];
 
+    /// Extracts the traces from a scope's comma-separated parts, and ignores all other parts.
     pub(super) fn parse(parts: &'a str) -> Self {
         let value = |name: &str| {
             parts
@@ -125,6 +128,7 @@ impl<'a> Traces<'a> {
     /// They write the values of old rows into the table, and then clear them in the catalog,
     /// whereas `ALTER TYPE` clears a value before it rewrites the table.
     pub(super) fn raised_by_vacuum(&self, newer: &Self) -> i64 {
+        // Without notes, a rewrite that changed values could pass for `VACUUM FULL`.
         if !self.are_rewrites_noted(newer) {
             return 0;
         }
@@ -138,6 +142,9 @@ impl<'a> Traces<'a> {
         let differ = |old: Option<&str>, new: Option<&str>, how: fn(&str, &str) -> bool| {
             old.zip(new).is_some_and(|(old, new)| old != new && how(old, new))
         };
+
+        // While the event trigger is active, a note reveals an unlogged period, so the guess from
+        // the storage is not needed.
         differ(self.options, newer.options, has_same_owner)
             || differ(self.name, newer.name, has_same_owner)
             || differ(self.schema, newer.schema, |_, _| true)
@@ -160,6 +167,7 @@ fn may_have_been_unlogged(old: &str, new: &str) -> bool {
     let old: Vec<_> = old.split('.').collect();
     let new: Vec<_> = new.split('.').collect();
     match (&old[..], &new[..]) {
+        // A TOAST table's OID of 0 means that there is none.
         (["0", old_file, _], [_, new_file, counted])
         | ([_, old_file, _], ["0", new_file, counted]) => old_file != new_file && *counted == "t",
         _ => old.first() != new.first(),
@@ -168,6 +176,7 @@ fn may_have_been_unlogged(old: &str, new: &str) -> bool {
 
 /// Whether a partition was detached with its rows, or attached with rows.
 fn have_rows_moved(old: &str, new: &str) -> bool {
+    /// Maps each partition to whether it may have been attached with rows.
     fn partitions(list: &str) -> BTreeMap<&str, bool> {
         let listed = list.split('.').filter(|partition| !partition.is_empty());
         listed

@@ -1,9 +1,10 @@
 //! Finds the columns to which the values of a stream's rows belong.
 //!
-//! The stream names them as they were called when the rows were written, and the last reading of
-//! the catalog may be many migrations later. But a row has its table's columns in the order of
-//! their attribute numbers. So it is enough to know which ones had been dropped by then, and the
-//! event triggers write a note for each. The rows are then logged under the names of that reading.
+//! The stream names the columns as they were called when the rows were written. The last *reading*
+//! (a query of the source's catalog) may be many migrations later. But PostgreSQL sends a row's
+//! columns in the order of their attribute numbers, so it is enough to know which columns had been
+//! dropped by then. The event triggers write a *note* into the stream for each dropped column. The
+//! rows are then logged under the column names of the last reading.
 //!
 //! Any role can write such a note, but none can suppress the genuine one. So readers are held until
 //! the stream has passed the reading, and the table is copied unless each dropped column had
@@ -42,6 +43,7 @@ pub(super) enum SentColumns {
 
 /// The last reading of one server's table.
 pub(super) struct KnownColumns<'a> {
+    /// The logged columns, including dropped columns whose values the replica may still have.
     pub(super) known: &'a [PublishedColumn],
     /// The attribute numbers of the columns that exist in the reading.
     pub(super) live: &'a [i16],
@@ -119,8 +121,9 @@ impl KnownColumns<'_> {
             return true;
         }
 
-        // A column that exists now and existed then cannot be missing. Numbers only grow, so it
-        // existed then if it precedes the migrations, or one of the row's columns.
+        // The row must have every column that exists now and already existed when it was written.
+        // Attribute numbers only grow, so a column existed then if it is older than the migrations,
+        // or has a lower number than one of the row's columns.
         let highest_before = self.history.highest_before;
         let highest = numbers.last().map_or(highest_before, |last| highest_before.max(*last));
         let mut required = self.live.iter().filter(|number| **number <= highest);
@@ -187,6 +190,7 @@ pub(super) fn newly_dropped(known_scope: &str, table: &PublishedTable) -> BTreeS
 fn dropped_before_rows(history: &ColumnHistory, info: &RelationInfo) -> BTreeSet<i16> {
     let mut gone = BTreeSet::new();
     for (&number, note) in &history.drop_notes {
+        // `None` means that the column has several notes. It then counts as dropped.
         if note.is_none_or(|note| note.end <= info.passed_drops.through) {
             gone.insert(number);
         }
@@ -245,6 +249,8 @@ impl Coordinator {
         info: &RelationInfo,
     ) -> bool {
         let state = self.state();
+        // Without a followed reading of this same relation, there is nothing to match the names
+        // against. `tables` then decides whether a copy is needed.
         let Some(copy) = self.followed_part(stream, table) else { return true };
         if copy.published.relation != info.relation || copy.published.columns.is_empty() {
             return true;
@@ -261,6 +267,9 @@ impl Coordinator {
             history: &history,
             gone: &gone,
         };
+
+        // If the rows follow a drop that the reading does not show, even a known name may mean a
+        // new column. All of the names must then be confirmed by a later reading.
         let mut unexplained = Vec::new();
         if !info.is_read && known.is_outdated() {
             unexplained.extend(sent.iter().map(|column| column.name.clone()));
@@ -296,7 +305,8 @@ impl Coordinator {
         true
     }
 
-    /// Records the notes of transactions that a stream is about to report. They may be repeated.
+    /// Records the notes about dropped columns in the transactions that a stream is about to
+    /// report. The same note may arrive again in a later call, which has no effect.
     pub fn handle_dropped_columns(
         &mut self,
         now: HybridTime,
@@ -304,6 +314,7 @@ impl Coordinator {
         notes: &[DropNote],
     ) -> Promise<()> {
         self.check_drop_notes(now);
+        // Group the notes by table, and then by column.
         let mut notes = notes.to_vec();
         notes.sort_unstable_by_key(|note| (note.relation, note.number));
         for notes in notes.chunk_by(|one, next| one.relation == next.relation) {
@@ -315,6 +326,7 @@ impl Coordinator {
             if !self.settings.follows_schema || self.state().active_stream(stream).is_err() {
                 break;
             }
+
             let table = copy.table.clone();
             let mut history = self.current_history(stream, &table);
             for column_notes in notes.chunk_by(|one, next| one.number == next.number) {

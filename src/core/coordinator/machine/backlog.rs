@@ -1,9 +1,13 @@
-//! Discovery within a backlog. After an outage the only round is at the backlog's end, and waiting
-//! for it would keep every transaction until there in memory.
+//! Completes discovery for the transactions of a backlog, without waiting for a round.
 //!
-//! Later transactions can take its place. Suppose that T committed on server A before U was
+//! Normally, all branches of a transaction are known once every stream has passed a *round*: the
+//! servers' flush positions, read after the commit (`state/discovery.rs`). After an outage, the
+//! only round is at the end of the backlog. Waiting for it would keep the whole backlog in memory,
+//! so `handle_tick` looks for other evidence when many transactions are waiting.
+//!
+//! Later transactions provide that evidence. Suppose that T committed on server A before U was
 //! prepared there, and that U has committed on server B. All branches are prepared before any
-//! commits, so a branch of T on B precedes that commit in B's stream. In case U is really two
+//! commits, so a branch of T on B precedes U's commit in B's stream. In case U is really two
 //! transactions with one gid, the servers' clocks must confirm the order.
 //!
 //! Two servers that share no transactions give no such evidence. So once memory is full, their
@@ -20,7 +24,8 @@ use std::time::Duration;
 /// What the transactions in memory show about one stream.
 #[derive(Clone)]
 pub(super) struct Progress {
-    /// For each stream, a position up to which it was written before this stream's head.
+    /// Indexed by stream ID: a position that the other server had already written when this
+    /// stream's server wrote its head.
     follows: Vec<OpId>,
     /// The latest time that the stream has carried, by its server's clock.
     time: HybridTime,
@@ -86,8 +91,8 @@ fn behind(state: &State, round: &Round) -> impl Iterator<Item = SourceTabletId> 
 }
 
 impl Progress {
-    /// Whether the clocks show that this stream has carried everything up to some time after
-    /// another server's commit.
+    /// Whether the clocks show that this stream is more than `after` past another server's commit,
+    /// allowing for clock skew and a safety margin.
     pub(super) fn is_well_past(&self, commit: HybridTime, after: Duration, state: &State) -> bool {
         let (_, time) = self.last;
         let ahead = time.micros().saturating_sub(commit.micros());
@@ -100,6 +105,9 @@ impl Progress {
         let is_later = transaction.commit.as_ref().is_some_and(|commit| {
             self.time.micros() > commit.time.micros().saturating_add(state.clock_skew_micros)
         });
+
+        // Either the transaction has committed in this very stream, or this stream follows a
+        // position after its commit on another server (T and U in the module documentation).
         transaction.branches.iter().filter(|branch| branch.ended).any(|branch| {
             branch.stream == stream
                 || is_later && branch.last_position < self.follows[branch.stream.0 as usize]
@@ -138,7 +146,8 @@ impl Backlog<'_> {
         share: usize,
     ) -> Option<SourceTabletId> {
         behind(self.state, round).min_by_key(|&stream| {
-            // The best one has not passed it, and its own transactions do not pile up.
+            // Prefer a stream that has not passed the transaction, and that is within its share of
+            // memory. Among equals, choose the stream that is furthest behind in time.
             let progress = self.progress(stream);
             let is_preferred = progress.undecided <= share && !self.has_passed(stream, oldest);
             (!is_preferred, progress.time)
@@ -155,6 +164,7 @@ impl Coordinator {
         if state.start != StartPhase::Complete || !has_waits {
             return;
         }
+
         let progress = progress(state);
         let is_full = self.backpressure.is_full(state.transactions.len());
         self.backpressure.scan.ahead = self.discover_in_backlog(now, &progress, is_full);
@@ -178,6 +188,8 @@ impl Coordinator {
         let backlog = Backlog { state, progress, is_full };
         let commit_time =
             |transaction: &Transaction| transaction.commit.as_ref().map(|commit| commit.time);
+
+        // Find the transactions that every stream has passed, and the oldest of the others.
         let mut discovered = Vec::new();
         let mut oldest = None;
         for round in &state.discovery.rounds {
@@ -193,6 +205,7 @@ impl Coordinator {
             }
         }
 
+        // Backpressure ends at half the limit. Each stream gets an equal share of that half.
         let share = self.settings.max_transactions / state.live_streams().count().max(1) / 2;
         // If most transactions are decided, they wait only for the replica.
         let are_most_decided = state.undecided.len() * 2 < state.transactions.len();
@@ -202,6 +215,7 @@ impl Coordinator {
             }
             _ => None,
         };
+
         let ahead = state
             .live_streams()
             .map(|record| record.stream)

@@ -1,10 +1,13 @@
-//! Pausing streams that run too far ahead (rule "bounded"). Every transaction costs a record in
-//! memory until it is evicted, whether it waits for a stream, for safe time, or for a replica
-//! tablet that accepts no decisions. When there are too many, streams are asked to pause, except
-//! those needed by a transaction that was known at that point, or needed for safe time to pass it.
-//! So all streams converge on one point, lagging streams catch up, and nothing waits for a paused
-//! stream. While a source server does not report its position, transactions that wait for that
-//! response do not need any stream to continue.
+//! Pauses streams that run too far ahead (rule "bounded").
+//!
+//! Every transaction has a record in memory until it is evicted. The point at which there are too
+//! many records is the *saturation*. From then on, a stream must pause unless it is *needed*: a
+//! transaction from before the saturation waits for it, either to be decided or to be passed by
+//! safe time. So the lagging streams catch up, and none of those transactions waits for a paused
+//! stream.
+//!
+//! A transaction that waits for an unresponsive server's position needs no stream, because reading
+//! further would not help it.
 
 use super::delivery::Delivery;
 use super::source_queries::SourceQueries;
@@ -81,6 +84,9 @@ impl Backpressure {
         // If nothing is lagging, pausing would not help: the transactions in memory are those still
         // open at the source.
         let is_useless = |saturation| laggards.first(saturation, &self.scan).is_none();
+
+        // Pausing begins above the limit but ends only at half of it, so that streams do not stop
+        // and start with every transaction.
         if waiting <= self.limit / 2 || self.saturation.is_some_and(is_useless) {
             self.saturation = None;
         } else if waiting > self.limit && self.saturation.is_none() {
@@ -106,8 +112,8 @@ impl Backpressure {
 }
 
 impl<'a> Laggards<'a> {
-    /// Returns what is being waited for: a replica tablet that accepts no decisions, or the first
-    /// stream that is needed.
+    /// Returns the name or a description of the first thing that the paused streams wait for, or
+    /// `None` if nothing is lagging.
     fn first(&self, saturation: Saturation, scan: &Scan) -> Option<&'a str> {
         let state = self.state;
         if let Some(tablet) = self.delivery.held_back() {
@@ -131,6 +137,7 @@ impl<'a> Laggards<'a> {
     /// Whether a transaction that was known when the limit was exceeded waits for this stream.
     fn is_needed(&self, record: &StreamRecord, saturation: Saturation, scan: &Scan) -> bool {
         let state = self.state;
+        // With a common clock, safe time cannot advance until every stream's SafeTime does.
         if state.commit_order == CommitOrder::CommonClock {
             return !record.has_safe_time || record.safe_time < saturation.time;
         }
@@ -155,6 +162,7 @@ impl<'a> Laggards<'a> {
             return true;
         }
 
+        // The backlog scan is more precise than the rounds below, so its results take precedence.
         if scan.may_have_part.contains(&record.stream) && !self.queries.has_unresponsive_server() {
             return true;
         }
@@ -162,6 +170,7 @@ impl<'a> Laggards<'a> {
             return false;
         }
 
+        // Otherwise the stream is needed until it has passed the rounds from before the saturation.
         state
             .discovery
             .rounds

@@ -49,10 +49,15 @@ impl Coordinator {
     ) -> Option<(ByStream<StreamCut>, Vec<String>)> {
         let state = self.state();
         let retained = self.state().agenda.evicted.retained()?;
+
+        // A cut can split only a committed transaction that has several branches.
         let all = retained.two_phase.iter().chain(state.transactions.iter());
         let committed: Vec<_> =
             all.filter(|t| t.commit.is_some() && t.branches.len() > 1).collect();
         let cut = lowest_cut(&committed, bounds);
+
+        // The parts of a marked transaction commit independently, so the cut is not moved for them.
+        // The caller is only told which of these transactions are split.
         let partial = retained
             .marked
             .iter()
@@ -92,6 +97,8 @@ fn has_committed(cut: &ByStream<StreamCut>, branch: &Branch) -> bool {
 fn lowest_cut(committed: &[&Transaction], bounds: &ByStream<CutBounds>) -> ByStream<StreamCut> {
     let mut cut: ByStream<StreamCut> =
         bounds.keys().map(|stream| (*stream, StreamCut::default())).collect();
+
+    // Start at the lower bounds.
     for bound in bounds.values() {
         raise(&mut cut, bounds, &bound.cluster, bound.from);
     }

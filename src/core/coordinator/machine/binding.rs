@@ -1,6 +1,10 @@
 //! Follows changed columns without a copy. `log/binding.rs` explains the idea, `column_changes` has
 //! the rules, and `renaming` does the same for the names of tables.
 //!
+//! A *reading* is the result of querying one server's catalog, and a *part* is one server's rows of
+//! a table. To *follow* a change is to alter the replica's table in place. `publication` calls this
+//! module for each reading, before it decides which tables need a copy.
+//!
 //! A reading of the catalog may be ahead of the stream. So readers are held from the entry that
 //! alters a table until the stream has passed that reading, and get the change with its rows.
 //!
@@ -54,7 +58,9 @@ pub(super) fn live_columns<'a>(
 /// The names of a table's columns at all servers but one.
 #[derive(Default)]
 pub(super) struct OtherColumns<'a> {
+    /// The columns that exist now.
     pub(super) live: BTreeSet<&'a str>,
+    /// The same, and the dropped columns that the log still remembers.
     pub(super) known: BTreeSet<&'a str>,
 }
 
@@ -81,7 +87,7 @@ pub(super) struct Changes {
     /// The parts that their servers have dropped, and whose names the alterations need.
     pub(super) dropped: Vec<(SourceTabletId, String)>,
     pub(super) alterations: Vec<Alteration>,
-    /// What is logged with them, under the tables' new names.
+    /// Further items for the same entry. They use the tables' new names.
     pub(super) items: Vec<Item>,
     /// The tables for which readers are held, besides those with steps.
     pub(super) held: Vec<String>,
@@ -201,6 +207,9 @@ impl Coordinator {
         let state = self.state();
         let has_joined = state.stream(stream).is_some_and(|record| record.joining.is_none());
         let scope = Scope::parse(state.scope(stream, table));
+
+        // The publication must send all rows and columns, the table must not be distributed, and
+        // the scope must record its attribute numbers.
         let is_plain = scope.sent.is_empty()
             && scope.distribution().is_none()
             && scope.highest_column().is_some();
@@ -235,6 +244,9 @@ impl Coordinator {
         if let Some(pending) = state.pending_history(stream, table) {
             return pending.clone();
         }
+
+        // The stream has passed all known migrations. Keep only the notes about drops that no
+        // reading has shown yet.
         let scope = Scope::parse(state.scope(stream, table));
         let mut known = state.column_history(stream, table).cloned().unwrap_or_default();
         let dropped = scope.dropped_columns();
@@ -258,6 +270,7 @@ impl Coordinator {
         for table in held {
             self.log.hold_for(now, Awaited::Table(table));
         }
+
         if alterations.is_empty() {
             for item in items {
                 self.log.add(now, item);
@@ -265,7 +278,8 @@ impl Coordinator {
             return;
         }
 
-        // The state still has the old names, and moves what is awaited along with them.
+        // The state still has the tables' old names. Applying a rename also renames the table that
+        // the hold awaits.
         for Alteration { table, .. } in alterations.iter().filter(|one| !one.steps.is_empty()) {
             if let Some(name) = self.state().tables.get(*table).map(|table| table.name.clone()) {
                 self.log.hold_for(now, Awaited::Table(name));
@@ -274,6 +288,8 @@ impl Coordinator {
 
         let time = self.log.next_time(now);
         let mut entry = Vec::new();
+
+        // Dropped parts are removed first, because a renamed table may take one of their names.
         for (stream, table) in dropped {
             entry.push(Item::CopyHidden { stream, table, time, gone: true });
         }
@@ -298,8 +314,8 @@ impl Coordinator {
         })
     }
 
-    /// Logs the changes that `follow` collects for the tables, and returns its reasons for the
-    /// others.
+    /// Calls `follow` for each table, and logs the changes that it collects. Returns the reasons
+    /// for the tables on which it failed.
     pub(super) fn follow_each(
         &mut self,
         now: HybridTime,
@@ -338,6 +354,9 @@ impl Coordinator {
             return Ok(());
         };
         let dropped = newly_dropped(known_scope, table);
+
+        // If a new key can be followed, compare as if the old scope already had that key. Otherwise
+        // `keeps_values` would reject the change.
         let rekeyed = self.rekeyed_scope(stream, table);
         let known_scope = Scope::parse(rekeyed.as_deref().unwrap_or(known_scope));
         let scope = Scope::parse(&table.scope);
@@ -360,13 +379,14 @@ impl Coordinator {
             history: &self.current_history(stream, name),
         };
 
-        // The staging store matches a copy's rows with later changes by their contents and their
-        // columns' names.
+        // During a copy, the staging store matches copied rows with later changes by column name
+        // and, without a key, by content. So the table needs a key, and no column may be renamed.
         let has_key = scope.key().is_some_and(|key| !key.is_empty());
         let can_follow_during_copy = has_key && change.renamed().next().is_none();
         if self.settled_part(stream, name).is_none() && !can_follow_during_copy {
             return Ok(());
         }
+
         let migration =
             Migration { stream, flushed, dropped: &dropped, has_new_key: rekeyed.is_some(), ended };
         self.follow_change(migration, change, changes)
@@ -426,6 +446,7 @@ impl Coordinator {
         let (mut steps, unadded) = follow_after_freeing(change, &freed, &history, &mut bindings)?;
         freed.resolve(&bindings);
         changes.reopened.extend(self.add_lagging_names(stream, &freed, &mut bindings));
+
         if has_new_key {
             bindings.key = self.changed_key(stream, change.table, &bindings);
             steps.push(Step::ChangeKey);
@@ -479,8 +500,9 @@ impl Coordinator {
         }
     }
 
-    /// Returns the reason for a copy if a part has a new column that was not followed, while its
-    /// rows without that column get a value.
+    /// Returns the reason for a copy if this server has added a column for which the bindings have
+    /// a fill, and that change was not followed. The server's old rows would get the fill's value,
+    /// which may not be the value that they have at the source.
     pub(super) fn wrongly_filled(
         &self,
         copy: &TableCopy,
@@ -502,6 +524,9 @@ impl Coordinator {
         let Some(bindings) = state.bound.get(table).filter(|found| found.binds_columns()) else {
             return;
         };
+
+        // Collect the names in use, and detect two columns of one server that map to the same
+        // column of the replica.
         let mut used = BTreeSet::new();
         let mut has_duplicates = false;
         for (stream, copy) in all_parts(state, table) {
@@ -517,6 +542,8 @@ impl Coordinator {
             self.unbind_columns(now, table);
             return;
         }
+
+        // The aliases are valid. Only remove the fills of columns that no server has any more.
         if bindings.fills.keys().all(|name| used.contains(&**name)) {
             return;
         }
@@ -540,6 +567,8 @@ impl Coordinator {
             lagging: Vec::new(),
             ..bindings.clone()
         };
+
+        // A requested copy of all rows that has not begun yet need not be requested again.
         let mut items = Vec::new();
         for (stream, copy) in all_parts(state, table) {
             let awaits_full_copy =
@@ -548,6 +577,7 @@ impl Coordinator {
                 items.push(Item::CopyAsked { stream, table: table.to_owned(), after: copy.after });
             }
         }
+
         self.copy_reasons.note(table, "a name that its rows use now means another column");
         self.log.hold_for(now, Awaited::Table(table.to_owned()));
         self.log_changes(now, Changes { items, reopened, ..Changes::of_bindings(id, bindings) });

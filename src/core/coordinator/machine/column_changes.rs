@@ -1,5 +1,6 @@
-//! Pure rules that decide whether a change of one server's columns leaves the replica's rows valid,
-//! and which [`Step`]s then lead there.
+//! Decides whether a change of one server's columns leaves the replica's rows valid, and which
+//! [`Step`]s the replica must take to make the same change. The rules are pure; `binding` calls
+//! them and logs the result.
 //!
 //! The catalog is read now and then, so it shows the sum of several migrations, and the stream may
 //! carry rows from between them. If their names could mean another column, and
@@ -29,16 +30,19 @@ const STRING_TYPES: [u32; 2] = [25, 1043];
 /// other's text: `timestamp` and `timestamptz` in UTC, `cidr` to `inet`, and `bit` to `varbit`.
 /// `xml` is not one of them, because its output omits the declaration that it stores.
 const COERCIBLE_TYPES: [(u32, u32); 4] = [(1114, 1184), (1184, 1114), (650, 869), (1560, 1562)];
+/// PostgreSQL's `FirstNormalObjectId`. The types of users and extensions have at least this OID.
 const FIRST_USER_OID: u32 = 16384;
 
-/// Whether a change of type that needed no rewrite has kept the values. A user's type is then
-/// stored like a string, as `citext` is.
+/// Whether a change of type keeps the values, given that PostgreSQL did not rewrite the table. If a
+/// string type was exchanged for a user-defined type without a rewrite, that type is stored like a
+/// string, as `citext` is.
 fn is_coercible(before: u32, now: u32) -> bool {
     COERCIBLE_TYPES.contains(&(before, now))
         || STRING_TYPES.contains(&before.min(now)) && before.max(now) >= FIRST_USER_OID
 }
 
-/// Whether no server can change a column's type in this way without its rows being copied.
+/// Whether this change of a column's type needs a copy on every server that makes it. Returns
+/// `false` if in doubt.
 pub(super) fn always_needs_copy(
     table: &PublishedTable,
     known: &PublishedColumn,
@@ -50,7 +54,8 @@ pub(super) fn always_needs_copy(
         return false;
     }
     if now >= FIRST_USER_OID {
-        // Any other type than one with an enum's labels may be a domain over the old one.
+        // A user-defined type may be a domain over the old type, which needs no copy. That is ruled
+        // out only if the type contains enum labels.
         return table.details_of(newer.number).is_some_and(|details| details.shape.is_some());
     }
     let are_both_in = |types: &[u32]| types.contains(&before) && types.contains(&now);
@@ -90,6 +95,7 @@ pub(super) struct ColumnChange<'a> {
     /// The earlier columns, followed by dropped ones whose values the replica may still have.
     pub(super) known: &'a [PublishedColumn],
     pub(super) known_scope: Scope<'a>,
+    /// The later reading.
     pub(super) table: &'a PublishedTable,
     /// The columns that the other servers have now.
     pub(super) other_live: &'a BTreeSet<&'a str>,
@@ -174,10 +180,12 @@ impl ColumnChange<'_> {
         if !self.history.is_numbered {
             self.check_attributable(bindings)?;
         }
+
         let mut steps = Vec::new();
         let mut unadded = self.history.unadded.clone();
 
-        // The replica may not have a column yet that is renamed soon after it was added.
+        // A new column that is NULL in old rows has no step yet, so the replica may still lack it.
+        // It must be added before it can be renamed.
         let is_renamed = |number: &i16| {
             self.known(*number)
                 .is_some_and(|known| self.renamed().any(|(from, _)| from == known.name))
@@ -191,6 +199,7 @@ impl ColumnChange<'_> {
         for (from, to) in self.renamed() {
             steps.extend(self.rename(bindings, from, to)?);
         }
+
         let scope = Scope::parse(&self.table.scope);
         for column in self.added() {
             let step = self.add(bindings, column)?;
@@ -228,6 +237,7 @@ impl ColumnChange<'_> {
         let scope = Scope::parse(&self.table.scope);
         for column in &self.table.columns {
             let Some(known) = self.known(column.number) else { continue };
+            // Domains are compared by their base types.
             let before = self.known_scope.base_type(known.number).unwrap_or(known.type_id);
             let now = scope.base_type(column.number).unwrap_or(column.type_id);
             let is_string = STRING_TYPES.contains(&before) && STRING_TYPES.contains(&now);
@@ -249,7 +259,9 @@ impl ColumnChange<'_> {
     /// Refuses changes between which a row may have used a column's name for another column.
     fn check_attributable(&self, bindings: &Bindings) -> Result<(), Reason> {
         let first_added = self.added().next().map(|column| column.number);
-        // A new column that briefly had the name of the dropped last one looks the same in a row.
+        // If no surviving column lies between a dropped column and a new one, both have the same
+        // position in a row. Had the new column briefly used the dropped one's name, their rows
+        // would be indistinguishable.
         let precedes_added = |dropped: &PublishedColumn| {
             first_added.is_some_and(|added| {
                 let mut columns = self.table.columns.iter();
@@ -299,6 +311,8 @@ impl ColumnChange<'_> {
         to: &str,
     ) -> Result<Option<Step>, Reason> {
         let current = bindings.column(from).to_owned();
+        // The new name may already mean this column, because another server has made the same
+        // change, or because a rename is being undone.
         if bindings.column(to) == current {
             // The replica's name must stay one that some server uses.
             if to == current || self.other_live.contains(&*current) {
@@ -336,6 +350,8 @@ impl ColumnChange<'_> {
     ) -> Result<Option<Step>, Reason> {
         let PublishedColumn { name, number, .. } = column;
         let current = bindings.column(name);
+
+        // The name must not already lead to another column's values, directly or through an alias.
         let is_same = |other: &&PublishedColumn| {
             other.number != *number && bindings.column(&other.name) == current
         };
@@ -345,6 +361,7 @@ impl ColumnChange<'_> {
         }
 
         let fill = self.old_value(column)?;
+        // The old rows already have the right value: NULL, or the fill from another server.
         if fill.as_ref() == bindings.fills.get(current) {
             return Ok(None);
         }

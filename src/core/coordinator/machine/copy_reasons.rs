@@ -1,5 +1,6 @@
-//! Why tables are copied again, for the status and for the daemon's log. A new leader does not
-//! know the reasons of its predecessor.
+//! Remembers why tables are being copied again, for `untorn status` and the daemon's log messages.
+//! The reasons are not in the transaction log, so a new leader does not know those of its
+//! predecessor.
 
 use super::Coordinator;
 use super::binding::all_parts;
@@ -8,7 +9,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct CopyReasons {
     by_table: BTreeMap<String, String>,
-    /// The tables whose reasons have not been taken yet.
+    /// The tables whose reasons are new or extended since the last `take_copy_reasons`.
     new: Vec<String>,
 }
 
@@ -42,7 +43,7 @@ impl CopyReasons {
 }
 
 impl Coordinator {
-    /// Returns why each of the tables that are being copied again needs that.
+    /// Returns the reason for each table that is being copied again, by table name.
     #[must_use]
     pub fn copy_reasons(&self) -> &BTreeMap<String, String> {
         &self.copy_reasons.by_table

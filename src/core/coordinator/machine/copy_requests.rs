@@ -1,5 +1,8 @@
 //! Requesting a copy of a stream's part of a table, along with everything that must be hidden or
 //! copied with it.
+//!
+//! A *part* is one stream's rows of a table. A PostgreSQL replica usually cannot tell which server
+//! a row came from, so replacing one part can mean copying the others too (see `replacing`).
 
 use super::distributed::{Hide, hide};
 use super::pending_log::PendingLog;
@@ -12,8 +15,9 @@ use crate::record::{HybridTime, OpId, SourceTabletId};
 /// What happens to a table part's visible rows until its new copy replaces them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OldRows {
+    /// The rows stay visible, unless `request_copy` must hide them for lack of a key.
     Keep,
-    /// They no longer match the table.
+    /// The rows are hidden, because they no longer match the source's table.
     Hide,
 }
 
@@ -31,7 +35,8 @@ pub(super) struct CopyRequests<'a> {
 }
 
 impl CopyRequests<'_> {
-    /// Requests a copy, which may start once the stream is decided up to `after`.
+    /// Requests a copy, which may start once the stream is decided up to `after`. With `OpId::MAX`,
+    /// the next publication check sets that position.
     pub(super) fn request_copy(
         &mut self,
         now: HybridTime,
@@ -46,9 +51,11 @@ impl CopyRequests<'_> {
         self.log.add(now, Item::CopyAsked { stream, table: table.to_owned(), after });
     }
 
-    /// Whether the stream's part of a table without a key is visible. If so, the stream's writes
-    /// during a recopy cannot belong to both copies. (Clients that read a replica server directly
-    /// see none of those writes before the copy is visible.)
+    /// Whether the part is visible and has no key, so that it must be hidden during a new copy.
+    /// Without a key, the stream's writes cannot apply to both the old copy and the new one.
+    ///
+    /// This is `false` for a replica that is read directly, whose clients see none of those writes
+    /// before the copy is visible.
     fn is_visible_without_key(&self, stream: SourceTabletId, table: &str) -> bool {
         let state = self.log.state();
         let Some(copy) = state.table_copy(stream, table) else { return false };
@@ -65,6 +72,7 @@ impl CopyRequests<'_> {
     /// that rejoins, and holds readers until then.
     pub(super) fn request_all_parts(&mut self, now: HybridTime, table: &str) {
         self.log.hold_for(now, Awaited::Table(table.to_owned()));
+        // If the rows record their server, the rejoining stream's rows can be replaced alone.
         let replaces_all = self.read_directly && !self.log.state().removals.has_source_column;
         if replaces_all {
             self.request_kept_parts(now, table);

@@ -1,5 +1,10 @@
 //! The life cycle of copies: requested, started, durable, visible. `state/copies.rs` has the rule
 //! and its reasons.
+//!
+//! The copier reports its progress with `handle_slot`, `handle_copy_started` and `handle_copied`. A
+//! copy's *base* is the hybrid time of its rows, and also identifies the attempt. A finished copy
+//! is *ready* once every transaction in its snapshot is decided. `make_copies_visible` then shows
+//! it to readers, unless it must wait for another server's part of the same table.
 
 use super::copy_requests::OldRows;
 use super::replacing::ReadyCopy;
@@ -12,7 +17,8 @@ use crate::planted::{Bug, planted};
 use crate::record::{Epoch, HybridTime, OpId, SourceTabletId};
 use std::collections::BTreeMap;
 
-/// Returns the form in which the log stores a table's scope, after the one that it has.
+/// Returns the table's new scope in the form that the log stores. `known` is the scope that the log
+/// has now.
 fn stored_scope(known: &str, table: &PublishedTable) -> String {
     let stored = Scope::parse(known).stored_successor(&Scope::parse(&table.scope));
     stored.unwrap_or_else(|| table.scope.clone())
@@ -47,6 +53,7 @@ impl Coordinator {
         tables: &[PublishedTable],
     ) -> Result<Promise<HybridTime>, Refused> {
         self.check_puller(stream, puller)?;
+        // These copies use the slot's own snapshot, so they need not wait for any decision.
         for table in tables {
             self.copy_requests().request_copy(now, stream, &table.name, OpId::ZERO, OldRows::Hide);
             self.log.add(now, Item::Published { stream, table: table.as_logged() });
@@ -56,6 +63,8 @@ impl Coordinator {
 
         let names: Vec<_> = tables.iter().map(|table| table.name.clone()).collect();
         let base = self.begin_copies(now, stream, &names);
+
+        // A round in flight may have read its position from the server that was replaced.
         if self.state().stream(stream).is_some_and(|record| record.is_taken_over_by(identity)) {
             self.queries.invalidate_round();
         }
@@ -122,6 +131,7 @@ impl Coordinator {
                 return Err(Refused::CopyRequestedAgain(table.clone()));
             }
         }
+
         let base = self.begin_copies(now, stream, tables);
         self.settle(now);
         Ok(self.log.promise(base))
@@ -166,6 +176,9 @@ impl Coordinator {
         if self.is_copying(stream, table, base) {
             let state = CopyState::Done { base, snapshot, rows };
             self.log.add(now, Item::Copy { stream, table: table.to_owned(), state });
+
+            // The copy now waits for its stream to reach `snapshot`. The stream may have done so in
+            // a report that was not logged.
             self.pullers.flush_heads(&mut self.log, now);
             self.copy_truncated(now);
             self.make_copies_visible(now);
@@ -194,9 +207,10 @@ impl Coordinator {
         ready
     }
 
-    /// Returns a stream that the first copy of a part waits for, because an added table appears in
-    /// one step from all servers that have it. That stream's own part is not ready, or it is not
-    /// known to have none.
+    /// Returns a stream that the first copy of a part waits for, or `None` if it need not wait.
+    ///
+    /// An added table appears in one step from all servers that have it. So the copy waits for a
+    /// stream whose own part is not ready, or that has not yet reported whether it has the table.
     pub(super) fn awaited_first_part(
         &self,
         copy: &ReadyCopy,
@@ -215,7 +229,8 @@ impl Coordinator {
         let unready =
             parts(state, table).find(|(other, part)| !was_visible(part) && !is_ready(other.stream));
 
-        // A table that was created empty is right with only this part.
+        // An empty copy of a newly created table has no snapshot. It is correct on its own, so it
+        // does not wait for the other servers to report their tables.
         let is_unknown = |other: &&StreamRecord| {
             snapshot != OpId::ZERO
                 && other.joining.is_none()
@@ -227,20 +242,26 @@ impl Coordinator {
 
     /// Makes every copy that is ready visible, for streams that have finished joining.
     pub(super) fn make_copies_visible(&mut self, now: HybridTime) {
+        // With a common clock, all streams share one copy (`generations`).
         if !self.copies_per_stream() {
             self.advance_source_copy(now);
             self.settle(now);
             return;
         }
+
+        // An initial copy may contain only some parts of a marked transaction (`marked_parts`).
         if self.state().safe.is_none() && self.first_copies_wait_for_parts() {
             self.settle(now);
             return;
         }
 
+        // These steps come before the selection, because they may request further copies that the
+        // ready ones must then wait for.
         self.give_up_key_copies(now);
         let mut ready = self.ready_copies();
         distributed::make_distributed_visible(&mut self.log, now, &mut ready);
         self.give_up_unproved_upserts(now, &ready);
+
         let mut eligible: Vec<_> = ready
             .iter()
             .filter(|copy| {
@@ -250,13 +271,16 @@ impl Coordinator {
                     && self.awaited_first_part(copy, &ready).is_none()
             })
             .collect();
+
+        // Bring each table's parts together, so that they share an entry below.
         let has_readers = self.state().safe.is_some();
         if has_readers {
             eligible.sort_by_key(|copy| &copy.table);
         }
 
-        // A replica whose schema follows examines all of it for each entry. Readers wait for the
-        // last table anyway.
+        // A replica whose schema follows examines its whole schema for each entry that shows a
+        // copy. During a hold, readers wait for the last table anyway, so the awaited tables are
+        // postponed and then shown in one entry.
         let is_migration = self.settings.follows_schema && self.state().holds.current().is_some();
         if is_migration && self.state().is_copying_awaited() {
             eligible.retain(|copy| {

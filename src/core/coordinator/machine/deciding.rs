@@ -30,12 +30,14 @@ impl Blockers {
         stream: SourceTabletId,
         position: OpId,
     ) -> bool {
+        // A transaction that blocked an earlier position also blocks this one.
         if let Some(&(checked_at, blocker)) = self.by_stream.get(&stream)
             && checked_at <= position
             && state.is_undecided(blocker)
         {
             return false;
         }
+
         let found = state.undecided_upto(stream, position);
         if let Undecided::Transaction(id) = found {
             self.by_stream.insert(stream, (position, id));
@@ -77,12 +79,15 @@ struct Decider<'a> {
 
 impl Decider<'_> {
     fn settle(&mut self, now: HybridTime) {
+        // A decision can put further transactions on the agenda, so this runs until it is empty.
         while let Some(id) = self.log.agenda().pop().or_else(|| self.next_to_fill()) {
             self.evaluate(now, id);
         }
         if self.in_time_order {
             time_order::decide(self.log, self.read_points, now);
         }
+
+        // Safe time comes after the decisions, because an undecided commit holds it back.
         if let Some(time) = self.safe_time(now)
             && self.log.state().safe.is_none_or(|(_, known)| known < time)
         {
@@ -106,6 +111,7 @@ impl Decider<'_> {
         let Some(transaction) = state.transactions.get(id).filter(|t| t.decision.is_none()) else {
             return;
         };
+
         let mut must_abort = transaction.doomed;
         if planted(Bug::AbortIsCommit) {
             must_abort = false;
@@ -115,6 +121,7 @@ impl Decider<'_> {
             return;
         }
 
+        // In time order, only aborts are decided here. `time_order::decide` makes the commits.
         if self.in_time_order {
             return;
         }
@@ -152,6 +159,7 @@ impl Decider<'_> {
             Missing::GidInUse(_) => {
                 state.transactions.get(id).and_then(|t| state.earlier_use(t)).map(|t| t.id)
             }
+            // The other waits end with an item that puts the transaction on the agenda again.
             _ => None,
         };
         if let Some(other) = other {
@@ -218,6 +226,8 @@ impl Decider<'_> {
         }
         match self.log.state().commit_order {
             CommitOrder::CommonClock => source_time,
+            // The servers' clocks may disagree, but commit times must increase in log order. The
+            // limit of `now` keeps one fast clock from moving all later times into the future.
             CommitOrder::Ordered | CommitOrder::Atomic => {
                 self.log.state().last_time.next().max(source_time.min(now))
             }
@@ -229,6 +239,7 @@ impl Decider<'_> {
     /// which the start phase completed: later commits are assigned later times.
     fn safe_time(&self, now: HybridTime) -> Option<HybridTime> {
         let state = self.log.state();
+        // Readers stay where they are during a hold (rule "hold").
         if state.holds.current().is_some() {
             return None;
         }

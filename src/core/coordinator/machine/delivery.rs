@@ -51,9 +51,11 @@ struct Refusal {
 }
 
 impl DeliveryWindow {
-    /// Delivers a work item to the tablet if it is affected. Skips work that the tablet has already
-    /// reported as durable, as it may to a new leader: it would not report it again, and the window
-    /// slot would never be freed.
+    /// Delivers a work item to the tablet if it is affected.
+    ///
+    /// A tablet may have reported more progress than the log records, for example to a new leader.
+    /// That work is skipped: the tablet would not report it again, so it would occupy the window
+    /// forever.
     fn deliver(
         &mut self,
         state: &State,
@@ -111,6 +113,8 @@ impl Delivery {
         }
 
         self.catch_up(state, outputs);
+        // Stop at the first entry that yields an output. `poll_output` calls again when the queue
+        // is drained.
         while outputs.is_empty() {
             match state.work.after(self.through).next() {
                 Some(&(position, _)) if position <= upto => {
@@ -160,6 +164,8 @@ impl Delivery {
                 reached = *position;
                 window.deliver(state, tablet, work, outputs);
             }
+
+            // With room left in its window, the tablet has caught up and gets new entries as usual.
             window.held_back_at = (window.outstanding.len() >= self.window_size).then_some(reached);
         }
     }

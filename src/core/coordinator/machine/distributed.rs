@@ -13,6 +13,7 @@ use crate::coordinator::log::{Distribution, Item, Scope};
 use crate::coordinator::state::{State, StreamRecord, TableCopy};
 use crate::record::{HybridTime, OpId, SourceTabletId};
 
+/// Returns the distribution that this stream's server reports, or `None` for an ordinary table.
 pub(super) fn distribution(
     state: &State,
     stream: SourceTabletId,
@@ -32,6 +33,7 @@ pub(super) fn is_distributed(state: &State, table: &str) -> bool {
 /// How long a stream's part of a table stays hidden.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hide {
+    /// The part is hidden until its next copy is visible, and readers are held meanwhile.
     UntilCopied,
     /// Until it is copied, without a hold: the part already lacks rows at the point where a hold
     /// would keep readers.
@@ -50,6 +52,8 @@ pub(super) fn hide(
 ) {
     let is_visible =
         log.state().table_copy(stream, table).is_some_and(|copy| copy.visible_base.is_some());
+
+    // The hold begins first, so that readers stay at a point where the part is still visible.
     if is_visible && how == Hide::UntilCopied {
         log.hold_for(now, Awaited::Table(table.to_owned()));
     }
@@ -66,6 +70,8 @@ pub(super) fn hide(
         return;
     }
 
+    // Shards may have moved between the parts, so all visible parts are hidden in one entry, and
+    // copied again.
     let mut items = vec![hidden(stream, how)];
     for (other, copy) in replacing::parts(log.state(), table) {
         if other.stream == stream || copy.visible_base.is_none() {
@@ -118,7 +124,7 @@ pub(super) fn make_distributed_visible(
 }
 
 /// Returns a human-readable reason why the ready copies are not enough to make a distributed table
-/// visible.
+/// visible, or `None` if they are enough.
 pub(super) fn why_incomplete(
     state: &State,
     table: &str,
@@ -135,6 +141,8 @@ pub(super) fn why_incomplete(
         if !is_usable {
             return Some(replacing::waiting_message(table, name));
         }
+
+        // Copies that were taken under different placements could miss a shard or contain it twice.
         let agrees =
             |own: &Distribution| parts.iter().all(|(_, other)| other.placement == own.placement);
         let Some(own) = distribution(state, record.stream, table).filter(agrees) else {
@@ -144,6 +152,7 @@ pub(super) fn why_incomplete(
                  table there"
             ));
         };
+
         if let Some((other, _)) = parts.iter().find(|(_, other)| other.group == own.group) {
             return Some(format!(
                 "{table} is not visible: {other} and {name} are both Citus group {}, and hold the \
@@ -154,6 +163,7 @@ pub(super) fn why_incomplete(
         parts.push((name, own));
     }
 
+    // All parts agree on the placement, so any of them can say which groups have shards.
     let (_, first) = parts.first()?;
     let missing = first
         .shard_groups

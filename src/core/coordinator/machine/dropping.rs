@@ -32,6 +32,8 @@ impl Coordinator {
     pub(super) fn note_leaving_part(&mut self, stream: SourceTabletId, table: &str) {
         let state = self.log.state();
         let Departures { examined, empty } = &mut self.departures;
+
+        // Forget the departures whose incidents are closed, and any earlier departure of this part.
         let is_open = |part: &(SourceTabletId, String)| {
             let (other_stream, other_table) = part;
             let is_leaving_again = *other_stream == stream && other_table == table;
@@ -52,14 +54,16 @@ impl Coordinator {
         }
     }
 
-    /// Returns the parts that have left their publications during the current hold for an unknown
-    /// reason, and whose rows would be visible beside those of other servers when it ends.
+    /// Returns the parts whose servers must be asked whether they dropped the table or only
+    /// unpublished it. These parts left their publications during the current hold. When the hold
+    /// ends, their rows would still be visible beside those of other servers.
     #[must_use]
     pub fn leftover_parts(&self) -> Vec<(SourceTabletId, String)> {
         let state = self.state();
         let Some(hold) = state.holds.current() else {
             return Vec::new();
         };
+
         let mut leftover = Vec::new();
         for (part @ (stream, table), incident) in &state.incidents.tables {
             let has_left = incident.is_open
@@ -69,6 +73,9 @@ impl Coordinator {
             if !has_left {
                 continue;
             }
+
+            // With a source column, the rows are deleted by an alteration. One that was logged
+            // after the incident is taken to be that deletion.
             let is_left_over = if state.removals.has_source_column {
                 self.alters_in_place()
                     && state.bound.altered_at(table) <= incident.position
@@ -115,12 +122,14 @@ impl Coordinator {
         else {
             return self.log.promise(true);
         };
+
         let mut is_handled = true;
         if self.state().removals.has_source_column {
             self.log_deletion(now, stream, table);
         } else if !self.alters_in_place() || !self.has_removable_rows(table) {
             is_handled = false;
         } else if self.departures.empty.contains(&part) {
+            // The replica has no row of this part, so there is nothing to remove.
             let closed = IncidentItem::TableClosed { stream, table: table.to_owned() };
             self.log.add(now, Item::Incident(closed));
         } else if parts(self.state(), table)
@@ -134,14 +143,15 @@ impl Coordinator {
             // The copy that is under way will remove the rows.
             self.log.hold_for(now, Awaited::Table(table.to_owned()));
         }
+
         self.departures.examined.insert(part);
         self.settle(now);
         self.log.promise(is_handled)
     }
 
     /// Lets the replica delete the rows that a server has left behind in a table that it dropped.
-    /// They must record their server, or be the table's only ones. Returns the position at which
-    /// they are gone.
+    /// Either the rows must record their server, or the table must have no other rows. Returns the
+    /// log position at which they are gone.
     pub fn delete_dropped_rows(
         &mut self,
         now: HybridTime,
@@ -153,6 +163,7 @@ impl Coordinator {
         self.log.promise(self.state().bound.altered_at(table))
     }
 
+    /// Logs the step that makes the replica delete this stream's rows of a table.
     fn log_deletion(&mut self, now: HybridTime, stream: SourceTabletId, table: &str) {
         let state = self.state();
         let Some((id, _)) = state.tables.find(table) else { return };

@@ -65,6 +65,7 @@ impl Wait {
 pub enum Cause {
     /// An involved source tablet's Applying record.
     Applying,
+    /// The transaction's Commit record.
     Commit,
     /// Proof that every branch has been seen: a server's stream must pass a position.
     Discovery,
@@ -76,6 +77,7 @@ pub enum Cause {
     EarlierWrite,
     /// Its gid is still in use by an earlier transaction.
     GidInUse,
+    /// A stream's initial copy.
     Copy,
     /// Replica tablets have not applied it.
     Apply,
@@ -103,6 +105,7 @@ pub struct InvolvedView {
     pub stream: SourceTabletId,
     /// Whether its Applying record has arrived.
     pub applying: bool,
+    /// The number of Write records received so far.
     pub records: u64,
     /// The number of Write records according to the Commit record, if it has counts.
     pub expected: Option<u64>,
@@ -160,6 +163,8 @@ impl Coordinator {
             .iter()
             .filter(|t| t.status() == TransactionStatus::WaitingToCommit);
         let mut waiting: Vec<_> = waiting.map(|t| (t.since, t.id)).collect();
+
+        // The backlog may be huge, so select the oldest transactions before sorting.
         if waiting.len() > limit {
             waiting.select_nth_unstable(limit);
             waiting.truncate(limit);
@@ -206,6 +211,7 @@ impl Coordinator {
     /// Returns what a transaction waits for, or `None` if it is ready or finished.
     fn wait(&self, transaction: &Transaction) -> Option<Wait> {
         let state = self.state();
+        // A decided transaction waits first for the log, and then for the replica tablets.
         if let Some(decision) = transaction.decision {
             if decision.position > self.durable() {
                 return Some(Wait::Log);
@@ -223,6 +229,8 @@ impl Coordinator {
             Some(stream) => Missing::Commit(Some(stream)),
             None => self.root_cause(transaction, self.missing(transaction)?, CHAIN_MAX),
         };
+
+        // If the awaited stream cannot advance at all, that is the more useful answer.
         if let Some(stream) = missing.stream() {
             if self.pullers.why_stopped(stream).is_some() {
                 return Some(Wait::StoppedStream(stream));
@@ -245,6 +253,9 @@ impl Coordinator {
         if hops == 0 {
             return missing;
         }
+
+        // Keep naming the transaction that is directly ahead, but with the stream at the end of the
+        // chain.
         match self.missing(blocker).map(|missing| self.root_cause(blocker, missing, hops - 1)) {
             Some(
                 Missing::Discovery(Some(blocking))
@@ -420,6 +431,9 @@ impl Coordinator {
         if state.commit_order != CommitOrder::CommonClock {
             return None;
         }
+
+        // Nothing is undecided, so the slowest stream holds back safe time. A stream without any
+        // SafeTime record sorts first.
         let live = state.live_streams();
         live.min_by_key(|s| (s.has_safe_time, s.safe_time)).map(|s| s.stream)
     }
@@ -460,6 +474,7 @@ fn count_blocked(state: &State, transaction: &Transaction) -> u64 {
         return state.undecided.range(first_later..).count() as u64;
     }
 
+    // A set counts a transaction once, even if it is queued in several streams.
     let mut blocked = BTreeSet::new();
     for branch in &transaction.branches {
         let events = state.stream(branch.stream).into_iter().flat_map(|s| &s.cut_queue);

@@ -1,5 +1,9 @@
 //! Copies of a source with a common clock: subscribe, choose the copy's time, list the tables, make
 //! the copy visible. `state/generation.rs` has the rule and its reasons.
+//!
+//! A *generation* is a CDC source's set of streams from one full copy to the next. Any stream may
+//! carry the Commit record for another's writes, so they can only start together. The inputs come
+//! from the pullers (`notices`) and from operators (`recopying`).
 
 use super::recopying::{RecopiedTables, RecopyError};
 use super::{Coordinator, Subscription};
@@ -29,6 +33,7 @@ impl Coordinator {
         let mut items: Vec<_> = [started].into_iter().chain(joined).collect();
         if is_rebuild {
             if self.state().holds.current().is_none() {
+                // The beginning of a hold must be the first item of its entry.
                 items.insert(0, Item::Hold(HoldItem::Began { read_directly: true }));
             }
             items.push(Item::Hold(HoldItem::Rebuild));
@@ -49,7 +54,11 @@ impl Coordinator {
         let state = self.state();
         let generation = &self.state().generation;
         let slot = Item::Slot { stream, start, identity };
+
+        // Unless a generation is already collecting subscriptions, decide whether one is needed.
         if self.copy_wait_reason().is_none() {
+            // No copy is needed if the stream carries its whole history and nothing was copied
+            // before.
             if since.max(generation.copied_at) == HybridTime::MIN {
                 self.log.add(now, slot);
                 return;
@@ -83,16 +92,22 @@ impl Coordinator {
         let generation = &state.generation;
         let safe = state.safe.map_or(HybridTime::MIN, |(_, safe)| safe);
         let Some(copy) = &generation.copy else {
+            // The new streams may carry the previous generation's transactions again, so those must
+            // be evicted first.
             if let Some(joining) = generation.joining
                 && state.transactions.is_empty()
                 && state.live_streams().all(|record| record.slot.is_some())
             {
+                // Every stream must be complete after the copy's time, and safe time must not
+                // decrease.
                 let time = joining.since.max(safe);
                 self.log.add(now, Item::Cdc(CdcItem::CopyNamed { time, tables: Vec::new() }));
             }
             return;
         };
 
+        // Besides finishing its copy, every stream must have reached the copy's time and confirmed
+        // its history. Otherwise a failover could lose transactions that the copy contains.
         let is_finished = state
             .live_streams()
             .all(|record| generation.to_copy(record).is_none() && record.safe_time >= copy.time);
@@ -131,9 +146,12 @@ impl Coordinator {
     ) -> Vec<String> {
         let state = self.state();
         let generation = &self.state().generation;
+
+        // Ignore a list for a copy that has been replaced since.
         let Some(copy) = generation.copy.as_ref().filter(|copy| copy.time == time) else {
             return Vec::new();
         };
+
         let present: BTreeSet<&String> = tables.iter().collect();
         let mut requested: BTreeSet<&String> = copy.tables.iter().collect();
         if generation.is_joining() {
@@ -147,6 +165,7 @@ impl Coordinator {
         let mut to_copy = Vec::new();
         for table in requested {
             match state.table_copy(stream, table).map(|part| part.state) {
+                // A puller may list its tables again after a restart. Keep this copy's progress.
                 Some(CopyState::Done { base, .. }) if base == time => continue,
                 Some(CopyState::Running { base, .. }) if base == time => {}
                 _ => items.push(running(stream, table, time)),
@@ -154,6 +173,7 @@ impl Coordinator {
             if present.contains(table) {
                 to_copy.push(table.clone());
             } else {
+                // The tablet does not have this table, so its part is finished without any rows.
                 let state = CopyState::Done { base: time, snapshot: OpId::ZERO, rows: 0 };
                 items.push(Item::Copy { stream, table: table.clone(), state });
             }
@@ -177,6 +197,7 @@ impl Coordinator {
         if let Some(name) = stream.filter(|name| state.stream_named(name).is_none()) {
             return Err(RecopyError::UnknownStream { stream: name.to_owned() });
         }
+
         let known = state.tables.all().filter_map(|id| Some(state.tables.get(id)?.name.clone()));
         let mut tables: Vec<String> =
             known.filter(|known| table.is_none_or(|name| matches_table(name, known))).collect();
@@ -219,6 +240,8 @@ impl Coordinator {
         time: HybridTime,
         mut tables: Vec<String>,
     ) -> Result<(), RecopyError> {
+        // A copy is identified by its time, so a second copy at the same time would be
+        // indistinguishable from the visible one.
         if let Some(part) = self
             .state()
             .live_streams()
@@ -231,6 +254,7 @@ impl Coordinator {
         tables.extend(self.state().generation.copy.iter().flat_map(|copy| copy.tables.clone()));
         tables.sort_unstable();
         tables.dedup();
+
         let state = self.state();
         let mut streams: BTreeSet<SourceTabletId> =
             state.live_streams().map(|record| record.stream).collect();
@@ -251,6 +275,7 @@ impl Coordinator {
     }
 }
 
+/// Returns the item that starts the copy of a stream's part with this base.
 fn running(stream: SourceTabletId, table: &str, base: HybridTime) -> Item {
     Item::Copy {
         stream,

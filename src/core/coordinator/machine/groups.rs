@@ -27,6 +27,7 @@ pub(super) enum Readiness {
     Lacks(TransactionId, Missing),
 }
 
+/// The groups that have been examined and could not be committed yet.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct Groups {
     /// Groups by name. A group's name is the ID of one of its members.
@@ -40,6 +41,7 @@ struct WaitingGroup {
     members: Members,
     /// Dependencies that have yet to be waited for.
     needs: Members,
+    /// The dependency that the group last waited for. It may have been decided since.
     awaited: Option<AwaitedNeed>,
 }
 
@@ -58,14 +60,20 @@ impl Groups {
         if let Some(awaited) = self.awaited(state, name) {
             return Readiness::Needs(awaited.need);
         }
+
+        // The group is out of the map while it is examined, so a chain of waits that reaches it
+        // ends there.
         let alone =
             || WaitingGroup { members: smallvec![id], needs: Members::new(), awaited: None };
         let mut group = self.waiting.remove(&name).unwrap_or_else(alone);
         let readiness = loop {
             let Some(need) = group.needs.pop() else {
+                // The list of dependencies may have been partial, and merging adds members. So the
+                // group is ready only when a fresh search finds none.
                 match self.needs(state, name, &group.members) {
                     Ok(needs) if needs.is_empty() => return self.dissolve(group.members),
                     Ok(needs) => group.needs = needs,
+                    // A single transaction has no membership that would need to be remembered.
                     Err(lacks) if group.members.len() == 1 => return lacks,
                     Err(lacks) => break lacks,
                 }
@@ -74,6 +82,7 @@ impl Groups {
             if !state.is_undecided(need) {
                 continue;
             }
+
             let root = self.root(state, need);
             if root != name {
                 self.compress_path(state, need, root);
@@ -83,6 +92,7 @@ impl Groups {
             // The chain of waits leads back to this group, so waiting would be a deadlock.
             name = self.merge_cycle(name, &mut group, need);
         };
+
         self.waiting.insert(name, group);
         readiness
     }
@@ -100,6 +110,7 @@ impl Groups {
         self.waiting.contains_key(&self.name(id))
     }
 
+    /// Returns the name of a transaction's group, which is its own ID if it is alone.
     fn name(&self, id: TransactionId) -> TransactionId {
         self.names.get(&id).copied().unwrap_or(id)
     }
@@ -161,8 +172,8 @@ impl Groups {
         Readiness::Ready(members)
     }
 
-    /// Returns a group's dependencies outside itself: at least one if there are any, and not many
-    /// more than it has members.
+    /// Returns some of a group's dependencies on other transactions. The list is empty only if
+    /// there are none. Fails with `Readiness::Lacks` if a member's own gate is closed.
     fn needs(
         &self,
         state: &State,
@@ -193,6 +204,8 @@ impl Groups {
             }
         }
 
+        // Such a branch may depend on a whole backlog, so only the nearest writers are listed. The
+        // caller asks again when those are decided.
         for (stream, branch) in last {
             let earlier = state.writers(BranchId::every_earlier(stream), branch).rev();
             needs.extend(earlier.filter(is_outside).take(members.len()));

@@ -1,5 +1,8 @@
-//! Ending holds, and beginning those for joining servers and rebuilds. `state/hold.rs` has the
-//! rule. Holds for tables begin where their parts are hidden or requested.
+//! Ends holds, and begins the holds for joining servers and rebuilds.
+//!
+//! During a *hold*, the leader keeps deciding, but readers stay at the last consistent point until
+//! everything that the hold awaits is visible (`state/hold.rs`). A hold for a table begins in the
+//! code that hides the table or requests its copy.
 
 use super::recopying::{RecopiedTables, RecopyError};
 use super::{Coordinator, Promise};
@@ -31,6 +34,8 @@ impl Coordinator {
             // In time order, a hold ends with its generation's copy.
             return;
         }
+
+        // This may request another copy, which the hold must then wait for.
         self.check_drop_notes(now);
         let state = self.log.state();
         let hold = self.log.state().holds.current();
@@ -41,6 +46,7 @@ impl Coordinator {
         let first = state.still_awaited().next();
         let awaits_schema = first == Some(&Awaited::Schema) && !state.is_drop_undecided();
         if awaits_schema {
+            // The time limit for the schema runs only while nothing else is awaited.
             self.schema_hold.since.get_or_insert(now);
         }
 
@@ -67,15 +73,20 @@ impl Coordinator {
         let Some((_, first)) = streams.first() else {
             return Err(RecopyError::NoSource);
         };
+
         if self.decides_in_time_order() {
             self.rejoin_all(now, true);
             let tables = streams.into_iter().map(|(_, name)| (name, "every table".to_owned()));
             return Ok(self.log.promise(tables.collect()));
         }
 
+        // The built-in store needs no hold for this: its readers stay at the previous generation.
         if self.state().commit_order == CommitOrder::CommonClock {
             return self.handle_recopy(now, Some(first), None);
         }
+
+        // With PostgreSQL sources, every stream rejoins under one hold. Pending removals can end
+        // now, because the rebuild deletes those servers' rows anyway.
         self.log.begin_hold(now);
         let leaving: Vec<_> = self.state().removals.leaving.keys().copied().collect();
         for stream in leaving {

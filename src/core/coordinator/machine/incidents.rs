@@ -1,4 +1,8 @@
-//! Recording and closing incidents (`state/incidents.rs`).
+//! Records and closes incidents, on behalf of the applier and of operators' commands.
+//!
+//! An *incident* is a problem that could not be detected a second time, such as a skipped
+//! transaction or a rewound server. The log keeps it until it is fixed or an operator accepts it
+//! (`state/incidents.rs`).
 
 use super::{Coordinator, Promise};
 use crate::coordinator::log::{CdcItem, IncidentItem, Item};
@@ -21,6 +25,8 @@ impl Coordinator {
         tables: Vec<String>,
     ) -> Promise<()> {
         let item = match self.state().transactions.get(id) {
+            // A CDC source tracks its skipped transactions by their source IDs, until the next
+            // generation.
             Some(found) if self.decides_in_time_order() => {
                 Item::Cdc(CdcItem::GivenUp { transaction: found.source.clone() })
             }
@@ -84,6 +90,7 @@ impl Coordinator {
     /// returns whether it is.
     pub fn handle_accept_partial(&mut self, now: HybridTime, name: &str) -> Promise<bool> {
         if self.state().incidents.partial.as_ref().is_none_or(|partial| partial.latest != name) {
+            // Nothing was logged, so the response need not wait for entries in flight.
             return Promise { after: self.durable(), value: false };
         }
         self.handle_incident(now, IncidentItem::PartialClosed);
@@ -98,6 +105,8 @@ impl Coordinator {
             .map(|(part, _)| part.clone())
             .filter(|(_, table)| name == "*" || matches_table(name, table));
         let parts: Vec<_> = parts.collect();
+
+        // Accepting a table also allows its next copy to delete the rows of removed servers.
         let mut tables = self.handle_may_delete(now, name);
         for (stream, table) in parts {
             tables.push(table.clone());

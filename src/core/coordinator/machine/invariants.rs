@@ -1,5 +1,7 @@
-//! What must hold after every input, one function each. Debug assertions, property tests and the
+//! The conditions that must hold after every input. Debug assertions, property tests and the
 //! simulator share them.
+//!
+//! Each invariant is a function that returns a description of a violation, or `None` if it holds.
 
 use super::Coordinator;
 use crate::coordinator::log::{CommitOrder, Outcome};
@@ -45,6 +47,9 @@ pub fn positions(state: &State) -> Option<String> {
 pub fn safe_time(state: &State) -> Option<String> {
     let (_, safe) = state.safe?;
     let (first, id) = state.undecided.first()?;
+
+    // Without a common clock, the leader assigns the commit time when it decides, so the source's
+    // time does not limit safe time.
     (state.commit_order == CommitOrder::CommonClock && *first <= safe)
         .then(|| format!("I2: safe time {safe} is not below {id}, undecided at {first}"))
 }
@@ -53,6 +58,7 @@ pub fn safe_time(state: &State) -> Option<String> {
 /// are still in the state.
 #[must_use]
 pub fn work(state: &State) -> Option<String> {
+    // This runs after every input, so it looks only at the two ends of the queue.
     let (first, oldest) = state.work.all().front()?;
     let (last, _) = state.work.all().back()?;
     if first > last || *last > state.position {
@@ -86,6 +92,7 @@ fn has_all_records(state: &State, transaction: &Transaction) -> bool {
         return commit.discovered && branches.iter().all(|b| b.applying || b.bystander);
     };
     listed.iter().all(|involved| {
+        // A tablet that was split may have ended without an Applying record of its own.
         let is_split = state.stream(involved.stream).is_some_and(|s| !s.children.is_empty());
         is_split || branches.iter().any(|b| b.stream == involved.stream && b.applying)
     })

@@ -1,4 +1,9 @@
 //! Handling of streams that join a log after its start phase, and of streams that leave it.
+//!
+//! A joining stream is pulled and copied while nothing of it is visible. On every tick,
+//! `admit_streams` moves it through the phases of `Joining`, until all its tables appear in one
+//! entry. A stream that cannot resume *rejoins*: it leaves, and a new stream with the same name
+//! joins.
 
 use super::Coordinator;
 use super::distributed::{self, Hide};
@@ -43,12 +48,16 @@ impl Coordinator {
         let how = if self.was_ever_visible(&name) { Hide::UntilCopied } else { Hide::Permanently };
         let visible = self.state().copies(stream).iter().filter(|copy| was_visible(copy));
         let tables: Vec<_> = visible.map(|copy| copy.table.clone()).collect();
+
+        // The hold must begin before the stream's rows are hidden.
         if self.state().joins_late() {
             self.log.hold_for(now, Awaited::Server(name.clone()));
         }
         distributed::hide_tables_with_shards_on(&mut self.log, now, stream);
         self.remove_stream(now, stream, how);
         self.handle_stream_joined(now, &name);
+
+        // If the replica cannot tell this server's rows from the others', those are copied too.
         for table in &tables {
             self.copy_requests().request_all_parts(now, table);
         }
@@ -75,6 +84,7 @@ impl Coordinator {
     /// Advances joining streams: includes them in rounds once they are copied, and makes them
     /// visible once that is safe.
     pub(super) fn admit_streams(&mut self, now: HybridTime) {
+        // A stream that joins late waits for the first cut of the original streams.
         if self.state().start != StartPhase::Complete {
             return;
         }
@@ -91,6 +101,7 @@ impl Coordinator {
                         self.log.add(now, Item::StreamCounted { stream });
                     }
                 }
+                // `source_queries` takes the fence, and the state notices when it is passed.
                 Joining::Counted | Joining::Fenced(_) => {}
                 Joining::Passed { upto } => {
                     let others = self.ready_copies();
@@ -118,6 +129,9 @@ impl Coordinator {
             !distributed::is_distributed(self.state(), &copy.table)
                 && self.replacement_rules().must_wait(&copy.table, others)
         });
+
+        // The transactions in the copies' snapshots must be decided too. A stream that has left
+        // will never advance, so it is not waited for.
         let ready = copies.iter().filter_map(TableCopy::as_ready);
         upto.extend(ready.map(|(_, snapshot)| (stream, snapshot)));
         upto.retain(|(stream, _)| self.state().stream(*stream).is_some_and(|record| !record.left));

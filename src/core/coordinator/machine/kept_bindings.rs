@@ -1,7 +1,9 @@
 //! Decides whether a table's bindings survive the copy of one server's part with other columns.
 //!
-//! The other servers' rows rely on the bindings, so dropping those means copying all servers. In
-//! all functions, the log must still have the part's former description.
+//! The bindings map old column names to the replica's columns (*aliases*), and give values to rows
+//! that lack a column (*fills*). The other servers' rows rely on them, so dropping the bindings
+//! means copying from all servers. All functions here must be called while the log still has the
+//! part's former description.
 //!
 //! For example, servers A and B have renamed `name` to `title`, so `name` is an alias. If A's part
 //! is copied because `price` has another type, the alias stays. If it is copied with a new column
@@ -28,6 +30,8 @@ impl Coordinator {
         let bindings = bindings_of(state, name);
         let keeps_meaning = |newer: &PublishedColumn| match column(known, newer.number) {
             Some(known) => known.name == newer.name && self.keeps_fill(stream, table, known, newer),
+            // A new column must not take an alias, or a name that this part already uses. It may
+            // share its name with a column that another server has now.
             None => {
                 let new = &*newer.name;
                 let is_used = others.known.contains(new)
@@ -38,6 +42,7 @@ impl Coordinator {
                     && (!is_used || others.live.contains(new))
             }
         };
+
         self.alters_in_place()
             && !others.known.is_empty()
             && known.relation == table.relation
@@ -75,6 +80,7 @@ impl Coordinator {
             Some(known) => !is_bound(&known.name) && !is_bound(&newer.name),
             None => !is_bound(&newer.name),
         };
+
         self.alters_in_place()
             && all_parts(state, &table.name).count() > 1
             && known.relation == table.relation
@@ -100,8 +106,8 @@ impl Coordinator {
         types
     }
 
-    /// Whether the value for the rows that lack a column, if there is one, can stay when its type
-    /// changes. It fits the replica's column for as long as some server has the old type.
+    /// Whether a column's fill, if it has one, can stay when the column's type changes. The fill
+    /// fits the replica's column for as long as some server has the old type.
     fn keeps_fill(
         &self,
         stream: SourceTabletId,
@@ -115,6 +121,9 @@ impl Coordinator {
         if !has_fill || prints_alike(known, newer) {
             return true;
         }
+
+        // The fill can be dropped later only if every server is copied when it makes this change
+        // (see `drop_outdated_fills`).
         if !always_needs_copy(table, known, newer) {
             return false;
         }
@@ -137,6 +146,7 @@ impl Coordinator {
         let state = self.state();
         let Some(copy) = state.table_copy(stream, &table.name) else { return };
         let Some((id, _)) = state.tables.find(&table.name) else { return };
+
         let before = bindings_of(state, &table.name);
         let mut bindings = before.clone();
         for newer in &table.columns {
@@ -150,6 +160,7 @@ impl Coordinator {
                 bindings.fills.remove(before.column(&newer.name));
             }
         }
+
         if bindings != before {
             self.log_changes(now, Changes::of_bindings(id, bindings));
         }

@@ -25,7 +25,7 @@ use crate::coordinator::state::TableCopy;
 use crate::record::{Column, HybridTime, OpId, SourceTabletId};
 use std::collections::BTreeMap;
 
-/// Why the servers' rows are needed.
+/// Why the servers' complete rows are needed, as a clause that follows "because" in a message.
 type Cause = &'static str;
 
 const CHANGED: Cause = "another server has changed it meanwhile";
@@ -43,6 +43,8 @@ impl Coordinator {
             return;
         }
         self.copy_reasons.note(table, "one of the servers that share it dropped or replaced it");
+
+        // If the keys would not be enough, fall back to complete copies.
         if let Err(cause) = self.check_other_keys(stream, table) {
             self.note_all_servers(stream, table, cause);
             return self.copy_requests().request_other_parts(now, stream, table);
@@ -112,6 +114,9 @@ impl Coordinator {
             if other == stream || copy.visible_base.is_none() || !state.keeps_rows(other, copy) {
                 continue;
             }
+
+            // Comparing a scope with itself leaves only the doubts that do not come from a change,
+            // such as a missing key or a row filter.
             let scope = Scope::parse(state.scope(other, table));
             if let Some(doubt) = scope.doubt_about_keys(&scope) {
                 return Err(doubt);
@@ -156,8 +161,8 @@ impl Coordinator {
         self.state().copies_only_keys(stream, table)
     }
 
-    /// Whether the replica can only take this ready copy together with its [`Step::KeepKeys`], and
-    /// that is not possible now.
+    /// Whether this is a copy of only keys that cannot be made visible now, because the replica
+    /// could not take the [`Step::KeepKeys`] that must go with it.
     pub(super) fn is_unusable_key_copy(&self, stream: SourceTabletId, table: &str) -> bool {
         self.copies_only_keys(stream, table) && self.check_replica_keeps_rows().is_err()
     }
@@ -233,6 +238,7 @@ impl Coordinator {
             if let Err(cause) = self.check_replica_keeps_rows() {
                 given_up.push((stream, table.clone(), *after, cause));
             } else if parts(state, table).any(|(_, copy)| copy.is_complete()) {
+                // A complete part has no copy that lists its keys, so its rows would be deleted.
                 let cause = "another server's rows have appeared meanwhile";
                 given_up.push((stream, table.clone(), *after, cause));
             }

@@ -99,6 +99,8 @@ impl Coordinator {
                     continue;
                 }
                 streams.push(other);
+                // A column that already lags keeps the server's own name for it, and only gets a
+                // new name in the log.
                 let is_same =
                     |known: &&mut LaggingName| known.stream == other && known.number == live.number;
                 match bindings.lagging.iter_mut().find(is_same) {
@@ -125,6 +127,8 @@ impl Coordinator {
         bindings.lagging.iter().all(|lagging| self.is_still_lagging(table, bindings, lagging))
     }
 
+    /// Whether a server that has migrated uses the lagging name for a column of another type. Also
+    /// `true` if the lagging server no longer has the table.
     fn is_still_lagging(&self, table: &str, bindings: &Bindings, lagging: &LaggingName) -> bool {
         let state = self.state();
         let own_part = all_parts(state, table).find(|(stream, _)| *stream == lagging.stream);
@@ -156,11 +160,13 @@ impl Coordinator {
         tables: &mut Cow<'_, [PublishedTable]>,
     ) -> EndedNames {
         let mut all_ended = EndedNames::new();
+        // Iterate by index, so that the reading is cloned only if a table needs translating.
         for index in 0..tables.len() {
             let names = self.lagging_names(stream, &tables[index].name);
             if names.is_empty() {
                 continue;
             }
+
             let table = &mut tables.to_mut()[index];
             let is_shown = |lagging: &LaggingName| {
                 lagging.relation == table.relation
@@ -210,6 +216,8 @@ impl Coordinator {
     ) -> bool {
         let mut names = self.lagging_names(stream, table);
         names.retain(|lagging| lagging.relation == info.relation);
+
+        // Work on a clone, so that `sent` keeps its names if a step fails.
         let mut translated = sent.to_vec();
         let bindings = Bindings { lagging: names, ..Bindings::default() };
         if !bindings.rename_lagging(stream, &mut translated) {
@@ -221,6 +229,8 @@ impl Coordinator {
             return false;
         }
         sent.clone_from_slice(&translated);
+
+        // The columns that identify a row without a key need the same translation.
         let content = bindings.logged_names(stream, info.content.iter().map(|column| &column.name));
         for (column, name) in info.content.iter_mut().zip(content.unwrap_or_default()) {
             column.name = name;
@@ -238,8 +248,8 @@ impl Coordinator {
         self.lagging_names(stream, table).iter().any(|lagging| ended.contains(lagging))
     }
 
-    /// Ends a server's lagging names. A copy of its part must have been requested, which will have
-    /// its own names.
+    /// Removes the server's lagging names for which `is_dropped` is true. The caller must have
+    /// requested a copy of the server's part, which will use the server's own names.
     pub(super) fn drop_lagging_names(
         &mut self,
         now: HybridTime,

@@ -1,5 +1,8 @@
 //! Decisions on local tables. Which transactions may commit is determined beforehand, by
 //! [`crate::local::LockTable`].
+//!
+//! A *local table* has no source: clients write to it through untorn. Its transactions belong to no
+//! stream and have no gate, so this module only gives each commit a time and logs it.
 
 use super::{Coordinator, Promise};
 use crate::coordinator::log::{Item, LocalItem};
@@ -17,6 +20,7 @@ use std::time::Duration;
 /// The section `[local]` of the configuration.
 #[derive(Clone, Debug, Hash, PartialEq, Eq)]
 pub struct LocalSettings {
+    /// The schema of the local tables. No replicated table may be in it.
     pub schema: String,
     pub max_transaction_duration: Duration,
     pub max_versions: u32,
@@ -48,9 +52,11 @@ impl Default for LocalSettings {
 /// Why a local table cannot be created.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CreateTableError {
+    /// A local table of this name exists.
     Exists,
     /// This replicated table is in the same schema.
     SchemaIsReplicated(String),
+    /// The limit on local tables is reached, or their IDs are used up.
     TooMany,
 }
 
@@ -137,6 +143,7 @@ impl Coordinator {
         self.decide_local(now, LocalItem::Committed { transaction, time, records })
     }
 
+    /// Logs a new horizon for the local transactions, and returns the position of its entry.
     pub fn handle_local_horizon(&mut self, now: HybridTime, horizon: LocalHorizon) -> LogPosition {
         self.log.add(now, Item::Local(LocalItem::Horizon(horizon)));
         self.state().position
@@ -148,6 +155,7 @@ impl Coordinator {
         self.log.next_time(earliest).max(self.state().local.last().time.next())
     }
 
+    /// Logs a commit or a drop, and returns the read point at which it is visible.
     fn decide_local(&mut self, now: HybridTime, item: LocalItem) -> ReadPoint {
         self.log.add(now, Item::Local(item));
         self.settle(now);

@@ -45,12 +45,19 @@ impl ObservedCounts {
     }
 }
 
-/// Moves successive observations through the steps described in the module documentation.
+/// Tracks the deadlines of marked transactions and first copies.
+///
+/// Instead of a timer for each, it observes their counts on every tick. An observation moves from
+/// `recent` to `due` after `parts_within`, to `requested` when a round is requested, and to
+/// `completed` when the round's positions arrive. Once every stream has passed those positions,
+/// everything that the observation counted has timed out.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct PartsTimer {
     last_tick: Option<HybridTime>,
+    /// The timer's own clock: the sum of the ticks, each limited to `TICK_MAX`.
     elapsed: Duration,
-    /// Observations that are younger than `parts_within`.
+    /// Observations that are younger than `parts_within`, each with the value of `elapsed` when it
+    /// was made.
     recent: VecDeque<(Duration, ObservedCounts)>,
     /// The newest observation that is older than `parts_within`.
     due: ObservedCounts,
@@ -78,6 +85,7 @@ impl PartsTimer {
             .replace(now)
             .map_or(0, |then| now.micros().saturating_sub(then.micros()));
         self.elapsed += Duration::from_micros(micros).min(TICK_MAX);
+
         let newest = self.recent.back().map_or(self.due, |(_, newest)| *newest);
         if !self.is_stopped && observed != newest {
             self.recent.push_back((self.elapsed, observed));
@@ -99,22 +107,26 @@ impl PartsTimer {
         self.completed.is_none() && (self.due.slots > self.passed_slots || lacks_parts)
     }
 
+    /// Records that a round was requested. It can confirm only the deadlines that are due by now.
     pub(super) fn round_requested(&mut self, state: &State) {
         self.requested = self.needs_round(state).then_some(self.due);
     }
 
+    /// Records a round's positions, and restarts the timer if it was stopped.
     pub(super) fn round_completed(&mut self, positions: &[(SourceTabletId, OpId)]) {
         if self.is_stopped {
             self.is_stopped = false;
             self.recovered_at = self.last_tick.unwrap_or(HybridTime::MIN);
         }
         if let Some(requested) = self.requested.take() {
+            // Keep an earlier round, because the streams will pass it sooner.
             self.completed.get_or_insert_with(|| (requested, positions.to_vec()));
         }
     }
 
     /// Stops the timer, because a server has not responded. Every deadline starts again afterward.
     pub(super) fn round_failed(&mut self) {
+        // A timer that has never ticked is not in use, and must not start asking for rounds.
         self.is_stopped = self.last_tick.is_some();
         self.due = ObservedCounts::default();
         self.requested = None;
@@ -193,6 +205,9 @@ impl Coordinator {
         let timer = &mut self.queries.parts;
         let mut overdue = None;
         let mut behind = Vec::new();
+
+        // The log item abandons everything up to a number, so the search ends at the first
+        // transaction that is not overdue.
         for (number, marked) in state.markers.open() {
             let parts =
                 marked.parts.iter().filter_map(|part| state.transactions.get(part.transaction));
@@ -230,6 +245,9 @@ impl Coordinator {
         }
         let state = self.log.state();
         let timer = &self.queries.parts;
+
+        // A round must have been passed since the newest slot's deadline, and everything up to that
+        // round must be decided.
         let mut live =
             timer.passed_round.iter().filter(|(stream, _)| state.head(*stream).is_some());
         timer.passed_slots < ObservedCounts::now(state).slots

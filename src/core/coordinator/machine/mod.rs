@@ -196,6 +196,7 @@ impl Default for Settings {
 #[derive(Clone, Debug, Hash, PartialEq)]
 pub struct Coordinator {
     settings: Settings,
+    /// The state, and the entries that have yet to be appended. The fields below are not logged.
     log: PendingLog,
     /// Outputs waiting to be polled.
     outputs: VecDeque<Output>,
@@ -210,9 +211,9 @@ pub struct Coordinator {
     departures: dropping::Departures,
     /// When streams recently truncated tables that they do not share.
     truncated_at: BTreeMap<(SourceTabletId, String), HybridTime>,
-    /// See [`Self::lost_bindings`].
+    /// How often each stream has had to describe its tables again; see [`Self::lost_bindings`].
     lost_bindings: BTreeMap<SourceTabletId, u64>,
-    /// See [`Self::note_pending_copies`].
+    /// For each part, a position that its server had flushed before the part's copy began.
     copies_begin_after: BTreeMap<(SourceTabletId, String), OpId>,
     copy_reasons: copy_reasons::CopyReasons,
 }
@@ -316,6 +317,8 @@ impl Coordinator {
     pub fn take_changed_schemas(&mut self) -> Vec<(TableId, Vec<TableSchema>)> {
         let is_held =
             self.state().holds.current().or(self.state().holds.at(self.durable())).is_some();
+
+        // The first call returns the schemas even during a hold, because the caller has none yet.
         if is_held && self.log.agenda().were_tables_taken() {
             return Vec::new();
         }
@@ -325,7 +328,8 @@ impl Coordinator {
         changed.into_iter().map(|table| (table, state.bound_schemas(table))).collect()
     }
 
-    /// Whether the table no longer exists for readers. On a replica that is read directly it does.
+    /// Whether the table no longer exists for readers. Always `false` for a replica that is read
+    /// directly.
     #[must_use]
     pub fn is_dropped(&self, table: TableId) -> bool {
         let position = self.state().holds.current().map_or(self.state().position, |hold| hold.at);

@@ -1,5 +1,10 @@
 //! Notices from a CDC service other than its records, and the terms that the log sets for its
 //! streams in return.
+//!
+//! A puller sends a `Notice` when it has subscribed, or when the service reports new tablets, a
+//! failover or a list of tables. It reads its `StreamTerms` to learn whether it must wait, copy,
+//! reopen the stream, or pull further streams. A stream is *adopted* if the service announced it
+//! and the configuration does not list it.
 
 use super::{Coordinator, Promise};
 use crate::coordinator::log::{Adoption, CdcItem, CommitOrder, Item};
@@ -28,11 +33,14 @@ pub enum Notice {
     RowsChanged,
 }
 
+/// Where a new stream begins, according to its service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Subscription {
+    /// The position after which the stream is read.
     pub start: OpId,
     /// The stream completely carries every transaction that commits after this time.
     pub since: HybridTime,
+    /// Identifies the history that the stream's positions belong to.
     pub identity: String,
 }
 
@@ -69,6 +77,7 @@ pub struct StreamTerms {
     pub adopted: Vec<String>,
     /// Transactions whose Commit record a later one may correct.
     pub disputed: Vec<SourceTransactionId>,
+    /// Transactions that an operator has skipped.
     pub skipped: Vec<SourceTransactionId>,
     /// If set, safe time waits for [`Notice::Confirmed`] from a puller with a later epoch than
     /// this.
@@ -84,6 +93,7 @@ impl StreamTerms {
     }
 }
 
+/// Whether a stream is to be pulled.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum StreamLifecycle {
     /// The stream is not pulled until the copy's time is chosen. The text describes what that waits
@@ -137,6 +147,7 @@ impl Coordinator {
                     .map(|other| other.stream)
                     .collect();
                 let slot = Item::Slot { stream, start: OpId::ZERO, identity };
+                // The doubt shares an entry with the new identity, so that a crash cannot lose it.
                 self.log.add_together(now, [Item::Cdc(CdcItem::Doubted { streams }), slot]);
             }
             Notice::Confirmed => {
@@ -153,6 +164,8 @@ impl Coordinator {
             }
             Notice::RowsChanged => self.begin_generation(now),
         }
+
+        // The notice may have been the last thing that a copy was waiting for.
         self.make_copies_visible(now);
         Ok(self.log.promise(result))
     }
@@ -172,6 +185,7 @@ impl Coordinator {
             return Ok(());
         }
 
+        // The tablet has no rows any more. The listed tablets that are still live take its place.
         let successors: Vec<_> = listed
             .into_iter()
             .map(|(_, other)| other)
@@ -196,6 +210,7 @@ impl Coordinator {
         NewTablets { names, root }: NewTablets,
         identity: Option<&str>,
     ) -> Result<Vec<(String, SourceTabletId)>, Refused> {
+        // Check the limit before anything is logged, because a refused input must have no effect.
         let mut known: std::collections::BTreeMap<_, _> =
             self.state().current_streams().into_iter().collect();
         let live = self.state().live_streams().count();
@@ -238,6 +253,8 @@ impl Coordinator {
             items.push(Item::Slot { stream, start: OpId::ZERO, identity: identity.to_owned() });
         }
         self.log.add_together(now, items);
+
+        // If a table is being copied, the new tablet must copy its part too.
         self.begin_source_copy(now, stream);
         stream
     }
@@ -247,6 +264,8 @@ impl Coordinator {
     pub fn terms(&self, stream: SourceTabletId) -> StreamTerms {
         let state = self.state();
         let Some(record) = state.stream(stream) else { return StreamTerms::default() };
+
+        // A PostgreSQL stream only needs to know whether it has rejoined under a new ID.
         if state.commit_order != CommitOrder::CommonClock {
             let is_replaced =
                 state.stream_named(&record.name).is_some_and(|now| now.stream != stream);

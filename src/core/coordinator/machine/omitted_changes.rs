@@ -24,17 +24,17 @@ impl Coordinator {
         self.copies_begin_after.extend(pending.map(|copy| ((stream, copy.table.clone()), flushed)));
     }
 
-    /// Returns a position up to which a finished copy contains all commits. That of its snapshot is
-    /// only an upper bound, because commits do not become visible in their order.
+    /// Returns a position up to which a finished copy contains all commits. The snapshot's position
+    /// is only an upper bound, because commits do not become visible in WAL order.
     fn copied_through(&self, stream: SourceTabletId, table: &str) -> OpId {
         let requested = self.state().table_copy(stream, table).map(|copy| copy.after);
         let reported = self.copies_begin_after.get(&(stream, table.to_owned())).copied();
         requested.max(reported).unwrap_or(OpId::ZERO)
     }
 
-    /// Checks whether a transaction that ends at `end`, or is only prepared, may continue without
-    /// its changes to a table. With `auto_copy`, a copy is requested if none contains the changes,
-    /// so that no operator action is needed.
+    /// Checks whether a transaction may continue without its changes to a table. `end` is the
+    /// position of its commit, or `None` if it is only prepared. With `auto_copy`, a copy is
+    /// requested if none contains the changes, so that no operator action is needed.
     ///
     /// # Errors
     /// The puller is fenced; [`Refused::Inconsistent`] if no copy contains the changes; or the
@@ -53,6 +53,7 @@ impl Coordinator {
             // The snapshot has not been taken yet, and will wait for every transaction that has
             // written to the table by then.
             Some(CopyState::Pending) => {}
+            // Whether the snapshot contains the transaction is known only when the copy ends.
             Some(CopyState::Running { .. }) => {
                 return Err(Refused::CopyInProgress(table.to_owned()));
             }
@@ -74,6 +75,8 @@ impl Coordinator {
             }
         }
 
+        // The visible rows will lack the omitted changes, so they are hidden until the copy
+        // replaces them.
         if let Some(copy) = copy.filter(|copy| copy.visible_base.is_some() && !copy.is_complete()) {
             // Hiding a part discards all of its older data, including a copy that is waiting to
             // become visible.

@@ -48,6 +48,9 @@ impl Coordinator {
         if let Some(mismatch) = self.find_mismatches(tablets).into_iter().next() {
             return Err(mismatch);
         }
+
+        // The commit order can still change while the log has no streams. Otherwise it was refused
+        // above.
         if self.state().position == LogPosition(0) || self.is_commit_order_changed() {
             self.log.add(now, Item::Created { release: self.settings.commit_order });
         }
@@ -55,6 +58,8 @@ impl Coordinator {
         let clock_skew_micros = self.settings.clock_skew_micros;
         self.log.open(epoch);
         self.log.add(now, Item::Opened { epoch, owner: owner.to_owned(), clock_skew_micros });
+
+        // The first leader with tablets fixes the map. Later configurations must match it.
         if self.map().tablets.is_empty() && !tablets.is_empty() {
             let mapped = tablets.iter().enumerate().map(|(index, (name, from_key))| MappedTablet {
                 id: ReplicaTabletId(index as u32),
@@ -64,6 +69,7 @@ impl Coordinator {
             self.log.add(now, Item::Map(TabletMap { version: 1, tablets: mapped.collect() }));
         }
 
+        // Once rows are visible, a change of `source_column` has to wait for a rebuild.
         if self.state().safe.is_none()
             && let Some(item) = self.source_column_change()
         {
@@ -75,6 +81,8 @@ impl Coordinator {
         if self.decides_in_time_order() {
             self.read_points.keep_recent();
         }
+
+        // Offer readers the safe time that the previous leader had established.
         if let Some((position, time)) = self.state().safe {
             self.read_points.establish(ReadPoint { position, time });
         }
@@ -120,6 +128,7 @@ impl Coordinator {
     }
 }
 
+/// Describes a commit order in the terms of the configuration file.
 fn as_configured(order: CommitOrder) -> &'static str {
     match order {
         CommitOrder::CommonClock => "a CDC source",

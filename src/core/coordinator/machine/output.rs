@@ -1,4 +1,7 @@
 //! The coordinator's outputs and responses.
+//!
+//! The coordinator does no I/O. It asks the applier to act by yielding an `Output`, and wraps its
+//! responses in a `Promise` that says which log entry must be durable first.
 
 use super::StreamTerms;
 use crate::coordinator::state::Decided;
@@ -59,11 +62,13 @@ pub struct Promise<T> {
 #[derive(Clone, PartialEq, Debug)]
 pub struct StreamOpening {
     pub stream: SourceTabletId,
+    /// The new puller's epoch, which all of its reports must carry.
     pub puller: Epoch,
     /// Resume strictly after this position.
     pub checkpoint: OpId,
+    /// The last reported commit. A server that no longer has it was rewound.
     pub last_commit: Option<crate::record::LastCommit>,
-    /// See [`crate::coordinator::State::relied_on`].
+    /// The highest position that the log relies on, which the server must have reached.
     pub relied_on: OpId,
     /// The position stored at each tablet, according to the log.
     pub stored: Vec<(ReplicaTabletId, OpId)>,
@@ -85,6 +90,7 @@ pub struct OpenBranchView {
     /// The name under which the source will end the branch, if it differs from the transaction's
     /// ID.
     pub label: Option<String>,
+    /// The position at which the branch opened in the stream.
     pub opened: OpId,
     /// How many of its Write records were reported.
     pub records: u64,

@@ -1,5 +1,9 @@
 //! The entries to be appended to the log next. Adding an item is the only way to change the state;
 //! the change takes effect externally only once the applier has appended the entry.
+//!
+//! Items collect in the *open* entry while the previous append is in flight, so many inputs share
+//! one append. An entry is *closed* when it is full, when the applier asks for it, or when the next
+//! item must start a new entry.
 
 use super::Promise;
 use super::Settings;
@@ -20,6 +24,7 @@ pub(super) struct PendingLog {
     closed: VecDeque<Entry>,
     /// The entry that new items are added to; may be empty.
     open: Entry,
+    /// The estimated size of `open` when it is encoded.
     open_bytes: usize,
     /// See [`Settings::holds`].
     holds: bool,
@@ -112,6 +117,9 @@ impl PendingLog {
         if !is_needed || self.state.commit_order == CommitOrder::CommonClock {
             return;
         }
+
+        // With holds disabled, what is awaited is still logged, so that the status can say that
+        // reads may be incomplete.
         if self.holds {
             self.begin_hold(now);
         }
@@ -137,6 +145,7 @@ impl PendingLog {
 
     /// Applies an item and adds it to the open entry, which stays open however large it is.
     fn put(&mut self, now: HybridTime, item: Item) {
+        // An entry gets its position and time with its first item, so no entry is ever empty.
         if self.open.items.is_empty() {
             let position = self.state.position.next();
             self.open = Entry {
@@ -148,6 +157,7 @@ impl PendingLog {
             self.open_bytes = 0;
             self.state.begin_entry(position, now);
         }
+
         self.state.apply(&item);
         self.open_bytes += estimated_bytes(&item);
         self.open.items.push(item);

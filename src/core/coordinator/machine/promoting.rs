@@ -1,4 +1,9 @@
 //! Deciding what can still be decided when a promotion finds that source servers do not respond.
+//!
+//! A discovery round needs a response from every server. Without one, committed two-phase
+//! transactions would wait forever, even if all their branches have arrived. The promotion lists
+//! them with `undiscovered`, reads the remaining servers to the end of their WAL, and then calls
+//! `handle_last_round`.
 
 use super::{Coordinator, Promise};
 use crate::coordinator::{Item, StartPhase, Transaction};
@@ -24,7 +29,8 @@ impl Coordinator {
         passed: &[String],
     ) -> Promise<()> {
         let state = self.state();
-        // A gid is unique on its server, but branches with gids of their own may be several.
+        // A gid is unique on its server, so a branch under the transaction's own gid is the only
+        // branch there. If the branch has a label (a gid of its own), the server may have others.
         let has_only_branch = |transaction: &Transaction, stream| {
             transaction.branches.iter().any(|branch| {
                 branch.stream == stream && branch.applying && branch.label().is_none()
@@ -35,6 +41,9 @@ impl Coordinator {
                 passed.contains(&record.name) || has_only_branch(transaction, record.stream)
             })
         };
+
+        // During the start phase, a stream may still send a branch that was prepared before its
+        // slot existed.
         committed.retain(|id| {
             state.start == StartPhase::Complete
                 && state.transactions.get(*id).is_some_and(is_complete)

@@ -24,11 +24,11 @@ use std::collections::BTreeSet;
 pub struct PullerTables<'a> {
     pub stream: SourceTabletId,
     pub puller: Epoch,
-    /// The server had flushed this position after their last change.
+    /// A flush position of the server from after the last change to these tables.
     pub flushed: OpId,
     pub tables: &'a [PublishedTable],
-    /// Whether they were read after the last such report. Otherwise they are those at the stream's
-    /// position, and do not show that the server lacks a table which another one has added.
+    /// Whether the tables come from a reading that was taken after the previous report. If not,
+    /// they are the tables as of the stream's position, and the server may have added others since.
     pub is_newest: bool,
 }
 
@@ -36,7 +36,8 @@ pub struct PullerTables<'a> {
 struct CopyRequirement {
     /// Whether the table must be copied. If not, none of the other fields has an effect.
     needs_copy: bool,
-    /// Why, unless that is known already or the table is new.
+    /// The reason to show to operators. `None` if the part is not visible, or if the stream has
+    /// already requested the copy.
     reason: Option<String>,
     /// Whether the existing rows have their values under other names.
     has_other_columns: bool,
@@ -110,7 +111,10 @@ impl Coordinator {
             return Ok(self.log.promise(Vec::new()));
         }
 
+        // Following a change replaces the part's column history, so its notes are checked first.
         self.check_drop_notes(now);
+        // Follow the changes that need no copy. Table names come first, because the later steps
+        // look tables up by their names in the log.
         let mut tables = self.follow_tables(now, stream, flushed, tables);
         let ended = self.translate_tables(stream, &mut tables);
         let tables = &*tables;
@@ -119,17 +123,21 @@ impl Coordinator {
 
         // The stream may have passed this reading already.
         self.check_drop_notes(now);
+
         for part in self.unlisted_parts(stream, tables) {
             self.remove_unlisted_part(now, stream, flushed, &part, tables);
         }
 
-        // The copier makes an empty copy of every new table that may begin. One for which that is
-        // wrong gets an ordinary copy after the next report.
+        // The copier makes an empty copy of every new table that it is allowed to start. If an
+        // empty copy would be wrong, the table is withheld now, and gets an ordinary copy after the
+        // next report.
         let postponed: Vec<&str> = tables
             .iter()
             .filter(|table| table.is_new && !self.may_copy_empty(stream, table))
             .map(|table| table.name.as_str())
             .collect();
+
+        // Any difference that remains may need a copy.
         for table in tables {
             let reason = unfollowed.remove(&table.name);
             let ended = ended.get(&table.name).map(Vec::as_slice);
@@ -260,8 +268,10 @@ impl Coordinator {
         })
     }
 
-    /// Whether the stream's rows alone make up a table. Those that lack a later column would get
-    /// the value that another server's, or an earlier table's, old rows have in it.
+    /// Whether a new table can start with an empty copy, because the stream carries all its rows.
+    ///
+    /// That is ruled out if the name already has fills, from another server or an earlier table.
+    /// Streamed rows that lack a column would wrongly get the fill's value.
     fn may_copy_empty(&self, stream: SourceTabletId, table: &PublishedTable) -> bool {
         let state = self.state();
         table.is_new
@@ -368,6 +378,8 @@ impl Coordinator {
             None => None,
         };
 
+        // This copy cannot simply overwrite its old rows, so the replica needs to know which rows
+        // belong to the other servers.
         if plan.is_replacement {
             self.request_other_keys(now, stream, name);
         } else if plan.changes_types || required.must_hide {
@@ -409,6 +421,7 @@ fn copy_requirement(
     let has_other_columns = unfollowed.is_some()
         || copy.published.needs_copy_for(&table.columns)
         || table.columns.iter().any(was_generated);
+
     let reason = if is_different_table {
         Some("another table has replaced it".to_owned())
     } else if let Some(reason) = scope.lack(&now) {
@@ -420,6 +433,7 @@ fn copy_requirement(
     } else {
         None
     };
+
     let is_visible = copy.visible_base.is_some();
     CopyRequirement {
         needs_copy: lacks_position || reason.is_some(),

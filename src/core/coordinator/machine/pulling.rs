@@ -22,6 +22,7 @@ pub(super) struct Pullers {
     heads: BTreeMap<SourceTabletId, OpId>,
     /// Streams whose pullers stopped, and why.
     stopped: BTreeMap<SourceTabletId, Problem>,
+    /// When each stream last reported its publication.
     publications: BTreeMap<SourceTabletId, PublicationTimes>,
 }
 
@@ -40,8 +41,10 @@ impl Pullers {
         times.last = time;
     }
 
-    /// Whether the stream's publication was read after the log had reached this time. Only a read
-    /// that follows a later report is known to have begun after it.
+    /// Whether the stream's publication was read after the log had reached this time.
+    ///
+    /// The first report after that time may come from a read that began earlier. So this takes two
+    /// reports.
     pub(super) fn has_read_publication(&self, stream: SourceTabletId, after: HybridTime) -> bool {
         self.publications.get(&stream).is_some_and(|times| times.previous >= after)
     }
@@ -58,6 +61,8 @@ impl Pullers {
             else {
                 continue;
             };
+
+            // An empty report that repeats the checkpoint changes nothing but the head.
             let report = Report {
                 stream,
                 puller: record.puller,
@@ -81,6 +86,8 @@ impl Coordinator {
             if !known.is_removed() {
                 return stream;
             }
+
+            // The server is back before its removal has finished. It joins as a new stream.
             if self.state().removals.leaving.contains_key(&stream) {
                 self.finish_removal(now, stream);
             }
@@ -113,9 +120,10 @@ impl Coordinator {
         stream
     }
 
-    /// Checks whether this log may have created a slot that was found before the stream's puller
-    /// requested one. That is possible once a puller has opened a stream of that name, because
-    /// slots are created after that and before the log records them.
+    /// Checks whether this log may have created a slot that was found on a server.
+    ///
+    /// A puller creates its slot after it has opened the stream, but before the log records the
+    /// slot. So any slot counts as this log's once a stream of that name has been opened.
     ///
     /// # Errors
     /// [`Refused::ForeignSlot`] if it cannot have.
@@ -157,6 +165,7 @@ impl Coordinator {
         let puller = Epoch(record.puller.0 + 1);
         self.pullers.stopped.remove(&stream);
         self.log.add(now, Item::PullerOpened { stream, epoch: puller });
+
         let state = self.log.state();
         let record = &state.streams[stream.0 as usize];
         let opening = StreamOpening {
@@ -182,9 +191,14 @@ impl Coordinator {
     ) -> Result<Promise<OpId>, Refused> {
         let record = self.log.state().check_report(&report)?;
         let upto = report.upto;
+
+        // Remember the head even if the report is not logged; `flush_heads` may need it later.
         let head = self.pullers.heads.entry(report.stream).or_default();
         *head = report.head.max(*head);
         report.head = *head;
+
+        // The source will not resend what was acknowledged, so it must be checkpointed already
+        // (rule "durable first").
         if report.acknowledged > upto {
             return Err(Refused::Inconsistent(format!(
                 "stream {} reports that it acknowledged {} to its source, but its checkpoint is \

@@ -14,10 +14,11 @@ use std::collections::VecDeque;
 /// The read points that are available to readers.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(super) struct ReadPoints {
-    /// Safe points that are not durable yet. `safe` is the last one that is.
+    /// Safe points that are not durable yet, oldest first.
     pending: VecDeque<ReadPoint>,
+    /// The newest durable safe point.
     safe: Option<ReadPoint>,
-    /// The latest durable ones, if [`Self::keep_recent`] was called.
+    /// The most recent durable safe points, or `None` unless [`Self::keep_recent`] was called.
     recent: Option<VecDeque<ReadPoint>>,
     /// The first safe point that this machine offered.
     first_safe: Option<ReadPoint>,
@@ -50,6 +51,7 @@ impl ReadPoints {
         }
     }
 
+    /// Starts keeping the safe points that `safe_time_at` needs.
     pub(super) fn keep_recent(&mut self) {
         self.recent.get_or_insert_default();
     }
@@ -67,12 +69,15 @@ impl Coordinator {
         if self.is_between_generations() {
             return self.end_of_previous_generation();
         }
+
         let is_open = self.read_points.readable_from.is_some_and(|from| from <= self.durable());
         let mut position =
             self.state().holds.at(self.durable()).map_or(self.durable(), |hold| hold.at);
         if planted(Bug::LatestBeforeDurable) {
             position = self.state().position;
         }
+
+        // A log without streams has only local tables, and no initial copy to wait for.
         (self.state().streams.is_empty() || is_open)
             .then_some(ReadPoint { position, time: HybridTime::MAX })
     }
@@ -123,6 +128,9 @@ impl Coordinator {
         let through = self.delivered_through(tablet);
         let newest =
             if self.state().streams.is_empty() { self.read_points.safe } else { self.safe() };
+
+        // A tablet that is held back may lack the decisions behind the newest point. The first
+        // point is the fallback.
         let mut known = [newest, self.read_points.first_safe].into_iter().flatten();
         // Without streams every time is safe to read, but that must not be sent to a tablet, which
         // treats a safe time as permanent.

@@ -1,4 +1,8 @@
-//! Copies requested by an operator (`untorn recopy`).
+//! Handles requests to copy tables again, from an operator (`untorn recopy`) or from a replica that
+//! could not make a copy visible.
+//!
+//! With PostgreSQL sources, each stream's part of a table is requested separately, and the stream
+//! keeps running. Requests for a CDC source are passed on to `generations`.
 
 use super::copy_requests::OldRows;
 use super::replacing::parts;
@@ -55,6 +59,7 @@ impl Coordinator {
         if self.state().commit_order == CommitOrder::CommonClock {
             return self.recopy_source(now, stream, table).map(|tables| self.log.promise(tables));
         }
+
         let is_whole_stream = stream.is_some() && table.is_none();
         let is_selected = |record: &&StreamRecord| stream.is_none_or(|name| name == record.name);
         let selected: Vec<_> =
@@ -75,6 +80,8 @@ impl Coordinator {
         if requested.is_empty() {
             return Err(self.describe_unknown(stream, table));
         }
+
+        // Add the other servers' parts whose rows the replica cannot tell from the requested ones.
         for (stream, table) in requested.clone() {
             let others = self.replacement_rules().copied_with(stream, &table);
             requested.extend(others.into_iter().map(|other| (other, table.clone())));
@@ -121,6 +128,8 @@ impl Coordinator {
         let Some(table) = table else {
             return RecopyError::NoTables { stream: stream.unwrap_or_default().to_owned() };
         };
+
+        // Suggest a table that has the same name in another schema.
         let names = self.state().live_streams().flat_map(|s| &s.copies).map(|copy| &copy.table);
         let similar = names
             .filter(|name| *name != table)

@@ -15,7 +15,8 @@ use crate::coordinator::log::{Bindings, ChangedKey, PublishedTable, RelationInfo
 use crate::record::{SourceTabletId, TableId};
 
 impl Coordinator {
-    /// Returns a part's known scope with its new key, if it has one that needs no copy.
+    /// If a reading shows a new key that can be followed without a copy, returns the part's logged
+    /// scope with that key in it.
     pub(super) fn rekeyed_scope(
         &self,
         stream: SourceTabletId,
@@ -33,7 +34,8 @@ impl Coordinator {
         is_followed.then(|| known.rekeyed_as(&newer))
     }
 
-    /// Returns a reading's key. The bindings must have its columns.
+    /// Returns the key in a reading, under the replica's column names. The reading's renamed
+    /// columns must already be in `bindings`.
     pub(super) fn changed_key(
         &self,
         stream: SourceTabletId,
@@ -49,8 +51,8 @@ impl Coordinator {
         })
     }
 
-    /// Returns whether the replica can apply rows with this version's key, or `None` unless the
-    /// part's key has changed since its copy.
+    /// Returns whether the replica can apply rows with this version's key. Returns `None` if no
+    /// change of the key has been followed since the part's copy.
     pub(super) fn accepts_key(
         &self,
         stream: SourceTabletId,
@@ -60,6 +62,8 @@ impl Coordinator {
     ) -> Option<bool> {
         let state = self.state();
         let changed = state.bound.get(name)?.key.as_ref()?;
+
+        // The changed key belongs to one copy of one part. A later copy brings its own key.
         if changed.stream != stream
             || state.table_copy(stream, name)?.visible_base != Some(changed.base)
         {
@@ -72,7 +76,8 @@ impl Coordinator {
         if !is_changing {
             return Some(is_current);
         }
-        // Rows that were committed after the reading might be decided after the hold.
+        // Until the stream has passed the reading, rows may have an earlier key. They must have
+        // committed before the reading, or they might be decided after the hold has ended.
         Some(info.is_key_sent && (is_current || info.is_read))
     }
 }

@@ -1,8 +1,9 @@
 //! Follows a renamed enum label without a copy, if there is one source server. `log/labels.rs`
 //! explains how rows with the old name are translated.
 //!
-//! A reading of the catalog does not show which names a label had in between. If it is the only
-//! label of its enum that changed, none of those was another label's, so the replica rejects them.
+//! Two readings of the catalog do not show which names a label had between them. So a rename is
+//! followed only if no other label of the enum has changed. An intermediate name then cannot have
+//! been another label's, and the replica rejects a row that has it instead of misreading it.
 //!
 //! For example, after `ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'` the replica renames its label,
 //! and `sad` becomes `blue` in the rows that are still on their way. If a new label is later called
@@ -17,7 +18,8 @@ use crate::coordinator::log::{
 };
 use crate::record::{HybridTime, OpId, SourceTabletId};
 
-/// Returns the old and the new name of an enum's only changed label.
+/// Returns the old and the new name of an enum's renamed label, or `None` unless exactly one label
+/// has changed.
 fn single_rename(known: &Scope<'_>, newer: &Scope<'_>, id: u32) -> Option<(String, String)> {
     let before = known.labels(id)?;
     let now = newer.labels(id)?;
@@ -83,6 +85,8 @@ impl Coordinator {
         let before = bindings_of(state, name);
         let mut bindings = before.clone();
         let mut labels = bindings.labels.take().unwrap_or_else(|| Labels::new(stream));
+
+        // Labels are recorded by the enums' OIDs, which are valid on only one server.
         if labels.stream != stream {
             return Ok(());
         }
@@ -102,6 +106,8 @@ impl Coordinator {
                 steps.push(Step::RenameLabel { id, type_name: type_name.to_owned(), from, to });
                 followed.push(id);
             } else if let Some(former) = labels.former.get_mut(&id) {
+                // This change is not followed, and may have used any name for a while. So the
+                // former names can no longer be translated safely.
                 former.translated.clear();
             }
         }
@@ -115,6 +121,9 @@ impl Coordinator {
                     fill.value = value;
                 }
             }
+
+            // Log the new labels as known, and hold readers until the stream has passed the
+            // reading.
             let scope = known.with_enums_of(&newer, &followed);
             let history = ColumnHistory { until: flushed, ..self.current_history(stream, name) };
             changes.items.extend([
@@ -143,8 +152,9 @@ impl Coordinator {
         let state = self.state();
         let known = &self.settled_part(stream, &table.name)?.published;
         let scope = Scope::parse(state.scope(stream, &table.name));
-        // The notes keep readers from rows that are ahead of this reading. The atomic commit order
-        // tells keys apart by their text.
+        // Notes are required because they keep readers from seeing rows that are ahead of this
+        // reading. The atomic commit order is excluded because it compares keys as text, so one key
+        // would look like two after a rename.
         let is_possible = state.live_streams().count() == 1
             && state.commit_order == CommitOrder::Ordered
             && known.relation == table.relation

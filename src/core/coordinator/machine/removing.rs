@@ -1,5 +1,9 @@
 //! Removing source servers, and protecting the rows that they leave behind. `state/removal.rs` has
 //! the rule.
+//!
+//! A PostgreSQL replica keeps the rows of a server that is removed from the configuration. They may
+//! exist nowhere else, so an automatic copy that would delete them waits for an operator's
+//! permission. This module also words the problems and warnings that tell the operator so.
 
 use super::Coordinator;
 use super::binding::all_parts;
@@ -33,11 +37,13 @@ impl Coordinator {
         }
     }
 
+    /// Makes a removed stream leave for good, and discards its remaining open branches.
     pub(super) fn finish_removal(&mut self, now: HybridTime, stream: SourceTabletId) {
         self.remove_stream(now, stream, Hide::Permanently);
     }
 
-    /// Returns the item that makes [`super::Settings::source_column`] take effect, unless it has.
+    /// Returns the item that makes [`super::Settings::source_column`] take effect, or `None` if the
+    /// log already has that value.
     pub(super) fn source_column_change(&self) -> Option<Item> {
         let wanted = self.settings.source_column;
         (wanted != self.state().removals.has_source_column)
@@ -50,6 +56,8 @@ impl Coordinator {
         let kept = self.state().removals.kept_rows.iter().map(|(table, _)| table);
         let mut tables: Vec<_> =
             kept.filter(|table| name == "*" || matches_table(name, table)).cloned().collect();
+
+        // `kept_rows` is sorted by table, so duplicates are adjacent.
         tables.dedup();
         for table in &tables {
             self.log.add(now, Item::Removal(RemovalItem::MayDelete { table: table.clone() }));
@@ -83,6 +91,7 @@ impl Coordinator {
         problems
     }
 
+    /// Describes a removal in progress, with the transaction that delays it.
     fn unfinished_removal(&self, stream: SourceTabletId) -> Problem {
         let name = self.state().stream_name(stream);
         let problem =

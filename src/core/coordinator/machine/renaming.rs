@@ -23,9 +23,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// One reading of a stream's catalog.
 struct Reading<'a> {
     stream: SourceTabletId,
-    /// The server's flush position afterward.
+    /// The server's flush position after the reading.
     flushed: OpId,
+    /// The server's names for its published tables.
     names: BTreeSet<&'a str>,
+    /// The OIDs of those tables.
     relations: BTreeSet<u32>,
 }
 
@@ -33,6 +35,7 @@ impl Coordinator {
     /// Returns the log's name for the table that a stream calls `name`.
     pub(super) fn bound_name(&self, stream: SourceTabletId, name: &str, relation: u32) -> String {
         let state = self.state();
+        // The stream may use an older or a newer name than the log, so the OID decides.
         let has_same_oid = |copy: &&TableCopy| copy.published.relation == relation;
         let mut part = state.table_copy(stream, name).filter(has_same_oid);
         if part.is_none() && self.settings.follows_schema {
@@ -40,6 +43,7 @@ impl Coordinator {
         }
         let Some(part) = part else { return name.to_owned() };
 
+        // A part whose rename cannot be followed keeps the stream's name, and is copied under it.
         let is_bound = state.bound.get(&part.table).is_some()
             || self.settled_part(stream, &part.table).is_some();
         if is_bound { part.table.clone() } else { name.to_owned() }
@@ -92,6 +96,8 @@ impl Coordinator {
                 }
             }
             self.log_changes(now, changes);
+
+            // No rename succeeded in this pass, so another pass would not help.
             if renamed.len() == count {
                 break;
             }
@@ -126,7 +132,7 @@ impl Coordinator {
         renamed
     }
 
-    /// Keeps a server's table bound to a table of the log that another server calls by its name.
+    /// Keeps the log's `name` for a table that this server calls by one of its former names.
     /// Returns whether that is possible.
     fn keep_name(
         &self,
@@ -138,6 +144,8 @@ impl Coordinator {
         let &Reading { stream, flushed, .. } = reading;
         let state = self.state();
         let Some(bindings) = state.bound.get(name) else { return false };
+
+        // Some other server must use the log's name, and neither name may mean a different table.
         let mut others = all_parts(state, name).filter(|(other, _)| *other != stream);
         let is_in_use = others.any(|(other, _)| !bindings.source_names.contains_key(&other));
         let is_taken =
@@ -174,6 +182,8 @@ impl Coordinator {
         let Some((id, _)) = state.tables.find(name) else { return false };
 
         let mut bindings = bindings_of(state, name);
+        // The other servers keep the names that they use now. Only names that differ from the new
+        // one are recorded.
         for (other, _) in all_parts(state, name) {
             bindings.source_names.entry(other).or_insert_with(|| name.to_owned());
         }
@@ -181,6 +191,9 @@ impl Coordinator {
         bindings.former_names.insert(name.to_owned());
         bindings.former_names.remove(&table.name);
         bindings.name.clone_from(&table.name);
+
+        // If the schema's OID is unchanged, a different schema name means that the schema was
+        // renamed, and not that the table was moved.
         let namespace = Scope::parse(state.scope(stream, name)).namespace();
         let step = Step::RenameTable {
             from: name.to_owned(),
@@ -256,8 +269,10 @@ impl Coordinator {
         self.log_changes(now, changes);
     }
 
-    /// Removes a stream's own names for all tables except the `lagging` ones, and those that have
-    /// left its publication. The server is asked under its own name what became of these.
+    /// Forgets the names under which a stream's server knew renamed tables.
+    ///
+    /// The names of the `lagging` tables are still in use, and stay. So do those of tables that
+    /// have left the publication: they are needed to ask the server whether it has dropped them.
     fn forget_source_names(
         &mut self,
         now: HybridTime,
@@ -286,7 +301,9 @@ impl Coordinator {
         self.log_changes(now, changes);
     }
 
-    /// Returns the items which record that a rename is no gap in the stream, and where it ends.
+    /// Returns the items that record a followed rename. The new scope keeps the rename from looking
+    /// like a period without publication. The history says how far the stream must advance to pass
+    /// the rename.
     fn explain_rename(
         &self,
         stream: SourceTabletId,
@@ -304,7 +321,8 @@ impl Coordinator {
     }
 }
 
-/// Takes its name from a table that no server has, because names are unique in the log.
+/// Frees the name of a table that no server has any more, by giving it a placeholder name. Names
+/// are unique in the log.
 fn retire(table: TableId, name: &str) -> Alteration {
     let bindings = Bindings::new(&format!("{name} (dropped, {})", table.0));
     Alteration { table, steps: Vec::new(), bindings }

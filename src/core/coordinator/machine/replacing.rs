@@ -1,7 +1,8 @@
 //! Copies of tables that clients read directly ([`super::Settings::read_directly`]).
 //!
-//! The rows that several streams wrote to such a table are stored side by side, and the copies of
-//! one table depend on each other:
+//! A *part* is one stream's rows of a table. A PostgreSQL replica stores all parts in one table,
+//! and usually cannot tell which server a row came from. So a copy replaces the whole table, and
+//! the copies of its parts depend on each other:
 //!
 //! - when one stream's part of a table needs a copy, every other part that is present is copied
 //!   too, unless the rows record their source server, or the part has kept its keys (`upserts`).
@@ -18,6 +19,7 @@ use crate::record::{HybridTime, LogPosition, SourceTabletId};
 pub(super) struct ReadyCopy {
     pub(super) stream: SourceTabletId,
     pub(super) table: String,
+    /// The hybrid time of the copied rows, which identifies this attempt.
     pub(super) base: HybridTime,
 }
 
@@ -105,6 +107,8 @@ impl<'a> ReplacementRules<'a> {
                 .leaving
                 .keys()
                 .any(|stream| self.state.table_copy(*stream, table).is_some());
+
+        // While some part is complete, the table as a whole is not being replaced.
         is_kept
             && !removals.has_source_column
             && self.replaces_tables()
@@ -116,8 +120,8 @@ impl<'a> ReplacementRules<'a> {
         self.awaited(table, ready).is_some() || self.would_delete_kept_rows(table)
     }
 
-    /// Returns a rejoining stream that has old rows in the table. The other streams' copies become
-    /// visible with it, because they would delete those rows.
+    /// Returns a rejoining stream that has old rows in the table. The other streams' copies would
+    /// delete those rows, so they wait and become visible together with that stream.
     pub(super) fn rejoining(&self, table: &str) -> Option<&'a StreamRecord> {
         let state = self.state;
         if !self.replaces_tables() {

@@ -1,4 +1,5 @@
-//! Frees a column's name for another column, without a copy. It is pure.
+//! Frees a column's name for another column, without a copy. `binding` calls this before it follows
+//! the rest of a migration. Nothing is logged here.
 //!
 //! The replica's column of that name is set aside: it gets a provisional name, under which it is
 //! later dropped or renamed again. The versions of the table that exist so far keep the name's
@@ -36,6 +37,7 @@ impl FreedNames {
         flushed: OpId,
     ) -> Self {
         let mut freed = Self::default();
+        // Pair each new name with its column's old name, which is `None` for an added column.
         let renamed = change.renamed().map(|(from, to)| (Some(from), to));
         let added = change
             .added()
@@ -66,6 +68,8 @@ impl FreedNames {
                 }
                 freed.set_aside(name, bindings, flushed);
             }
+
+            // Rows up to the current version keep the name's former meaning.
             if let Some((name, column)) = bindings.aliases.remove_entry(name) {
                 freed.columns.insert(name.clone(), column.clone());
                 bindings.reused.push(ReusedName { name, through_version: version, column });
@@ -81,6 +85,7 @@ impl FreedNames {
         let provisional = format!("{PROVISIONAL_PREFIX}{:x}_{checksum:x}", flushed.term);
 
         bindings.rename_column(name, &provisional);
+        // A name that was freed earlier may lead to the column that has just been renamed.
         for column in self.columns.values_mut() {
             if column == name {
                 column.clone_from(&provisional);

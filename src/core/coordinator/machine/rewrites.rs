@@ -1,9 +1,10 @@
 //! Rewrites that only the stream reveals.
 //!
-//! In the catalog, `VACUUM FULL` can look like `SET LOGGED` or `ALTER TYPE … USING`. An event
-//! trigger writes a note for the latter two. So while it fires, a table with a new file keeps its
-//! rows until the stream carries such a note. The note also says which columns may have other
-//! values, which `upserts` needs to know.
+//! A rewrite gives a table a new file, and logical decoding sends none of its rows. `VACUUM FULL`
+//! changes no values, but in the catalog it can look like `SET LOGGED` or `ALTER TYPE … USING`,
+//! which need a copy. An event trigger writes a *note* into the stream for the latter two. While
+//! that trigger is active, a table with a new file keeps its rows until such a note arrives. The
+//! note also says which columns may have changed, which `upserts` needs to know.
 
 use super::copy_requests::OldRows;
 use super::upserts::MAY_HAVE_OTHER_ROWS;
@@ -16,8 +17,9 @@ use std::collections::BTreeSet;
 /// How much is known about a transaction whose changes of some tables are not in the stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rewrite {
-    /// It may never commit. A copy waits for its end, and readers need not.
+    /// The transaction may never commit. The copy waits for it to end, but readers are not held.
     Uncommitted,
+    /// The transaction has committed, but no reading of the publication has followed yet.
     Committed,
     /// It has committed, and the publication has been reported since.
     Reported,
@@ -59,7 +61,8 @@ impl From<u32> for RewriteNote {
 }
 
 impl Coordinator {
-    /// Remembers that a table got a new file, although that has caused no copy.
+    /// Remembers that a table got a new file without being copied, so that a later note about a
+    /// rewrite still causes the copy.
     pub(super) fn note_new_file(
         &mut self,
         now: HybridTime,
@@ -91,6 +94,7 @@ impl Coordinator {
         if !self.copies_per_stream() || state.active_stream(stream).is_err() {
             return self.log.promise(());
         }
+
         let relations: BTreeSet<u32> = notes.iter().map(|note| note.relation).collect();
         let mut rewritten = Vec::new();
         for copy in state.copies(stream) {
@@ -118,6 +122,8 @@ impl Coordinator {
                 }
             }
             self.copy_requests().request_other_parts(now, stream, &table);
+
+            // The next publication check sets the position that the stream must reach first.
             self.copy_requests().request_copy(now, stream, &table, OpId::MAX, OldRows::Keep);
         }
         self.log.promise(())

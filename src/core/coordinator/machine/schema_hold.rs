@@ -1,9 +1,10 @@
 //! Holds readers before a transaction that changes the schema, until the replica is ready to apply
 //! the new definitions together with the rows.
 //!
-//! Most rows are complete without those definitions, so this hold alone may be given up after a
-//! time. That time begins once the streams have passed the drops of tables. The replica knows
-//! whether the definitions remove or move rows, so the applier decides.
+//! Most rows are complete without the new definitions. So unlike other holds, this one may be given
+//! up after `SCHEMA_HOLD_MAX`. That time runs only once nothing else is awaited, and the streams
+//! have passed all drops of tables. The applier decides whether to give up, because only the
+//! replica knows whether the definitions remove or move rows.
 
 use super::{Coordinator, Promise};
 use crate::coordinator::state::DROPPED_TABLES;
@@ -51,6 +52,8 @@ impl Coordinator {
         flushed: OpId,
     ) {
         if self.alters_in_place() {
+            // The table's own history is removed with its part, so the position is kept under a
+            // name that stands for all dropped tables.
             let history = ColumnHistory { until: flushed, ..ColumnHistory::default() };
             self.log_history(now, stream, DROPPED_TABLES, history);
             self.schema_hold.changes += 1;
@@ -80,7 +83,8 @@ impl Coordinator {
         self.handle_schema_ready(now, self.schema_hold.changes)
     }
 
-    /// Stops holding readers for the schema, unless it has changed again.
+    /// Records that the replica is ready for the change with this number, from
+    /// `awaited_schema_change`. Readers stay held if the schema has changed again since.
     pub fn handle_schema_ready(&mut self, now: HybridTime, change: u64) -> Promise<()> {
         self.schema_hold.ready_for = Some(change);
         self.end_hold(now);

@@ -1,5 +1,9 @@
 //! Transactions of a CDC service that cannot be accepted as sent. `state/disputes.rs` describes the
 //! remedies.
+//!
+//! A transaction is *disputed* if one of its records contradicts another, which stops the stream.
+//! It is *overdue* if records are missing although a SafeTime record says that all have arrived.
+//! This module reports both to the operator, and handles `untorn skip`.
 
 use super::naming::find_by_name;
 use super::{Coordinator, Promise};
@@ -49,6 +53,8 @@ impl Coordinator {
         };
         let problem = Problem::new(Kind::SourceError, format!("{cause} (at {})", dispute.at))
             .with_remedy(remedies);
+
+        // A puller that retries is rejected again, but the dispute is logged only once.
         if self.state().disputes.find(dispute.stream, &dispute.transaction).is_none() {
             self.log.add(now, Item::Cdc(CdcItem::Disputed(dispute)));
         }
@@ -87,6 +93,8 @@ impl Coordinator {
         }
 
         candidates.retain(|source| self.is_blocking(source));
+        // Describe the transaction before it is aborted, while its branches still count as
+        // undecided.
         let skipped = candidates.first().map(|source| SkipResult {
             id: self.state().transactions.find(source),
             omitted: self.describe_omitted(source),

@@ -16,6 +16,8 @@ impl Coordinator {
     #[must_use]
     pub fn source_positions(&self) -> Option<(ReadPoint, SourcePositions)> {
         let state = self.state();
+        // The decided positions are visible only if safe time covers every decision, which it does
+        // not during a hold.
         let (position, time) = state.safe.filter(|(_, time)| *time >= state.last_time)?;
         Some((ReadPoint { position, time }, self.decided_positions()))
     }

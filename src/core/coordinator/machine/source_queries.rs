@@ -1,6 +1,11 @@
 //! Queries to the source servers: rounds, the start fence, prepared and running transactions, and
 //! nudges. At most one query of each kind is in flight; a failed one is retried at the next tick.
 //! No decision waits for the clock.
+//!
+//! The coordinator does no I/O, so a query is an `Output`, and the applier returns the result to a
+//! `handle_*` method. A *round* reads every server's flush position, and a *fence* also lists their
+//! prepared transactions (`state/discovery.rs`). A *nudge* makes an idle stream advance. An
+//! *orphan* is a CDC transaction whose Commit record may never arrive.
 
 use super::marked_parts::PartsTimer;
 use super::pending_log::PendingLog;
@@ -69,6 +74,7 @@ impl SourceQueries {
             self.nudged_at = now;
             outputs.push_back(Output::Nudge { stream });
         }
+
         if self.prepared == QueryState::Idle
             && let Some((stream, transactions)) = state.still_prepared()
         {
@@ -105,13 +111,14 @@ impl SourceQueries {
             });
         }
 
+        // The first fence is taken once every stream has its slot.
         let mut live = state.live_streams().peekable();
         let is_ready_to_start = state.start == StartPhase::Slots
             && live.peek().is_some()
             && live.all(|s| s.slot.is_some());
 
-        // Every round that excludes the joining stream started before this point: one still in
-        // flight now lists too few streams.
+        // A joining stream's fence need not wait for the round in flight. If that round omits the
+        // stream, `counted_positions` rejects its result.
         if self.fence == QueryState::Idle
             && (is_ready_to_start || !state.awaiting_fence().is_empty())
         {
@@ -148,6 +155,7 @@ impl Coordinator {
             self.queries.fence = QueryState::Failed;
             return;
         };
+
         self.queries.fence = QueryState::Idle;
         let joining = self.state().awaiting_fence();
         if self.state().start == StartPhase::Slots {
@@ -155,12 +163,14 @@ impl Coordinator {
         } else if !joining.is_empty() {
             self.log.add(now, Item::JoinFence { streams: joining, fence });
         }
+
+        // A stream may have passed the fence already, in a report that was not worth logging.
         self.pullers.flush_heads(&mut self.log, now);
         self.settle(now);
     }
 
-    /// Returns the positions of the streams that rounds include, or `None` if one is missing,
-    /// because its server could have a branch.
+    /// Keeps only the positions of the streams that rounds include. Returns `None` if such a stream
+    /// has no position, because a branch on its server could then be missed.
     fn counted_positions(
         &self,
         mut positions: Vec<(SourceTabletId, OpId)>,
@@ -225,6 +235,7 @@ impl Coordinator {
             self.queries.parts.round_failed();
             return;
         };
+
         self.queries.round = QueryState::Idle;
         self.queries.parts.round_completed(&positions);
         self.log.add(now, Item::Round { begun_after, positions });
@@ -261,6 +272,7 @@ fn check_orphans(state: &State, now: HybridTime, outputs: &mut VecDeque<Output>)
         }
     }
 
+    // The size of a query is limited, so the oldest transactions go first.
     for (stream, mut transactions) in by_stream {
         transactions.sort_unstable_by_key(|(id, _)| *id);
         transactions.truncate(ORPHAN_CHECK_MAX);

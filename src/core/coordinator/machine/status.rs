@@ -55,6 +55,7 @@ impl Coordinator {
 
     fn stream_view(&self, record: &StreamRecord) -> StreamView {
         let state = self.state();
+        // A CDC stream subscribes before it lists its tables.
         let are_tables_unknown = state.generation.is_joining() && record.copies.is_empty();
         StreamView {
             stream: record.stream,
@@ -85,6 +86,7 @@ impl Coordinator {
             });
         }
 
+        // These are the conditions for which `make_copies_visible` postpones a finished copy.
         let own = ReadyCopy { stream, table: table.clone(), base };
         let ready = std::slice::from_ref(&own);
         let rules = self.replacement_rules();
@@ -138,6 +140,8 @@ impl Coordinator {
 
         let commit_time =
             |id: TransactionId| Some(state.transactions.get(id)?.commit.as_ref()?.time);
+
+        // The work queue is in log order, so its first commit is the next one to be applied.
         let unapplied =
             state.work.all().iter().find_map(|(_, item)| item.transaction().and_then(commit_time));
         undecided.into_iter().chain(unapplied).min()

@@ -55,6 +55,8 @@ impl Coordinator {
         mut columns: Vec<Column>,
         mut relation_info: Option<(SourceTabletId, RelationInfo)>,
     ) -> Promise<TableSchema> {
+        // Translate the stream's names for the table and its columns into the log's names, before
+        // the columns are registered as a version.
         let bound = relation_info
             .as_ref()
             .map(|(stream, info)| self.bound_name(*stream, name, info.relation));
@@ -69,6 +71,8 @@ impl Coordinator {
 
         let RegisteredVersion { table, version, is_known } =
             self.register_version(now, name, &columns);
+
+        // For a CDC service, `info.relation` is the service's version of the columns.
         if let Some((_, info)) = &relation_info
             && self.state().commit_order == CommitOrder::CommonClock
         {
@@ -141,9 +145,9 @@ impl Coordinator {
         }
     }
 
-    /// Records that the stream is about to send changes to a table. Returns whether that requests a
-    /// copy. If not, the caller need not wait for the log, because the stream repeats the
-    /// information after a crash.
+    /// Records that the stream is about to send changes to a table, and returns whether a copy was
+    /// requested. If none was, the caller need not wait for the log, because the stream repeats its
+    /// description after a crash.
     fn handle_relation_info(
         &mut self,
         now: HybridTime,
@@ -157,6 +161,7 @@ impl Coordinator {
         else {
             return false;
         };
+
         let relation = info.relation;
         let state = self.state();
         let is_settled =
@@ -202,6 +207,7 @@ impl Coordinator {
         info: &RelationInfo,
         is_ambiguous: bool,
     ) -> Option<RelationChange> {
+        // A table that the stream mentions before any reading does always needs a copy.
         let Some(copy) = self.state().table_copy(stream, name) else {
             return Some(RelationChange {
                 is_replacement: true,
@@ -315,6 +321,7 @@ impl Coordinator {
                 self.request_other_keys(now, stream, &name);
                 self.copy_requests().request_copy(now, stream, &name, OpId::MAX, OldRows::Hide);
             } else {
+                // Keep the truncation for a while, in case the table becomes shared.
                 self.truncated_at.insert((stream, name), at);
             }
         }
@@ -333,6 +340,7 @@ impl Coordinator {
         else {
             return false;
         };
+
         let columns =
             state.tables.get(table).and_then(|table| table.columns(version)).unwrap_or_default();
         let is_listed = |column: &Column| {
@@ -342,6 +350,8 @@ impl Coordinator {
                 .iter()
                 .any(|listed| self.bound_column(name, &listed.name) == sent)
         };
+
+        // An empty copy is requested with an `after` of zero, and finishes without a snapshot.
         match copy.state {
             CopyState::Pending => copy.after == OpId::ZERO && copy.visible_at == LogPosition(0),
             CopyState::Done { snapshot: OpId::ZERO, .. } => {
@@ -411,6 +421,9 @@ impl Coordinator {
             !column.filled && table.columns.iter().all(|known| known.name != column.name)
         };
         let new: Vec<_> = content.iter().filter(is_new).cloned().collect();
+
+        // An empty list of columns means that the publication has not been checked yet, and must
+        // stay empty until then.
         if !new.is_empty() && !table.columns.is_empty() {
             table.columns.extend(new);
             self.log.add(now, Item::Published { stream, table });

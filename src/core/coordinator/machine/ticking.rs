@@ -8,6 +8,7 @@ impl Coordinator {
     /// Runs the periodic work; called about every 100 ms. Needed for nudges, orphans, missing parts
     /// and failed queries, and to log the tablets' progress when there is no other input.
     pub fn handle_tick(&mut self, now: HybridTime) {
+        // These steps can let transactions be decided or evicted, so they precede `settle`.
         self.queries.retry();
         self.delivery.add_applied(&mut self.log, now);
         self.abandon_overdue_parts(now);
@@ -16,6 +17,7 @@ impl Coordinator {
         }
 
         self.settle(now);
+
         // Copies and joins wait for decisions, and a hold waits for copies and joins. Safe time can
         // advance again once the hold has ended.
         self.make_copies_visible(now);
@@ -24,6 +26,8 @@ impl Coordinator {
         self.end_hold(now);
         self.forget_copy_reasons();
         self.settle(now);
+
+        // Backpressure and queries come last, so that they see only what is still waiting.
         self.backpressure.update(Laggards {
             state: self.log.state(),
             delivery: &self.delivery,

@@ -19,7 +19,8 @@ fn slowest(state: &State) -> Option<&StreamRecord> {
     state.live_streams().min_by_key(|record| (record.has_safe_time, record.safe_time))
 }
 
-/// Returns the time up to which all records have arrived.
+/// Returns the time up to which all records have arrived. Returns `None` while a stream has sent no
+/// SafeTime record, or has yet to confirm its history after a failover.
 fn complete_time(state: &State) -> Option<HybridTime> {
     let record = slowest(state)?;
     (record.has_safe_time && state.generation.doubted.is_empty()).then_some(record.safe_time)
@@ -45,6 +46,7 @@ fn next_commits(
 ) -> (Vec<(HybridTime, TransactionId)>, HybridTime) {
     let mut commits: Vec<(HybridTime, TransactionId)> = Vec::new();
     for &(time, id) in state.undecided.iter().take_while(|(time, _)| *time <= complete) {
+        // A batch may exceed its limit in order to finish the transactions of one commit time.
         let is_full = commits.len() >= TIME_ORDER_DECISIONS
             && commits.last().is_some_and(|(last, _)| *last < time);
         let is_ready = state
@@ -69,6 +71,9 @@ pub(super) fn decide(log: &mut PendingLog, read_points: &mut ReadPoints, now: Hy
         if commits.is_empty() {
             return;
         }
+
+        // A joining generation's decisions apply to a copy that is still hidden, so they do not
+        // advance safe time.
         let is_visible = !log.state().generation.is_joining();
         let is_full = commits.len() >= TIME_ORDER_DECISIONS;
         let decisions = commits.into_iter().map(|(time, transaction)| Item::Decision {
@@ -81,6 +86,8 @@ pub(super) fn decide(log: &mut PendingLog, read_points: &mut ReadPoints, now: Hy
         } else {
             log.add_unsplit(now, decisions);
         }
+
+        // The replica never splits an entry, so closing it limits how much must be applied at once.
         if is_full {
             log.close_entry();
         }
@@ -100,6 +107,8 @@ impl Coordinator {
             return state.missing(transaction);
         }
         missing_records(state, transaction).or_else(|| {
+            // All records have arrived, so the transaction waits for a doubted stream or the
+            // slowest.
             let doubted = state.generation.doubted.keys().next().copied();
             let stream = doubted.or(slowest(state).map(|record| record.stream))?;
             let first = state.undecided.first().map(|(_, id)| *id);

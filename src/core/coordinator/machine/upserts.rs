@@ -1,13 +1,15 @@
-//! Copies of one server's part of a table whose rows do not record their server.
+//! Copies one server's part of a shared table without reading anything from the other servers.
 //!
-//! The replica cannot tell which rows such a copy replaces, unless they have the same keys. That is
-//! so if the stream has sent every insert and delete, and the migration has left the values of the
-//! key's columns alone. The catalog shows the first, and the event trigger's note about each
-//! rewrite the second. Those notes precede the copy's snapshot, so all have arrived when it is
-//! ready.
+//! The rows do not record their server, so the replica can find the rows that such a copy replaces
+//! only by their keys (rule "kept keys"). Two conditions must hold:
 //!
-//! The part is marked ([`ColumnHistory::upsert`]) until then. In any doubt the mark is removed, and
-//! the old rows are found by the other servers' keys instead (`key_copies`).
+//! - The stream has sent every insert and delete. The catalog shows this.
+//! - The migration has not changed the values of the key's columns. The event trigger's note about
+//!   each rewrite shows this. Those notes precede the copy's snapshot, so all have arrived when the
+//!   copy is ready.
+//!
+//! The part is *marked* ([`ColumnHistory::upsert`]) while it is copied. In case of doubt the mark
+//! is removed, and the old rows are found by the other servers' keys instead (`key_copies`).
 //!
 //! # Example
 //!
@@ -60,8 +62,10 @@ impl Coordinator {
         !self.replacement_rules().copied_with(stream, table).is_empty()
     }
 
-    /// Decides whether a part whose values have changed can be copied alone. Returns `None` if the
-    /// question does not arise. The log must still have the part's former description.
+    /// Decides whether a part whose values have changed can be copied alone, and returns its mark
+    /// or the obstacle. Returns `None` if the table is not shared, the replica cannot alter it in
+    /// place, or an ordinary copy is under way. The log must still have the part's former
+    /// description.
     pub(super) fn plan_upsert(
         &self,
         stream: SourceTabletId,
@@ -75,6 +79,8 @@ impl Coordinator {
         if !self.alters_in_place() || !self.replacement_rules().is_shared(stream, name) {
             return None;
         }
+
+        // A new file means a rewrite, and only its note can show that the keys are unchanged.
         let is_rewritten =
             Scope::parse(state.scope(stream, name)).file != Scope::parse(&table.scope).file;
         let kept = if is_rewritten { KeptKeys::AwaitingNote } else { before };
@@ -183,6 +189,8 @@ impl Coordinator {
                 }
                 Some(_) => None,
             };
+
+            // A table may have been rewritten several times. Every rewrite must have kept the keys.
             let own: Vec<_> = notes.iter().filter(|note| note.relation == relation).collect();
             if let Some(cause) = own.iter().find_map(|note| doubt(note)) {
                 self.give_up_upsert(now, stream, &table, cause);
@@ -202,6 +210,7 @@ impl Coordinator {
             let has_rows = self.state().table_copy(*stream, table).is_some_and(was_visible);
             let cause = match self.upsert_of(*stream, table) {
                 Some(KeptKeys::Proved) if self.alters_in_place() => continue,
+                // All notes have arrived when a copy is ready, so waiting longer would not help.
                 Some(_) => "no event trigger has reported what the rewrite changed",
                 // A part loses its mark when it is hidden.
                 None if has_rows && self.settings.follows_schema => {

@@ -1,4 +1,8 @@
 //! The list of transactions to evaluate again.
+//!
+//! Applying a log item never decides anything. It puts the transactions that may have become ready
+//! on the agenda, and `machine/deciding.rs` takes them from there. This avoids scanning all
+//! transactions after every input.
 
 use super::evicted::EvictedTransactions;
 use super::marked::MarkerError;
@@ -27,6 +31,7 @@ pub(crate) struct Agenda {
 impl Agenda {
     /// Schedules a transaction whose gate may have opened.
     pub(crate) fn push(&mut self, id: TransactionId) {
+        // Only consecutive duplicates are dropped. Evaluating a transaction twice is harmless.
         if self.candidates.back() != Some(&id) {
             self.candidates.push_back(id);
         }

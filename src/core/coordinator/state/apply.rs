@@ -33,6 +33,9 @@ impl State {
             before = copy.sent_version();
             copy.relation_version = (relation, version);
         }
+
+        // An older version becomes current only if this stream has itself gone back to it, or if
+        // this is its first description and no other stream has sent a newer version.
         let Some((table, _)) = self.tables.find(name) else { return };
         let mut copies =
             self.streams.iter().flat_map(|stream| &stream.copies).filter(|copy| copy.table == name);
@@ -147,6 +150,7 @@ impl State {
         }
     }
 
+    /// Sets the commit order, in a new log or in one that has never had a stream.
     fn apply_created(&mut self, commit_order: CommitOrder) {
         self.commit_order = commit_order;
         // The safe time of a log without a source does not apply to a source that is added now.
@@ -174,6 +178,7 @@ impl State {
         self.streams.push(record);
     }
 
+    /// Records a stream's slot, and the identity of the server that has it.
     fn apply_slot(&mut self, stream: SourceTabletId, start: OpId, identity: &str) {
         if self.commit_order != CommitOrder::CommonClock {
             self.inherit_unpublished(stream);
@@ -191,6 +196,9 @@ impl State {
         if let Some(record) = self.stream_mut(stream) {
             record.slot = Some(start);
             identity.clone_into(&mut record.identity);
+
+            // The item is also logged when a running stream gets a new identity, so the positions
+            // must not move back.
             record.checkpoint = record.checkpoint.max(start);
             record.head = record.head.max(start);
             record.acknowledged = record.acknowledged.max(start);
@@ -250,12 +258,16 @@ impl State {
         if let Some(copy) = self.table_copy_mut(stream, table) {
             copy.state = state;
         }
+
+        // Later decisions must get times after the base, so that they apply on top of the copy.
         if let CopyState::Running { base, .. } = state {
             self.last_time = self.last_time.max(base);
             self.push_switch(stream, table_id, TableSwitch::Started { base });
         }
     }
 
+    /// Hides a stream's part of a table from `time` on. With `is_removed`, the part is also
+    /// forgotten.
     fn apply_hidden(
         &mut self,
         stream: SourceTabletId,
@@ -333,9 +345,11 @@ impl State {
                 child.safe_time = child.safe_time.max(at);
             }
         }
+
         if self.generation.doubted.remove(&parent).is_some() {
             self.doubt(children);
         }
+
         // Like an Applying record, the end of a stream can open a gate (see `counts`).
         for (_, id) in &self.undecided {
             self.agenda.push(*id);
@@ -361,10 +375,13 @@ impl State {
     pub(super) fn decide(&mut self, id: TransactionId, outcome: Outcome) -> bool {
         let position = self.position;
         let commit_order = self.commit_order;
+
+        // The commit did not wait for joining streams, so it must not include their open branches.
         if matches!(outcome, Outcome::Commit(_)) {
             self.split_off_joining_branches(id);
         }
 
+        // The first decision is final.
         let Some(found) = self.transactions.get_mut(id).filter(|t| t.decision.is_none()) else {
             return false;
         };
@@ -381,6 +398,8 @@ impl State {
         }
         self.not_running.remove(&id);
         let wrote = found.branches.iter().any(|branch| !branch.tablets.is_empty());
+
+        // Release whatever was queued behind this transaction.
         match commit_order {
             CommitOrder::CommonClock => {}
             CommitOrder::Ordered => {
@@ -397,6 +416,7 @@ impl State {
         }
 
         self.wake_waiters(id);
+        // The start phase ends with the last decision of the first cut.
         if in_first_cut && let StartPhase::FirstCut { undecided, .. } = &mut self.start {
             *undecided -= 1;
             if *undecided == 0 {
@@ -435,6 +455,8 @@ impl State {
     pub(super) fn advance_start(&mut self) {
         let StartPhase::Fenced(fence) = &mut self.start else { return };
         let streams = &self.streams;
+
+        // A stream that has left counts as having passed every position.
         let head = |s: SourceTabletId| {
             streams.get(s.0 as usize).filter(|r| !r.left).map_or(OpId::MAX, |r| r.head)
         };
@@ -449,6 +471,8 @@ impl State {
         if !is_passed {
             return;
         }
+
+        // The transactions that have committed by now form the first cut.
         let fence = fence.fence().clone();
         let waiting: Vec<TransactionId> = self.undecided.iter().map(|(_, id)| *id).collect();
         for &id in &waiting {

@@ -42,6 +42,8 @@ impl State {
                 if let Some(branch) =
                     found.and_then(|t| t.branches.iter_mut().find(|b| b.stream == stream))
                 {
+                    // The stream with the Created record will also carry the Commit or Aborted
+                    // record.
                     branch.carrier = true;
                 }
             }
@@ -104,6 +106,9 @@ impl State {
         let branch_id = BranchId { stream, opened };
         let has_common_clock = self.commit_order == CommitOrder::CommonClock;
         let prepared_at = applying.map_or(HybridTime::MIN, |applying| applying.prepared_at);
+
+        // Without an Applying record, the last write's position is unknown, so the end of the
+        // report stands in for it.
         let at = applying.map_or(report.upto, |applying| applying.at);
 
         let known = self.known(source);
@@ -146,6 +151,8 @@ impl State {
             if has_common_clock {
                 branch.ended = true;
             }
+
+            // A miscounted branch ends without becoming complete, which keeps the gate closed.
             if !is_miscounted {
                 is_newly_complete = branch.complete(applying);
             }
@@ -215,9 +222,11 @@ impl State {
         self.record_position(id, stream, branch, at);
         let listed = self.listed(stream, involved).map(Vec::into_boxed_slice);
         let Some(found) = self.transactions.get_mut(id) else { return };
+
         let mut was_prepared = true;
         if let Some(branch) = branch.and_then(|opened| found.branch_mut(stream, opened)) {
             branch.ended = true;
+            // An ordinary transaction opens at the position of its commit, and has no PREPARE time.
             was_prepared = branch.opened.term != at.term || branch.prepared_at != HybridTime::MIN;
             // A PREPARE at the position of its COMMIT PREPARED was sent late: it was prepared
             // before the slot existed, and so precedes everything in the stream. Ordering it by its
@@ -230,9 +239,12 @@ impl State {
             }
         }
 
+        // The commit time may show that some branches belong to a later use of the gid.
         if *involved == Involvement::Discovered {
             self.split_off_later_use(id, time, branch.map(|opened| BranchId { stream, opened }));
         }
+
+        // The first Commit record sets the commit time. A two-phase commit also starts discovery.
         let Some(found) = self.transactions.get_mut(id) else { return };
         if found.commit.is_none() && found.decision.is_none() {
             let discovered = *involved != Involvement::Discovered;
@@ -255,6 +267,7 @@ impl State {
             commit.listed = listed;
         }
 
+        // A fence waits only for prepared transactions.
         if was_prepared {
             for fence in self.open_fences_mut() {
                 fence.resolve(stream, source, at);
@@ -266,6 +279,7 @@ impl State {
             }
             self.advance_cut(stream);
         }
+
         self.agenda.push(id);
         self.wake_waiters(id);
         self.evict_if_finished(id);
@@ -279,6 +293,7 @@ impl State {
         opened: OpId,
         at: OpId,
     ) {
+        // This comes first, because a fence may list a branch that the stream has never carried.
         for fence in self.open_fences_mut() {
             fence.resolve(stream, source, at);
         }
@@ -321,6 +336,7 @@ impl State {
         let cannot_commit = match self.carrier(found) {
             Some(carrier) => carrier == stream,
             None => {
+                // Any stream could carry the Commit record, so all of them must rule it out.
                 let passed = self.not_running.entry(id).or_default();
                 passed.insert(stream);
                 self.streams.iter().filter(|s| !s.left).all(|s| passed.contains(&s.stream))

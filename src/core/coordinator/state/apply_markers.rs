@@ -6,6 +6,8 @@ use crate::coordinator::log::Outcome;
 use crate::record::{HybridTime, Marker, OpId, SourceTabletId, SourceTransactionId, TransactionId};
 
 impl State {
+    /// Records that an undecided transaction is a part of the marked transaction that `marker`
+    /// names.
     pub(super) fn apply_marked(
         &mut self,
         stream: SourceTabletId,
@@ -18,10 +20,12 @@ impl State {
             return;
         };
         if self.markers.total() == 0 {
-            // From now on, waits between transactions may form cycles.
+            // With the first marker, waits can form cycles. Every waiting transaction must be
+            // evaluated again, this time as a member of a group.
             self.wake_all();
         }
 
+        // `add_part` takes the part's number from the marker.
         let part = MarkedPart { number: 0, transaction, stream, at };
         if let Some((error, message)) = self.markers.add_part(marker, part, &mut self.agenda) {
             self.agenda
@@ -30,9 +34,12 @@ impl State {
         }
     }
 
+    /// Stops waiting for the missing parts of the marked transactions up to this number, and
+    /// records an incident for those that readers will see partially.
     pub(super) fn apply_parts_abandoned(&mut self, upto: u64) {
         while let Some(marked) = self.markers.abandon_next(upto, &mut self.agenda) {
-            // On the first start, a part that does not arrive is contained in the copy.
+            // On the first start, a part that does not arrive is contained in the copy. An
+            // unreadable marker was already reported when it arrived.
             if self.safe.is_none() || marked.id.is_none() {
                 continue;
             }

@@ -1,4 +1,9 @@
-//! The tables' [`Bindings`], and what a stream's rows may look like while it is behind its catalog.
+//! The state that is needed to follow schema changes without a copy.
+//!
+//! A table's [`Bindings`] map the names in the sources' rows to the replica's names. Each *part*
+//! (one stream's rows of a table) may also have a *column history*, which describes the migrations
+//! that the catalog has shown but the stream may not have passed. `machine/binding.rs` computes
+//! both.
 
 use super::{State, TableCopy, Undecided, WorkItem};
 use crate::coordinator::log::{
@@ -77,6 +82,8 @@ impl BoundTables {
                     || columns.any(|column| bindings.aliases.contains_key(&column.name))
             })
         };
+
+        // Share the definitions instead of cloning them if no name changes.
         if !definitions.iter().any(is_changed) {
             return Arc::clone(definitions);
         }
@@ -92,7 +99,9 @@ impl BoundTables {
 /// The names of the tables that one server calls differently than the transaction log does.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableNames {
+    /// Maps the log's names to the server's.
     at_source: BTreeMap<String, String>,
+    /// Maps the server's names to the log's.
     in_log: BTreeMap<String, String>,
 }
 
@@ -191,8 +200,8 @@ impl State {
         parts.filter(|(_, copy)| !copy.is_complete())
     }
 
-    /// Restarts a copy that has only keys. This must precede the removal of the part's mark,
-    /// without which those keys would be taken for rows.
+    /// Restarts a copy that has only keys. This must be called before the part's `OnlyKeys` mark is
+    /// removed, or the copied keys would be taken for complete rows.
     fn discard_key_copy(&mut self, stream: SourceTabletId, table: &str) {
         if self.copies_only_keys(stream, table)
             && let Some(copy) = self.table_copy_mut(stream, table)
@@ -230,8 +239,7 @@ impl State {
         self.undecided_upto(stream, until) != Undecided::None
     }
 
-    /// Whether a transaction may be undecided that has written to a table which has since been
-    /// dropped.
+    /// Whether any transaction that wrote to a since dropped table may still be undecided.
     pub(crate) fn is_drop_undecided(&self) -> bool {
         self.live_streams()
             .any(|record| self.is_alteration_undecided(record.stream, DROPPED_TABLES))

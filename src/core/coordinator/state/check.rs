@@ -1,6 +1,10 @@
 //! Validation of reports (rules "gate", "any order", "aborts are facts", "safe time"). An invalid
 //! report is rejected as a whole, so that its stream stops before the inconsistency rather than
 //! after it.
+//!
+//! `handle_report` calls `check_report` before it logs a report, and nothing here changes the
+//! state. Streams run independently, so a Commit record may arrive before or after the writes that
+//! it counts. Most conditions are therefore checked from both sides.
 
 use super::contradiction::Contradiction;
 use super::counts::{Counts, Tally, lists};
@@ -25,8 +29,10 @@ struct ReportSoFar<'r> {
     /// Keyed by transaction and opening position. With a common clock a transaction has one branch
     /// per stream, so the position is `None`.
     branches: FxHashMap<(&'r SourceTransactionId, Option<OpId>), ReportedBranch>,
+    /// The time and the listed streams of each Commit record.
     commits: FxHashMap<&'r SourceTransactionId, (HybridTime, Option<Vec<InvolvedStream>>)>,
     aborted: Vec<&'r SourceTransactionId>,
+    /// The newest SafeTime record.
     safe_time: HybridTime,
 }
 
@@ -105,6 +111,8 @@ impl State {
             return Err(Refused::Fenced { held: stream.puller });
         }
 
+        // Each report must continue exactly at the checkpoint, or facts would be lost or counted
+        // twice.
         if is_out_of_order {
             return Err(Refused::OutOfOrder { held: stream.checkpoint, follows: report.follows });
         }
@@ -209,9 +217,9 @@ impl State {
 
         let began_earlier = opened <= report.follows || carried.records == 0;
         if began_earlier && logged.is_empty() && self.commit_order == CommitOrder::CommonClock {
-            // Its earlier writes were either evicted with the transaction, because it was aborted
-            // or is a repeat, or they were lost. Its Applying record is then ignored, and a Commit
-            // record waits for the writes (see `apply_branch`).
+            // The log has none of the branch's earlier writes. They were either evicted with an
+            // aborted or repeated transaction, or lost. In both cases `apply_branch` ignores an
+            // Applying record with a wrong count, and a Commit record waits for the writes.
             return Ok(());
         }
 
@@ -322,10 +330,11 @@ impl State {
         }
     }
 
-    /// Whether some of the transaction's writes may have been evicted with it after an abort: if a
-    /// stream lags or changes puller, the remaining writes create the transaction again. That
-    /// cannot have happened if its Created record is known, because that record precedes the
-    /// Aborted record. The Applying record's count matters only if the transaction commits, which
+    /// Whether some of the transaction's writes may have been evicted with it after an abort.
+    ///
+    /// A lagging stream's remaining writes create an aborted transaction again, with too low a
+    /// count. That cannot have happened if its Created record is known, because that record
+    /// precedes the Aborted record. The count matters only if the transaction commits, which
     /// [`State::check_commit`] checks.
     fn may_be_partly_evicted(
         &self,
@@ -351,6 +360,8 @@ impl State {
         involved: &Involvement,
         so_far: &mut ReportSoFar<'r>,
     ) -> Result<(), Contradiction> {
+        // A record at or before safe time repeats an evicted transaction, unless this report shows
+        // that the transaction is still active.
         let reported = so_far.branches.get(&(transaction, None)).copied().unwrap_or_default();
         let is_new = so_far.commits.contains_key(transaction) || reported.records > 0;
         let is_aborted_in_report = so_far.aborted.contains(&transaction);
@@ -388,6 +399,7 @@ impl State {
             self.check_correction(stream, transaction, earlier, later)?;
         }
 
+        // `check_branch` tolerated a wrong count for as long as the transaction had not committed.
         if let Some(other) = miscounted_stream(known, stream, reported) {
             return Err(Contradiction::MiscountedBranch {
                 stream: name.to_owned(),
@@ -396,6 +408,8 @@ impl State {
             });
         }
 
+        // A new commit at or before a promised time would change what readers may already have seen
+        // (rule "safe time").
         let promised = self.promised_time(stream).max(so_far.safe_time);
         if time <= promised && earlier.is_none() {
             return Err(Contradiction::CommitBeforeSafeTime {
@@ -434,6 +448,8 @@ impl State {
             transaction: transaction.clone(),
             other: self.stream_name(writer).to_owned(),
         };
+
+        // Check the writes in the log, and then those earlier in this report.
         for branch in known.into_iter().flat_map(|known| &known.branches) {
             if branch.records > 0 && !self.covers(listed, branch.stream) {
                 return Err(unlisted(branch.stream));
@@ -475,9 +491,9 @@ impl State {
         }
     }
 
-    /// Whether a Commit record may replace an earlier one. It may omit a tablet only once that
-    /// tablet has promised to carry nothing more of the transaction, so that nothing is torn even
-    /// if it is the wrong one of the two.
+    /// Whether a Commit record may replace an earlier one. The times must be equal. The later
+    /// record may omit a tablet only once that tablet has promised to carry nothing more of the
+    /// transaction. Then no transaction is torn, even if the later record is the wrong one.
     fn corrects(&self, earlier: CommitContent<'_>, later: CommitContent<'_>) -> bool {
         let Some(before) = earlier.listed else { return false };
         let Some(after) = later.listed else { return false };
@@ -511,6 +527,7 @@ impl State {
             });
         }
 
+        // A branch that has ended in a doomed transaction was rolled back.
         let doomed = known.is_some_and(|t| t.doomed) && branch.is_some_and(|b| b.ended);
         if doomed || before.as_ref().is_some_and(|before| before.rolled_back) {
             return Err(Contradiction::CommitAfterRollback {
@@ -540,6 +557,7 @@ impl State {
             });
         }
 
+        // A branch that has ended without dooming its transaction was committed.
         let ended =
             known.is_some_and(|t| !t.doomed && t.branch(stream, opened).is_some_and(|b| b.ended));
         let before = so_far.branches.entry((transaction, self.branch_key(opened))).or_default();
@@ -641,6 +659,7 @@ impl State {
     }
 
     /// Checks the Commit record's counts against the tablets that have sent all their writes.
+    /// `here` is the reporting stream with its totals, which include the report so far.
     fn check_counts(
         &self,
         source: &SourceTransactionId,

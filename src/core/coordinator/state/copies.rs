@@ -56,11 +56,11 @@ pub struct TableCopy {
     /// The progress of the copy.
     pub state: CopyState,
     /// The copy may start once every transaction that committed in the stream at or before this
-    /// position is decided.
+    /// position is decided. `OpId::MAX` until a publication check sets it.
     pub after: OpId,
-    /// The base of the visible copy.
+    /// The base of the visible copy, or `None` while the part is hidden.
     pub visible_base: Option<HybridTime>,
-    /// The entry that last made a copy visible.
+    /// The entry that last made a copy visible; zero if none ever was.
     pub visible_at: LogPosition,
 }
 
@@ -156,15 +156,18 @@ impl State {
         copies.get_mut(index)
     }
 
-    /// Returns a stream whose part of the table is being copied, if readers at this position would
-    /// miss it: either no stream's part is visible to them, or this stream's part was visible
-    /// before it had to rejoin.
+    /// Returns a stream whose copy keeps the table from being read at this position, or `None` if
+    /// it can be read.
+    ///
+    /// A table is unreadable while a stream that had a part of it rejoins, and while none of its
+    /// parts is visible.
     #[must_use]
     pub fn unreadable(&self, table: &str, position: LogPosition) -> Option<SourceTabletId> {
         if self.commit_order == CommitOrder::CommonClock || self.holds.was_readable(table, position)
         {
             return None;
         }
+
         let had_table = |name: &str| {
             let before = self.streams.iter().filter(|stream| stream.left && stream.name == name);
             before.flat_map(|stream| &stream.copies).any(|copy| copy.table == table)
@@ -183,6 +186,7 @@ impl State {
             return Some(stream.stream);
         }
 
+        // Otherwise one visible part is enough.
         let live = self.live_streams().map(|stream| stream.stream);
         let parts = live.filter_map(|stream| Some((stream, self.table_copy(stream, table)?)));
         let parts: Vec<_> = parts.collect();
@@ -216,6 +220,7 @@ impl State {
     /// Looks for an undecided transaction that committed in the stream at or before the position,
     /// or that may still arrive.
     pub(crate) fn undecided_upto(&self, stream: SourceTabletId, position: OpId) -> Undecided {
+        // Zero stands for "nothing to wait for", even during the start phase.
         if position == OpId::ZERO {
             return Undecided::None;
         }
@@ -224,6 +229,7 @@ impl State {
         {
             return Undecided::MayArrive;
         }
+
         let committed = |id: &TransactionId| {
             let branches = self.transactions.get(*id).map_or(&[][..], |t| &t.branches);
             branches.iter().any(|b| b.stream == stream && b.ended && b.last_position <= position)
@@ -242,6 +248,7 @@ impl State {
 /// Whether any of a stream's commits up to a position are undecided.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Undecided {
+    /// All of them have arrived and are decided.
     None,
     /// This transaction is undecided, and perhaps others.
     Transaction(TransactionId),

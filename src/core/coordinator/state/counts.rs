@@ -1,5 +1,9 @@
 //! Compares a Commit record's tablets and counts with what the streams have carried, across splits
 //! and merges.
+//!
+//! A CDC source's tablet may be split while a transaction is open. The Commit record may then list
+//! the parent, its children, or both. `gate` uses this comparison to find the stream that a
+//! transaction waits for, and `check` uses it to reject wrong counts.
 
 use super::{Carried, State, Transaction};
 use crate::coordinator::log::InvolvedStream;
@@ -10,6 +14,7 @@ use crate::record::SourceTabletId;
 pub(super) enum Tally {
     /// More writes may arrive.
     Incomplete,
+    /// All writes have arrived, and their number is right or was not given.
     Match,
     /// All writes have arrived, and this count differs from the Commit record's.
     Mismatch(u64),
@@ -19,6 +24,7 @@ pub(super) enum Tally {
 #[derive(Clone, Copy)]
 pub(super) struct Counts<'a> {
     pub(super) state: &'a State,
+    /// `None` if the transaction is not in the log yet.
     pub(super) transaction: Option<&'a Transaction>,
     /// One stream's totals including a report that has not been applied yet.
     pub(super) reported: Option<(SourceTabletId, Carried)>,
@@ -58,6 +64,7 @@ impl<'a> Counts<'a> {
         incomplete.map_or(stream, |child| self.awaited_stream(*child))
     }
 
+    /// Returns what the tablet's own stream has carried, without its descendants.
     fn own(&self, tablet: SourceTabletId) -> Carried {
         match self.reported {
             Some((stream, carried)) if stream == tablet => carried,
@@ -91,6 +98,7 @@ impl<'a> Counts<'a> {
     }
 }
 
+/// Whether a Commit record lists exactly this stream. `covers` also accepts its relatives.
 pub(super) fn lists(listed: &[InvolvedStream], stream: SourceTabletId) -> bool {
     listed.iter().any(|involved| involved.stream == stream)
 }

@@ -1,4 +1,7 @@
-//! The work that a decision creates for the replica tablets, and read points among the decisions.
+//! The types that the leader exchanges with replica tablets and readers.
+//!
+//! A tablet receives `Decided` work in log order, and reports its progress as `Applied`. A reader
+//! uses a `ReadPoint` to see the same decisions at every tablet.
 
 use crate::coordinator::log::LocalItem;
 use crate::record::{
@@ -34,7 +37,7 @@ pub enum Work {
     },
     /// An item about local tables, which no stream carries.
     Local(LocalItem),
-    /// Sent only to a replica that is read directly.
+    /// Begin or end a hold. Sent only to a replica that is read directly.
     Hold(HoldChange),
     /// Change tables without a copy. Sent only to a replica whose schema follows.
     Alter(Vec<crate::coordinator::Alteration>),

@@ -8,6 +8,9 @@
 //! its own server's position in an *earlier* round. So a lagging stream does not have to catch up
 //! with the present first. For a time without rounds, see `machine/backlog.rs`.
 //!
+//! A round *covers* a commit that is at or before its position for that server. It *proves* a
+//! commit that is known to have happened before the round started.
+//!
 //! A promoted standby reuses the positions that it had not received. A round that read such a
 //! position on the old primary would mistake later commits for earlier ones, so it is **withdrawn**
 //! when another server takes over a stream.
@@ -74,6 +77,9 @@ impl Discovery {
     pub(crate) fn add_commit(&mut self, commit: UnprovedCommit) {
         // Positions increase with the rounds, so the rounds that cover the commit form a suffix.
         let covering = self.rounds.partition_point(|round| !round.covers(&commit));
+
+        // The covering round is not enough: it may have read another server's position before the
+        // branch there was prepared.
         let mut proving = covering + 1;
         if planted(Bug::RoundProvesItself) {
             proving = covering;
@@ -106,6 +112,8 @@ impl Discovery {
         begun_after: LogPosition,
         positions: Vec<(SourceTabletId, OpId)>,
     ) {
+        // The new round proves the commits that were logged before it began, and those that the
+        // previous round covers.
         let mut waiting = Vec::new();
         let before = self.rounds.back();
         self.unproved.retain(|commit| {
@@ -152,6 +160,9 @@ impl Discovery {
         if self.rounds.len() <= ROUNDS_KEPT {
             return;
         }
+
+        // Drop every second round, but keep the last one, which has no successor to take its
+        // transactions.
         let rounds = std::mem::take(&mut self.rounds);
         let last = rounds.len() - 1;
         let mut carried = Vec::new();
@@ -166,7 +177,7 @@ impl Discovery {
     }
 
     /// Removes the rounds that every stream has passed, and returns the transactions that waited
-    /// for them.
+    /// for them. `head` returns `None` for a stream that has left, which is not waited for.
     pub(crate) fn take_passed(
         &mut self,
         head: impl Fn(SourceTabletId) -> Option<OpId>,

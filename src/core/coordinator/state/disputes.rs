@@ -17,10 +17,12 @@ use crate::record::{HybridTime, OpId, SourceTabletId, SourceTransactionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The disputed and skipped transactions of the current generation.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub struct Disputes {
     /// Disputes whose streams have not yet passed the rejected record.
     open: Vec<Dispute>,
+    /// The transactions that an operator has skipped. Their later facts are discarded.
     skipped: BTreeSet<SourceTransactionId>,
     /// Commit records at or before safe time, which were treated as repeats. Writes never arrive
     /// twice, so a write that follows such a record proves that the source's clock went backwards.
@@ -51,6 +53,7 @@ impl Disputes {
             && fact.subject().is_some_and(|(transaction, _)| self.skipped.contains(transaction))
     }
 
+    /// Remembers a Commit record that was ignored as a repeat. Only a limited number are kept.
     pub(super) fn record_repeat(&mut self, transaction: &SourceTransactionId, time: HybridTime) {
         if self.repeated.len() >= REPEATED_COMMITS_MAX {
             self.repeated.pop_first();
@@ -58,6 +61,7 @@ impl Disputes {
         self.repeated.insert(transaction.clone(), time);
     }
 
+    /// Returns the transaction's commit time, if its Commit record was ignored as a repeat.
     pub(super) fn repeated_at(&self, transaction: &SourceTransactionId) -> Option<HybridTime> {
         self.repeated.get(transaction).copied()
     }
@@ -78,7 +82,8 @@ impl Disputes {
 }
 
 impl State {
-    /// Returns the dispute that results from rejecting this fact of the report.
+    /// Returns the dispute that results from rejecting this fact of the report. Returns `None` for
+    /// a PostgreSQL source, and for a fact that is not about one transaction.
     pub(super) fn dispute(&self, report: &Report, refused: &Fact) -> Option<Dispute> {
         if self.commit_order != CommitOrder::CommonClock {
             return None;

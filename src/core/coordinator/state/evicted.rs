@@ -11,6 +11,7 @@ pub(crate) struct EvictedTransactions {
     retained: Option<RetainedForCut>,
 }
 
+/// The kinds of transactions that a cut could split (`machine/backup_cut.rs`).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RetainedForCut {
     pub(crate) two_phase: Vec<Transaction>,
@@ -18,6 +19,7 @@ pub(crate) struct RetainedForCut {
 }
 
 impl EvictedTransactions {
+    /// Starts or stops retaining. Both discard what was retained so far.
     pub(crate) fn set_retaining(&mut self, keep: bool) {
         self.retained = keep.then(RetainedForCut::default);
     }
@@ -37,7 +39,8 @@ impl EvictedTransactions {
         }
     }
 
-    /// Returns the retained transactions, or gives all of them up if they have reached the limit.
+    /// Returns the retained transactions. At the limit it discards them all and stops retaining,
+    /// because a cut that is computed from only some of them could be wrong.
     fn within_limit(&mut self) -> Option<&mut RetainedForCut> {
         self.retained.take_if(|retained| {
             retained.two_phase.len() + retained.marked.len() >= CUT_TRANSACTIONS_MAX

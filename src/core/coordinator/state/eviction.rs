@@ -50,6 +50,8 @@ impl State {
         let Some(record) = self.streams.get_mut(stream.0 as usize) else { return };
         record.acknowledged = record.acknowledged.max(acknowledged);
         let acknowledged = record.acknowledged;
+
+        // The record is looked up in each iteration, because evicting borrows the whole state.
         while let Some(record) = self.streams.get_mut(stream.0 as usize) {
             if record.unacknowledged.front().is_none_or(|(at, _)| *at > acknowledged) {
                 return;
@@ -91,10 +93,13 @@ impl State {
 
         let Some(found) = self.transactions.remove(id) else { return };
         self.agenda.evicted.push(&found);
+
+        // Lagging streams may still carry writes of an aborted transaction (see `names`).
         if self.commit_order == CommitOrder::CommonClock && decision.outcome == Outcome::Abort {
             self.retain_branch_names(&found);
         }
 
+        // If the source has reused the ID, a later use may be waiting for this one.
         let id_bytes = &found.source.id;
         if let Some(later) = self.reused.get_mut(id_bytes) {
             later.remove(id);

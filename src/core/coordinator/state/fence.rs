@@ -1,4 +1,10 @@
-//! Start fences. `discovery` explains why they are needed.
+//! Tracks the start fences that have not been passed yet.
+//!
+//! A new slot sends a transaction that was prepared before its creation only at COMMIT PREPARED, so
+//! discovery could miss that branch. A *fence* therefore lists the prepared transactions and the
+//! flush position of every server. It is *passed* once every stream has reached its position, and
+//! every listed branch has ended. There is one fence for the log's start, and one for each stream
+//! that joins later.
 
 use super::{Joining, StartPhase, State, StreamRecord};
 use crate::coordinator::log::{CopyState, Fence};
@@ -76,6 +82,8 @@ impl OpenFence {
 
     /// Whether every stream has reached the fence and every prepared branch has ended.
     pub(super) fn is_passed(&mut self, head: impl Fn(SourceTabletId) -> OpId) -> bool {
+        // A prepared transaction without changes never appears in its stream. It counts as ended
+        // once the stream has passed a position at which it was gone from the server.
         self.outstanding.retain(|o| o.resolved_at.is_none_or(|position| head(o.stream) < position));
         self.outstanding.is_empty() && self.is_reached(head)
     }
@@ -112,7 +120,8 @@ impl OpenFence {
         self.first_behind(state).or(self.outstanding.first().map(|o| o.stream))
     }
 
-    /// Returns a stream whose position must advance.
+    /// Returns a stream that has yet to reach a known position. Unlike `laggard`, this ignores
+    /// branches that are still prepared, because only the application can end them.
     fn lagging_stream(&self, state: &State) -> Option<SourceTabletId> {
         let finished = self.outstanding.iter().find(|o| o.resolved_at.is_some());
         self.first_behind(state).or(finished.map(|o| o.stream))

@@ -68,6 +68,7 @@ impl State {
 
     /// Returns what the transaction lacks, apart from decisions on other transactions.
     pub(crate) fn missing_except_decisions(&self, transaction: &Transaction) -> Option<Missing> {
+        // Without a Commit record, name the stream that is most likely to be awaited.
         let Some(commit) = &transaction.commit else {
             let incomplete =
                 transaction.branches.iter().find(|b| !b.applying && !b.bystander).map(|b| b.stream);
@@ -77,6 +78,8 @@ impl State {
                     .or(transaction.branches.first().map(|b| b.stream)),
             ));
         };
+
+        // With a common clock, the Commit record lists the involved streams and their counts.
         if let Some(listed) = &commit.listed {
             let counts = Counts::of(self, transaction);
             let mut lacking =
@@ -90,6 +93,8 @@ impl State {
             };
         }
 
+        // PostgreSQL lists nothing. The known branches are all there are only once the start fence
+        // is passed and discovery has finished.
         if matches!(self.start, StartPhase::Slots | StartPhase::Fenced(_)) {
             return Some(Missing::StartFence(self.fence_laggard()));
         }
@@ -104,6 +109,8 @@ impl State {
         if let Some(branch) = transaction.branches.iter().find(|b| !b.applying) {
             return Some(Missing::Applying(branch.stream));
         }
+
+        // A later use of a gid waits until the earlier uses have ended in every stream.
         if let Some(earlier) = self.earlier_use(transaction) {
             let open = earlier.branches.iter().find(|b| !b.ended).map(|b| b.stream);
             return open.map(Missing::GidInUse);
@@ -129,6 +136,8 @@ impl State {
         if let Some((_, first)) = self.undecided.first().filter(|(first, _)| *first < time) {
             return Some(Missing::Cut(stream, Some(*first)));
         }
+
+        // A stream whose SafeTime is behind may still bring an earlier commit.
         let behind =
             self.streams.iter().find(|record| !record.left && record.safe_time < time.previous());
         let behind =
@@ -136,6 +145,8 @@ impl State {
         behind.map(|stream| Missing::Cut(stream, None))
     }
 
+    /// With `release = "ordered"`: returns why the cut cannot include the transaction yet. The cut
+    /// must have passed all its PREPAREs, and have reached one of its commits.
     fn outside_cut(&self, transaction: &Transaction) -> Option<Missing> {
         let mut outside = transaction.branches.iter().find(|b| !b.inside_cut);
         if planted(Bug::CutWithoutPrepares) {
@@ -150,6 +161,7 @@ impl State {
         transaction.branches.iter().find(|b| b.ended).map(|b| self.cut_blocked_in(b.stream))
     }
 
+    /// Returns the wait for the cut in this stream, with the commit at the front of its queue.
     fn cut_blocked_in(&self, stream: SourceTabletId) -> Missing {
         let first =
             self.stream(stream).and_then(|record| record.cut_queue.front()).and_then(|event| {
@@ -161,6 +173,8 @@ impl State {
         Missing::Cut(stream, first)
     }
 
+    /// With `release = "atomic"`: returns an undecided transaction that wrote one of this
+    /// transaction's keys first.
     pub(super) fn earlier_writer(&self, transaction: &Transaction) -> Option<TransactionId> {
         if planted(Bug::WritersReordered) {
             return None;
@@ -178,6 +192,7 @@ impl State {
         after: BranchId,
         branch: &Branch,
     ) -> impl DoubleEndedIterator<Item = TransactionId> {
+        // `after` names either one branch, or all of the stream's branches before this one.
         let every = after == BranchId::every_earlier(branch.stream);
         let end =
             if every { branch.id() } else { BranchId { opened: next(after.opened), ..after } };
@@ -187,15 +202,19 @@ impl State {
             .map(|(_, id)| *id)
     }
 
-    /// Whether a branch that may have written one of another branch's keys did so first. Its locks
-    /// blocked every other writer until it ended, so a branch that had not ended when the other
-    /// opened wrote different keys, whatever its tablets reported; waiting for it could deadlock
-    /// two transactions. Nothing precedes a branch that was prepared before the slot existed: it
-    /// has held its locks since then, although it only opens in the stream where it ends.
+    /// Whether the branch `earlier`, of transaction `id`, must be decided before `branch`.
+    ///
+    /// Row locks block other writers until a branch ends. So if `earlier` had not ended when
+    /// `branch` opened, the two wrote different keys, whatever the tablets reported. Waiting for it
+    /// could deadlock the two transactions.
     fn precedes(&self, id: TransactionId, earlier: BranchId, branch: &Branch) -> bool {
+        // Here `inside_cut` means that the branch was prepared before the slot existed. It has held
+        // its locks since then, so nothing in the stream precedes it.
         if branch.inside_cut {
             return false;
         }
+
+        // A transaction does not wait for its own branches.
         let found =
             self.transactions.get(id).filter(|t| t.branch(branch.stream, branch.opened).is_none());
         let earlier = found.and_then(|t| t.branch(earlier.stream, earlier.opened));

@@ -56,6 +56,7 @@ pub struct Generation {
     pub(crate) doubted: BTreeMap<SourceTabletId, Epoch>,
 }
 
+/// A generation whose copy is not visible yet.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Serialize, Deserialize)]
 pub(crate) struct JoiningGeneration {
     /// Every stream that has subscribed is complete after this time.
@@ -64,11 +65,13 @@ pub(crate) struct JoiningGeneration {
     first_visible: SourceTabletId,
 }
 
+/// A copy of all tablets as of one source time.
 #[derive(Clone, Debug, Hash, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SourceCopy {
     pub(crate) time: HybridTime,
     /// Empty while a generation is joining, in which case all tables are copied.
     pub(crate) tables: Vec<String>,
+    /// The streams that have reported which tables they have at that time.
     listed: BTreeSet<SourceTabletId>,
 }
 
@@ -182,6 +185,7 @@ impl State {
         }
     }
 
+    /// Ends all streams before `first`, and aborts their undecided transactions.
     fn apply_generation_started(&mut self, first: SourceTabletId) {
         let before = std::mem::replace(&mut self.generation.first, first);
         if !self.generation.is_joining() {
@@ -192,6 +196,7 @@ impl State {
             self.generation.is_write_lost = lacks_rows;
         }
 
+        // If the previous generation never became visible, readers still see the one before it.
         let first_visible = self.generation.joining.map_or(before, |joining| joining.first_visible);
         self.generation.joining = Some(JoiningGeneration { since: HybridTime::MIN, first_visible });
         self.generation.copy = None;
@@ -213,6 +218,7 @@ impl State {
         }
     }
 
+    /// Makes the current copy visible in every stream of the generation.
     fn apply_source_copy_visible(&mut self, time: HybridTime) {
         let Some(SourceCopy { time: base, tables, .. }) = self.generation.copy.take() else {
             return;
@@ -241,6 +247,8 @@ impl State {
             }
         }
 
+        // No stream carried the changes between the generations, so those times cannot be read. If
+        // a write was lost, no earlier time can be read either.
         let intact_until = match self.safe {
             Some((_, safe)) if !self.generation.is_write_lost => safe,
             _ => HybridTime::MIN,

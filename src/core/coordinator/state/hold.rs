@@ -21,9 +21,12 @@ pub struct Hold {
     pub at: LogPosition,
     /// The newest time in the log at that entry.
     pub time: HybridTime,
-    /// The entry that ended the hold, and the newest time in the log then.
+    /// The entry that ended the hold, and the newest time in the log then. `None` while the hold is
+    /// in progress.
     pub end: Option<(LogPosition, HybridTime)>,
+    /// Whether clients read the replica directly, so that the replica must be told of the hold.
     read_directly: bool,
+    /// Whether the hold's copies replace everything that the replica contains.
     pub is_rebuild: bool,
 }
 
@@ -58,7 +61,7 @@ impl Holds {
         hold.end.is_none_or(|(end, _)| position < end).then_some(hold)
     }
 
-    /// Returns the times between which the replica was held, if this time is between them.
+    /// Returns the start and end time of the finished hold that contains this time, if any.
     #[must_use]
     pub fn around(&self, time: HybridTime) -> Option<(HybridTime, HybridTime)> {
         let hold = self.all.iter().rfind(|hold| hold.time < time)?;
@@ -107,12 +110,15 @@ impl State {
             }
             HoldItem::Ended => {
                 self.holds.awaited.clear();
+                // Tables that were dropped during the hold disappear for readers only now.
                 for table in self.removals.dropped.keys() {
                     self.agenda.schema_changed(*table);
                 }
                 HoldChange::End
             }
         };
+
+        // With holds disabled, things are awaited although there is no hold to update.
         let Some(hold) = self.holds.all.back_mut().filter(|hold| hold.end.is_none()) else {
             return;
         };
@@ -126,6 +132,8 @@ impl State {
     }
 
     fn begin_hold(&mut self, read_directly: bool) -> HoldChange {
+        // Readers can still read these tables during the hold, even if their parts are hidden
+        // later.
         let mut readable = BTreeMap::new();
         let copies = self.live_streams().flat_map(|record| &record.copies);
         for copy in copies.filter(|copy| copy.visible_base.is_some()) {
@@ -134,7 +142,8 @@ impl State {
         }
 
         let all = &mut self.holds.all;
-        // Merging the two oldest rejects reads between them, which is safe.
+        // To bound the list, merge the two oldest holds. Reads at the times between them are then
+        // rejected, which is safe.
         if all.len() >= HOLDS_KEPT
             && let Some(oldest) = all.pop_front()
             && let Some(next) = all.front_mut()
@@ -143,6 +152,7 @@ impl State {
             next.time = oldest.time;
         }
 
+        // A hold begins with the first item of an entry, so the previous entry is consistent.
         let at = LogPosition(self.position.0.saturating_sub(1));
         let time = self.last_time;
         all.push_back(Hold { at, time, end: None, read_directly, is_rebuild: false });

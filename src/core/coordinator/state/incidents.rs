@@ -7,6 +7,7 @@ use crate::record::{LastCommit, LogPosition, SourceTabletId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// The recorded incidents, and the evidence that is needed to detect a rewound server.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub struct Incidents {
     /// The commit that each stream's server must still have; see [`LastCommit`].
@@ -15,17 +16,22 @@ pub struct Incidents {
     pub(crate) rewound: BTreeMap<SourceTabletId, String>,
     /// At most one for each stream's part of a table.
     pub tables: BTreeMap<(SourceTabletId, String), TableIncident>,
+    /// Set if transactions became visible without one of their parts, until an operator accepts
+    /// that or the replica is rebuilt.
     pub partial: Option<PartialTransactions>,
 }
 
+/// An incident that concerns one stream's part of a table.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableIncident {
     pub event: TableEvent,
+    /// The entry that recorded the incident.
     pub position: LogPosition,
     /// False once it needs no more attention.
     pub is_open: bool,
 }
 
+/// What happened to a stream's part of a table.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TableEvent {
     /// The table left the publication, possibly before its copy became visible. Ends when it
@@ -105,6 +111,9 @@ impl State {
         let Some(record) = self.stream(stream).filter(|record| record.slot.is_none()) else {
             return;
         };
+
+        // Collect the tables of the server's previous stream, including those that had already left
+        // its publication.
         let mut previous = self.streams.iter().filter(|other| other.left && other.slot.is_some());
         let Some(previous) = previous.rfind(|other| other.name == record.name) else { return };
         let listed = previous.copies.iter().filter(|copy| !copy.published.columns.is_empty());
@@ -114,6 +123,7 @@ impl State {
         tables.extend(
             unpublished.filter(|(_, incident)| incident.is_open).map(|((_, table), _)| table),
         );
+
         for table in tables {
             if self.table_copy(stream, &table).is_none() {
                 // Unless the rows record their server, the other servers' copies delete its rows.

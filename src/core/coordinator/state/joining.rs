@@ -1,5 +1,9 @@
 //! The state of streams that join a log after its start phase, and of streams that leave it.
 //! `coordinator/mod.rs` describes the protocol.
+//!
+//! A joining stream stays hidden while it goes through the phases of `Joining`. A stream that
+//! cannot resume *rejoins*: it leaves, and a stream with the same name and a new ID joins. The time
+//! in between, when its rows are missing, is an `Absence`.
 
 use super::{Branch, OpenFence, StartPhase, State, StreamRecord, TableSwitch, WorkItem};
 use crate::coordinator::log::{CommitOrder, Fence};
@@ -40,8 +44,9 @@ pub struct Absence {
 }
 
 impl State {
-    /// Returns the stream with a part of the table that was rejoining at this time, and the period:
-    /// a read at that time would miss rows. Streams that leave permanently do not count.
+    /// Checks whether a read of the table at this time would miss the rows of a rejoining stream.
+    /// If so, returns that stream's old record and its absence. Streams that leave permanently do
+    /// not count.
     #[must_use]
     pub fn absent(&self, table: &str, time: HybridTime) -> Option<(&StreamRecord, Absence)> {
         self.absences
@@ -83,6 +88,8 @@ impl State {
             if self.streams[index].joining.is_none() {
                 continue;
             }
+
+            // A stream that has left counts as having passed every position.
             let heads: Vec<OpId> = self
                 .streams
                 .iter()
@@ -133,8 +140,9 @@ impl State {
         self.work.push(self.position, WorkItem::Left { stream, retained });
     }
 
-    /// Stops waiting for a stream, and discards those of its open branches that are lost. With
-    /// `is_final`, no copy will make up for them.
+    /// Stops waiting for a stream, and discards its open branches for which `is_lost` is true.
+    /// `is_final` means that no copy will make up for them, so a transaction that continues without
+    /// them is recorded as an incident.
     pub(super) fn detach(
         &mut self,
         stream: SourceTabletId,
@@ -161,6 +169,7 @@ impl State {
         ids.sort_unstable();
         for id in ids {
             let Some(found) = self.transactions.get_mut(id) else { continue };
+            // The stream will acknowledge nothing more, so eviction must not wait for it.
             for b in found.branches.iter_mut().filter(|b| b.stream == stream) {
                 b.unacknowledged = false;
             }
@@ -183,6 +192,8 @@ impl State {
             self.wake_waiters(id);
             self.evict_if_finished(id);
         }
+
+        // Rounds and fences may have been waiting for only this stream.
         self.pass_rounds();
         self.advance_start();
         self.advance_joins();
@@ -205,6 +216,7 @@ impl State {
         self.work.push(self.position, WorkItem::Discarded { branch, tablets });
     }
 
+    /// Makes the copy with this base visible from `time` on, and tells the replica tablets.
     pub(super) fn apply_copy_visible(
         &mut self,
         stream: SourceTabletId,

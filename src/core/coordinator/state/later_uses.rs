@@ -1,5 +1,10 @@
 //! The later uses of one ID, oldest first. A backlog may contain a million of them, so handling a
 //! record must not scan them all.
+//!
+//! An application may reuse a gid as soon as its transaction has ended. Each such transaction is a
+//! *use* of the ID, and `uses` has the rules that tell them apart. The first use is found directly
+//! in `Transactions`, and the others are listed here. *Bookmarks* remember how much of the list a
+//! search can skip.
 
 use super::{Transaction, Transactions};
 use crate::record::{BranchId, OpId, SourceTabletId, TransactionId};
@@ -47,6 +52,7 @@ impl LaterUses {
         self.ids.binary_search(&id).ok().or_else(|| self.iter().position(|other| other == id))
     }
 
+    /// Returns the index after a use, or 0 if it is not in the list.
     fn index_after(&self, id: Option<TransactionId>) -> usize {
         id.and_then(|id| self.index_of(id)).map_or(0, |index| index + 1)
     }
@@ -54,6 +60,7 @@ impl LaterUses {
     /// Adds a use directly after another, or at the front if that is not one of the later uses.
     pub(super) fn insert(&mut self, id: TransactionId, after: Option<TransactionId>) {
         let index = self.index_after(after);
+        // The bookmarks count leading uses, so they stay valid only if the use is appended.
         if index < self.ids.len() {
             self.drop_bookmarks();
         }
@@ -76,12 +83,13 @@ impl LaterUses {
         self.bookmarks = Bookmarks::default();
     }
 
+    /// Returns the use with the highest incarnation. It need not be the last in the list.
     pub(super) fn newest<'t>(&self, all: &'t Transactions) -> Option<&'t Transaction> {
         self.bookmarks.newest.and_then(|id| all.get(id)).or_else(|| all.get(self.iter().max()?))
     }
 
-    /// Returns the use that contains a branch. The bookmarks answer for the stream's last branch,
-    /// and for a new one.
+    /// Returns the use that contains a branch. No scan is needed for a new branch, or for the
+    /// stream's latest one.
     pub(super) fn find_by_branch(
         &self,
         all: &Transactions,

@@ -1,5 +1,8 @@
 //! Local tables, and the local transactions that have committed. Open transactions are not in the
 //! log.
+//!
+//! A local table has no source, and is written through untorn. Commits are remembered until they
+//! *age out*, so that a client whose response was lost can ask for the outcome.
 
 use super::{ReadPoint, State, WorkItem};
 use crate::coordinator::log::{CommitOrder, LocalItem};
@@ -16,6 +19,7 @@ pub struct LocalState {
     pub tables: BTreeMap<TableId, LocalTable>,
     /// The number of tables ever created.
     pub created: u32,
+    /// The last logged horizon: which IDs are reserved, have ended, or have aged out.
     pub horizon: LocalHorizon,
     /// The position of the last commit or drop.
     last_position: LogPosition,
@@ -34,10 +38,12 @@ pub enum LocalOutcome {
     Committed(HybridTime),
     /// Not committed so far. The leader that assigned its ID knows whether it still may commit.
     NotCommitted,
+    /// The transaction is too old for the log to know whether it committed.
     Expired,
 }
 
 impl LocalState {
+    /// Returns the position and time of the last commit or drop.
     #[must_use]
     pub fn last(&self) -> ReadPoint {
         ReadPoint { position: self.last_position, time: self.last_time }
@@ -51,6 +57,8 @@ impl LocalState {
         if planted(Bug::EvictedCommitIsAborted) {
             return LocalOutcome::NotCommitted;
         }
+
+        // A missing ID proves nothing if commits with IDs this high have been forgotten.
         if transaction <= self.max_evicted {
             LocalOutcome::Expired
         } else {

@@ -1,4 +1,8 @@
 //! Marked transactions, and errors in their markers.
+//!
+//! An application without two-phase commit can write a *marker* such as "part 1 of 2 of transaction
+//! X" in each server's transaction. untorn then makes those parts visible together. `markers`
+//! tracks their arrival.
 
 use crate::record::{OpId, SourceTabletId, TransactionId};
 use serde::{Deserialize, Serialize};
@@ -13,11 +17,14 @@ pub struct Marked {
     pub id: Option<String>,
     /// The largest part count that any part declared.
     pub expected_parts: u32,
+    /// The parts that have arrived, in order of arrival.
     pub parts: SmallVec<[MarkedPart; 2]>,
 }
 
+/// One server's transaction, as a part of a marked transaction.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MarkedPart {
+    /// The part's number according to its marker, from 1.
     pub number: u32,
     pub transaction: TransactionId,
     pub stream: SourceTabletId,
@@ -58,6 +65,7 @@ pub enum MarkerError {
     GivenUp,
     /// A part arrived after it was abandoned.
     Late,
+    /// A part's number was repeated, or the ID of a complete transaction was used again.
     Twice,
     /// The marker is unreadable, or its numbers contradict each other.
     Wrong,

@@ -21,11 +21,16 @@ use std::collections::BTreeMap;
 pub(crate) struct Markers {
     /// The last number assigned.
     last_number: u64,
+    /// The transactions that still lack a part, by number.
     open: BTreeMap<u64, Marked>,
+    /// Their numbers, by the ID in their markers.
     open_by_id: BTreeMap<String, u64>,
+    /// The transactions that wait only for their decision, by number.
     closed: BTreeMap<u64, Marked>,
     by_part: BTreeMap<TransactionId, PartOf>,
+    /// The IDs that recently got all their parts. A further part is a duplicate.
     completed: RecentIds,
+    /// The IDs that were recently given up. A further part is late.
     abandoned: RecentIds,
 }
 
@@ -85,6 +90,7 @@ impl Markers {
         let (id, number, of) = match marker {
             Marker::Part { id, number, of } => (id, *number, *of),
             Marker::Unreadable(why) => {
+                // Without an ID it can never be complete, so it waits until it is abandoned.
                 let sequence = self.begin(None, 0);
                 self.add(sequence, part, agenda);
                 return Some((
@@ -93,6 +99,7 @@ impl Markers {
                 ));
             }
         };
+
         let report = |error, what: &str| {
             Some((error, format!("part {number} of {of} of marked transaction {id:?} {what}")))
         };
@@ -102,6 +109,7 @@ impl Markers {
                 "arrived twice and becomes visible on its own; give each transaction a unique id",
             )
         };
+
         let sequence = match self.open_by_id.get(id) {
             Some(sequence) => *sequence,
             None if self.completed.contains(id) => return twice(),
@@ -119,6 +127,7 @@ impl Markers {
             return twice();
         }
 
+        // If the parts disagree, wait for the largest count, so that nothing is shown too early.
         let is_count_valid = marked.expected_parts == of && (1..=of).contains(&number);
         marked.expected_parts = marked.expected_parts.max(of).max(number);
         let awaited = marked.expected_parts;
@@ -147,6 +156,8 @@ impl Markers {
         self.last_number
     }
 
+    /// Adds a part to the open transaction with the number `sequence`, and closes it if that was
+    /// the last part.
     fn add(&mut self, sequence: u64, part: MarkedPart, agenda: &mut Agenda) {
         let Some(marked) = self.open.get_mut(&sequence) else { return };
         marked.parts.push(part);
@@ -189,6 +200,7 @@ impl Markers {
     pub(super) fn remove_decided(&mut self, id: TransactionId, agenda: &mut Agenda) {
         let Some(part_of) = self.by_part.remove(&id) else { return };
         for number in &part_of.numbers {
+            // A backup cut that is being taken must still be able to check its parts.
             if let Some(marked) = self.closed.remove(number) {
                 agenda.evicted.push_marked(marked);
             }

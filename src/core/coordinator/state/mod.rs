@@ -111,6 +111,7 @@ pub struct State {
     pub map: TabletMap,
     /// The streams, indexed by ID.
     pub streams: Vec<StreamRecord>,
+    /// The replicated tables, with every version of their columns.
     pub tables: Tables,
     /// The transactions that have not been evicted.
     pub transactions: Transactions,
@@ -159,20 +160,28 @@ pub struct State {
     /// Streams that their service announced, and that are not in the configuration.
     #[serde(skip)]
     pub adopted: BTreeMap<String, Adoption>,
+    /// A CDC service's contradictory and skipped transactions.
     #[serde(skip)]
     pub disputes: Disputes,
+    /// The undecided marked transactions, and which of their parts have arrived.
     #[serde(skip)]
     pub(crate) markers: markers::Markers,
+    /// The local tables and their recent commits.
     #[serde(skip)]
     pub local: LocalState,
+    /// Problems that must outlive a restart.
     #[serde(skip)]
     pub incidents: Incidents,
+    /// When readers were held, and what they wait for now.
     #[serde(skip)]
     pub holds: Holds,
+    /// Removed servers, the rows that they left behind, and dropped tables.
     #[serde(skip)]
     pub removals: Removals,
+    /// The bindings of the tables that were altered without a copy.
     #[serde(skip)]
     pub bound: BoundTables,
+    /// The migrations that each stream's rows may predate.
     #[serde(skip)]
     column_histories: bindings::ColumnHistories,
     /// Transient bookkeeping that is not derived from the log.
@@ -221,6 +230,8 @@ impl State {
             .collect()
     }
 
+    /// Returns the position that a stream has reached according to the log, or `None` if the stream
+    /// is unknown or has left.
     pub(crate) fn head(&self, stream: SourceTabletId) -> Option<OpId> {
         self.stream(stream).filter(|record| !record.left).map(|record| record.head)
     }
@@ -277,6 +288,8 @@ impl State {
         let branch = match found {
             Some(branch) => branch,
             None => {
+                // The stream has carried no branch, but a record such as Commit. A placeholder
+                // tracks the acknowledgement of that record.
                 let bystander = Branch { bystander: true, ..Branch::new(stream, at) };
                 transaction.branches.push(bystander);
                 let last = transaction.branches.len() - 1;
@@ -284,6 +297,8 @@ impl State {
             }
         };
         branch.last_position = branch.last_position.max(at);
+
+        // A branch is queued only once. `apply_acknowledged` requeues it if it has advanced.
         if branch.unacknowledged {
             return;
         }
@@ -317,6 +332,7 @@ impl State {
                     }
                 }
                 CutEvent::Commit { transaction } => {
+                    // The cut stops at an undecided commit. Its decision calls this function again.
                     if self.transactions.get(transaction).is_some_and(|t| t.decision.is_none()) {
                         self.agenda.push(transaction);
                         return;

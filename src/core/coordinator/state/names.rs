@@ -26,7 +26,8 @@ pub struct OpenBranchName {
 impl State {
     /// Retains the names of an aborted transaction's open branches when it is evicted.
     pub(super) fn retain_branch_names(&mut self, aborted: &Transaction) {
-        // The stream that reported the abort reports a safe time at least as new soon afterwards.
+        // The transaction's writes precede its abort, whose time is not known. The newest SafeTime
+        // plus one reporting interval serves as an upper bound.
         let newest = self.live_streams().map(|stream| stream.safe_time.micros()).max();
         let until = HybridTime::from_micros(
             newest.unwrap_or_default().saturating_add(SAFE_TIME_INTERVAL_MICROS),

@@ -1,4 +1,7 @@
 //! The hashes of the most recent IDs of marked transactions.
+//!
+//! `markers` uses them to recognize a part that arrives after its transaction was closed. Storing
+//! hashes bounds the memory, however long the application's IDs are.
 
 use crate::limits::MARKER_IDS_REMEMBERED;
 use rustc_hash::FxHashSet;
@@ -7,10 +10,12 @@ use siphasher::sip::SipHasher13;
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
+/// A set of limited size that forgets its oldest member first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "VecDeque<u64>", into = "VecDeque<u64>")]
 pub(super) struct RecentIds {
     oldest_first: VecDeque<u64>,
+    /// The same hashes, for lookups. It is rebuilt when a snapshot is restored.
     all: FxHashSet<u64>,
 }
 

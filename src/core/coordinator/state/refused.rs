@@ -1,4 +1,4 @@
-//! Why inputs are refused.
+//! The errors with which the coordinator refuses a puller's input. A refused input is not logged.
 
 use crate::coordinator::log::Dispute;
 use crate::problem::REBUILD;
@@ -11,6 +11,7 @@ pub enum Refused {
     /// The report does not follow the checkpoint in the log.
     #[error("the transaction log is at {held}, but the report follows {follows}")]
     OutOfOrder {
+        /// The checkpoint in the log.
         held: OpId,
         /// The checkpoint that the report follows.
         follows: OpId,
@@ -67,6 +68,7 @@ impl std::fmt::Display for ForeignSlot {
 }
 
 impl ForeignSlot {
+    /// Returns the problem to show to operators, with its remedies.
     pub fn problem(&self) -> Problem {
         // The harmless remedy comes first, because a running untorn may own the slot.
         let remedy = |otherwise: &str| {

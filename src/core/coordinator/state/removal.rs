@@ -1,10 +1,11 @@
 //! Source servers that are removed from the configuration, and tables that no server has any more.
 //!
-//! If the replica keeps its rows, a server is removed in two steps, so that no transaction is torn
-//! whose parts have all arrived.
-//! First nothing waits for its stream any more, but its prepared branches are kept, and its rows
-//! stay visible. The other streams then show which of those branches commit. After that the stream
-//! leaves, and its remaining branches are discarded.
+//! If the replica keeps a server's rows, the server is removed in two steps. This avoids tearing a
+//! transaction whose branches have all arrived.
+//!
+//! - First, nothing waits for the stream any more, but its prepared branches are kept and its rows
+//!   stay visible. The other streams then show which of those branches commit.
+//! - Then the stream leaves, and its remaining branches are discarded.
 
 use super::{Branch, State, Transaction};
 use crate::coordinator::RemovalItem;
@@ -15,19 +16,21 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A stream between the two steps of its removal.
 #[derive(Clone, Debug, Hash, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Leaving {
+    /// The entry that began the removal.
     since: LogPosition,
     /// The positions of a round that began later. Once the other streams have passed them, they
     /// have carried the other branches of whatever this server had prepared.
     upto: Option<Vec<(SourceTabletId, OpId)>>,
 }
 
+/// The removals in progress, and what removed servers and tables have left behind.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub struct Removals {
     pub(crate) leaving: BTreeMap<SourceTabletId, Leaving>,
     /// Pairs of a table and a removed server whose rows are still in it. A copy would delete them,
     /// and they may exist nowhere else.
     pub(crate) kept_rows: BTreeSet<(String, String)>,
-    /// The tables whose last part was removed, with the entry and time of that.
+    /// The tables whose last part was removed, with the entry and time of the removal.
     pub(crate) dropped: BTreeMap<TableId, (LogPosition, HybridTime)>,
     /// Whether the replica's rows record their source server, so that one server's can be deleted.
     pub has_source_column: bool,
@@ -38,6 +41,7 @@ impl Removals {
         self.leaving.values().any(|leaving| leaving.upto.is_none())
     }
 
+    /// Gives a round's positions to the removals that began before the round and have none yet.
     pub(super) fn add_round(&mut self, begun_after: LogPosition, at: &[(SourceTabletId, OpId)]) {
         for leaving in self.leaving.values_mut().filter(|leaving| leaving.since <= begun_after) {
             leaving.upto.get_or_insert_with(|| at.to_vec());
@@ -83,9 +87,9 @@ impl State {
         }
     }
 
-    /// Returns a table without a key, and a removed server whose rows in it a joining stream may
-    /// have copied again, because it is that server under another name. With a key, the replica
-    /// would notice.
+    /// Checks whether a joining stream may be a removed server under another name, whose copy would
+    /// duplicate the rows that it left behind. Returns the table and the removed server. Only
+    /// tables without a key count, because otherwise the replica would notice the duplicates.
     #[must_use]
     pub fn may_duplicate_rows(&self, stream: SourceTabletId) -> Option<&(String, String)> {
         let database = self.stream(stream).filter(|record| record.joining.is_some())?.database()?;
@@ -106,6 +110,9 @@ impl State {
         let is_passed = |(other, at): &(_, OpId)| self.head(*other).is_none_or(|head| head >= *at);
         let upto = self.removals.leaving.get(&stream)?.upto.as_ref();
         let are_branches_known = upto.is_some_and(|upto| upto.iter().all(is_passed));
+
+        // Once all branches are known, a transaction can commit only if it already has its Commit
+        // record, or has a branch on a stream that can still carry one.
         let is_live = |branch: &Branch| self.head(branch.stream).is_some();
         let undecided = self.transactions.iter().filter(|t| t.decision.is_none());
         undecided

@@ -3,6 +3,9 @@
 //! Each format version appends fields to the previous one. A snapshot is written in the oldest
 //! version that can represent the state, so that older builds can read it if possible. The order of
 //! the fields below is part of the format.
+//!
+//! Every `VersionN` borrows its fields from the state with `of`, so writing a snapshot clones
+//! nothing. `is_needed_for` says whether any field that the version adds is in use.
 
 use super::bindings::ColumnHistories;
 use super::markers::Markers;
@@ -208,6 +211,8 @@ impl State {
     /// # Errors
     /// The bytes are corrupt, newer than this build, or older than it supports.
     pub(crate) fn restore(position: LogPosition, bytes: &[u8]) -> Result<Self, CodecError> {
+        // The first byte is the version. Unsupported versions go to the oldest or the newest
+        // decoder, which reports them as too old or too new.
         let mut state = match bytes.first() {
             Some(..=8) => codec::decode::<Version8<'_>>(8, bytes)?.into_state(),
             Some(9) => codec::decode::<Version9<'_>>(9, bytes)?.into_state(),
@@ -235,6 +240,7 @@ impl State {
         Ok(state)
     }
 
+    /// Encodes the state in the oldest version that can represent it.
     pub(crate) fn snapshot(&self) -> Result<Vec<u8>, CodecError> {
         if Version13::is_needed_for(self) {
             codec::encode(SNAPSHOT_VERSION, &Version13::of(self))

@@ -1,4 +1,7 @@
-//! The state of one stream.
+//! What the log knows about one stream: its positions, its slot, and its tables' copies.
+//!
+//! A stream is one source tablet's ordered change records. Its record stays in the state after it
+//! has left, because stream IDs are indexes into the list of records.
 
 use super::{Joining, OpenFence, TableCopy};
 use crate::record::{Epoch, HybridTime, OpId, ReplicaTabletId, SourceTabletId, TransactionId};
@@ -59,7 +62,7 @@ pub struct StreamRecord {
 
 impl StreamRecord {
     /// Returns the system identifier and database OID of a PostgreSQL server, whose identity has
-    /// the form `system@timeline.version.oid.xmin/database`. Clones of one server have the same.
+    /// the form `system@timeline.version.oid.xmin/database`. Both are equal in clones of a server.
     pub(super) fn database(&self) -> Option<(&str, &str)> {
         let (system, numbers) = self.identity.split_once('@')?;
         Some((system, numbers.split('.').nth(2)?))

@@ -1,4 +1,8 @@
 //! The log's tables: each has an ID, a name, and every version of its columns.
+//!
+//! Stored rows refer to their columns by version, so versions are never removed. The *current*
+//! version is the one that readers get. It is the newest, unless the source has *reverted* to
+//! earlier columns, for example by undoing a rename.
 
 use crate::record::{Column, TableId, TableSchema};
 use serde::{Deserialize, Serialize};
@@ -25,7 +29,8 @@ impl Table {
         self.versions.len() as u32
     }
 
-    /// Returns the version after `outdated` that has these columns, or else the next unused one.
+    /// Returns the first version after `outdated` that has these columns, or else the next unused
+    /// version number.
     pub(crate) fn version_of(&self, columns: &[Column], outdated: u32) -> u32 {
         let mut usable = outdated + 1..=self.last_version();
         usable
@@ -34,6 +39,7 @@ impl Table {
     }
 }
 
+/// All tables that the log has ever had. A table's ID is its index.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
 pub struct Tables {
     tables: Vec<Table>,
@@ -41,7 +47,8 @@ pub struct Tables {
     /// separately in a snapshot.
     #[serde(skip)]
     pub(super) reverted: BTreeMap<TableId, u32>,
-    /// See [`crate::coordinator::CdcItem::Columns`]. Serialized separately in a snapshot.
+    /// For a CDC service's tables: the service's highest version, and the log's version of the same
+    /// columns. Serialized separately in a snapshot.
     #[serde(skip)]
     pub(crate) source_versions: BTreeMap<TableId, (u32, u32)>,
 }
@@ -92,9 +99,11 @@ impl Tables {
         self.reverted.remove(&table);
     }
 
-    /// Records that a stream switched to this version of a table's columns. The version becomes
-    /// current unless the stream merely lags behind another: it `leads` if it is the first to
-    /// report the table, or itself reverts to an earlier version.
+    /// Records that a stream switched to this version of a table's columns.
+    ///
+    /// A version that is older than the current one becomes current only with `leads`, because the
+    /// stream may merely lag behind another. A stream leads if it is the first to report the table,
+    /// or has itself gone back to an earlier version.
     pub(super) fn observe_version(&mut self, table: TableId, version: u32, leads: bool) {
         if self.get(table).is_some_and(|known| known.versions.len() as u32 == version) {
             self.reverted.remove(&table);

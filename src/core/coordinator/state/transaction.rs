@@ -1,4 +1,8 @@
 //! The record of one transaction: what is known about it, and its life cycle on the replica.
+//!
+//! A transaction has a *branch* for each source tablet's share of it. A branch is complete with its
+//! *Applying record*, which says that the stream has carried all its writes. The writes themselves
+//! are at the replica tablets; this record has only counts and positions.
 
 use crate::coordinator::log::{ApplyingFact, InvolvedStream, Outcome};
 use crate::record::{
@@ -130,7 +134,9 @@ pub struct Transaction {
 /// What a stream has carried of a transaction.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Carried {
+    /// The number of Write records.
     pub(crate) records: u64,
+    /// Whether the Applying record has arrived.
     pub(crate) complete: bool,
 }
 
@@ -236,6 +242,7 @@ impl Transaction {
     }
 }
 
+/// Returns the replica tablets that store these branches' writes, sorted and without duplicates.
 pub(super) fn tablets_of<'a>(
     branches: impl Iterator<Item = &'a Branch>,
 ) -> SmallVec<[ReplicaTabletId; 8]> {

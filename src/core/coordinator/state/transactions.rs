@@ -1,5 +1,8 @@
 //! The table of transaction records, indexed by untorn's ID and by the source's ID, at a few bytes
 //! per index entry.
+//!
+//! A backlog can have a million transactions. So the records are stored once, in the numbered
+//! *slots* of an arena, and the two hash tables contain only slot numbers instead of keys.
 
 use super::Transaction;
 use crate::record::{HybridTime, SourceTransactionId, TransactionId};
@@ -17,6 +20,7 @@ const CHUNK: usize = 1024;
 /// Every transaction that has not been evicted.
 #[derive(Clone, Default)]
 pub struct Transactions {
+    /// The arena. Slot `n` is element `n % CHUNK` of chunk `n / CHUNK`.
     chunks: Vec<Vec<Option<Transaction>>>,
     /// The numbers of the empty slots.
     free: Vec<u32>,
@@ -33,6 +37,8 @@ fn hash(value: &impl Hash) -> u64 {
     hasher.finish()
 }
 
+/// Returns the record in a slot. It takes only the chunks, so that it can be called while an index
+/// is borrowed mutably.
 fn slot(chunks: &[Vec<Option<Transaction>>], at: u32) -> Option<&Transaction> {
     chunks.get(at as usize / CHUNK)?.get(at as usize % CHUNK)?.as_ref()
 }
@@ -131,6 +137,8 @@ impl Transactions {
             .find_entry(hash(&id.0), |&at| slot(chunks, at).is_some_and(|t| t.id == id))
             .ok()?;
         let (at, _) = entry.remove();
+
+        // The second index finds its key in the record, so the slot is emptied last.
         let source = source_hash(chunks, at);
         if let Ok(entry) = self.by_source.find_entry(source, |&other| other == at) {
             entry.remove();

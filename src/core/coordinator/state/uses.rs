@@ -54,8 +54,10 @@ impl State {
     }
 
     /// Returns the transaction that a new branch belongs to, creating it if this is a new use of
-    /// its ID. Chooses the oldest use that accepts the branch, because a lagging stream may deliver
-    /// a branch of one use after later uses have started and finished.
+    /// its ID. If `after` is given, only the uses after that one are considered.
+    ///
+    /// Chooses the oldest use that accepts the branch, because a lagging stream may deliver a
+    /// branch of one use after later uses have started and finished.
     pub(super) fn assign_branch(
         &mut self,
         source: &SourceTransactionId,
@@ -71,7 +73,11 @@ impl State {
         let accepts = |id: &TransactionId| accepts_at(*id, prepared_at);
         let later = self.reused.get_mut(&source.id);
         let last = later.as_ref().and_then(|later| later.iter().next_back());
+
+        // A use that refuses even the earliest PREPARE time refuses every branch of this stream, so
+        // later searches can skip it.
         let is_closed = |id: &TransactionId| !accepts_at(*id, HybridTime::MIN);
+
         let mut found = None;
         if after.is_none() {
             found = first.filter(accepts);
@@ -109,6 +115,8 @@ impl State {
         let id = self
             .transactions
             .create(SourceTransactionId { id: source.id.clone(), incarnation }, self.time);
+
+        // Incarnation 0 is found by its ID alone, so an ID that is used once needs no list.
         if incarnation > 0 {
             self.reused.entry(source.id.clone()).or_default().insert(id, after);
         }
@@ -157,12 +165,14 @@ impl State {
         self.branches_moved(id);
 
         if let Some(commit) = commit {
+            // The branches stay together with their Commit record, in a use of their own.
             let next = self.new_use(&source, Some(id));
             for branch in later {
                 self.move_branch(branch, id, next);
             }
             self.move_commit(commit, id, next);
         } else {
+            // Each branch is assigned as if it had just arrived.
             for branch in later {
                 let next = self.assign_branch(&source, branch.id(), branch.prepared_at, Some(id));
                 self.move_branch(branch, id, next);
@@ -234,6 +244,9 @@ impl State {
         if let Some(owner) = self.by_branch.get_mut(&branch.id()) {
             *owner = to;
         }
+
+        // The stream's acknowledgement queue names the old use. Clearing the flag makes
+        // `record_position` queue the branch again for the new one.
         let stream = branch.stream;
         let opened = branch.opened;
         let last_position = branch.last_position;
@@ -260,6 +273,8 @@ impl State {
     }
 }
 
+/// Whether a PREPARE was certainly later than a commit, although the times come from different
+/// servers' clocks.
 fn is_later(prepared_at: HybridTime, committed_at: HybridTime, skew_micros: u64) -> bool {
     prepared_at.micros() > committed_at.micros().saturating_add(skew_micros)
 }

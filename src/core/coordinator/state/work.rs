@@ -1,5 +1,8 @@
 //! The replica tablets' work queue, in log order. An item stays until every affected tablet has
 //! durably applied it.
+//!
+//! A `WorkItem` is stored once for all tablets, and mostly just refers to a transaction.
+//! `machine/delivery.rs` calls `work_for` to expand it into the `Work` for one tablet.
 
 use super::HoldChange;
 use super::transaction::tablets_of;
@@ -20,36 +23,27 @@ pub(crate) enum WorkItem {
     Decided(TransactionId),
     /// Discard one branch of a transaction that continues without it, or that was aborted before
     /// the branch arrived.
-    Discarded {
-        branch: BranchId,
-        tablets: SmallVec<[ReplicaTabletId; 4]>,
-    },
+    Discarded { branch: BranchId, tablets: SmallVec<[ReplicaTabletId; 4]> },
     /// Apply a branch that arrived after its transaction's decision. Happens only without the gate.
-    Late {
-        transaction: TransactionId,
-        branch: BranchId,
-    },
+    Late { transaction: TransactionId, branch: BranchId },
     /// Change which rows of one stream's part of a table are visible.
-    Switched {
-        stream: SourceTabletId,
-        table: TableId,
-        switch: TableSwitch,
-    },
+    Switched { stream: SourceTabletId, table: TableId, switch: TableSwitch },
     /// Discard what a stream that left had stored, except for the `retained` branches, which are
     /// sorted.
-    Left {
-        stream: SourceTabletId,
-        retained: Vec<BranchId>,
-    },
+    Left { stream: SourceTabletId, retained: Vec<BranchId> },
     /// Commit these transactions as one.
     Together(Box<[TransactionId]>),
+    /// Apply a change to the local tables.
     Local(Box<LocalItem>),
+    /// Begin or end a hold on a replica that is read directly.
     Hold(HoldChange),
+    /// Alter tables without a copy.
     Alter(Vec<Alteration>),
 }
 
 impl WorkItem {
-    /// Returns the transaction that the item belongs to, if it refers to one.
+    /// Returns the transaction that the item refers to, if any. A group is known by its first
+    /// member.
     pub(crate) fn transaction(&self) -> Option<TransactionId> {
         self.transactions().first().copied()
     }
@@ -209,6 +203,7 @@ impl State {
             return None;
         }
 
+        // This puts each stream's branches in the order in which they opened.
         branches.sort_unstable();
         Some(match transaction.decision?.outcome {
             Outcome::Abort => Work::Discard { branches },
@@ -248,6 +243,8 @@ impl State {
     /// Records that a tablet has durably applied the log up to `through`, and removes the work that
     /// was waiting only for this tablet.
     pub(super) fn apply_tablet_progress(&mut self, tablet: ReplicaTabletId, through: LogPosition) {
+        // `advance` takes the tail off the queue, so pushing the unfinished items back keeps the
+        // log order.
         for (position, work_item) in self.work.advance(tablet, through) {
             if position > through || !self.is_done(position, &work_item) {
                 self.work.push(position, work_item);
