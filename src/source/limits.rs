@@ -116,7 +116,8 @@ const _: () = assert!(
 pub const SEQUENCES_AT_ONCE: usize = 500;
 /// Sequences in one `UNION ALL` of that transaction. The time to plan one grows quadratically.
 pub const SEQUENCES_PER_UNION: usize = 20;
-/// How often one reading lists the remaining sequences, because a listed one has been dropped.
+/// How many times the sequences are listed at most, when listed ones keep being dropped before they
+/// are read.
 pub const SEQUENCE_LISTINGS_MAX: u32 = 5;
 
 /// How long a stream keeps its SQL session after it last received a change. Opening another delays
@@ -130,19 +131,21 @@ pub const RESPONSE_VALID_FOR: Duration = Duration::from_secs(4);
 
 /// How long a stream waits for a schema change to become visible before it reports that.
 pub const VISIBILITY_WAIT: Duration = Duration::from_secs(2);
-/// How often it checks meanwhile.
+/// How often a stream checks whether a schema change has become visible.
 pub const VISIBILITY_POLL: Duration = Duration::from_millis(10);
-/// The whole wait if the source cannot commit without untorn as a synchronous standby.
+/// The longest wait for visibility if the source needs untorn as a synchronous standby. The commit
+/// is then itself waiting for the stream.
 pub const VISIBILITY_WAIT_AS_STANDBY: Duration = Duration::from_millis(100);
 
 /// How long a copy first waits for the open transactions that have written to its table. Then the
 /// other tables are copied, and those transactions are reported.
 pub const WRITERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The first and the longest pause between its checks. Each one briefly locks the server's lock
-/// table.
+/// The first and the longest pause between a copy's checks for open writers. Each check briefly
+/// locks the server's lock table.
 pub const WRITERS_POLL: (Duration, Duration) =
     (Duration::from_millis(5), Duration::from_millis(500));
-/// The copy of a smaller table starts again after it has given way, which costs less than resuming.
+/// The minimum size of a table whose copy resumes after it has given way to a user. For a smaller
+/// table, starting again costs less.
 pub const RESUMED_COPY_BYTES_MIN: u64 = 1 << 20;
 /// How long a read whose session has ended waits to learn whether it has given way.
 pub const GUARD_REPORT_WAIT: Duration = Duration::from_millis(300);
@@ -151,8 +154,8 @@ pub const GUARD_REPORT_WAIT: Duration = Duration::from_millis(300);
 /// one that changes a table needs a reading of the publication.
 pub const READ_AHEAD_BYTES: usize = 16 << 20;
 
-/// For more objects, the publication's queries are planned again. A plan for a few could take
-/// quadratic time.
+/// The maximum number of changed objects for which the publication's queries keep their cached
+/// plans. A plan that was made for a few objects could take quadratic time for many.
 pub const CACHED_PLAN_OBJECTS_MAX: usize = 100;
 
 /// How long the slot of a switchover waits for any one transaction. The application cannot write
@@ -162,13 +165,13 @@ pub const STARTING_POINT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the replica's standby is checked while a position waits for it.
 pub const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a position waits for that standby before the status warns.
+/// How long a position waits for the replica's standby before the status warns.
 pub const STANDBY_WARNING_AFTER: Duration = Duration::from_secs(5);
 
-/// How long it waits at most. That covers a restart. A standby that is gone must not fill the
-/// sources' disks.
+/// How long a position waits for the replica's standby at most: long enough for a restart. A
+/// standby that is gone must not fill the sources' disks.
 pub const STANDBY_WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// The text of the small tables that are read together. Compressed values can far exceed their size
-/// on disk.
+/// The maximum text size of the small tables that are read together. Compressed values can far
+/// exceed their size on disk.
 pub const SMALL_TABLES_TEXT_BYTES_MAX: u64 = 8 << 20;

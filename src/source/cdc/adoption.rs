@@ -1,5 +1,9 @@
 //! Adopts tablets that a service reports but the transaction log does not know: children of splits
 //! and merges, and any others that the store lists.
+//!
+//! To *adopt* a tablet is to give it a stream although it has no entry in the configuration. The
+//! poller shows each response to its `Adopter`, and sends the resulting notice ahead of the batch,
+//! so that the log knows every stream that a record refers to.
 
 use super::client::TabletClient;
 use super::decode::CdcDecoder;
@@ -16,30 +20,35 @@ use untorn_api::source::{Resume, SourceError};
 use untorn_core::coordinator::{NewTablets, Notice};
 use untorn_core::record::{HybridTime, OpId};
 
+/// Finds the unknown tablets for one open stream.
 pub(super) struct Adopter {
     client: Arc<TabletClient>,
     configured: ServiceNames,
     /// The configured stream that this one descends from, or this stream itself.
     root: String,
-    /// The tablets whose streams the transaction log knows.
+    /// The tablets whose streams the transaction log knows, or is about to be told of.
     known: FxHashSet<String>,
-    /// Whether reading a log from its beginning yields every row. After a copy it does not:
-    /// whatever committed before the copy is discarded.
+    /// Whether a new tablet's log yields all its rows. This is false after a copy, because the
+    /// transactions that committed before the copy are discarded.
     is_from_beginning: bool,
+    /// When to request the store's list of tablets again.
     next_list_at: Instant,
 }
 
 impl Adopter {
     pub(super) fn new(client: Arc<TabletClient>, root: &str, resume: &Resume) -> Self {
+        // The log lists streams, whereas records name tablets, so the names are translated.
         let configured = client.entry.stream_names(&client.entries);
         let mut adopted: FxHashSet<String> = resume.streams.iter().cloned().collect();
         let read = configured.iter().filter(|(_, stream)| adopted.contains(*stream));
         let mut known: FxHashSet<String> = read.map(|(tablet, _)| tablet.clone()).collect();
+
         // A stream that is not configured was adopted, and has the name of its tablet.
         for entry in client.entries.iter() {
             adopted.remove(&entry.name);
         }
         known.extend(adopted);
+
         let is_from_beginning = resume.terms.copied_at == HybridTime::MIN;
         Self {
             client,
@@ -54,6 +63,7 @@ impl Adopter {
     /// Returns the stream names for these tablets, which the record at `at` refers to.
     pub(super) fn streams(&self, at: OpId, tablets: &[String]) -> Result<NewTablets, SourceError> {
         let stream = |tablet: &String| {
+            // An adopted stream takes its tablet's name, which no configured stream may have.
             let is_taken = || self.client.entries.iter().any(|entry| entry.name == *tablet);
             let is_valid_name = (1..=CDC_NAME_BYTES_MAX).contains(&tablet.len())
                 && !tablet.contains(char::is_control);
@@ -93,6 +103,7 @@ impl Adopter {
                     }
                 }
                 Some(Record::Commit(commit)) => {
+                    // A discarded transaction waits for no tablet, so its tablets need no streams.
                     let is_relevant = || {
                         commit
                             .transaction
@@ -110,9 +121,12 @@ impl Adopter {
                 _ => {}
             }
         }
+
         if new.is_empty() {
             return Ok(None);
         }
+
+        // The new streams inherit the reader's name. Each learns its own history from the service.
         let identity = Identity { history: String::new(), ..self.client.identity.lock().clone() };
         Ok(Some(Notice::Children(identity.to_string(), self.streams(after, &new)?)))
     }
@@ -124,6 +138,8 @@ impl Adopter {
             return Vec::new();
         }
         self.next_list_at = Instant::now() + Duration::from_millis(CDC_LIST_EVERY_MS);
+
+        // A failure does not affect the stream. The list is requested again after the interval.
         let Ok(listed) = self.client.list().await else { return Vec::new() };
 
         let mut new = Vec::new();

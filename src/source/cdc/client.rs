@@ -2,6 +2,9 @@
 //!
 //! When a call fails, the tablet is searched for at its configured addresses, at those that the
 //! store's servers advertise, and at those of other entries.
+//!
+//! A *store* is the system behind the service, which may move tablets between its servers. An
+//! *entry* is one `[[source.tablets]]` of the configuration.
 
 use super::entry::CdcTablet;
 use super::error::ServiceErrors;
@@ -30,12 +33,13 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Which addresses are searched for a tablet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Search {
-    /// Those of the tablet's own entry, and those that servers have advertised.
+    /// The addresses of the tablet's own entry, and those that servers have advertised.
     OwnStore,
     /// Also those of all other entries.
     AllEntries,
 }
 
+/// A gRPC client for one address.
 #[derive(Clone)]
 struct CdcServer {
     url: String,
@@ -60,10 +64,12 @@ impl CdcServer {
     }
 }
 
+/// The client for one tablet, shared by its source, its stream and its copies.
 pub(super) struct TabletClient {
     pub(super) entry: CdcTablet,
     /// All configured entries.
     pub(super) entries: Arc<[CdcTablet]>,
+    /// The server that calls are sent to. It is replaced when the tablet is found elsewhere.
     server: Mutex<CdcServer>,
     /// Addresses that servers have advertised.
     advertised: Mutex<Vec<String>>,
@@ -106,6 +112,7 @@ impl TabletClient {
         self.server.lock().clone()
     }
 
+    /// Returns an error builder that names the current server.
     pub(super) fn errors(&self) -> ServiceErrors {
         let CdcTablet { name, tablet, .. } = &self.entry;
         ServiceErrors {
@@ -115,7 +122,8 @@ impl TabletClient {
         }
     }
 
-    /// Makes a call to the server that hosts the tablet.
+    /// Makes a call to the server that hosts the tablet. If the call fails and the tablet is then
+    /// found again, the call is repeated once.
     pub(super) async fn call<M: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         message: M,
@@ -123,10 +131,13 @@ impl TabletClient {
     ) -> Result<T, Status> {
         let once = |message: M| {
             let mut request = Request::new(message);
+            // The service may hold a long poll before it begins to respond.
             request.set_timeout(Duration::from_millis(LONG_POLL_MS + CALL_MS));
             complete_response(call(self.server().client, request))
         };
         let mut response = once(message.clone()).await;
+
+        // `Unimplemented` is a valid answer to an optional call, and no sign of a move.
         if let Err(status) = &response
             && status.code() != Code::Unimplemented
         {
@@ -138,8 +149,8 @@ impl TabletClient {
         response.map(Response::into_inner)
     }
 
-    /// Checks that a response outside the stream belongs to the stream's history. A mismatch is
-    /// retried: the stream itself determines what it means.
+    /// Checks that a response outside the stream belongs to the stream's history. A mismatch is a
+    /// transient error, because only the stream can decide whether to follow another history.
     pub(super) fn check_history(&self, call: &str, history: &str) -> Result<(), SourceError> {
         let known = self.identity.lock().history.clone();
         if history == known {
@@ -175,6 +186,7 @@ impl TabletClient {
         &self,
         tablet: &String,
     ) -> Result<Option<pb::ListTabletsResponse>, Status> {
+        // The tablet is known not to exist only if every server has responded.
         let mut failed = Ok(None);
         for (_, listed) in self.list_all(Search::AllEntries).await {
             match listed {
@@ -199,6 +211,7 @@ impl TabletClient {
         let from = self.server().url;
         let has_moved = status.code() == Code::NotFound;
         let started_at = Instant::now();
+
         // Another entry's server may belong to another store. Without a history, its tablet cannot
         // be distinguished from this one.
         let is_unique =
@@ -208,6 +221,9 @@ impl TabletClient {
         } else {
             Search::OwnStore
         };
+
+        // A tablet that is moving may briefly be on no server, so that search is repeated. After
+        // any other failure, the servers are asked only once.
         while has_moved || self.addresses(search).len() > 1 {
             let mut lists = self.list_all(search).await;
             // If several servers list the tablet, they are tried in turn.
@@ -216,11 +232,14 @@ impl TabletClient {
                 .position(|(server, _)| server.url == from)
                 .map_or(0, |index| index + 1);
             lists.rotate_left(next);
+
             let is_alone = lists.len() <= 1;
             let mut unreachable = None;
             for (server, listed) in lists {
                 match listed {
                     Ok(listed) if !listed.tablets.contains(&self.entry.tablet) => {}
+                    // The failed server comes last, so no other server lists the tablet. The call
+                    // is worth repeating only if the tablet may have moved back.
                     Ok(_) if server.url == from => return Ok(has_moved && !is_alone),
                     Ok(_) => {
                         info!(
@@ -236,6 +255,9 @@ impl TabletClient {
                     Err(_) => unreachable = Some(server.url),
                 }
             }
+
+            // The tablet may be on the unreachable server. Unlike `NotFound`, this status lets the
+            // stream retry.
             if has_moved && let Some(url) = unreachable {
                 return Err(Status::unavailable(format!(
                     "the tablet is not on this server, and {url} does not respond"
@@ -255,6 +277,7 @@ impl TabletClient {
         search: Search,
     ) -> Vec<(CdcServer, Result<pb::ListTabletsResponse, Status>)> {
         let mut lists: Vec<(CdcServer, _)> = Vec::new();
+        // The second round asks only the addresses that the first round has learned.
         for _ in 0..2 {
             let mut addresses = self.addresses(search);
             addresses.retain(|(url, _)| lists.iter().all(|(queried, _)| queried.url != *url));
@@ -305,7 +328,8 @@ impl TabletClient {
     }
 }
 
-/// Tracks how long a stream has been waiting for a response.
+/// Tracks how long a stream has been waiting for a response, so that the status can explain a
+/// stall.
 #[derive(Default)]
 pub(super) struct PollTimer {
     /// When the poll in flight was sent.
@@ -319,6 +343,7 @@ impl PollTimer {
         self.sent_at = Some(Instant::now());
     }
 
+    /// Ends a poll. If it got no response, its waiting time carries over to the next poll.
     pub(super) fn finish(&mut self, got_response: bool) {
         let sent_at = self.sent_at.take();
         if got_response {

@@ -1,4 +1,7 @@
 //! Reads a tablet's rows as of a given time, table by table and page by page.
+//!
+//! The applier copies a tablet through `CdcSnapshot`. No session is kept open: each `GetRows`
+//! request names the time, and the service returns the rows as they were then.
 
 use super::client::TabletClient;
 use super::error::RecordError;
@@ -15,24 +18,29 @@ use untorn_api::source::{Catalog, CopyReader, SnapshotTable, SourceError, Source
 use untorn_core::coordinator::PublishedTable;
 use untorn_core::record::{HybridTime, Key, OpId, Row, TableSchema, XidSnapshot};
 
+/// A tablet's data as of `time`.
 pub(super) struct CdcSnapshot {
     client: Arc<TabletClient>,
     time: HybridTime,
+    /// The schema versions of each table, oldest first.
     schemas: BTreeMap<String, Vec<pb::Schema>>,
     tables: Vec<SnapshotTable>,
     /// Always empty: a transaction's commit time determines whether the snapshot contains it.
     visible_xids: XidSnapshot,
 }
 
+/// The reader of one table in a snapshot.
 struct TableRows {
     client: Arc<TabletClient>,
-    /// `None` after the last page.
+    /// The request for the next page, or `None` after the last page.
     request: Option<pb::GetRowsRequest>,
     tables: AnnouncedTables,
     newest: TableSchema,
+    /// The table's earlier schema versions, which some rows may still have.
     older: Vec<TableSchema>,
 }
 
+/// Builds the request for a table's first page. An empty `table` asks for the list of schemas.
 fn request(client: &TabletClient, time: HybridTime, table: &str) -> pb::GetRowsRequest {
     pb::GetRowsRequest {
         tablet: client.entry.tablet.clone(),
@@ -53,8 +61,10 @@ async fn get_rows(
         .await
 }
 
+/// Whether the service implements `GetRows`, which is optional.
 pub(super) async fn serves_copies(client: &TabletClient) -> Result<bool, SourceError> {
-    // No store has rows for that time. Any other response proves that it implements the call.
+    // No store has rows for this time, so the request is only a probe. Even a rejection proves that
+    // the call is implemented.
     let result = get_rows(client, request(client, HybridTime::MIN, "")).await;
     match result {
         Err(status) if status.code() == Code::Unimplemented => Ok(false),
@@ -75,6 +85,7 @@ pub(super) async fn check_serves_copies(client: &TabletClient) -> Result<(), Sou
     if serves_copies(client).await? { Ok(()) } else { Err(client.errors().no_copies()) }
 }
 
+/// Requests a page, and checks that it comes from the history that the stream reads.
 async fn fetch_page(
     client: &TabletClient,
     request: pb::GetRowsRequest,
@@ -87,6 +98,7 @@ async fn fetch_page(
 }
 
 impl CdcSnapshot {
+    /// Lists the tables that the tablet had at `time`. No rows are read yet.
     pub(super) async fn at(
         client: Arc<TabletClient>,
         time: HybridTime,
@@ -97,6 +109,7 @@ impl CdcSnapshot {
         for schema in listed {
             schemas.entry(schema.table.clone()).or_default().push(schema);
         }
+
         let published =
             schemas.keys().map(|name| PublishedTable { name: name.clone(), ..Default::default() });
         let tables =
@@ -126,6 +139,8 @@ impl SourceSnapshot for CdcSnapshot {
     ) -> Result<Box<dyn CopyReader>, SourceError> {
         let errors = self.client.errors();
         let mut tables = AnnouncedTables::new(catalog, self.client.entry.key_format);
+
+        // Every version is registered, because each row names its own.
         let mut older = Vec::new();
         for schema in self.schemas.get(table).cloned().unwrap_or_default() {
             let registered = tables.register(schema).await;
@@ -134,6 +149,7 @@ impl SourceSnapshot for CdcSnapshot {
         let newest = older
             .pop()
             .ok_or_else(|| errors.violation("GetRows", format!("table {table:?} is missing")))?;
+
         let request = Some(request(&self.client, self.time, table));
         Ok(Box::new(TableRows { client: Arc::clone(&self.client), request, tables, newest, older }))
     }
@@ -142,6 +158,7 @@ impl SourceSnapshot for CdcSnapshot {
 impl TableRows {
     fn row(&self, keyed: pb::KeyedRow) -> Result<(Key, Row), RecordError> {
         let row = required("rows.row", keyed.row)?;
+        // Unlike an update, a copied row has no earlier version to take values from.
         if !row.unchanged_columns.is_empty() {
             return Err(RecordError::Violation("rows", "a copied row omits columns".to_owned()));
         }
@@ -170,6 +187,8 @@ impl CopyReader for TableRows {
         let bytes = response.encoded_len();
         let errors = self.client.errors();
         let call = format!("GetRows of {}", request.table);
+
+        // An empty token marks the last page. A repeated token would make the copy loop forever.
         let page = response.next_page;
         if !page.is_empty() && page == request.page {
             return Err(errors.violation(&call, "`next_page` repeats the requested page"));

@@ -1,4 +1,8 @@
 //! Validates a service's response and decodes it into a batch.
+//!
+//! The poller in `stream` passes every response here. Decoding checks the order of the positions,
+//! replaces the service's tablet names with stream names, and registers schemas in the transaction
+//! log's catalog. The rules that errors name are those of `cdc.proto`.
 
 use super::entry::ServiceNames;
 use super::error::{RecordError, ServiceErrors};
@@ -21,10 +25,12 @@ use untorn_core::record::{
 pub struct CdcDecoder {
     /// Tablets whose stream name differs from the tablet name.
     renamed: ServiceNames,
+    /// What the transaction log knew about the stream when it was opened. `safe_time` advances with
+    /// each SafeTime record.
     terms: StreamTerms,
     tables: AnnouncedTables,
-    /// Schemas that arrived without a position. They take the next record's, so that they reach
-    /// every tablet before that record.
+    /// Schemas that arrived without a position. They take the position of the next record, so that
+    /// they reach every replica tablet before that record.
     pending_schemas: Vec<TableSchema>,
     /// Whether the stream's Split record has been decoded. Nothing may follow it.
     pub(super) has_ended: bool,
@@ -63,13 +69,15 @@ impl CdcDecoder {
         after: OpId,
         response: pb::GetCdcRecordsResponse,
     ) -> Result<SourceBatch, SourceError> {
-        // A service that reports no history never promised this bound.
+        // Safe time never decreases, so a time far in the future would stall the replica. A service
+        // that reports no history has not promised to keep this bound.
         self.max_time = match response.sent_at_micros {
             sent @ 1.. if !response.history.is_empty() => {
                 HybridTime::from_micros(sent.saturating_add(CDC_AHEAD_SECONDS_MAX * 1_000_000))
             }
             _ => HybridTime::MAX,
         };
+
         for schema in response.schemas {
             let registered = self
                 .tables
@@ -78,6 +86,7 @@ impl CdcDecoder {
                 .map_err(|error| errors.record(after, error, None))?;
             self.pending_schemas.push(registered);
         }
+
         let mut batch = SourceBatch {
             records: Vec::with_capacity(response.records.len()),
             upto: after,
@@ -99,6 +108,7 @@ impl CdcDecoder {
                     let transaction = transaction.map_err(|error| reject(error.into()))?;
                     match self.write(at, write, bytes) {
                         Ok(write) => Record::Write { transaction, write },
+                        // An operator can get past an invalid write by skipping its transaction.
                         Err(_) if self.terms.skipped.contains(&transaction) => continue,
                         Err(error) => return Err(errors.record(at, error, Some(&transaction))),
                     }
@@ -113,6 +123,7 @@ impl CdcDecoder {
                 Some(PbRecord::Recopy(_)) => continue,
                 other => self.record(other).map_err(reject)?,
             };
+
             if !self.pending_schemas.is_empty() {
                 batch.records.extend(
                     self.pending_schemas.drain(..).map(|schema| (at, Record::Schema(schema))),
@@ -121,6 +132,8 @@ impl CdcDecoder {
             batch.records.push((at, record));
             batch.bytes += bytes + size_of::<(OpId, Record)>();
         }
+
+        // The response may cover positions beyond its last record, but must not end before it.
         let upto = op_id("upto", response.upto)
             .map_err(|error| errors.record(batch.upto, error.into(), None))?;
         if upto < batch.upto {
@@ -160,6 +173,7 @@ impl CdcDecoder {
         Ok(())
     }
 
+    /// Decodes the kinds of records that `decode` does not handle itself.
     fn record(&mut self, record: Option<PbRecord>) -> Result<Record, RecordError> {
         Ok(match record {
             Some(PbRecord::Created(created)) => Record::Created {
@@ -213,8 +227,8 @@ impl CdcDecoder {
     /// it.
     pub(super) fn discards(&self, transaction: &SourceTransactionId, commit: &pb::Commit) -> bool {
         let StreamTerms { copied_at, safe_time, skipped, .. } = &self.terms;
-        // Once safe time has reached the copy's time, such a commit comes from a clock that went
-        // backward, and is not in the copy.
+        // Once safe time has reached the copy's time, all copied transactions have been passed. An
+        // older commit time then comes from a clock that went backward, and is not in the copy.
         let is_copied =
             safe_time < copied_at && (1..=copied_at.to_u64()).contains(&commit.commit_hybrid_time);
         is_copied || skipped.contains(transaction)
@@ -225,9 +239,11 @@ impl CdcDecoder {
         transaction: &SourceTransactionId,
         commit: pb::Commit,
     ) -> Result<Record, RecordError> {
+        // The transaction's writes may already be provisional records, which an abort removes.
         if self.discards(transaction, &commit) {
             return Ok(Record::Aborted { transaction: transaction.clone(), branch: None });
         }
+
         let time = HybridTime::from_u64(commit.commit_hybrid_time);
         if time == HybridTime::MIN || time == HybridTime::MAX {
             return Err(
@@ -235,6 +251,8 @@ impl CdcDecoder {
             );
         }
         self.check_time(time)?;
+
+        // Sorting makes duplicates adjacent.
         let mut tablets = commit.involved;
         tablets.sort_unstable_by(|one, other| one.tablet.cmp(&other.tablet));
         if let Some(duplicate) = tablets.windows(2).find(|pair| pair[0].tablet == pair[1].tablet) {
@@ -252,6 +270,7 @@ impl CdcDecoder {
         Ok(Record::Commit { transaction: transaction.clone(), branch: None, time, involved })
     }
 
+    /// Decodes a Write record, whose encoded size is `bytes`.
     fn write(&self, at: OpId, write: pb::Write, bytes: usize) -> Result<Write, RecordError> {
         if bytes > CDC_RECORD_BYTES_MAX {
             let error = format!(
@@ -282,6 +301,7 @@ impl CdcDecoder {
     }
 }
 
+/// Validates a transaction ID. `field` names it in the error.
 fn transaction(
     field: &'static str,
     transaction: Option<pb::SourceTransactionId>,

@@ -15,6 +15,7 @@ pub struct CdcTablet {
     pub name: String,
     /// The tablet's possible addresses: `http://host:port`, or `https://host:port` with keys.
     pub urls: Vec<String>,
+    /// The TLS keys, or `None` for a connection without TLS.
     pub keys: Option<Arc<ClientKeys>>,
     /// The tablet's name at the service.
     pub tablet: String,
@@ -39,6 +40,8 @@ impl CdcTablet {
     pub(super) fn stream_names(&self, all: &[Self]) -> ServiceNames {
         let neighbors =
             all.iter().filter(|other| other.urls.iter().any(|url| self.urls.contains(url)));
+
+        // The neighbors come last, so that they overwrite other entries in the map.
         all.iter()
             .chain(neighbors)
             .map(|entry| (entry.tablet.clone(), entry.name.clone()))

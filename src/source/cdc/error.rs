@@ -1,4 +1,7 @@
 //! Errors of a CDC service. Their messages name the stream, the position, the rule and the remedy.
+//!
+//! This module also decides which errors stop a stream until an operator acts (`Stop`), and which
+//! are retried automatically (`Retry`).
 
 use std::fmt::Display;
 use tonic::{Code, Status};
@@ -11,7 +14,7 @@ use untorn_core::record::{OpId, SourceTransactionId};
 
 /// Why a record or a row is rejected.
 pub(super) enum RecordError {
-    /// It violates the named rule in `cdc.proto`.
+    /// It violates `cdc.proto`. The fields are the rule's name, which may be empty, and the cause.
     Violation(&'static str, String),
     /// It belongs to a newer version of the protocol.
     Unknown(&'static str),
@@ -28,8 +31,10 @@ impl From<Malformed> for RecordError {
 /// Builds the errors for one stream's service.
 #[derive(Clone)]
 pub struct ServiceErrors {
+    /// The stream's name.
     pub name: String,
     pub url: String,
+    /// The tablet's name at the service.
     pub tablet: String,
 }
 
@@ -38,13 +43,13 @@ impl ServiceErrors {
         format!("stream {}: tablet {:?} of the CDC service at {}", self.name, self.tablet, self.url)
     }
 
-    /// The service violated the protocol in its response to `call`, which stops the stream.
+    /// Returns the error for a response to `call` that violates the protocol.
     pub(super) fn violation(&self, call: &str, error: impl Display) -> SourceError {
         self.reject(call, RecordError::Violation("", error.to_string()), None)
     }
 
-    /// A record or its position is invalid. If its transaction is given, the remedy offers to skip
-    /// it.
+    /// Returns the error for an invalid record or position. If `of` names the record's transaction,
+    /// the remedy offers to skip that transaction.
     pub(super) fn record(
         &self,
         at: OpId,
@@ -54,6 +59,7 @@ impl ServiceErrors {
         self.reject(&format!("GetCdcRecords at {at}"), error, of)
     }
 
+    /// Like `record`, for the response to any call.
     pub(super) fn reject(
         &self,
         call: &str,
@@ -82,7 +88,7 @@ impl ServiceErrors {
         SourceError::Stop(problem.with_transaction(transaction).with_remedy(remedy))
     }
 
-    /// A response belongs to a history that lacks records which the replica has.
+    /// Returns the error for a response whose history lacks records that the replica has.
     pub(super) fn history_mismatch(&self, error: &str) -> SourceError {
         let message = format!(
             "{} {error} (rule \"history\"). It failed over to a server that was behind, was \
@@ -92,7 +98,7 @@ impl ServiceErrors {
         stop(message, format!("restore the previous server, or {}", self.recopy_remedy()))
     }
 
-    /// A record names a tablet that cannot be read.
+    /// Returns the error for a record that names a tablet which cannot be read.
     pub(super) fn unreadable_tablet(&self, at: OpId, unread: &str, why: &str) -> SourceError {
         let message = format!(
             "{} refers to tablet {unread:?} at {at}, but that tablet has no [[source.tablets]] \
@@ -104,7 +110,7 @@ impl ServiceErrors {
         stop(message, format!("{remedy}, or {}", self.recopy_remedy()))
     }
 
-    /// A tablet that was adopted as new is older than the copy.
+    /// Returns the error for a tablet that was adopted as new, but is older than the copy.
     pub(super) fn not_copied(&self) -> SourceError {
         let message = format!(
             "{} was not listed when the source was copied, so the replica lacks its rows",
@@ -124,7 +130,7 @@ impl ServiceErrors {
         format!("recopy the source: `untorn recopy --server {}`", self.name)
     }
 
-    /// A call failed with a gRPC status.
+    /// Converts the gRPC status of a failed call.
     pub(super) fn status(&self, status: &Status, call: &str) -> SourceError {
         let Self { name, url, tablet } = self;
         let text = status.message();
@@ -148,6 +154,7 @@ impl ServiceErrors {
                     Problem::new(Kind::CheckpointLost, message).with_remedy(self.recopy_remedy()),
                 )
             }
+            // The client has already searched the other servers for the tablet.
             Code::NotFound => stop(
                 format!(
                     "stream {name}: the CDC service at {url} has no tablet {tablet:?} ({text}), \
@@ -173,6 +180,7 @@ impl ServiceErrors {
                  the protocol"
                     .to_owned(),
             ),
+            // Any other status is treated as an outage, and retried.
             _ => {
                 let message = format!(
                     "stream {name}: the CDC service at {url} does not respond to {call} ({})",
@@ -195,6 +203,7 @@ fn stop(message: String, remedy: String) -> SourceError {
     SourceError::Stop(Problem::from(message).with_remedy(remedy))
 }
 
+/// Whether the call failed because of an invalid certificate or a TLS alert from the server.
 fn is_certificate_error(status: &Status) -> bool {
     std::iter::successors(std::error::Error::source(status), |error| error.source()).any(|error| {
         // An I/O error does not list the error that it wraps as its source.

@@ -1,12 +1,17 @@
 //! A CDC stream's identity in the transaction log: the reader's name, and the history of the
 //! tablet's log.
+//!
+//! A *history* is the service's name for one sequence of records. After a failover or a restore,
+//! the same positions may hold other records, and the service then reports another name.
 
 use crate::limits::CDC_NAME_BYTES_MAX;
 use std::fmt;
 use untorn_core::record::OpId;
 
+/// Who reads a tablet, and which history. It is stored as the two names, separated by a space.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Identity {
+    /// The name under which the service retains records for this replica.
     pub(super) reader: String,
     /// Empty until the service has reported one.
     pub(super) history: String,
@@ -32,8 +37,8 @@ impl Identity {
         Self { reader: reader.to_owned(), history: history.to_owned() }
     }
 
-    /// Switches to the history that a response names, which shares this one's records up to
-    /// `shared`. Returns whether the history changed.
+    /// Switches to the history that a response names. The old and the new history have the same
+    /// records up to `shared`, if that is given. Returns whether the history changed.
     ///
     /// # Errors
     /// The replica has the records up to `stored`, and that history may lack some of them.
@@ -49,6 +54,8 @@ impl Identity {
         if history.len() > CDC_NAME_BYTES_MAX {
             return Err(HistoryError::NameTooLong { bytes: history.len() });
         }
+
+        // The first history is always accepted. A later one must contain all that the replica has.
         if !self.history.is_empty() && shared.is_none_or(|shared| shared < stored) {
             return Err(HistoryError::Diverged {
                 reported: history.to_owned(),

@@ -6,11 +6,11 @@ use untorn_core::record::Column;
 /// How the replica finds the row of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum KeyFormat {
-    /// It stores each key beside its row, as the built-in store does.
+    /// The replica stores each key beside its row, as the built-in store does.
     #[default]
     AsSent,
-    /// It searches the table's key columns, as PostgreSQL does. A key must list them in the table's
-    /// order, and a table without any gets a column for the service's key.
+    /// The replica searches the table's key columns, as PostgreSQL does. A key must list them in
+    /// the table's order. A table without key columns gets a column for the service's key.
     Columns,
 }
 

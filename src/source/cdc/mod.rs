@@ -57,6 +57,7 @@ pub struct CdcSource {
     /// The configured stream that this one descends from, or this stream itself.
     root: String,
     poll_timer: Arc<Mutex<PollTimer>>,
+    /// Whether the service should retain nothing for this reader.
     peek: bool,
 }
 
@@ -83,6 +84,7 @@ impl CdcSource {
     /// No server responds.
     pub async fn list(&self) -> Result<pb::ListTabletsResponse, SourceError> {
         match self.client.list().await {
+            // The call is optional. An empty list means that the tablets are unknown.
             Err(status) if status.code() == Code::Unimplemented => {
                 Ok(pb::ListTabletsResponse::default())
             }
@@ -90,6 +92,8 @@ impl CdcSource {
         }
     }
 
+    /// Parses the identity from the transaction log. A peeking source uses a reader name of its
+    /// own.
     fn identity(&self, logged: &str) -> Identity {
         let identity = Identity::parse(logged);
         if self.peek {
@@ -99,6 +103,7 @@ impl CdcSource {
         }
     }
 
+    /// Returns the source for an adopted tablet of the same store.
     fn child(&self, name: &str) -> Self {
         let client = Arc::new(self.client.for_tablet(name));
         Self { client, root: self.root.clone(), poll_timer: Arc::default(), peek: self.peek }
@@ -118,6 +123,7 @@ impl CdcSource {
             Err(status) if status.code() == Code::Unimplemented => return Ok(None),
             response => response.map_err(|status| errors.status(&status, "Subscribe"))?,
         };
+
         let start = start.map(OpId::from).unwrap_or_default();
         let since = HybridTime::from_u64(since);
         if since == HybridTime::MAX || since == HybridTime::MIN && start.index > 0 {
@@ -126,6 +132,8 @@ impl CdcSource {
                 format!("`since` is {since}, which is invalid for `start` {start}"),
             ));
         }
+
+        // `follow` also checks the length of the history's name.
         let mut identity = Identity { reader, history: String::new() };
         identity
             .follow(&history, None, start)
@@ -152,11 +160,14 @@ impl Source for CdcSource {
     async fn subscribe(&self, identity: &str) -> Result<Option<Notice>, SourceError> {
         let adopter = Adopter::new(Arc::clone(&self.client), &self.root, &Resume::default());
         let all = adopter.streams(OpId::ZERO, &self.list().await?.all_tablets)?;
+
+        // Subscribe if the store still has this tablet, or does not list its tablets.
         if all.names.is_empty() || all.names.iter().any(|name| name == self.name()) {
             let subscription = self.subscription(self.identity(identity).reader).await?;
             return Ok(subscription.map(|subscription| Notice::Subscribed(Some(subscription), all)));
         }
-        // Without copies, the rows of a split tablet must come from its log.
+        // The tablet has been split or merged, so its rows are copied from the listed tablets. If
+        // the service serves no copies, the rows must come from this tablet's log instead.
         let child = self.child(all.names.first().map_or("", String::as_str));
         Ok(copy::serves_copies(&child.client).await?.then_some(Notice::Subscribed(None, all)))
     }
@@ -177,6 +188,8 @@ impl Source for CdcSource {
         let client = Arc::clone(&self.client);
         self.set_expected_identity(&resume.identity);
         let mut terms = resume.terms.clone();
+
+        // Only an adopted stream is treated as a child, never a configured one.
         terms.is_child &= self.root != self.name();
         let decoder = CdcDecoder::new(client.entry.stream_names(&client.entries), terms, catalog)
             .with_key_format(client.entry.key_format);
@@ -232,6 +245,8 @@ impl Probe for CdcSource {
             let position = op_id("as_of", response.as_of)
                 .map_err(|error| errors.violation("CheckTransactions", error))?;
             as_of = as_of.max(position);
+
+            // The transactions in the result may be aborted, so only requested ones are accepted.
             let requested: BTreeSet<&SourceTransactionId> = requested.iter().collect();
             for transaction in response.not_running.into_iter().map(SourceTransactionId::from) {
                 if !requested.contains(&transaction) {

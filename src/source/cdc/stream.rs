@@ -1,5 +1,8 @@
 //! A stream pulled by position. The connection task polls and decodes one batch ahead of the
 //! stream's consumer.
+//!
+//! `Poller` runs in that task, and `CdcStream` is the half that the puller holds. The protocol has
+//! no separate call for acknowledgments: each poll carries the latest acknowledged position.
 
 use super::adoption::Adopter;
 use super::client::{PollTimer, TabletClient};
@@ -22,7 +25,9 @@ use untorn_core::record::{HybridTime, OpId, SourceBatch};
 /// The consumer's half of the stream.
 struct CdcStream {
     events: mpsc::Receiver<Result<StreamEvent, SourceError>>,
+    /// The position that the next poll should acknowledge.
     acknowledge: watch::Sender<Option<OpId>>,
+    /// The position that a successful poll has acknowledged to the service.
     acknowledged: watch::Receiver<OpId>,
     /// The error that ended the stream. Stored because the connection task sends it only once.
     error: Option<SourceError>,
@@ -34,7 +39,7 @@ pub(super) struct Poller {
     pub(super) poll_timer: Arc<Mutex<PollTimer>>,
     pub(super) decoder: CdcDecoder,
     pub(super) adopter: Adopter,
-    /// Its `after` advances with the stream.
+    /// Where the stream was opened. `resume.after` advances with each batch.
     pub(super) resume: Resume,
     /// Whether the service should retain nothing for this reader.
     pub(super) peek: bool,
@@ -107,7 +112,9 @@ impl Poller {
         (Box::new(CdcStream { events, acknowledge, acknowledged, error: None }), Box::pin(task))
     }
 
+    /// Polls until the tablet's log ends, the service requests a recopy, or a call fails.
     async fn run(mut self, mut channels: Channels) -> Result<(), SourceError> {
+        // A new decoder knows no tables, and their Schema records may precede the checkpoint.
         let mut need_schemas = true;
         let mut pause = EMPTY_POLL_PAUSE_MS;
         while !self.decoder.has_ended && self.resume.terms.phase != StreamLifecycle::Ended {
@@ -158,6 +165,9 @@ impl Poller {
     ) -> Result<Option<SourceBatch>, SourceError> {
         let after = self.resume.after;
         let acknowledged = *channels.acknowledge.borrow();
+
+        // While the stream is doubted, safe time waits for a response, so the poll must not wait
+        // for new records.
         let request = pb::GetCdcRecordsRequest {
             acknowledged: acknowledged.map(Into::into),
             wait_ms: if self.resume.terms.doubted.is_some() { 0 } else { LONG_POLL_MS },
@@ -165,6 +175,8 @@ impl Poller {
             ..self.request(after)
         };
         let mut response = self.poll(request).await?;
+
+        // Nothing in the response counts until its history has been accepted.
         let is_first = self.client.identity.lock().history.is_empty();
         if let Some(identity) = self.follow_history(&response).await? {
             channels.send(StreamEvent::Notice(Notice::Identity { identity, is_first })).await;
@@ -175,6 +187,8 @@ impl Poller {
         if let Some(position) = acknowledged {
             channels.acknowledged.send_replace(position);
         }
+
+        // A Recopy record is obsolete if the last copy was taken at or after its time.
         let copied = 1..=self.resume.terms.copied_at.to_u64();
         let requests_recopy = |record: &pb::CdcRecord| match record.record {
             Some(Record::Recopy(recopy)) => !copied.contains(&recopy.hybrid_time),
@@ -190,6 +204,8 @@ impl Poller {
         if !self.resume.terms.disputed.is_empty() {
             self.apply_corrections(&mut response).await?;
         }
+
+        // New tablets are announced only if the whole response is valid.
         let adopted = self.adopter.discover(after, &response.records, &self.decoder).await?;
         let batch = self.decoder.decode(&self.client.errors(), after, response).await?;
         if let Some(notice) = adopted {
@@ -202,6 +218,8 @@ impl Poller {
     /// before it.
     fn is_older_than_the_copy(&self, response: &pb::GetCdcRecordsResponse) -> bool {
         let terms = &self.resume.terms;
+        // Only an adopted stream that has no copy to make and no SafeTime yet is in question. A
+        // SafeTime from before the copy proves that its tablet existed then.
         let is_late =
             terms.is_child && terms.to_copy.is_none() && terms.safe_time == HybridTime::MIN;
         let before = 1..terms.copied_at.to_u64();
@@ -240,6 +258,8 @@ impl Poller {
         let response = response.map_err(|status| {
             self.client.errors().status(&status, &format!("GetCdcRecords after {after}"))
         });
+
+        // An error that stops the stream is still a response, and does not count as a stall.
         self.poll_timer.lock().finish(!matches!(response, Err(SourceError::Retry(_))));
         response
     }
@@ -249,6 +269,7 @@ impl Poller {
         &self,
         response: &pb::GetCdcRecordsResponse,
     ) -> Result<Option<String>, SourceError> {
+        // A replica tablet is ahead of the checkpoint if a report was interrupted.
         let stored = self.resume.after.max(self.resume.stored);
         let followed = self.client.identity.lock().follow(
             &response.history,
@@ -281,6 +302,7 @@ impl Poller {
             _ => None,
         });
         let mut commits = commits.collect::<Vec<_>>();
+
         let mut after = self.resume.after;
         // The log may grow indefinitely, so read ahead only to the time of this response.
         let now = HybridTime::from_micros(response.sent_at_micros).to_u64();
@@ -290,6 +312,7 @@ impl Poller {
             let upto = ahead.upto.map_or(after, OpId::from);
             let mut is_done = upto <= after;
             after = upto;
+
             for record in ahead.records {
                 match record.record {
                     Some(Record::Commit(later)) => {

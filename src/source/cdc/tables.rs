@@ -1,4 +1,8 @@
 //! A service's tables, and the translation of its rows to the catalog's IDs and versions.
+//!
+//! A service names its tables and numbers their schema versions itself. The catalog in the
+//! transaction log has its own IDs and versions. Streams and copies both use this module to
+//! translate between the two, and to check each row against its schema.
 
 use super::error::RecordError;
 use super::key_format::{KeyFormat, added_column, added_value};
@@ -18,6 +22,7 @@ pub(super) struct AnnouncedTables {
     known: FxHashMap<String, KnownTable>,
 }
 
+/// A table, with every schema version that the service has announced.
 pub(super) struct KnownTable {
     pub(super) id: TableId,
     name: String,
@@ -28,6 +33,7 @@ pub(super) struct KnownTable {
 
 /// A version of a table's columns.
 struct KnownVersion {
+    /// The catalog's number for this version.
     version: u32,
     columns: Vec<pb::Column>,
     /// The indexes of the key columns.
@@ -52,12 +58,17 @@ impl AnnouncedTables {
         if name.is_empty() {
             return Err(Malformed::new("schema.table", "is empty").into());
         }
+
+        // A version may be announced again, but its columns must be the same.
         let known = self.known.get(&name).and_then(|table| table.versions.get(&version));
         if known.is_some_and(|layout| layout.columns != columns) {
             return Err(violation(format!(
                 "version {version} of table {name:?} was redefined with different columns"
             )));
         }
+
+        // A PostgreSQL replica finds rows by their columns, so a key that is not among them needs a
+        // column of its own.
         let mut catalog_columns: Vec<Column> = columns.iter().cloned().map(Column::from).collect();
         if self.key_format == KeyFormat::Columns && !columns.iter().any(|column| column.key) {
             catalog_columns.push(added_column());
@@ -68,6 +79,7 @@ impl AnnouncedTables {
             .table(&name, catalog_columns, Some(relation_info))
             .await
             .map_err(RecordError::Catalog)?;
+
         let keys = columns
             .iter()
             .enumerate()
@@ -114,6 +126,8 @@ impl KnownTable {
                 "`row.values` has {values} values, but table {name:?} has {columns} columns"
             )));
         }
+
+        // `old_key` is empty unless the write has changed the row's key.
         let old_key = std::mem::take(&mut row.old_key);
         if !layout.accepts_key(key) {
             return Err(self.wrong_key(key));
@@ -129,6 +143,7 @@ impl KnownTable {
                 key_of(key)
             )));
         }
+
         if self.key_format == KeyFormat::Columns {
             self.put_key_in_row(layout, key, &mut row)?;
         }
@@ -151,6 +166,7 @@ impl KnownTable {
             row.values.push(added_value(key));
         }
         for (&index, text) in layout.keys.iter().zip(key) {
+            // A key column that was omitted as unchanged gets its value from the key.
             if row.unchanged_columns.contains(&(index as u32)) {
                 row.unchanged_columns.retain(|unchanged| *unchanged as usize != index);
                 row.values[index] = text.clone();
@@ -166,6 +182,7 @@ impl KnownTable {
         Ok(())
     }
 
+    /// Returns the replica's form of a key that the service has sent.
     fn key(&self, layout: &KnownVersion, key: &[Bytes]) -> Key {
         if self.key_format == KeyFormat::Columns && layout.keys.is_empty() {
             key_of(&[added_value(key)])
@@ -174,7 +191,8 @@ impl KnownTable {
         }
     }
 
-    /// Checks a deleted key against every version, because a delete carries no schema version.
+    /// Converts the key of a delete. A delete carries no schema version, so the newest version that
+    /// fits the key is used.
     pub(super) fn deleted_key(&self, key: &[Bytes]) -> Result<Key, RecordError> {
         let fitting = self.versions.iter().filter(|(_, layout)| layout.accepts_key(key));
         match fitting.max_by_key(|(version, _)| **version) {
@@ -189,6 +207,7 @@ impl KnownTable {
 }
 
 impl KnownVersion {
+    /// Whether `key` has the right number of parts. Without key columns, any nonempty key does.
     fn accepts_key(&self, key: &[Bytes]) -> bool {
         !key.is_empty() && (self.keys.is_empty() || self.keys.len() == key.len())
     }
@@ -196,6 +215,7 @@ impl KnownVersion {
     /// Whether `key` is this row's key. A Schema record does not specify the order of the key
     /// columns, so any order is accepted.
     fn is_key_of(&self, key: &[Bytes], row: &pb::Row) -> bool {
+        // The usual case is a key in the table's column order.
         if self.keys.iter().zip(key).all(|(index, text)| row.values[*index] == *text) {
             return true;
         }

@@ -1,8 +1,9 @@
 //! Begins replication into a replica that has the source's rows already.
 //!
-//! Only the creation of the slot needs a moment in which nothing is written. The transaction log is
-//! created afterward, from a source that stands still at that slot's start, and whose tables are
-//! empty.
+//! A switchover uses this for the opposite direction. The application must stop writing only while
+//! the slot is created. The transaction log is initialized afterward by an ordinary first copy, but
+//! from a stand-in source that stays at the slot's start and returns no rows. The log then counts
+//! the replica's existing tables, the *adopted* tables, as copied.
 
 use super::PostgresSource;
 use super::server::growing_timeout::GrowingTimeout;
@@ -38,6 +39,8 @@ impl StartingPoint {
     pub async fn rehearse(source: &PostgresSource) -> Result<(), SourceError> {
         let mut session = source.target.replication(STARTING_POINT_TIMEOUT).await?;
         let name = format!("untorn_rehearsal_{}", SmallRng::from_os_rng().next_u64());
+
+        // The server drops a temporary slot even if this process dies.
         let create = format!(
             "CREATE_REPLICATION_SLOT {name} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'nothing')"
         );
@@ -57,6 +60,7 @@ impl StartingPoint {
 
     /// Creates the slot, which replaces an inactive slot of the same name.
     pub async fn create(source: Arc<PostgresSource>) -> Result<Self, SourceError> {
+        // With `u64::MAX`, an existing slot is never mistaken for that of a successor.
         let slot = slot::create(
             &source.target,
             &source.options.publication,
@@ -77,6 +81,8 @@ impl StartingPoint {
         let Self { source, slot: SlotWithSnapshot { start, identity, snapshot: mut sql } } = self;
         let to_error = |failure| source.source_error(&failure);
         let label = source.target.label();
+
+        // The session is in the slot's snapshot, so it lists the tables as of the slot's start.
         let mut relations = published::list_among(&sql, &source.options.publication, None)
             .await
             .map_err(to_error)?;
@@ -84,6 +90,7 @@ impl StartingPoint {
             .map_err(|clash| super::error::fatal(&label, clash.to_string()))?;
         relations.retain(|table| adopted.contains(&table.name));
         relations.sort_by(|one, other| one.name.cmp(&other.name));
+
         let start = OpId::end_of_term(start);
         let describe = |table: &PublishedRelation| SnapshotTable {
             published: table.to_published_table(),
@@ -97,6 +104,7 @@ impl StartingPoint {
             sql: Mutex::new(sql),
             label,
         };
+
         let slot =
             NewSlot { start, identity, snapshot: Some(Box::new(snapshot)), creation_guard: None };
         Ok(Arc::new(StillSource {
@@ -111,6 +119,7 @@ impl StartingPoint {
 struct StillSource {
     name: String,
     start: OpId,
+    /// The slot that already exists. `create_slot` hands it out once.
     slot: Mutex<Option<NewSlot>>,
 }
 
@@ -149,7 +158,7 @@ impl Source for StillSource {
     }
 }
 
-/// Reports its position once.
+/// A stream that reports its position once, and then waits forever.
 struct StillStream(Option<SourceBatch>);
 
 #[async_trait]
@@ -201,6 +210,8 @@ impl SourceSnapshot for EmptySnapshot {
         let index = self.relations.binary_search_by(|known| known.name.as_str().cmp(table));
         let index = index
             .map_err(|_| SourceError::Stop(format!("table {table} is not published").into()))?;
+
+        // Although no rows are read, the transaction log must learn the table's columns.
         let relation = self.relations[index].relation.clone();
         let layout =
             relation.layout(&mut *self.sql.lock().await, &self.label, &*catalog, None).await?;
@@ -208,6 +219,7 @@ impl SourceSnapshot for EmptySnapshot {
     }
 }
 
+/// A reader that has a schema and no rows.
 struct EmptyTable(TableSchema);
 
 #[async_trait]

@@ -1,4 +1,8 @@
 //! Checks whether a stream may continue on the connected server.
+//!
+//! The same URL may lead to another server after a failover, a restore or `pg_upgrade`. Whenever a
+//! stream is opened, this module gathers the facts about the server. The modules `failover`,
+//! `history` and `upgrade` compare them with the transaction log.
 
 use super::server::failover::{self, ServerIdentity};
 use super::server::inspect::ServerInfo;
@@ -34,6 +38,9 @@ impl PostgresSource {
         let Some(difference) = history::difference(logged, found, overlap.start) else {
             return Ok(());
         };
+
+        // A slot that was copied to a standby may skip transactions, which looks like another
+        // history. The stream stops either way, but the operator should get the real cause.
         let message = match history::gap(session, slot, overlap).await {
             Some(gap) => format!("the history cannot be checked, because {gap}"),
             None => format!(
@@ -57,12 +64,16 @@ impl PostgresSource {
     ) -> Result<Continuation, SourceError> {
         let to_error = |failure: Failure| self.source_error(&failure);
         let stop = |problem: Problem| SourceError::Stop(problem.at(&self.target.label()));
+
+        // The log has no identity to compare with. An `xmin` of zero claims nothing about which
+        // transactions the log has.
         if resume.identity.is_empty() {
             return Ok(Continuation {
                 encoded_identity: ServerIdentity { xmin: 0, ..identity.clone() }.encode(),
                 start: None,
             });
         }
+
         let mut logged = ServerIdentity::parse(&resume.identity);
         // A slot stays with its database across a rename, so it identifies the database for an
         // older transaction log that has no database OID.
@@ -73,6 +84,8 @@ impl PostgresSource {
         if logged.system == identity.system && logged.database_oid == 0 && has_slot {
             logged.database_oid = identity.database_oid;
         }
+
+        // A standby shares its primary's system identifier, so this case includes failovers.
         if logged.system == identity.system {
             let history =
                 failover::timeline_history(session, identity.timeline).await.map_err(to_error)?;
@@ -89,6 +102,9 @@ impl PostgresSource {
                     "the source server failed over; the stream continues"
                 );
             }
+
+            // The server's current `xmin` must not be logged, because the stream may not have read
+            // all earlier transactions yet.
             return Ok(Continuation {
                 encoded_identity: ServerIdentity { xmin: logged.xmin, ..identity.clone() }.encode(),
                 start: None,
@@ -113,6 +129,8 @@ impl PostgresSource {
             is_confirmed: self.server_tracker.is_confirmed(&identity.system),
             has_prepared: !resume.open_branches.is_empty(),
         };
+
+        // If this process has read the old server, it knows more about it than the log does.
         let logged = last_read.unwrap_or(logged);
         let upgrade_history = UpgradeHistory::query(sql, logged.xmin).await.map_err(to_error)?;
         let after = resume.after.term;
@@ -124,10 +142,12 @@ impl PostgresSource {
             upgrade_history,
             evidence,
         ) {
+            // Remember the server, so that `untorn retry` confirms this one and no other.
             self.server_tracker.require_confirmation(&identity.system);
             let problem = error.problem(identity, &logged, self.target.name(), &self.options.slot);
             return Err(SourceError::Stop(problem.at(&self.target.label())));
         }
+
         self.server_tracker.accept(&identity.system);
         tracing::info!(
             parent: None,

@@ -35,6 +35,7 @@ impl PostgresSource {
     ) -> Result<CitusStream, SourceError> {
         let stream = CitusStream::load(sql).await.map_err(|failure| self.source_error(&failure))?;
         for table in self.distributed_tables(sql).await? {
+            // The identity changes whenever a shard moves, so registering it reveals a move.
             let relation_id = table.distributed.map(|table| table.identity);
             table.relation.layout(sql, &self.target.label(), catalog, relation_id).await?;
         }

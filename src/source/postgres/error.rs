@@ -1,4 +1,7 @@
 //! Classifies a source server's errors as transient or fatal for its stream.
+//!
+//! A transient error becomes `SourceError::Retry`, and the stream reconnects by itself. A fatal one
+//! becomes `SourceError::Stop`, and needs an operator. An unknown SQLSTATE is fatal.
 
 use crate::postgres::decoding::charset::{ENCODING_REMEDY, is_unencodable};
 use crate::postgres::server::consistency::STREAM_GAP;
@@ -48,6 +51,8 @@ impl SourceFailure for Failure {
             ),
             _ => return self.to_source_error(server),
         };
+
+        // Decoding would fail at the same place on every attempt, so the slot is as good as lost.
         SourceError::Stop(server.problem(Kind::SlotLost, message))
     }
 
@@ -55,7 +60,9 @@ impl SourceFailure for Failure {
         let Self { code, message, origin } = self;
         let unavailable = |message: &str| server.problem(Kind::SourceUnavailable, message);
         match SqlState::from_code(code) {
+            // A failure without an SQLSTATE did not come from the server.
             _ if code.is_empty() => transient(server, format!("no connection: {message}")),
+            // A rejected login is retried, because the password may be in the middle of a change.
             SqlState::INVALID_PASSWORD | SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
                 let remedy = "check the user, the password in the URL, password_file or \
                               PGPASSFILE, and pg_hba.conf";

@@ -1,4 +1,7 @@
 //! Measures how long a stream has lagged behind its server's flush position.
+//!
+//! The source records each flush position that it learns. The lag is the age of the oldest recorded
+//! position that the stream has not reached, so it does not depend on the server's clock.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -18,6 +21,7 @@ impl FlushHistory {
         while self.0.pop_back_if(|(position, _)| *position > flushed).is_some() {}
         if self.0.back().is_none_or(|(position, at)| *position < flushed && now - *at >= RESOLUTION)
         {
+            // Dropping every second sample keeps the oldest, which determines the lag.
             if self.0.len() == SAMPLES_MAX {
                 self.0 = self.0.iter().copied().step_by(2).collect();
             }

@@ -55,7 +55,8 @@ struct ResumePoint {
 }
 
 impl ResumePoint {
-    /// Computes the positions for a stream that continues after the record `last`.
+    /// Computes the positions for a stream that continues after the record `last`. A record's term
+    /// is the WAL position at which its transaction ends.
     fn new(last: OpId, server: &ServerInfo) -> Self {
         let confirmed = server.slot.as_ref().map_or(0, |slot| slot.confirmed);
         let is_within_term = last.index != u64::MAX;
@@ -82,6 +83,7 @@ impl PostgresSource {
         self.set_expected_identity(&resume.identity);
         let to_error = |failure| self.source_error(&failure);
 
+        // Check that this server and its slot continue where the transaction log ends.
         let Sessions { mut sql, server, mut session, identity } = self.connect_for_stream().await?;
         let Continuation { encoded_identity, start } =
             self.check_continuation(&mut sql, &mut session, &server, &identity, &resume).await?;
@@ -98,6 +100,7 @@ impl PostgresSource {
         let ResumePoint { after, confirmed, resumed_at } = ResumePoint::new(resumes_at, &server);
         let (read_options, charset) = self.choose_format(&mut sql, &mut session).await?;
         let in_binary = read_options.in_binary;
+
         // A slot that is behind the transaction log can decode the WAL in between again, which
         // shows whether the server still has the history that was logged.
         if confirmed < resumed_at
@@ -105,8 +108,12 @@ impl PostgresSource {
         {
             self.check_history(&mut session, &read_options, logged, confirmed..resumed_at).await?;
         }
+
+        // From here on, the session fails if the server would skip a transaction.
         session.watch_after(resumed_at).await.map_err(to_error)?;
 
+        // Start the connection. Blocks (see `stream::catch_up`) are used only with the default
+        // format of values.
         let may_read_blocks = server.supports_blocks() && !in_binary && charset.is_none();
         let positions = Arc::new(match self.replica_standby {
             Some(_) => Positions::withholding(),
@@ -128,12 +135,14 @@ impl PostgresSource {
         };
         let task = self.start_connection(connection, &server).await?;
 
+        // Nothing can fail any more, so the source switches to this server and connection.
         self.server_tracker.on_opened(&identity, ServerIdentity::parse(&encoded_identity).xmin);
         let sessions = StreamSessions::new(self.target.clone(), identity.clone(), self.sql.clone());
         self.reports.timeline().on_opened(&identity.to_string(), has_notes);
         self.follow(identity);
         *self.positions() = positions.clone();
 
+        // The ID must differ from those of all earlier connections, including other processes'.
         let connection_id = rand::rngs::SmallRng::from_os_rng().next_u64();
         let stream = PostgresStream {
             target: self.target.clone(),
@@ -188,6 +197,8 @@ impl PostgresSource {
             let identity = ServerIdentity::identify(&mut session).await.map_err(to_error)?;
             Ok::<_, SourceError>((session, identity))
         };
+
+        // Both are awaited, so that the more helpful error of the inspection takes precedence.
         let (inspected, identified) = join(Box::pin(inspected), Box::pin(identified)).await;
         let (sql, server) = inspected?;
         let (session, identity) = identified?;
@@ -260,6 +271,8 @@ impl PostgresSource {
             }
         };
 
+        // Positions are confirmed only once the replica's standby has them. The loop that releases
+        // them ends with the connection.
         let Some(standby) = self.replica_standby.clone() else { return Ok(task) };
         Ok(Box::pin(async move {
             tokio::select! {

@@ -13,8 +13,9 @@ use untorn_api::source::SourceError;
 pub struct LoggedSlot {
     /// The identity of its server.
     pub identity: String,
-    /// From its start to its checkpoint. Only logged positions are confirmed to the server, so a
-    /// slot that another log has created or read since is beyond this range.
+    /// The WAL positions from the slot's start to its checkpoint. Only logged positions are
+    /// confirmed to the server, so a slot that another log has created or read since is beyond this
+    /// range.
     pub positions: RangeInclusive<u64>,
 }
 
@@ -45,15 +46,19 @@ impl PostgresSource {
         if server.is_standby {
             return Err(super::error::transient(&self.target.label(), inspect::STANDBY_MESSAGE));
         }
+
         let Some(found) = server.slot else { return Ok(SlotOwner::Nobody) };
         let is_active = found.active_pid.is_some();
         if found.plugin != "pgoutput" || found.database != self.target.database() {
             return Ok(SlotOwner::Unknown { is_active });
         }
+
         // A slot has no position until it is complete, and a live creator holds the lock.
         if found.confirmed == 0 && slot::try_lock_creation(&self.target, name).await?.is_some() {
             return Ok(SlotOwner::Abandoned);
         }
+
+        // WAL positions can be compared only within one cluster.
         let here = ServerIdentity::query(&mut sql).await;
         let here = here.map_err(|failure| self.source_error(&failure))?;
         let index = logged.iter().rposition(|slot| {

@@ -23,6 +23,9 @@ impl Probe for PostgresSource {
         if !self.applier_response.is_recent() {
             return self.flushed().await.map(drop);
         }
+
+        // The server has recently answered the applier, so no query is needed. If this source's own
+        // session is idle, it is closed to free a connection.
         if !self.last_response.is_recent() {
             *self.sql.lock().await = None;
         }
@@ -50,6 +53,8 @@ impl Probe for PostgresSource {
         if let Some(problem) = self.positions().visibility.problem(&self.target) {
             return Some(problem);
         }
+
+        // The server's warning matters only while it has changes that the stream lacks.
         if self.lag().is_zero() {
             return None;
         }

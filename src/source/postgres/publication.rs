@@ -1,4 +1,9 @@
 //! A PostgreSQL source's published tables, as the applier asks for them.
+//!
+//! `read` queries the catalog, and adds the resulting *reading* to the timeline
+//! (`tables::timeline`). The timeline combines readings with the notes that event triggers write
+//! into the stream. The applier takes *reports* from it, and passes them to the transaction leader
+//! (rule "published tables").
 
 use super::error::fatal;
 use super::server::inspect;
@@ -26,14 +31,18 @@ use untorn_pg_client::quote;
 /// A successful [`Poll`].
 struct Polled {
     publication: publication_watch::Publication,
+    /// The identity of the server that answered.
     server: String,
     seen: XidSnapshot,
     after: Activity,
 }
 
 impl PostgresSource {
+    /// Reads the publication on the cached session. `has_news` says that the stream has seen a
+    /// schema change, so the cached result is probably outdated.
     async fn poll_publication(&self, has_news: bool) -> Result<Polled, SourceError> {
         let SourceOptions { publication, tables: rules, .. } = &self.options;
+        // The identity check also captures which server the session is connected to.
         let server = parking_lot::Mutex::new(String::new());
         let is_followed = |identity: &super::server::failover::ServerIdentity| {
             *server.lock() = identity.to_string();
@@ -42,8 +51,8 @@ impl PostgresSource {
         let stored = self.reports.timeline().read.clone();
         let Poll { result, seen, after } = self
             .query_within(self.reading_timeout.current(), is_followed, async |sql| {
-                // A large catalog, a busy server or a distant one needs longer at the next attempt,
-                // if this one is cut off.
+                // A large catalog or a slow server may need more time. The timeout grows in
+                // advance, because an attempt that times out never gets past the query.
                 self.reading_timeout.grow();
                 let read = self.publication_watch.read(
                     sql,
@@ -58,6 +67,7 @@ impl PostgresSource {
                 read
             })
             .await?;
+
         let label = self.target.label();
         let publication = result.map_err(|unusable| match unusable {
             PublicationError::Missing => {
@@ -85,22 +95,29 @@ impl PostgresSource {
 impl Publication for PostgresSource {
     async fn read(&self, now: HybridTime) -> Result<(), SourceError> {
         self.check_prepared_creator().await?;
+        // The connection's number is taken first, in case the stream is reopened during the
+        // reading.
         let connection = self.reports.timeline().connection();
         let positions = Arc::clone(&self.positions());
         let has_news = positions.visibility.take_news();
         // The WAL may be flushed up to the middle of a record, which the stream cannot reach until
-        // the rest is flushed. A stream with news has stopped only for this reading.
+        // the rest is flushed. Writing a message flushes it. A stream with news needs no such help,
+        // because it is only waiting for this reading.
         if !has_news && self.lag() > Duration::ZERO && positions.has_newly_stalled() {
             self.nudge().await.ok();
         }
+
         let Polled { publication, server, seen, after } = self.poll_publication(has_news).await?;
         let publication_watch::Publication { tables, rules, has_notes, version } = publication;
         self.reports.timeline().read =
             has_notes.then(|| ReadTables { version, tables: Arc::clone(&tables) });
+
+        // The watch returns the same `Arc` while the catalog is unchanged.
         let before = self.last_read.lock().replace(Arc::clone(&tables));
         let is_changed = before.is_some_and(|before| !Arc::ptr_eq(&before, &tables));
         self.server_tracker.observe_xmin(after.xmin, after.wal_end);
         let mut flushed = after.flushed;
+
         // The position that is reported must follow a migration that committed asynchronously.
         if is_changed && flushed < after.wal_end {
             let flush = format!("{EMIT_MESSAGE}; SELECT pg_catalog.pg_current_wal_flush_lsn()");
@@ -108,6 +125,7 @@ impl Publication for PostgresSource {
                 flushed = parse_lsn(&text).unwrap_or(flushed);
             }
         }
+
         self.note_flushed(flushed);
         self.reports.timeline().add_reading(Reading {
             tables,
@@ -127,6 +145,9 @@ impl Publication for PostgresSource {
         let positions = Arc::clone(&self.positions());
         let mut timeline = self.reports.timeline();
         let due = timeline.take_reading(positions.reached(), is_required)?;
+
+        // A reading from before the current connection says nothing about its XIDs, because a crash
+        // or a failover may reuse them.
         if let Some(reading) =
             due.reading.as_ref().filter(|read| read.connection == timeline.connection())
         {
@@ -191,6 +212,7 @@ impl SourceTables for PostgresSource {
     }
 
     async fn definitions(&self) -> Result<Arc<[TableDefinition]>, SourceError> {
+        // While notes keep the tables current, no query is needed.
         let is_current = self.reports.timeline().is_current();
         match self.reports.last_definitions() {
             Some(reported) if is_current => Ok(reported),

@@ -1,8 +1,9 @@
 //! `replica.standby`: confirms a position to a source only once the replica's standby has flushed
 //! it.
 //!
-//! The rows, the transaction log and the staged rows are in one WAL. A standby that takes over
-//! therefore has an older state that is consistent, and the sources can send the rest again.
+//! The replica's rows, the transaction log and the staged rows are all in the replica's WAL. A
+//! standby that takes over therefore has an older but consistent state, and the sources can resend
+//! the rest, provided that it was not confirmed to them.
 
 use super::stream::connection::Positions;
 use crate::limits::{STANDBY_POLL_INTERVAL, STANDBY_WAIT_MAX, STANDBY_WARNING_AFTER};
@@ -12,7 +13,8 @@ use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_pg_client::{Failure, Sql, Target};
 
-/// A slot shows its standby's position to every role, and also while that is disconnected.
+/// The query for a `Reading`. It prefers the standby's slot, whose position every role can see,
+/// even while the standby is disconnected.
 const POSITIONS: &str = include_str!("replica_standby.sql");
 
 /// Tracks how far the replica's standby has flushed its WAL. All sources share one instance.
@@ -24,9 +26,13 @@ pub struct ReplicaStandby {
     delay: parking_lot::Mutex<Option<(Instant, String)>>,
 }
 
+/// One sample of the positions in the replica's WAL.
 struct Reading {
+    /// How far the replica has flushed.
     own: Option<u64>,
+    /// How far the standby has flushed, or `None` if that is unknown.
     standby: Option<u64>,
+    /// Whether the standby is connected, but the role may not see its position.
     is_hidden: bool,
 }
 
@@ -39,6 +45,7 @@ impl ReplicaStandby {
 
     async fn read(&self) -> Result<Reading, Failure> {
         let mut session = self.session.lock().await;
+        // The session is put back only on success, so a failed or canceled query closes it.
         let sql = match session.take().and_then(Sql::if_alive) {
             Some(sql) => sql,
             None => self.replica.sql().await?,
@@ -70,7 +77,7 @@ impl ReplicaStandby {
         since.elapsed() >= STANDBY_WAIT_MAX
     }
 
-    /// Releases a connection's positions, for as long as it is polled.
+    /// Allows a connection to confirm its positions as the standby catches up. Never returns.
     pub(super) async fn release(&self, positions: &Positions) -> Infallible {
         // A source's position, and the end of the replica's WAL after that position had become
         // durable.
@@ -80,12 +87,16 @@ impl ReplicaStandby {
             let Some(withheld) = positions.withheld() else { continue };
             // The replica's own sessions report an outage.
             let Ok(Ok(reading)) = timeout(CONNECT_TIMEOUT, self.read()).await else { continue };
+
+            // The goal stays fixed until it is reached. Under load, the standby might never be
+            // level with the newest position.
             let (position, end) = *awaited.get_or_insert((withheld, reading.own));
             if reading.standby >= end {
                 *self.delay.lock() = None;
                 positions.release(position);
                 awaited = None;
             } else if self.is_overdue(&reading) {
+                // Stop waiting, so that a lost standby does not fill the sources' disks.
                 positions.release(withheld);
             }
         }

@@ -70,6 +70,8 @@ impl PostgresSource {
             let Some(Slot { plugin, database, active_pid, two_phase, .. }) = found else {
                 return Ok(DropOutcome::NotFound);
             };
+
+            // `force` overrides this check, but never drops a slot of another plugin or database.
             if plugin == "pgoutput" && !two_phase && !force {
                 return stop(format!(
                     "slot {name:?} has no two-phase decoding, like the slots of Patroni and \
@@ -84,6 +86,7 @@ impl PostgresSource {
                     untorn_pg_client::literal(name)
                 ));
             }
+
             match active_pid {
                 Some(pid) if !force => {
                     return stop(format!(
@@ -126,6 +129,8 @@ impl PostgresSource {
         if !self.has_unfinished_slot.swap(false, Ordering::AcqRel) {
             return;
         }
+
+        // The lock keeps this process from dropping a slot that a successor is creating.
         let dropped = match slot::try_lock_creation(&self.target, &self.options.slot).await {
             Ok(Some(_creation_lock)) => self.drop_slot(true).await.map(drop),
             // The process that is creating the slot now drops the existing one.
@@ -166,6 +171,7 @@ impl PostgresSource {
     }
 }
 
+/// Makes one attempt to drop a slot. A missing slot counts as success.
 async fn drop_now(sql: &mut Sql, name: &str) -> Result<(), Failure> {
     match sql.query("SELECT pg_catalog.pg_drop_replication_slot($1)", &[&name]).await {
         // A slot that was still being created is gone with its terminated session.

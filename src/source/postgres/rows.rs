@@ -1,4 +1,7 @@
 //! Reads a published table's current rows, for comparison with the replica.
+//!
+//! Verification calls this through `Probe`. It uses the same reader as a copy, so the publication's
+//! column lists and row filters apply.
 
 use super::source::PostgresSource;
 use crate::postgres::error::{SourceFailure, fatal};
@@ -77,9 +80,12 @@ impl PostgresSource {
         keys: Option<&[Key]>,
     ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
         let to_error = |failure: Failure| failure.to_source_error(&self.target.label());
+        // A long read must not occupy the cached session.
         let mut sql = self.target.session().await?;
         let found = published::find(&sql, &self.options.publication, &self.options.tables, table);
         let Some(mut found) = found.await.map_err(to_error)? else { return Ok(None) };
+
+        // Requested keys become an addition to the publication's row filter.
         if let Some(keys) = keys {
             let columns = found.relation.columns.iter().filter(|column| column.key);
             let columns: Vec<&str> = columns.map(|column| &column.name[..]).collect();
@@ -95,6 +101,9 @@ impl PostgresSource {
             };
         }
         let catalog = self.renaming_catalog(Arc::new(UnloggedCatalog));
+
+        // The guard ends the read if a user waits for the table's lock (rule "give way"). An empty
+        // list of keys reads no rows, and needs no guard.
         let mut guard = None;
         if keys.is_none_or(|keys| !keys.is_empty()) {
             sql.text("BEGIN").await.map_err(to_error)?;

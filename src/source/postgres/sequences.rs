@@ -1,8 +1,10 @@
-//! Reads the values of a server's sequences.
+//! Reads the values of a server's sequences. The stream does not carry them, and a replica needs
+//! them when it is promoted.
 //!
-//! They are read as relations. `pg_sequence_last_value` is ten times as fast, but it returns NULL
-//! after a RESTART, and its lock conflicts with that of `ALTER SEQUENCE`. So it is tried only while
-//! the database has no clients, as in the pause of a switchover.
+//! Each sequence is normally read with a SELECT, like a table. `pg_sequence_last_value` is ten
+//! times as fast, but it returns NULL after a RESTART, and its lock conflicts with that of
+//! `ALTER SEQUENCE`. So it is tried only while the database has no clients, as in the pause of a
+//! switchover.
 
 use super::PostgresSource;
 use crate::limits::{SEQUENCE_LISTINGS_MAX, SEQUENCES_AT_ONCE, SEQUENCES_PER_UNION};
@@ -26,6 +28,7 @@ struct Sequence {
     oid: u32,
     schema: String,
     name: String,
+    /// The increment, which is negative for a descending sequence.
     step: i64,
     is_readable: bool,
 }
@@ -40,6 +43,8 @@ impl PostgresSource {
         'list: loop {
             let listed = self.query_followed(async |sql| list(sql, after).await).await?;
             listings += 1;
+
+            // The extra query for clients is made only if there are many sequences.
             let has_no_clients =
                 listed.len() > SEQUENCES_AT_ONCE && self.other_clients().await?.is_empty();
             // Discovery uses the same session, and gets its turn between the batches.
@@ -106,12 +111,13 @@ async fn read(
     batch: &[Sequence],
     has_no_clients: bool,
 ) -> Result<Vec<Option<i64>>, Failure> {
-    // If one has been dropped or is locked, reading it as a relation gives the error that the
-    // caller knows.
+    // Errors of the fast path are ignored. If a sequence is dropped or locked, the SELECT below
+    // fails too, with an error that the caller recognizes.
     let mut values =
         if has_no_clients { last_values(sql, batch).await.unwrap_or_default() } else { Vec::new() };
     values.resize(batch.len(), None);
 
+    // Read the sequences for which the fast path gave no value.
     let mut selects = Vec::new();
     for (index, sequence) in batch.iter().enumerate() {
         if sequence.is_readable && values[index].is_none() {
@@ -123,11 +129,13 @@ async fn read(
     if selects.is_empty() {
         return Ok(values);
     }
+
     // OFFSET keeps the planner from merging the unions.
     let unions: Vec<_> = selects
         .chunks(SEQUENCES_PER_UNION)
         .map(|selects| format!("({} OFFSET 0)", selects.join(" UNION ALL ")))
         .collect();
+
     // An open migration must not delay discovery. The statements of one message are one
     // transaction.
     let statements = format!("SET LOCAL lock_timeout = '20ms'; {}", unions.join(" UNION ALL "));

@@ -1,5 +1,8 @@
 //! A PostgreSQL server as a source: the state that outlives its connections, its cached session,
 //! and its slot. The `open` module opens its stream, and `probe` reports on the server.
+//!
+//! `PostgresSource` implements the applier's trait `Source`. Short recurring queries share the
+//! cached session, through `query` and its variants. Streams and copies open their own sessions.
 
 use super::decoding::gid::GidPattern;
 use super::decoding::gid_watch::GidWatch;
@@ -72,8 +75,9 @@ pub struct PostgresSource {
     /// A cached session for recurring queries, and the identity of its server. Used by one task at
     /// a time.
     pub(super) sql: CachedSession,
+    /// When the server last answered a query on the cached session.
     pub(super) last_response: LastResponse,
-    /// The server's last response to another source, with which this process replicates it.
+    /// When the server last answered the applier's source, if this is a second source for it.
     pub(super) applier_response: LastResponse,
     /// The server that the stream is read from, once known. Responses from any other server are
     /// rejected: after a failover the old primary may still respond, and a transaction that is
@@ -81,6 +85,7 @@ pub struct PostgresSource {
     pub(super) followed: Mutex<Option<ServerIdentity>>,
     /// Tracks which server this process actually read, in order to recognize it after an upgrade.
     pub(super) server_tracker: ServerTracker,
+    /// The positions of the latest connection. They are replaced whenever the stream is opened.
     pub(super) positions: Mutex<Arc<Positions>>,
     /// Whether this process created a slot, or may have, whose copy is not yet recorded in the
     /// transaction log.
@@ -101,11 +106,14 @@ pub struct PostgresSource {
     pub(super) has_long_value: Arc<AtomicBool>,
     /// The publication as it was last read.
     pub(super) publication_watch: PublicationWatch,
+    /// What the transaction leader has been told about the tables. Shared with the stream.
     pub(super) reports: Arc<Reports>,
-    /// The tables of the last reading that may be reported.
+    /// The tables of the previous reading, to detect whether the next one differs.
     pub(super) last_read: Mutex<Option<Arc<Tables>>>,
+    /// The flush positions from which the lag is computed.
     pub(super) flushes: Mutex<FlushHistory>,
     pub(super) replica_standby: Option<Arc<ReplicaStandby>>,
+    /// The guards that make copies and verifications give way to users.
     pub(super) guards: ReadGuards,
 }
 
@@ -159,7 +167,7 @@ impl PostgresSource {
         Self { last_response, ..self }
     }
 
-    /// Makes a ping need no session while the server responds to another source.
+    /// Lets pings succeed without a query while the server responds to the applier's source.
     #[must_use]
     pub fn relying_on(self, applier_response: LastResponse) -> Self {
         Self { applier_response, ..self }
@@ -216,12 +224,14 @@ impl PostgresSource {
                 (sql, identity)
             }
         };
+
         let result = tokio::time::timeout(timeout, run(&mut sql)).await;
         let result =
             result.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")));
         self.last_response.note(result.is_ok());
-        // Do not cache a standby's session: it outlives a promotion, and would then match any
-        // primary.
+
+        // Do not cache a standby's session. Its timeline is unknown (zero), so after a promotion
+        // its identity would match any primary.
         if result.is_ok() && identity.timeline != 0 {
             *cached = Some((sql, identity));
         }
@@ -233,6 +243,7 @@ impl PostgresSource {
         *self.followed.lock() = Some(identity);
     }
 
+    /// Fails with a transient error if the stream follows another server than this one.
     pub(super) fn check_followed(&self, identity: &ServerIdentity) -> Result<(), SourceError> {
         let followed = self.followed.lock();
         match followed.as_ref().filter(|followed| !followed.is_same_server(identity)) {
@@ -247,6 +258,7 @@ impl PostgresSource {
         }
     }
 
+    /// Wraps a catalog so that it accepts the tables' names at the source.
     pub(super) fn renaming_catalog(&self, catalog: Arc<dyn Catalog>) -> Arc<dyn Catalog> {
         Arc::new(RenamingCatalog { catalog, rules: Arc::clone(&self.options.tables) })
     }
@@ -268,7 +280,8 @@ impl PostgresSource {
         ))
     }
 
-    /// Records that the server has flushed its WAL up to `position`.
+    /// Records that the server has flushed its WAL up to `position`, and makes the connection ping
+    /// until the stream has got there.
     pub(super) fn note_flushed(&self, position: u64) {
         self.flushes.lock().record(position, Instant::now());
         self.positions().request(position);
@@ -330,7 +343,11 @@ impl Source for PostgresSource {
 
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
         let SourceOptions { publication, slot, .. } = &self.options;
+        // Check Citus's requirements first, so that a failure leaves no slot behind.
         self.distributed_tables(&mut self.target.session().await?).await?;
+
+        // The caller keeps this lock. Until the slot is read, another process could mistake it for
+        // a leftover and drop it.
         let Some(lock_session) = slot::try_lock_creation(&self.target, slot).await? else {
             let message = format!("another process is creating slot {slot:?}");
             return Err(transient(&self.target.label(), message));
@@ -347,6 +364,7 @@ impl Source for PostgresSource {
             &self.has_unfinished_slot,
         )
         .await?;
+
         self.follow(ServerIdentity::parse(&created.identity));
         let start = created.start;
         let session = created.snapshot;
@@ -364,6 +382,9 @@ impl Source for PostgresSource {
         let mut sql = self.target.session().await?;
         self.check_followed(&ServerIdentity::query(&mut sql).await.map_err(to_error)?)?;
         self.distributed_tables(&mut sql).await?;
+
+        // Open transactions may have changes that the stream will not apply on top of the copy. If
+        // any outlast the wait, the snapshot refuses only their tables.
         let oids = self.publication_watch.oids_of(tables).await;
         let writers = Writers::wait(&mut sql, oids.as_deref(), self.writers_timeout.current())
             .await
@@ -378,6 +399,9 @@ impl Source for PostgresSource {
         sql.text("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT")
             .await
             .map_err(to_error)?;
+
+        // The position is read after the snapshot, so it follows every commit that is visible in
+        // it.
         let position = Wal::flush(self).await?;
         let mut snapshot = self.wrap_snapshot(sql, position, oids.as_deref()).await?;
         snapshot.writers = writers;

@@ -1,4 +1,7 @@
-//! Writes points into a server's WAL, and waits for them to be archived.
+//! Implements the trait `Wal`, which cuts, promotions and switchovers use.
+//!
+//! A *point* is the position of an empty logical message that untorn writes into the WAL. A backup
+//! can be recovered to a point once the WAL file that contains it has been archived.
 
 use super::PostgresSource;
 use super::server::failover::ServerIdentity;
@@ -18,6 +21,7 @@ use untorn_pg_client::{Failure, Sql, quote};
 /// Writes an empty message, which its commit flushes. An unresponsive standby must not block it.
 pub(super) const EMIT_MESSAGE: &str = "BEGIN; SET LOCAL synchronous_commit = local;
     SELECT pg_catalog.pg_logical_emit_message(true, 'untorn', ''); COMMIT";
+/// An SQL expression for whether the user may switch to a new WAL file.
 const MAY_SWITCH: &str =
     "pg_catalog.has_function_privilege('pg_catalog.pg_switch_wal()', 'EXECUTE')";
 
@@ -91,11 +95,14 @@ impl Wal for PostgresSource {
         loop {
             let ArchiverStatus { needed, last, failing } =
                 self.query_followed(async |sql| archiver_status(sql, point.position).await).await?;
+
+            // A WAL file's name begins with its timeline, in eight hexadecimal digits.
             if !needed.starts_with(&format!("{:08X}", point.timeline)) {
                 return Err(failed(
                     "a standby took over while the cut was taken; run the command again".into(),
                 ));
             }
+
             // Segments are archived in name order. A backup label or timeline history file hides
             // which segment was archived last.
             let is_segment = last.len() == needed.len();
@@ -109,6 +116,9 @@ impl Wal for PostgresSource {
                 );
                 return Err(failed(format!("WAL file {needed} was not archived in time; {cause}")));
             }
+
+            // Only complete files are archived, so switch to a new one. Switch again if the last
+            // segment stays hidden, to make the archiver report another.
             let is_hidden = !is_segment && !last.is_empty() && failing.is_none();
             if switched.is_none_or(|at| is_hidden && at.elapsed() > ARCHIVE_SWITCH_AGAIN) {
                 self.query_followed(async |sql| switch(sql).await).await?;
@@ -119,9 +129,11 @@ impl Wal for PostgresSource {
     }
 }
 
+/// Returns the roles of the database's clients other than untorn.
 async fn other_clients(sql: &mut Sql, role: &str) -> Result<Vec<String>, Failure> {
     let schema = format!("{PREFIX}{role}");
-    // Somebody else's function could run code in this session.
+    // Use the helper function only if an administrator owns its schema. Anybody else's function
+    // could run code in this session.
     let is_installed = format!(
         "SELECT FROM pg_catalog.pg_proc JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace
          WHERE proname = 'backend_type' AND nspname = $1 AND nspowner IN ({ADMINISTRATORS})"
@@ -140,7 +152,8 @@ async fn write_point(sql: &mut Sql) -> Result<WalPoint, Failure> {
     let position = sql.text(EMIT_MESSAGE).await?.as_deref().and_then(parse_lsn);
     let ServerIdentity { system, timeline, database, database_oid, .. } =
         ServerIdentity::query(sql).await?;
-    // Shards that were cloned from one backup have one system identifier.
+    // Servers that were cloned from one backup share a system identifier. Their start times tell
+    // them apart.
     let started =
         sql.text("SELECT pg_catalog.pg_postmaster_start_time()").await?.unwrap_or_default();
     let position = position.ok_or_else(no_wal_position)?;
@@ -167,8 +180,8 @@ pub(super) async fn flush(sql: &mut Sql) -> Result<u64, Failure> {
     end.as_deref().and_then(parse_lsn).ok_or_else(no_wal_position)
 }
 
-/// Switches to a new WAL file if the role may do so. Otherwise `archive_timeout` does. Neither
-/// switches away from an empty file.
+/// Switches to a new WAL file if the role may do so. Otherwise `archive_timeout` causes the switch.
+/// A message is written first, because the server never switches away from an empty file.
 async fn switch(sql: &mut Sql) -> Result<(), Failure> {
     if sql.text(&format!("{EMIT_MESSAGE}; SELECT {MAY_SWITCH}")).await?.as_deref() == Some("t") {
         sql.text("SELECT pg_catalog.pg_switch_wal()").await?;
@@ -178,9 +191,11 @@ async fn switch(sql: &mut Sql) -> Result<(), Failure> {
 
 /// The archiver's state, as WAL file names.
 struct ArchiverStatus {
+    /// The file that contains the awaited position.
     needed: String,
-    /// Empty until the first file is archived.
+    /// The file that was archived last. Empty until the first file is archived.
     last: String,
+    /// The file of the latest attempt, if that attempt failed.
     failing: Option<String>,
 }
 

@@ -1,4 +1,7 @@
 //! Checks a Citus node's requirements, and that the source includes all other nodes of its cluster.
+//!
+//! Citus places each shard in a *group*, which is a primary node with its standbys. Every group
+//! with shards of a replicated table must be read by exactly one source server.
 
 use super::Findings;
 use crate::postgres::server::citus;
@@ -11,6 +14,7 @@ use untorn_pg_client::{Failure, Sql};
 /// A node's role in its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CitusMember {
+    /// The ID of the node's own group.
     group: u32,
     /// The distributed tables that are replicated from this node, each with the groups that its
     /// shards are read from.
@@ -40,6 +44,7 @@ impl CitusMember {
                     .filter(|(_, of)| of.group == *group && of.tables.contains_key(table));
                 let providers: Vec<&str> = providers.map(|(name, _)| *name).collect();
                 let address = member.addresses.get(group).map_or("unknown", String::as_str);
+                // Each node is reported once, however many tables are affected.
                 if providers.len() == 1 || reported.contains(address) {
                     continue;
                 }
@@ -74,12 +79,14 @@ pub(super) async fn check(
     {
         findings.error(cause, fix);
     }
+
     let Some(node) = CitusNode::load(sql).await? else { return Ok(None) };
     for table in &node.unlisted {
         let message = "looks like a shard that Citus is creating or dropping, so it is not \
                        replicated; rename it if it is an ordinary table";
         findings.warning(format!("table {} {message}", table.quoted()), "");
     }
+
     let groups_of = |table: &PublishedRelation| {
         Some((table.name.clone(), table.distributed.as_ref()?.distribution.shard_groups.clone()))
     };
@@ -87,12 +94,15 @@ pub(super) async fn check(
     if tables.is_empty() {
         return Ok(None);
     }
+
     if sql.text("SHOW synchronous_commit").await?.as_deref() == Some("off") {
         let cause = "synchronous_commit is off: a transaction that begins at this Citus node may \
                      become visible without its changes on this node";
         findings
             .error(cause, "ALTER SYSTEM SET synchronous_commit = on;\nSELECT pg_reload_conf();");
     }
+
+    // `compare` uses the addresses to tell the operator which node is missing.
     let nodes = "SELECT groupid::oid, nodename || ':' || nodeport AS address
         FROM pg_catalog.pg_dist_node WHERE noderole = 'primary'";
     let addresses = sql

@@ -26,6 +26,8 @@ impl ServerClock {
             let time = "SELECT (EXTRACT(EPOCH FROM clock_timestamp()) * 1000000)::int8::text";
             let server_time =
                 sql.text(time).await?.and_then(|text| text.parse::<i64>().ok()).unwrap_or_default();
+
+            // Assume that the server read its clock halfway through the round trip.
             let uncertainty = micros(timer.elapsed()) / 2;
             let local_time =
                 micros(sent_at.duration_since(UNIX_EPOCH).unwrap_or_default()) + uncertainty;

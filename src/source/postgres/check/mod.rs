@@ -1,5 +1,8 @@
 //! The checks of `untorn check --connect`. They report all errors at once, each with the SQL that
 //! fixes it, and change nothing on the server.
+//!
+//! `PostgresSource::check` examines one server. Its result also has the facts that the caller
+//! compares between servers, such as their clocks and their tables.
 
 mod citus;
 mod clock;
@@ -67,6 +70,7 @@ impl PostgresSource {
         let has_session = self.check_replication(&mut findings, &mut checked).await;
         let result = self.inspect(&mut sql, has_session, &mut findings, &mut checked).await;
         result.map_err(|failure| failure.to_source_error(&label))?;
+
         // A table without read privileges still has a schema, so the replica can be checked for it
         // in the same run.
         let errors = findings.all.iter().filter(|finding| finding.is_error).count();
@@ -98,13 +102,14 @@ impl PostgresSource {
         true
     }
 
+    /// Whether the user has the replication attribute. Returns true if that cannot be determined.
     async fn may_replicate(&self) -> bool {
         let result = self.query(async |sql| privileges::has_replication_attribute(sql).await).await;
         result.unwrap_or(true)
     }
 
-    /// Samples the prepared transactions repeatedly, because most branches exist for only
-    /// milliseconds.
+    /// Shows the gids of prepared transactions to the `GidWatch`, which warns if they may need a
+    /// `gid_pattern`. It samples repeatedly, because most branches exist for only milliseconds.
     async fn sample_gids(&self, sql: &mut Sql) -> Result<(), Failure> {
         let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts
             WHERE database = pg_catalog.current_database()
@@ -126,6 +131,7 @@ impl PostgresSource {
         Ok(())
     }
 
+    /// Runs the checks that use an SQL session. `has_session` is the result of `check_replication`.
     async fn inspect(
         &self,
         sql: &mut Sql,
@@ -137,6 +143,8 @@ impl PostgresSource {
         let publication = &self.options.publication;
         let slot = &self.options.slot;
         let server = inspect::inspect(sql, publication, slot).await?;
+
+        // The remaining checks assume a primary of a supported version.
         if server.version < VERSION_MIN {
             findings.error(server.unsupported_version(), "");
             return Ok(());
@@ -145,6 +153,7 @@ impl PostgresSource {
             findings.error(inspect::STANDBY_MESSAGE, "");
             return Ok(());
         }
+
         checked.clock = Some(ServerClock::measure(sql).await?);
         let started = "SELECT (EXTRACT(EPOCH FROM pg_catalog.pg_postmaster_start_time()) * \
              1000000)::int8::text";
@@ -153,6 +162,7 @@ impl PostgresSource {
         settings::check(sql, &server, findings).await?;
         privileges::check(sql, target, &server, has_session, findings).await?;
         slots::check(sql, slot, target, &server, findings).await?;
+
         let published = if server.has_publication {
             tables::check_publication(sql, publication, findings).await?;
             let mut published = published::list(sql, publication).await?;
@@ -166,6 +176,7 @@ impl PostgresSource {
         tables::check(sql, target, publication, &published, findings).await?;
         checked.citus = citus::check(sql, &self.options, &published, findings).await?;
         self.sample_gids(sql).await?;
+
         let version = sql.text("SHOW server_version").await?.unwrap_or_default();
         checked.lacks_slot = server.slot.is_none();
         checked.slot_active = slots::is_active(&server, target);
@@ -189,6 +200,7 @@ struct Findings {
 }
 
 impl Findings {
+    /// Adds an error. `sql` is the statement that fixes it, or empty if there is none.
     fn error(&mut self, text: impl AsRef<str>, sql: impl Into<String>) {
         self.all.push(Finding {
             is_error: true,

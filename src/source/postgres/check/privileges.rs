@@ -12,8 +12,8 @@ pub(super) async fn has_replication_attribute(sql: &mut Sql) -> Result<bool, Fai
     Ok(sql.text(query).await?.as_deref() == Some("t"))
 }
 
-/// Checks the replication privilege, which a replication session proves. Table privileges are
-/// checked separately.
+/// Checks the replication privilege. `has_session` says that a replication session has already
+/// proved it. Table privileges are checked separately.
 pub(super) async fn check(
     sql: &mut Sql,
     target: &Target,
@@ -29,6 +29,7 @@ pub(super) async fn check(
         };
         findings.error(format!("user {user:?} lacks the replication privilege"), grant);
     }
+
     let superuser = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
     if sql.text(superuser).await?.as_deref() == Some("t") {
         findings.warning(

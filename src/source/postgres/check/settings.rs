@@ -12,6 +12,8 @@ pub(super) async fn check(
     server: &ServerInfo,
     findings: &mut Findings,
 ) -> Result<(), Failure> {
+    // Both closures return a message and the SQL that fixes the setting. A managed service has no
+    // `ALTER SYSTEM`, so its SQL is empty and its message has a hint instead.
     let set = |text: &str, setting: &str, value: &str| {
         let (hint, sql) = managed::how_to_set(server.service, setting, value);
         (format!("{text}{hint}"), sql)
@@ -23,6 +25,7 @@ pub(super) async fn check(
         }
         (text, sql)
     };
+
     if !server.can_decode() {
         let text = format!(
             "wal_level is {}, not logical (changing it requires a server restart)",
@@ -31,6 +34,8 @@ pub(super) async fn check(
         let (text, sql) = set(&text, "wal_level", "logical");
         findings.error(text, sql);
     }
+
+    // If the slot is being read, its reader already has one of the WAL senders.
     let is_active = server.slot.as_ref().is_some_and(|slot| slot.active_pid.is_some());
     let senders = "SELECT count(*) >= current_setting('max_wal_senders')::int FROM \
          pg_catalog.pg_stat_replication";
@@ -40,12 +45,16 @@ pub(super) async fn check(
         let (text, fix) = raise_limit(sql, server, text, "max_wal_senders").await?;
         findings.error(text, fix);
     }
+
     if sql.text("SHOW max_prepared_transactions").await?.as_deref() == Some("0") {
         let text = "max_prepared_transactions is 0, which is sufficient only if no transaction \
                     spans several servers (changing it requires a restart)";
         let (text, sql) = set(text, "max_prepared_transactions", "100");
         findings.warning(text, sql);
     }
+
+    // This setting exists only since PostgreSQL 18. The argument `true` makes older servers return
+    // NULL.
     let idle = "SELECT pg_catalog.current_setting('idle_replication_slot_timeout', true)";
     if let Some(timeout) = sql.text(idle).await?.filter(|timeout| timeout != "0") {
         let text = format!(
@@ -55,6 +64,7 @@ pub(super) async fn check(
         let (text, sql) = set_and_reload(&text, "idle_replication_slot_timeout", "0");
         findings.warning(text, sql);
     }
+
     if sql.text("SHOW max_slot_wal_keep_size").await?.as_deref() == Some("-1") {
         let text = "max_slot_wal_keep_size is -1: while untorn is down, WAL grows until the \
                     server's disk is full. With a limit, the slot is invalidated instead, and its \
@@ -62,6 +72,8 @@ pub(super) async fn check(
         let (text, sql) = set_and_reload(text, "max_slot_wal_keep_size", "64GB");
         findings.warning(text, sql);
     }
+
+    // The setting also applies to logical replication clients, so `*` matches untorn.
     let synchronous = sql.text("SHOW synchronous_standby_names").await?.unwrap_or_default();
     if SynchronousStandbys::parse(&synchronous).includes_untorn() {
         let text = format!(

@@ -30,6 +30,9 @@ pub(super) async fn check(
             }
         }
     }
+
+    // Creating a slot waits for the prepared transactions of every database. Once the slot exists,
+    // only those of its own database are reported.
     for PreparedTransaction { text, sql, age, is_in_this_database } in slot::prepared(sql).await? {
         if server.slot.is_none() {
             let text = format!("slot {slot:?} is missing, and creating it waits for {text}");
@@ -58,6 +61,7 @@ pub(super) fn is_active(server: &ServerInfo, target: &Target) -> Option<bool> {
     server.slot.as_ref().filter(is_good).map(|slot| slot.active_pid.is_some())
 }
 
+/// Checks that an existing slot is untorn's, and still has the WAL that it needs.
 fn check_existing(name: &str, target: &Target, found: &Slot, findings: &mut Findings) {
     let drop = || format!("SELECT pg_drop_replication_slot({});", literal(name));
     if found.plugin != "pgoutput" {
@@ -83,6 +87,7 @@ fn check_existing(name: &str, target: &Target, found: &Slot, findings: &mut Find
         );
         return findings.error(text, drop());
     }
+
     match found.wal_status.as_str() {
         "lost" => findings.error(
             format!(

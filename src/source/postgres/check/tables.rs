@@ -26,6 +26,8 @@ pub(super) async fn check_publication(
         );
         findings.warning(format!("publication {publication:?} omits some kinds of changes"), set);
     }
+
+    // An empty publication `FOR ALL TABLES` is fine, because it covers future tables.
     let query = "SELECT FROM pg_catalog.pg_publication p WHERE pubname = $1 AND NOT puballtables
          AND NOT EXISTS (SELECT FROM pg_catalog.pg_publication_tables t
              WHERE t.pubname = p.pubname)";
@@ -105,6 +107,9 @@ async fn check_identity(
     let keyless = !relation.columns.iter().any(|column| column.key);
     let published: Vec<&str> = relation.columns.iter().map(|column| column.name.as_str()).collect();
     let generated = include_str!("unpublished_generated.sql");
+
+    // The server may send changes whose row untorn cannot identify. That is an error only if
+    // updates or deletes are published.
     if let Some(problem) = &relation.unreadable {
         let changes =
             "SELECT FROM pg_catalog.pg_publication WHERE pubname = $1 AND (pubupdate OR pubdelete)";
@@ -123,6 +128,9 @@ async fn check_identity(
         }
         return Ok(());
     }
+
+    // The remaining cases do not stop the stream, so they are warnings. In `replident`, `f` stands
+    // for FULL and `n` for NOTHING.
     if relation.replident == b'f'
         && !sql.query(generated, &[&relation.id, &published, &publication]).await?.is_empty()
     {

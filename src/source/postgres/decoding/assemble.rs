@@ -1,4 +1,9 @@
-//! Assembles pgoutput messages into batches. This is the core of the PostgreSQL source, and pure.
+//! Assembles pgoutput messages into batches. This is the core of the PostgreSQL source, and does no
+//! I/O. `stream::decoded` feeds it the messages, and polls it for events.
+//!
+//! A record's position consists of a *term*, which is the WAL position at which its transaction
+//! ends, and an index within that term. A *branch* is this server's share of a transaction. A
+//! *chunk* holds writes that are emitted before their transaction ends, and so have no term yet.
 //!
 //! The server sends a transaction when it ends or, if it is large, in blocks before that. Its
 //! records therefore take the end position of the message that ends it, which puts them in stream
@@ -56,6 +61,7 @@ use untorn_core::record::{
 /// An open branch, keyed by its full gid.
 struct OpenBranch {
     transaction: SourceTransactionId,
+    /// The position of the branch's first record, which identifies the branch within the stream.
     opened: OpId,
 }
 
@@ -79,15 +85,19 @@ pub struct Change {
 pub struct TransactionAssembler {
     name: String,
     stream: SourceTabletId,
+    /// Tags the chunks, to tell them from those that another connection emitted for the same XID.
     connection: u64,
     gids: GidPattern,
     /// The highest end position that arrived in order. Anything that ends at or before it is late
     /// or a duplicate.
     position: u64,
+    /// The prepared transactions that have been emitted and have not ended, by gid.
     branches: HashMap<String, OpenBranch>,
+    /// The late PREPAREs, by gid.
     late: HashMap<String, LatePrepare>,
     /// The non-streamed transaction that is being sent, from its BEGIN to its end.
     current: Option<OpenTransaction>,
+    /// The transactions that the server is sending in blocks before their end, by XID.
     streamed: HashMap<u32, OpenTransaction>,
     /// The streamed transaction whose block is being sent.
     block: Option<u32>,
@@ -98,13 +108,16 @@ pub struct TransactionAssembler {
     /// Schemas that have not been emitted as records yet. The next branch emits them, because
     /// replica tablets fill unchanged cells by column name, across versions.
     unsent_schemas: Vec<TableSchema>,
+    /// The batch that is being filled.
     batch: SourceBatch,
+    /// The highest position that a keepalive has reported.
     head: OpId,
     /// The server's clock when a keepalive moved the position last.
     advanced_at: Option<HybridTime>,
     /// Whether a keepalive has arrived since the last batch. If so, even an empty batch is emitted,
     /// because the lag of an idle stream is the age of the server's last response.
     got_keepalive: bool,
+    /// The finished events, in the order in which `poll` returns them.
     ready: VecDeque<StreamEvent>,
     /// The number of markers outside ordinary transactions since the count was last taken.
     ignored_markers: u64,
@@ -170,6 +183,8 @@ impl TransactionAssembler {
     pub fn keepalive(&mut self, end: u64, sent_at: HybridTime) {
         self.batch.sent_at = self.batch.sent_at.max(sent_at);
 
+        // Each advance costs an entry in the transaction log, so keepalives advance the position
+        // only at intervals. The head below is always updated.
         let advanced_at = self.advanced_at.get_or_insert(sent_at);
         let idle_micros = sent_at.micros().saturating_sub(advanced_at.micros());
         let is_due = idle_micros >= CHECKPOINT_IDLE_MS * 1000;
@@ -266,6 +281,7 @@ impl TransactionAssembler {
                     self.add_marker(marker, flags);
                 }
             }
+            // The caller handles relations and types. Origins have no effect.
             Message::Relation { .. } | Message::Type { .. } | Message::Origin { .. } => {}
         }
         Ok(())
@@ -301,6 +317,8 @@ impl TransactionAssembler {
     }
 
     fn add_marker(&mut self, marker: Marker, message_flags: u8) {
+        // A nontransactional message is sent even if its transaction rolls back, so it cannot mark
+        // that transaction.
         let is_transactional = message_flags & 1 == 1;
         match self.active_transaction() {
             Some(transaction) if is_transactional => transaction.markers.push(marker),
@@ -349,6 +367,7 @@ impl TransactionAssembler {
         transaction.left_out().map(|change| (change.clone(), end)).collect()
     }
 
+    /// Returns the transaction whose changes are arriving, whether or not it is streamed.
     fn active_transaction(&mut self) -> Option<&mut OpenTransaction> {
         match self.block {
             Some(xid) => self.streamed.get_mut(&xid),
@@ -362,6 +381,8 @@ impl TransactionAssembler {
             self.discard(&transaction);
             return;
         }
+
+        // With Citus, an ordinary COMMIT can be a branch of a two-phase transaction. See `join`.
         let (id, involved) = match transaction.branch_of.take() {
             Some(id) => (id, Involved::Discovered),
             None => (
@@ -369,6 +390,9 @@ impl TransactionAssembler {
                 Involved::OnlyThisStream,
             ),
         };
+
+        // A transaction without writes is still emitted if it has a marker, because the other parts
+        // wait for it.
         let markers = std::mem::take(&mut transaction.markers);
         if !transaction.is_empty() || !markers.is_empty() {
             let mut index = self.push_branch(transaction, end, &id, None, None);
@@ -396,6 +420,9 @@ impl TransactionAssembler {
                 self.discard(&transaction);
                 return;
             }
+
+            // An open branch with this gid and position was emitted before. Anything else is late,
+            // and gets its position at its COMMIT PREPARED.
             let is_duplicate = self.branches.get(&gid).is_some_and(|open| open.opened.term == end);
             if is_duplicate {
                 self.discard(&transaction);
@@ -404,14 +431,18 @@ impl TransactionAssembler {
             }
             return;
         }
+
+        // The transaction's ID is the part of the gid that its branches on all servers share.
         let id = SourceTransactionId::first(self.gids.transaction(&gid).as_bytes());
         self.push_branch(transaction, end, &id, Some(time), Some(&gid));
         self.branches.insert(gid, OpenBranch { transaction: id, opened: OpId::new(end, 1) });
         self.advance(end);
     }
 
+    /// Handles a COMMIT PREPARED. If the gid is unknown, only the position advances.
     fn commit_prepared(&mut self, end: u64, time: HybridTime, gid: &str) {
         let late = self.late.remove(gid);
+        // The commit is a duplicate, and so is any PREPARE that was resent with it.
         if end <= self.position {
             if let Some(late) = late {
                 self.discard(&late.transaction);
@@ -444,6 +475,7 @@ impl TransactionAssembler {
     }
 
     fn rollback_prepared(&mut self, end: u64, gid: &str) {
+        // A late PREPARE has opened no branch, so it needs no Aborted record.
         if let Some(late) = self.late.remove(gid) {
             self.discard(&late.transaction);
         }
@@ -461,6 +493,7 @@ impl TransactionAssembler {
     }
 
     /// Adds a branch's writes and its Applying record to the batch, and returns the next index.
+    /// `prepared_at` and `gid` are `None` for an ordinary commit.
     fn push_branch(
         &mut self,
         mut transaction: OpenTransaction,
@@ -481,12 +514,15 @@ impl TransactionAssembler {
             }
         }
 
+        // Writes are numbered from 1, so index 0 puts the schemas before them.
         for schema in self.unsent_schemas.drain(..) {
             self.batch.records.push((OpId::new(end, 0), Record::Schema(schema)));
         }
 
         let xid = transaction.xid();
         let ended = transaction.end(end, self.connection, id.clone());
+
+        // The XID shows whether a copy already contains the writes. Chunks carry their own.
         if ended.adopted.is_none() {
             self.batch.xids.push((OpId::new(end, 1), xid));
         }
@@ -495,6 +531,8 @@ impl TransactionAssembler {
             writes.map(|write| (write.at, Record::Write { transaction: id.clone(), write })),
         );
         self.batch.adopted.extend(ended.adopted);
+
+        // The label lets a later connection find the branch by its full gid.
         let label = gid.filter(|gid| gid.as_bytes() != &id.id[..]).map(str::to_owned);
         let applying = Record::Applying {
             transaction: id.clone(),
@@ -521,20 +559,25 @@ impl TransactionAssembler {
 
     fn emit_chunks(&mut self, chunks: Vec<StagedChunk>) {
         if !chunks.is_empty() {
+            // The transactions that ended earlier must be emitted first.
             self.flush();
             self.ready.extend(chunks.into_iter().map(StreamEvent::Chunk));
         }
     }
 
+    /// Moves the stream's position to `end`.
     fn advance(&mut self, end: u64) {
         self.position = end;
         self.batch.upto = OpId::end_of_term(end);
+
+        // A nonzero size makes `flush` emit the new position, even without records.
         self.batch.bytes += RECORD_BYTES;
     }
 
     /// Emits the current batch if it has anything to report.
     fn flush(&mut self) {
         let upto = self.batch.upto;
+        // A head that the batch has passed says nothing about the server's position.
         if self.batch.head < upto {
             self.batch.head = OpId::ZERO;
         }

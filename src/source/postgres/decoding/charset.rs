@@ -41,12 +41,15 @@ impl Charset {
                 WHEN 1 THEN pg_catalog.pg_encoding_to_char(d.encoding) END
             FROM pg_catalog.pg_database d WHERE d.datname = pg_catalog.current_database()";
         let Some(encoding) = sql.text(query).await.map_err(to_error)? else { return Ok(None) };
+
+        // Have the server convert each non-ASCII byte, so that the mapping matches its own.
         let mut characters = Vec::with_capacity(128);
         for byte in 128..=u8::MAX {
             let query =
                 format!("SELECT pg_catalog.convert_from('\\x{byte:02x}', {})", literal(&encoding));
             characters.push(match sql.text(&query).await {
                 Ok(character) => character.unwrap_or_default(),
+                // The byte is undefined in this encoding.
                 Err(failure) if failure.code.starts_with(DATA_EXCEPTION_CLASS) => {
                     char::from(byte).to_string()
                 }
@@ -64,6 +67,7 @@ impl Charset {
         }
         let mut text = BytesMut::with_capacity(stored.len() * 2);
         for byte in stored {
+            // For an ASCII byte, the index wraps around and is out of range.
             match self.0.get(usize::from(byte).wrapping_sub(128)) {
                 Some(character) => text.put_slice(character.as_bytes()),
                 None => text.put_u8(byte),
@@ -83,6 +87,7 @@ impl Charset {
         self.try_convert_message(message.clone(), in_block).unwrap_or(message)
     }
 
+    /// Returns `None` if the message is malformed, or of a kind that is not converted.
     fn try_convert_message(&self, mut from: Bytes, in_block: bool) -> Option<Bytes> {
         let mut out = BytesMut::with_capacity(from.len() * 2);
         let kind = *from.first()?;
@@ -98,6 +103,7 @@ impl Charset {
                     self.convert_columns(&mut from, &mut out)?;
                 }
             }
+            // An insert or a delete has one row. An update may have both the old and the new row.
             b'I' | b'U' | b'D' => {
                 while from.has_remaining() {
                     self.convert_tuple(&mut from, &mut out)?;
@@ -146,6 +152,7 @@ impl Charset {
         Some(())
     }
 
+    /// Converts a string that ends with a zero byte.
     fn convert_name(&self, from: &mut Bytes, out: &mut BytesMut) -> Option<()> {
         let end = from.iter().position(|byte| *byte == 0)?;
         out.put_slice(&self.convert_text(from.split_to(end)));

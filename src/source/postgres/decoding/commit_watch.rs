@@ -1,5 +1,7 @@
-//! Tracks the transaction ends in a stream's messages: exactly those that the server would send
-//! again.
+//! Tracks the last transaction end that a stream has received.
+//!
+//! `server::history` later decodes the same WAL again, and expects to find the same end. So only
+//! ends that the server is certain to send again are recorded.
 
 use super::frame::time;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
@@ -29,7 +31,7 @@ pub fn end_of(message: &Message, begin_xid: u32) -> Option<LastCommit> {
 pub struct CommitWatch {
     /// Transactions that end at or before this position were already seen.
     position: u64,
-    /// The transaction that is being sent.
+    /// The XID of the transaction that is being sent.
     current: u32,
     /// For each streamed transaction, the subtransactions that have sent changes. If none remain at
     /// its commit, the server sends the transaction only if it happens to stream it.
@@ -44,6 +46,8 @@ impl CommitWatch {
     #[must_use]
     pub fn new(position: u64, logged: Option<LastCommit>) -> Self {
         let mut ends = VecDeque::new();
+        // Record that nothing is known up to here, so that an earlier commit is not mistaken for a
+        // sign of another history.
         if logged.is_none() {
             ends.push_back(LastCommit::unknown_upto(position));
         }
@@ -82,12 +86,15 @@ impl CommitWatch {
             }
             Message::StreamCommit { xid, .. } => {
                 let senders = self.streamed.remove(&xid).unwrap_or_default();
+                // Decoding without streaming would skip this empty transaction.
                 if senders.is_empty() {
                     return;
                 }
             }
             _ => {}
         }
+
+        // Duplicates and late PREPAREs have old positions, and are not recorded.
         if let Some(ended) = end_of(message, self.current).filter(|ended| ended.end > self.position)
         {
             self.position = ended.end;

@@ -1,12 +1,17 @@
 //! Determines the position that may be confirmed to a PostgreSQL server. Pure.
+//!
+//! A position passes three stages. The stream *delivers* it to the puller, the puller
+//! *acknowledges* it once it is durable, and the connection *confirms* it to the server, which may
+//! then remove the WAL before it.
 
 use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{OpId, SourceBatch};
 
-/// Tracks what a connection has delivered and how much of that is acknowledged. Only end positions
-/// are confirmed, because a transaction that begins before one is not sent again. Only acknowledged
-/// positions are confirmed, so the transaction log covers every position of the slot, and a slot
-/// that is ahead of it means that the log is outdated (see `ServerInfo::check_resumable`).
+/// Tracks what a connection has delivered and how much of that is acknowledged.
+///
+/// A position within a transaction is never confirmed, because the server would not resend the
+/// rest. Only acknowledged positions are confirmed, so a slot that is ahead of the transaction log
+/// proves that the log is outdated (see `ServerInfo::check_resumable`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ConfirmTracker {
     /// The furthest position that the stream was known to have reached when the last batch was
@@ -49,6 +54,8 @@ impl ConfirmTracker {
         if planted(Bug::KeepaliveConfirms) {
             return Some(self.acknowledged.term.max(self.head.term));
         }
+
+        // The highest index marks the end of a term, that is, of a whole transaction.
         (self.acknowledged.index == u64::MAX).then_some(self.acknowledged.term)
     }
 }

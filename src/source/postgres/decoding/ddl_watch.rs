@@ -1,5 +1,9 @@
 //! Collects the signs that a transaction changes the schema, until it ends. The server may send its
 //! changes long before the catalog shows them.
+//!
+//! The signs are *notes*, which untorn's event triggers write into the WAL, and RELATION messages
+//! that differ from the publication as it was last read. The stream shows every message to
+//! `DdlWatch`, and `stream::schema_changes` passes the results on to the transaction leader.
 
 use super::drop_notes::DropNotes;
 use crate::postgres::tables::relation::Relation;
@@ -11,7 +15,7 @@ use untorn_core::record::TableId;
 use untorn_pg_client::triggers::PREFIX;
 use untorn_pg_client::triggers::notes::{DROP_NOTE, Notes, REWRITE_NOTE};
 
-/// The memory for the definitions of all transactions that are not yet announced.
+/// The memory limit for the definitions in the notes of all unannounced transactions.
 pub(super) const DEFINITIONS_BYTES_MAX: usize = 32 << 20;
 
 /// How far a transaction had come in the WAL when the server sent it.
@@ -23,6 +27,7 @@ pub(crate) enum Phase {
     Committed,
 }
 
+/// A transaction that the server has sent, in whole or in part.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct SentTransaction {
     pub(crate) xid: u32,
@@ -35,15 +40,17 @@ pub(crate) struct NotedTransaction {
     /// Its end in the WAL.
     pub(crate) end: u64,
     pub(crate) notes: Notes,
-    /// `None` until it has been added to the publication's timeline.
+    /// `None` until the transaction has been added to the publication's timeline.
     pub(crate) coverage: Option<Coverage>,
 }
 
 /// A message that an event trigger may have written.
 pub(super) enum NoteKind<'a> {
+    /// A column was dropped.
     Drop(DropNote),
+    /// A table was rewritten.
     Rewrite(RewriteNote),
-    /// It may be a mark, or definitions.
+    /// Unverified content, which may be a mark or definitions. See `Notes`.
     Other(&'a [u8]),
 }
 
@@ -73,24 +80,24 @@ pub(super) fn note_of<'a>(message: &'a Message, role: &str) -> Option<NoteKind<'
 pub(crate) struct DdlWatch {
     /// The transaction whose changes are arriving.
     pub(crate) current: SentTransaction,
-    /// Whether it has committed, and its COMMIT has yet to arrive.
+    /// Whether `current` has committed on the server, and its COMMIT message has yet to arrive.
     is_committing: bool,
     open_notes: HashMap<u32, Notes>,
     pub(crate) drops: DropNotes,
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
     open_truncated: HashMap<u32, Vec<TableId>>,
     open_rewritten: HashMap<u32, BTreeSet<RewriteNote>>,
-    /// The tables that committed transactions have rewritten, according to their notes, with their
-    /// XIDs.
+    /// The rewrite notes of committed transactions, each with the transaction's XID.
     pub(crate) rewritten: BTreeSet<(u32, RewriteNote)>,
-    /// The tables that may get changes which the stream does not carry. That includes those of
-    /// prepared transactions, because a later connection would not know their notes at the commit.
+    /// The tables that may get changes which the stream does not carry. Rewrites by prepared
+    /// transactions are included, because the commit may arrive on a later connection that has not
+    /// seen their notes.
     pub(crate) unreliable: BTreeSet<RewriteNote>,
     /// The uncommitted transactions that have sent columns which the publication does not list.
     open_altering: HashSet<u32>,
-    /// Whether one of those has committed.
+    /// Whether a transaction from `open_altering` has committed.
     pub(crate) has_altered: bool,
-    /// The committed transactions with notes, which an application may have written.
+    /// The committed transactions with notes. The notes are unverified, and may be forged.
     pub(crate) notes: Vec<NotedTransaction>,
     /// The tables that the publication lacked while an ended transaction wrote to them.
     pub(crate) relations: Vec<Relation>,
@@ -109,6 +116,7 @@ impl DdlWatch {
     /// Records the stream's next message. `role` is the user whose event triggers write notes.
     pub(crate) fn observe(&mut self, message: &Message, role: &str) {
         match message {
+            // The server sends a plain BEGIN only for a transaction that has already committed.
             Message::Begin { xid, .. } => self.begin(*xid, Phase::Committed),
             Message::BeginPrepare { xid, .. } => self.begin(*xid, Phase::Prepared),
             Message::StreamStart { xid, .. } => self.begin(*xid, Phase::InProgress),
@@ -119,6 +127,7 @@ impl DdlWatch {
             }
             Message::Commit { end_lsn, .. } => {
                 self.is_committing = false;
+                // This is the fast path, because most transactions have no notes.
                 if self.open_notes.is_empty() && self.open_rewritten.is_empty() {
                     self.drops.end(self.current.xid, *end_lsn);
                 } else {
@@ -133,7 +142,8 @@ impl DdlWatch {
                 self.end_writes(*xid, Phase::Prepared);
             }
             Message::StreamAbort { xid, subtransaction_xid, .. } if xid != subtransaction_xid => {
-                // A message does not name its subtransaction.
+                // It is not known which notes were rolled back with the subtransaction, so none of
+                // the definitions can be used.
                 if let Some(notes) = self.open_notes.get_mut(xid) {
                     notes.discard_definitions();
                 }
@@ -159,6 +169,7 @@ impl DdlWatch {
                 self.open_notes.entry(xid).or_default().add_rewrite(note);
             }
             NoteKind::Other(content) => {
+                // Any role can write such messages, so their total size must be limited.
                 let open_bytes: usize = self.open_notes.values().map(Notes::bytes).sum();
                 let ended_bytes: usize = self.notes.iter().map(|noted| noted.notes.bytes()).sum();
                 let room = DEFINITIONS_BYTES_MAX.saturating_sub(open_bytes + ended_bytes);
@@ -177,6 +188,8 @@ impl DdlWatch {
         if self.is_committing { self.open_notes.get(&self.current.xid) } else { None }
     }
 
+    /// Handles a PREPARE. Drops and rewrites are passed on now, because a later connection would
+    /// not receive their notes again.
     fn prepare(&mut self, xid: u32, end: u64) {
         self.drops.end(xid, end);
         self.unreliable.extend(self.open_rewritten.remove(&xid).unwrap_or_default());
@@ -197,11 +210,13 @@ impl DdlWatch {
 
     /// Records that the current transaction writes to a table that the publication does not list.
     pub(crate) fn add_unlisted(&mut self, relation: Relation) {
+        // Only a streamed transaction is remembered. Its table is announced when it ends.
         if self.current.phase == Phase::InProgress {
             self.open_relations.entry(self.current.xid).or_default().insert(relation.id, relation);
         }
     }
 
+    /// Records that the current transaction truncates a table.
     pub(crate) fn add_truncated(&mut self, table: TableId) {
         match self.current.phase {
             Phase::InProgress => {
@@ -216,6 +231,7 @@ impl DdlWatch {
         self.is_committing = phase == Phase::Committed;
     }
 
+    /// Moves what was collected for a committed transaction to the public fields.
     fn commit(&mut self, xid: u32, end: u64) {
         self.drops.end(xid, end);
         if self.open_altering.remove(&xid) {
@@ -232,6 +248,7 @@ impl DdlWatch {
         self.end_writes(xid, Phase::Committed);
     }
 
+    /// Passes on the unlisted and truncated tables of a transaction that can write no more.
     fn end_writes(&mut self, xid: u32, phase: Phase) {
         if let Some(relations) = self.open_relations.remove(&xid) {
             self.relations.extend(relations.into_values());

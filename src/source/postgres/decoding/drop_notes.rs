@@ -1,12 +1,16 @@
 //! Keeps the notes about dropped columns until the transaction leader has received them.
+//!
+//! The stream names columns but does not number them. If a column is dropped and its name reused,
+//! these notes from the event triggers show which column a row means (rule "attribute numbers").
 
 use std::collections::{BTreeMap, HashMap};
 use untorn_core::coordinator::{DropNote, PassedDrops};
 
-/// How many columns are kept of one transaction. Any role can write notes, and a missing one costs
-/// only a copy.
+/// The maximum number of dropped columns that are kept per transaction. Any role can write notes,
+/// so a limit is needed. A missing note only causes the table to be copied.
 const COLUMNS_MAX: usize = 100_000;
 
+/// The drop notes that one connection has received.
 #[derive(Default)]
 pub(crate) struct DropNotes {
     /// The notes of open transactions, by XID and then by table and attribute number. Only a
@@ -14,8 +18,7 @@ pub(crate) struct DropNotes {
     open: HashMap<u32, BTreeMap<(u32, i16), Vec<DropNote>>>,
     /// The notes of committed or prepared transactions.
     pub(crate) ended: Vec<DropNote>,
-    /// Every transaction with notes that ends at or before this position has arrived, and no later
-    /// one.
+    /// The WAL position up to which the notes of ended transactions have arrived.
     through: u64,
 }
 
@@ -35,6 +38,7 @@ impl DropNotes {
         }
     }
 
+    /// Moves a transaction's notes to `ended`, at the position of its COMMIT or PREPARE.
     pub(super) fn end(&mut self, xid: u32, end: u64) {
         if self.open.is_empty() {
             return;
@@ -50,6 +54,8 @@ impl DropNotes {
 
     /// Returns the notes that precede a transaction's next changes to a table.
     pub(crate) fn passed(&self, xid: u32, relation: u32) -> PassedDrops {
+        // A transaction sees its own drops and those of ended transactions, but not those of other
+        // open transactions.
         let mut numbers = Vec::new();
         if let Some(columns) = self.open.get(&xid) {
             for (&(_, number), _) in columns.range((relation, 0)..=(relation, i16::MAX)) {

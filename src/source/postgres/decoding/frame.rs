@@ -7,6 +7,9 @@
 //! | `r` | status update | received, flushed and applied positions, clock, and the same flag |
 //!
 //! Positions and clocks take eight bytes each.
+//!
+//! A *streamed block* is a part of a large transaction that the server sends before the transaction
+//! ends, between the messages STREAM START and STREAM STOP.
 
 use super::charset::Charset;
 use super::error::ProtocolError;
@@ -56,6 +59,7 @@ pub enum Frame {
 /// a message carries an XID.
 pub struct Decoder {
     parser: LogicalReplicationParser,
+    /// Whether the next message is within a streamed block.
     in_block: bool,
     /// Set if text arrives in the database's encoding.
     charset: Option<Charset>,
@@ -148,6 +152,7 @@ impl Decoder {
 pub struct Header {
     /// Whether the server requests an immediate reply.
     pub reply_requested: bool,
+    /// The frame's end position in the WAL, or zero if it has none.
     pub position: u64,
 }
 
@@ -193,6 +198,8 @@ pub fn status_update(
     out[0] = b'r';
     out[1..9].copy_from_slice(&received.to_be_bytes());
     out[9..17].copy_from_slice(&flushed.to_be_bytes());
+
+    // The flushed position is also reported as the applied position.
     out[17..25].copy_from_slice(&flushed.to_be_bytes());
     let micros = i64::try_from(now.micros()).unwrap_or(i64::MAX) - POSTGRES_EPOCH_MICROS;
     out[25..33].copy_from_slice(&micros.to_be_bytes());
@@ -200,7 +207,8 @@ pub fn status_update(
     out
 }
 
-/// Builds the keepalive frame in which a server reports its position.
+/// Builds a keepalive frame like the server's, for changes that are read by a query. `clock` is in
+/// microseconds since 2000.
 #[must_use]
 pub fn keepalive(end: u64, clock: i64) -> Bytes {
     let mut out = Vec::with_capacity(18);

@@ -1,4 +1,7 @@
 //! Extracts the transaction ID from a gid, which determines which branches belong together.
+//!
+//! A *gid* is the name in `PREPARE TRANSACTION`. Many coordinators use a different gid on each
+//! server, so the part that they share must be found for the branches to become visible together.
 
 use regex::Regex;
 use std::borrow::Cow;

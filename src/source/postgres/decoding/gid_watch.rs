@@ -1,6 +1,8 @@
-//! Detects gids that look like branches of one transaction but are treated as separate
-//! transactions. Some coordinators end each branch's gid with a server number or a random number.
-//! If two gids look like that and no gid ever appears on two servers, operators get a warning.
+//! Warns operators who probably need to set `source.gid_pattern`.
+//!
+//! A *gid* is the name of a prepared transaction. Some coordinators add a server number or a random
+//! number to it, and untorn then treats the branches as separate transactions. The warning appears
+//! if two servers have gids that look like that, and no gid has appeared on two servers.
 
 use super::gid::GidPattern;
 use parking_lot::Mutex;
@@ -37,7 +39,7 @@ impl RecentGids {
         })
     }
 
-    /// Returns the first gid of another server that satisfies `matches`, after that server's name.
+    /// Finds a gid of another server that satisfies `matches`. Returns that server and the gid.
     fn find_elsewhere(
         &self,
         server: &str,
@@ -63,6 +65,7 @@ impl GidWatch {
             return;
         }
 
+        // One shared gid settles the question, so nothing more needs to be remembered.
         if recent.find_elsewhere(server, |other| other == gid).is_some() {
             *recent = RecentGids { has_shared_gid: true, ..RecentGids::default() };
             return;
@@ -78,6 +81,8 @@ impl GidWatch {
             gids.pop_front();
         }
         gids.push_back(gid.to_owned());
+
+        // A later gid can show that the suspected pair were merely numbered transactions.
         if recent.differ_in_a_counter() {
             recent.similar = None;
         }
@@ -123,6 +128,7 @@ fn differing_number(one: &str, other: &str) -> Option<usize> {
     let mut pairs = one.by_ref().zip(&mut other).enumerate();
     let (index, (first, second)) = pairs.find(|(_, (a, b))| a != b)?;
 
+    // The iterators now stand after the first difference, and the rest must be equal.
     let are_numbers = first[0].is_ascii_digit() && second[0].is_ascii_digit();
     (are_numbers && one.eq(other)).then_some(index)
 }

@@ -1,4 +1,7 @@
 //! Removes the values of columns that are published but not replicated.
+//!
+//! These are generated columns that are published only because the server would otherwise reject
+//! updates and deletes. The stream removes them before the assembler sees a row.
 
 use pg_walstream::protocol::{LogicalReplicationMessage as Message, TupleData};
 use std::collections::BTreeMap;
@@ -22,6 +25,7 @@ impl IgnoredColumns {
         for tuple in tuples {
             // The assembler reports a row that is too short.
             if positions.last().is_some_and(|last| *last < tuple.columns.len()) {
+                // Removing from the end keeps the remaining positions valid.
                 for position in positions.iter().rev() {
                     tuple.columns.remove(*position);
                 }

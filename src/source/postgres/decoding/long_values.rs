@@ -28,6 +28,7 @@ pub fn is_too_long(failure: &Failure) -> bool {
 /// relation.
 #[derive(Default)]
 pub struct TextConverter {
+    /// The OIDs of the columns' types, by the relation's OID.
     types: HashMap<u32, Vec<u32>>,
 }
 
@@ -76,6 +77,8 @@ impl TextConverter {
     ) -> Result<(), Failure> {
         let Some(types) = self.types.get(&relation) else { return Ok(()) };
         for (column, &oid) in tuple.columns.iter_mut().zip(types) {
+            // Skip values that are NULL, unchanged or already text. A canceled call thus continues
+            // where it stopped.
             if column.data_type != b'b' {
                 continue;
             }
@@ -93,6 +96,8 @@ impl TextConverter {
                 }
                 _ => None,
             };
+
+            // A value that stays binary is later reported as unreplicable.
             if let Some(text) = text {
                 *column = ColumnData::text_bytes(text);
             }
@@ -130,6 +135,7 @@ async fn convert_on_server(
     };
     match result.await {
         Ok(rows) => Ok(rows.first().map(|row| row.get::<_, BinaryValue>("value").0)),
+        // A failure without an SQLSTATE concerns the connection, not the value.
         Err(failure) if failure.code.is_empty() => Err(failure),
         Err(_) => Ok(None),
     }

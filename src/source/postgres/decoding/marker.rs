@@ -1,5 +1,8 @@
 //! Parses the markers that an application writes with `pg_logical_emit_message(true, 'untorn.part',
 //! '{"id": "t-42", "part": 1, "of": 2}')`.
+//!
+//! A marker declares an ordinary transaction to be one part of a larger one, whose parts become
+//! visible together (rule "markers"). An invalid marker is passed on as `Marker::Unreadable`.
 
 use crate::limits::{MARKER_ID_BYTES_MAX, MARKER_PARTS_MAX};
 use serde::Deserialize;

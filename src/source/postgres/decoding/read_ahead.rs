@@ -1,5 +1,8 @@
 //! Finds the remaining notes of a committed transaction among the frames that have not been
 //! processed.
+//!
+//! A transaction's rows may precede the note in which an event trigger describes their table. So
+//! `stream::schema_changes` looks ahead to the COMMIT, without consuming any frames.
 
 use super::ddl_watch::{DEFINITIONS_BYTES_MAX, NoteKind, note_of};
 use super::frame::{Decoder, Frame, message_kind};
@@ -8,11 +11,13 @@ use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::VecDeque;
 use untorn_pg_client::triggers::notes::Notes;
 
+/// The progress of the search in one transaction.
 pub(crate) struct ReadAhead {
     notes: Notes,
     /// How many frames have been searched, and their size.
     frames: usize,
     bytes: usize,
+    /// The transaction's end position, once its COMMIT has been found.
     end: Option<u64>,
 }
 
@@ -33,6 +38,8 @@ impl ReadAhead {
             let frame = frames.get(self.frames)?;
             self.frames += 1;
             self.bytes += frame.len();
+
+            // Only logical messages (`M`) and the COMMIT (`C`) are worth decoding.
             if !matches!(message_kind(frame), Some(b'M' | b'C')) {
                 continue;
             }

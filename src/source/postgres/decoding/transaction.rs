@@ -1,4 +1,9 @@
 //! A transaction that is being received: its writes, either in memory or already emitted as chunks.
+//!
+//! The assembler keeps a small transaction in memory until it ends. A large one is *staged*: its
+//! writes are emitted early, in chunks. At its end, the transaction *adopts* those chunks, which
+//! gives their writes a position. Each chunk belongs to one subtransaction, so that a rollback to a
+//! savepoint can drop whole chunks.
 
 use super::tuple::{RowOrigin, TableLayout};
 use std::collections::HashMap;
@@ -35,9 +40,11 @@ pub struct KnownRelation {
 #[derive(Default)]
 pub struct OpenTransaction {
     xid: u32,
-    /// In write order, because a later write of a key often belongs to another subtransaction.
+    /// The writes in memory. They stay in write order instead of being grouped by subtransaction,
+    /// because several subtransactions may write the same key.
     parts: Vec<SubtransactionWrites>,
     bytes: usize,
+    /// The number of the latest write, starting at 1. Writes that were rolled back are counted.
     last_index: u64,
     /// Whether a row must be filled from another key. If so, the entire transaction is emitted in
     /// chunks.
@@ -46,6 +53,7 @@ pub struct OpenTransaction {
     last_origin: RowOrigin,
     /// How many writes were emitted in chunks, by subtransaction.
     staged: HashMap<u32, u64>,
+    /// The subtransactions that were rolled back after they had emitted chunks.
     rolled_back: Vec<u32>,
     /// Relations as only this transaction has seen them so far. It may have altered them itself.
     pub relations: HashMap<u32, KnownRelation>,
@@ -93,6 +101,7 @@ impl OpenTransaction {
         self.xid
     }
 
+    /// Returns the approximate size of the writes that are in memory.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -120,6 +129,7 @@ impl OpenTransaction {
         let write =
             Write { at: OpId::new(0, self.last_index), table: layout.schema.table, key, op };
         self.bytes += bytes;
+
         match self.parts.last_mut().filter(|part| part.sub_xid == sub_xid) {
             Some(part) => {
                 part.writes.push(write);
@@ -192,6 +202,8 @@ impl OpenTransaction {
                 rolled_back,
                 bytes,
             };
+
+            // The row must not be filled from a write that was rolled back.
             if chunk.begins_with_fill() {
                 chunk.rolled_back = self.rolled_back.clone();
             }
@@ -236,6 +248,8 @@ impl OpenTransaction {
                 bytes: 0,
             };
         }
+
+        // Nothing has been emitted yet, so the writes can be renumbered without gaps.
         let mut writes: Vec<Write> = self.parts.into_iter().flat_map(|part| part.writes).collect();
         for (write, index) in writes.iter_mut().zip(1..) {
             write.at = OpId::new(term, index);

@@ -1,4 +1,10 @@
 //! Converts pgoutput tuples to rows, keys and writes.
+//!
+//! Streams and copies both use `TableLayout` for this, so that a row gets the same key either way.
+//!
+//! A *keyless* table may contain identical rows. Each row gets a synthetic key, made from its
+//! content and from where it was written. A delete names only the content, and removes one such
+//! row.
 
 use bytes::Bytes;
 use pg_walstream::protocol::{ColumnData, TupleData};
@@ -11,6 +17,7 @@ use untorn_core::record::{Cell, Key, Row, TableSchema, WriteOp};
 pub enum ReplicaIdentity {
     /// The key columns, if the key changed.
     Key,
+    /// All columns.
     Full,
     /// Nothing that identifies the row. Either the publisher rejects updates and deletes, or see
     /// [`TableLayout::unreadable`].
@@ -58,6 +65,7 @@ pub(super) type KeyedOp = (Key, WriteOp);
 /// [`Key::with_origin`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RowOrigin {
+    /// The change's WAL position, or zero for a copied row.
     pub wal_at: u64,
     /// How many rows precede it at that position. One WAL record may contain many rows.
     pub ordinal: u64,
@@ -86,8 +94,10 @@ pub struct TableLayout {
 }
 
 impl TableLayout {
+    /// Returns the operation that deletes a row by its key.
     fn delete_op(&self) -> WriteOp {
         if self.versions_deletes {
+            // The empty row only carries the schema version (rule "one key at a time").
             WriteOp::Remove(Row { schema_version: self.schema.version, cells: Vec::new() })
         } else {
             WriteOp::Delete
@@ -188,6 +198,9 @@ impl TableLayout {
             let op = WriteOp::Put { row, fill_from: None, is_insert: false };
             return Ok(UpdateWrites { old, new: (key, op) });
         }
+
+        // The server may send the old row although the key is the same, as under REPLICA IDENTITY
+        // FULL. So the keys must be compared.
         let old = old.map(|tuple| self.cells(tuple, None)).transpose()?;
         let old_key = old.as_deref().map(|cells| self.key(cells)).transpose()?;
         let cells = self.cells(new, old.as_deref())?;
@@ -217,8 +230,9 @@ impl TableLayout {
         }
     }
 
-    /// Returns the key and row for a line of a copy. A later attempt replaces all rows of this one,
-    /// so the line number is enough to distinguish rows without a key.
+    /// Returns the key and row for line `number` of a copy. The line number is enough to
+    /// distinguish rows without a key, because a repeated copy replaces all rows of the earlier
+    /// attempt.
     ///
     /// # Errors
     /// The cells do not match the table's columns.
@@ -251,6 +265,8 @@ impl TableLayout {
         if let Some(position) = tuple.columns.iter().position(|column| column.data_type == b'b') {
             return Err(UnreadableChange::row_specific(too_long_message(self, &tuple, position)));
         }
+
+        // pgoutput tags each value as NULL (`n`), text (`t`) or an unchanged TOAST value (`u`).
         let cell = |(index, data): (usize, ColumnData)| match data.data_type {
             b'n' => Ok(Cell::Null),
             b't' => Ok(Cell::Text(data.into_bytes())),
@@ -268,6 +284,7 @@ impl TableLayout {
         tuple.columns.into_iter().enumerate().map(cell).collect()
     }
 
+    /// Builds a row's key from its key columns, in the table's order.
     fn key(&self, cells: &[Cell]) -> Result<Key, UnreadableChange> {
         let mut texts: Vec<&Bytes> = Vec::new();
         for (column, cell) in self.schema.columns.iter().zip(cells) {

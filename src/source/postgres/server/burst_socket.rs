@@ -17,6 +17,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// The socket of a replication connection.
 pub struct BurstSocket {
     socket: Socket,
+    /// Expires when a deregistered socket should be read again.
     pause: Pin<Box<Sleep>>,
     load: Load,
     /// An intermediate read buffer. The caller's buffer would have to be zeroed before every read.
@@ -43,6 +44,7 @@ struct Load {
 }
 
 impl Load {
+    /// Whether the last measured period was busy. Starts a new period after two milliseconds.
     fn is_high(&mut self) -> bool {
         let millis = self.since.elapsed().as_millis();
         if millis >= 2 {
@@ -100,12 +102,15 @@ impl AsyncRead for BurstSocket {
                         this.load.bytes += into.filled().len() - before;
                         return Poll::Ready(read);
                     }
+                    // The socket is drained. If it is busy, a timer replaces the reactor's wakeups.
                     if !this.load.is_high() {
                         return Poll::Pending;
                     }
                     this.deregister()?;
                 }
                 Socket::Deregistered(socket) => {
+                    // The timer stays expired until it is reset, so a burst continues until the
+                    // socket is drained.
                     ready!(this.pause.as_mut().poll(cx));
                     let capacity = into.remaining().min(this.buffer.len());
                     match socket.read(&mut this.buffer[..capacity]) {
@@ -121,6 +126,7 @@ impl AsyncRead for BurstSocket {
                         Err(_) if this.load.is_high() => {
                             this.pause.as_mut().reset(Instant::now() + BURST_PAUSE)
                         }
+                        // The traffic has dropped, so each packet may wake the reader again.
                         Err(_) => this.register()?,
                     }
                 }

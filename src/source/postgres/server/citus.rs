@@ -1,4 +1,6 @@
 //! The requirements that a Citus node must meet before its distributed tables can be read.
+//!
+//! `untorn check --connect` reports all unmet requirements. A copy or a stream stops at the first.
 
 use crate::postgres::decoding::gid::GidPattern;
 use crate::postgres::tables::published::{self, PublishedRelation};
@@ -11,6 +13,7 @@ use untorn_pg_client::{Failure, Sql, citus_version, quote};
 /// The major versions whose catalog and gid format are supported.
 const VERSIONS: RangeInclusive<u32> = 12..=14;
 
+/// Returns a row if Citus's own decoder is on, and the user may not switch back to pgoutput.
 const OTHER_DECODER: &str =
     "SELECT FROM pg_catalog.current_setting('citus.enable_change_data_capture', true) AS capture
      WHERE capture = 'on'
@@ -66,6 +69,8 @@ pub async fn setup_errors(
     let mut causes =
         Vec::from_iter(unknown_version(&citus_version(sql).await?.unwrap_or_default()));
     causes.extend(tables.iter().filter_map(|table| table.missing_shard()));
+
+    // These sample gids are two branches of one transaction.
     if gids.transaction("citus_0_1_2_3") != gids.transaction("citus_0_1_2_4") {
         causes.push(
             "source.gid_pattern does not group Citus's gids by transaction; remove it".into(),
@@ -77,12 +82,14 @@ pub async fn setup_errors(
                      PARAMETER dynamic_library_path";
         causes.push(cause.into());
     }
+
     let mut errors: Vec<_> = causes.into_iter().map(|cause| (cause, String::new())).collect();
     let schemas: Vec<&str> = tables.iter().map(|table| table.shell.namespace.as_str()).collect();
     errors.extend(unpublished(sql, publication, &schemas).await?);
     Ok(errors)
 }
 
+/// Returns the error message for an unsupported version, or `None` if it is supported.
 fn unknown_version(version: &str) -> Option<String> {
     let major = version.split('.').next().and_then(|major| major.parse().ok());
     let (oldest, newest) = VERSIONS.into_inner();
@@ -94,6 +101,8 @@ fn unknown_version(version: &str) -> Option<String> {
     })
 }
 
+/// Returns a cause and its fix if the publication omits shards, Citus's metadata, or some kinds of
+/// changes.
 async fn unpublished(
     sql: &mut Sql,
     publication: &str,
@@ -109,6 +118,7 @@ async fn unpublished(
         }
         None => return Ok(None),
     };
+
     let cause = format!(
         "publication {publication:?} does not publish all changes to Citus's shards, placements \
          or transactions"

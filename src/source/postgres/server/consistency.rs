@@ -11,6 +11,7 @@ use untorn_pg_client::{Failure, ServerMessage};
 /// untorn's own SQLSTATE for a stream that would have a gap. No server sends it.
 pub const STREAM_GAP: &str = "UN001";
 
+/// Follows the notices of one replication session, and fails if its stream would have a gap.
 #[derive(Default)]
 pub struct ConsistencyWatch {
     /// Everything that ends at or before this position was already received.
@@ -30,10 +31,13 @@ impl ConsistencyWatch {
     /// # Errors
     /// The server's snapshot became consistent too late.
     pub fn on_notice(&mut self, notice: &ServerMessage) -> Result<(), Failure> {
+        // This routine announces that decoding starts.
         if notice.routine == "CreateDecodingContext" {
             self.is_building = true;
         }
-        // The notices before the final one contain the number of transactions that they wait for.
+        // The final notice from `snapbuild.c` gives the position at which the snapshot became
+        // consistent. Earlier notices differ in that their detail has a number, about the
+        // transactions that they wait for.
         let waits = notice
             .detail
             .as_ref()
@@ -65,7 +69,8 @@ impl ConsistencyWatch {
         Err(Failure::new(STREAM_GAP, message))
     }
 
-    /// Handles the end of a block. Later blocks start from snapshots that this session has saved.
+    /// Handles the end of a block, which is one query for changes. Later blocks need no check,
+    /// because they start from snapshots that this session has saved.
     ///
     /// # Errors
     /// The block ended without a snapshot.
@@ -76,6 +81,7 @@ impl ConsistencyWatch {
     }
 }
 
+/// Returns the first LSN in a message of any language.
 fn position_in(message: &str) -> Option<u64> {
     message.split(|c: char| !c.is_ascii_hexdigit() && c != '/').find_map(parse_lsn)
 }

@@ -46,6 +46,7 @@ impl ServerIdentity {
     /// used in messages.
     #[must_use]
     pub fn parse(text: &str) -> Self {
+        // The form is `system@timeline.version.oid.xmin/database`. Missing numbers become zero.
         let (server, database) = text.split_once('/').unwrap_or((text, ""));
         let (system, numbers) = server.split_once('@').unwrap_or((server, ""));
         let mut numbers = numbers.split('.');
@@ -147,6 +148,8 @@ impl ServerIdentity {
                 logged.database_oid
             )));
         }
+
+        // On the same timeline, or with an unknown one, there is no fork to check.
         if logged.timeline == 0 || logged.timeline == self.timeline {
             return Ok(());
         }
@@ -160,6 +163,8 @@ impl ServerIdentity {
                 "specify the new primary in the URL, and do not let the old one accept writes",
             ));
         }
+
+        // The server was promoted since. All that was read must precede the fork.
         let Some(fork) = fork_position(history, logged.timeline) else {
             let message = format!(
                 "the server is on timeline {}, which does not descend from timeline {}, the one \

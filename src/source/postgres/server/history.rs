@@ -5,6 +5,8 @@
 //! however, is still where it was before the histories diverged. So whenever the slot is behind the
 //! checkpoint, the WAL between them is decoded again without being consumed, and must end with the
 //! commit that the transaction log has recorded.
+//!
+//! That range of WAL is called the *overlap*.
 
 use super::consistency::STREAM_GAP;
 use super::slot::SlotReadOptions;
@@ -36,7 +38,9 @@ pub async fn last_commit(
     );
     let rows = sql.query(&query, &[]).await?;
     let Some(row) = rows.first() else { return Ok(None) };
-    // A gid may be in any encoding, and is not needed.
+    // The parser requires UTF-8, but a gid may be in any encoding. The gid is not needed, so its
+    // other bytes are replaced. It follows the fixed fields, which include a second timestamp in
+    // Rollback Prepared.
     let mut message: Vec<u8> = row.get("data");
     let gid_offset = match message.first() {
         Some(b'r') => 38,
@@ -54,8 +58,8 @@ pub async fn last_commit(
     Ok(end_of(&parsed.message, row.get::<_, &str>("xid").parse().unwrap_or_default()))
 }
 
-/// Describes why decoding skips a part of the overlap, if it does. That looks like a different
-/// history. The session is unusable afterwards.
+/// Returns why decoding skips a part of the overlap, or `None` if it does not. Such a gap would be
+/// mistaken for a different history. The session is unusable afterward.
 pub async fn gap(
     session: &mut ReplicationSession,
     slot: &SlotReadOptions,
@@ -63,6 +67,8 @@ pub async fn gap(
 ) -> Option<String> {
     let peek = slot.peek_call(overlap.end);
     session.watch_after(overlap.start).await.ok()?;
+
+    // The result is irrelevant. The session detects a gap from the notices during decoding.
     session.copy(&format!("COPY (SELECT pg_catalog.count(*) FROM {peek}) TO STDOUT")).await.ok()?;
     loop {
         match session.rows().await {
@@ -77,6 +83,7 @@ pub async fn gap(
 /// for a slot at `slot_at`.
 #[must_use]
 pub fn difference(logged: LastCommit, found: Option<LastCommit>, slot_at: u64) -> Option<String> {
+    // An XID of zero means that the log knows no commit.
     let is_in_overlap = logged.xid != 0 && logged.end > slot_at;
     let describe = |commit: LastCommit| {
         format!(
@@ -92,6 +99,7 @@ pub fn difference(logged: LastCommit, found: Option<LastCommit>, slot_at: u64) -
             "it has {}, which did not exist when that position was read",
             describe(found)
         )),
+        // The logged commit was not found. That is expected if the slot has already passed it.
         _ => {
             is_in_overlap.then(|| format!("it lacks {}, which was read from it", describe(logged)))
         }

@@ -1,4 +1,7 @@
 //! Reads the state of a server and its slot, and checks whether a stream can be read from it.
+//!
+//! One call of `inspect` gathers the facts. The checks on its result need no further queries, and
+//! serve slot creation, opening a stream, and `untorn check --connect`.
 
 use super::managed::{self, ManagedService};
 use crate::limits::{BLOCK_BYTES_MIN, FEEDBACK_INTERVAL};
@@ -99,8 +102,8 @@ impl Slot {
     }
 }
 
-/// Returns the SQL expression for the name of a slot's copy. Checks for whether a slot is in use
-/// find the copy by this name.
+/// Returns the SQL expression for the name of the temporary copy from which `stream::catch_up`
+/// reads a slot. `slot` is an SQL expression too. While the copy exists, the slot counts as in use.
 #[must_use]
 pub fn copy_name(slot: &str) -> String {
     // Not md5, which a server in FIPS mode rejects.
@@ -122,6 +125,8 @@ pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<Ser
         literal(publication)
     );
     let of_slot = include_str!("inspect_slot.sql").replace(":copy", &copy_name("$1"));
+
+    // The three queries are pipelined to save round trips.
     let (settings, service, slots) = join3(
         sql.rows(&query),
         ManagedService::detect(sql),
@@ -134,12 +139,16 @@ pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<Ser
     };
     let version = version.parse().unwrap_or_default();
     let service = service?;
+
+    // A `wal_sender_timeout` of zero disables the timeout.
     let timeout = timeout
         .as_ref()
         .and_then(|text| text.parse().ok())
         .filter(|&timeout| timeout > 0)
         .map(Duration::from_millis);
-    // An older server lacks some of the columns.
+
+    // The slot's query fails on an unsupported server, which lacks some columns. That error is
+    // ignored, so that the caller can report the version instead.
     let found = if version < VERSION_MIN { None } else { slots?.pop() };
     let waits_for_standbys = found.as_ref().is_some_and(|row| row.get("waits_for_standbys"));
     let slot = found.map(|row| Slot {
@@ -153,6 +162,7 @@ pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<Ser
         conflicting: row.get("conflicting"),
         was_read: row.get("was_read"),
     });
+
     Ok(ServerInfo {
         version,
         waits_for_standbys,
@@ -255,6 +265,7 @@ impl ServerInfo {
                 "slot {name:?} was replaced by one without two-phase decoding, and the original's \
                  unread changes are lost. {PATRONI_HINT}"
             )),
+            // The reader may be an earlier connection that has not exited yet, so this is retried.
             Some(Slot { active_pid: Some(pid), .. }) => {
                 let message = format!("slot {name:?} is in use by process {pid}");
                 return Err(transient(server, message));
@@ -268,6 +279,7 @@ impl ServerInfo {
                     lsn(after)
                 ),
             ),
+            // The server would silently start at the confirmed position, and leave a gap.
             Some(Slot { confirmed, .. }) if *confirmed > after => lost(format!(
                 "slot {name:?} was confirmed up to {}, but this data directory has changes only \
                  up to {}. The directory is older than the slot, like a restored backup or a \

@@ -1,4 +1,7 @@
 //! When a server last responded to a source's queries.
+//!
+//! A process can have two `PostgresSource`s for one server. While the server answers the applier's
+//! source, the other source can answer pings without a connection of its own.
 
 use crate::limits::RESPONSE_VALID_FOR;
 use parking_lot::Mutex;

@@ -1,5 +1,8 @@
 //! Managed services. Their servers have no superuser and no `ALTER SYSTEM`, and are configured
 //! elsewhere.
+//!
+//! untorn recognizes a service by its administrative role, so that remedies can say where a setting
+//! is changed.
 
 use tokio_postgres::types::Type;
 use untorn_pg_client::{Failure, Sql};
@@ -17,7 +20,7 @@ pub struct ManagedService {
     logical: &'static str,
     /// A role whose members may replicate, if the REPLICATION attribute cannot be granted.
     pub replication_role: Option<&'static str>,
-    /// Whether it rejects a hashed password, and does so only at COMMIT.
+    /// Whether the service rejects a hashed password. The error comes only at COMMIT.
     pub needs_plain_password: bool,
 }
 
@@ -93,8 +96,8 @@ impl ManagedService {
     }
 }
 
-/// Returns how to change a setting: a hint to append to a message (managed services), or a
-/// statement (other servers).
+/// Returns how to change a setting, as a hint to append to a message and an SQL statement. A
+/// managed service gets only the hint, and any other server only the statement.
 #[must_use]
 pub fn how_to_set(
     service: Option<&ManagedService>,

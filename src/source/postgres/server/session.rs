@@ -1,4 +1,7 @@
 //! Opens SQL and replication sessions on a source server.
+//!
+//! Every session gets the settings that the source's queries rely on. A connection pooler cannot
+//! pass on a stream, so its errors are replaced with one that says so.
 
 use super::citus;
 use super::wire::ReplicationSession;
@@ -64,10 +67,13 @@ async fn open_replication(
         }
         opened => opened?,
     };
-    // A pooler may accept the session, but as an SQL session.
+
+    // A pooler may accept the login, but open an ordinary SQL session. It reports a made-up PID at
+    // login, and a replication command then shows which kind of session this is.
     if session.backend_pid() != process && session.command("IDENTIFY_SYSTEM").await.is_err() {
         return Err(pooler_error(""));
     }
+
     let lock_timeout = lock_timeout.as_millis().to_string();
     let settings = [&SOURCE_SETTINGS[..], &[("lock_timeout", &lock_timeout)]].concat();
     session

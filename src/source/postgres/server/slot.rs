@@ -1,4 +1,8 @@
 //! Creating and reading replication slots.
+//!
+//! `create` makes a slot, together with the snapshot for the first copy. That waits for every
+//! running and prepared transaction, so this module also names the transactions that block it.
+//! `SlotReadOptions` builds the commands that read a slot.
 
 use super::failover::ServerIdentity;
 use super::growing_timeout::GrowingTimeout;
@@ -46,9 +50,14 @@ pub(super) fn creation_lock_name(slot: &str) -> String {
     format!("untorn makes slot {slot}")
 }
 
-/// Creates the slot. An inactive slot with the same name is left over from an interrupted copy and
-/// is dropped first, unless it starts at or after `successor_lsn`. `unfinished` is set as soon as
-/// the server may have created the slot, because an interrupted creation continues on the server.
+/// Creates the slot.
+///
+/// An inactive slot with the same name is left over from an interrupted copy, and is dropped first.
+/// But if it starts at or after `successor_lsn`, it may belong to a process that has taken over,
+/// and the call fails.
+///
+/// `unfinished` is set as soon as the server may have created the slot, because an interrupted
+/// creation continues on the server.
 ///
 /// # Errors
 /// The slot cannot be created. The error has the reason and a remedy.
@@ -69,11 +78,13 @@ pub async fn create(
         drop_leftover(target, &mut sql, slot, &old, successor_lsn).await?;
     }
 
+    // FAILOVER lets standbys synchronize the slot, so that it survives a promotion.
     let failover = if server.version >= FAILOVER_FROM { ", FAILOVER" } else { "" };
     let options = format!("LOGICAL pgoutput (SNAPSHOT 'export', TWO_PHASE{failover})");
     let lock_timeout = timeout.current();
     let mut session = target.replication(lock_timeout).await?;
     let identity = ServerIdentity::identify(&mut session).await.map_err(to_error)?.encode();
+
     let command = format!("CREATE_REPLICATION_SLOT {} {options}", quote(slot));
     unfinished.store(true, Ordering::Release);
     let row = session.command(&command).await;
@@ -92,12 +103,14 @@ pub async fn create(
         Err(failure) => return Err(to_error(failure)),
     };
     timeout.reset();
+
     let [_slot_name, Some(start), Some(snapshot), ..] = &row[..] else {
         return Err(fatal(&label, format!("the server created slot {slot:?} without a snapshot")));
     };
     let start = parse_lsn(start).ok_or_else(|| {
         fatal(&label, format!("slot {slot:?} starts at {start:?}, which is not a valid LSN"))
     })?;
+
     // The session's next command invalidates the snapshot, so import it while the session is idle.
     let begin = format!(
         "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}",
@@ -191,14 +204,14 @@ pub async fn prepared(sql: &mut Sql) -> Result<Vec<PreparedTransaction>, Failure
     Ok(rows.iter().map(describe).collect())
 }
 
-/// Describes the transactions that may have blocked slot creation for so long: running ones, and
-/// those that have been prepared for a while, because a blocker may have been prepared during the
-/// wait.
+/// Describes the transactions that may have blocked slot creation for the time `waited`.
 async fn blockers(sql: &mut Sql, waited: Duration) -> Result<String, Failure> {
+    // A blocker may have been prepared only during the wait, so it can be younger than that.
     let min_age = (waited / 2).min(SLOT_LOCK_TIMEOUT);
     let prepared = prepared(sql).await?.into_iter().filter(|orphan| orphan.age >= min_age);
     let mut blocking: Vec<String> =
         prepared.map(|orphan| format!("{} ({})", orphan.text, orphan.sql)).collect();
+
     let running = sql
         .query(
             "SELECT pid, EXTRACT(EPOCH FROM now() - xact_start)::float8 AS age
@@ -246,6 +259,8 @@ impl SlotReadOptions {
                          database's encoding";
             return transient(&target.label(), format!("{cause} ({})", failure.message));
         }
+
+        // If the binary format has failed too, there is no other format to try.
         if self.in_binary || !is_too_long(failure) {
             return failure.while_decoding(&target.label());
         }

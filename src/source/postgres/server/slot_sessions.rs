@@ -1,5 +1,7 @@
 //! Finds and terminates the sessions that a frozen or unreachable untorn has left on a slot. The
 //! server would keep them for a minute, or forever.
+//!
+//! A new leader needs this to take over, because only one session can use a slot at a time.
 
 use super::inspect::copy_name;
 use super::slot::creation_lock_name;
@@ -16,6 +18,7 @@ const SESSION: &str = "a.pid || ' ' || EXTRACT(EPOCH FROM a.backend_start)";
 
 /// Returns untorn's sessions that are reading the slot or its copy, or are creating it.
 pub async fn find(sql: &mut Sql, slot: &str) -> Result<Vec<SlotSession>, Failure> {
+    // A creator is found by its advisory lock, whose 64-bit key `pg_locks` shows in two halves.
     let query = format!(
         "SELECT {SESSION} AS session FROM pg_catalog.pg_stat_activity a
             WHERE a.application_name = 'untorn' AND a.usename = session_user

@@ -1,10 +1,15 @@
 //! Interprets `synchronous_standby_names`, which also applies to logical replication clients.
+//!
+//! If the setting matches untorn, commits on the source may wait for the stream. `check` warns of
+//! that, and `stream::visibility` must avoid waiting for such a commit in turn.
 
 /// Clients that are not expected to confirm a commit.
 const NOT_STANDBYS: [&str; 3] = ["untorn", "pg_basebackup", "pg_receivewal"];
 
 pub(crate) struct SynchronousStandbys<'a> {
+    /// How many standbys must confirm each commit.
     required: usize,
+    /// The comma-separated application names, where `*` matches any.
     names: &'a str,
 }
 
@@ -15,6 +20,8 @@ impl<'a> SynchronousStandbys<'a> {
             let required = method.split_whitespace().last()?.parse().ok()?;
             Some(Self { required, names: list.trim_end().strip_suffix(')')? })
         });
+
+        // A plain list means the same as `FIRST 1 (list)`.
         counted.unwrap_or(Self { required: 1, names: setting })
     }
 

@@ -22,6 +22,7 @@ pub type CachedSession = Arc<Mutex<Option<(Sql, ServerIdentity)>>>;
 /// A session, and the identity with which it was cached if it is borrowed.
 type Opened = (Sql, Option<ServerIdentity>);
 
+/// Manages a stream's SQL session. The stream holds the session itself.
 pub struct StreamSessions {
     target: Target,
     /// The server that the stream is read from.
@@ -69,8 +70,8 @@ impl StreamSessions {
         self.has_received = true;
     }
 
-    /// Gives a borrowed session back, and closes that of an idle stream. No query may be waiting
-    /// for it.
+    /// Returns a borrowed session to the source, or closes the stream's own session if the stream
+    /// is idle. The caller must have no unfinished query.
     pub fn release(&mut self, sql: &mut Option<Sql>) {
         if std::mem::take(&mut self.has_received) {
             self.active_at = Instant::now();
@@ -90,6 +91,8 @@ impl StreamSessions {
     }
 }
 
+/// Opens a session, or else takes the source's cached one. If neither works, returns the error from
+/// connecting.
 async fn connect_or_borrow(
     target: Target,
     server: ServerIdentity,
@@ -99,7 +102,8 @@ async fn connect_or_borrow(
         Ok(sql) => return Ok((sql, None)),
         Err(error) => error,
     };
-    // This future is not always polled, so its place in the lock's queue would block the source.
+    // The lock is polled instead of awaited. This future is suspended between the stream's calls,
+    // and a suspended waiter in the lock's queue would block the source.
     let deadline = Instant::now() + STREAM_SESSION_IDLE;
     while Instant::now() < deadline {
         if let Ok(mut cached) = cached.try_lock() {

@@ -1,5 +1,10 @@
 //! What this process knows about its source server beyond the transaction log: that it has read
 //! from that server, and up to which XID the log is complete.
+//!
+//! `upgrade` needs these facts to prove that no transaction was lost in a `pg_upgrade`. Each
+//! reading of the publication supplies the server's *xmin*, the XID before which all transactions
+//! have ended. Once xmin has stopped changing and the stream has caught up, it is stored in the
+//! log.
 
 use super::failover::ServerIdentity;
 use parking_lot::Mutex;
@@ -12,6 +17,7 @@ pub struct ServerTracker(Mutex<TrackerState>);
 
 #[derive(Default)]
 struct TrackerState {
+    /// The server on which this process last opened the stream.
     last_read: Option<ServerIdentity>,
     /// The system identifier of the server that waits for an operator's confirmation.
     unverified: Option<String>,
@@ -25,7 +31,8 @@ struct TrackerState {
 struct QuietPeriod {
     /// See [`ServerIdentity::xmin`].
     xmin: u64,
-    /// All changes of the transactions before `xmin` are at or before this position.
+    /// All changes of the transactions before `xmin` are at or before this position. It becomes
+    /// `u64::MAX` once the log has this `xmin`, which prevents another update.
     wal_end: u64,
     /// Whether the same xmin was observed again.
     is_stable: bool,
@@ -54,8 +61,9 @@ impl ServerTracker {
         }
     }
 
-    /// Returns the identity to store in the transaction log, which is complete up to `logged`.
-    /// Returns one only while the server is quiet, so that a busy server causes no extra writes.
+    /// Returns a new identity for the transaction log, which is complete up to the WAL position
+    /// `logged`. Returns `None` unless the server is quiet, so that a busy server causes no extra
+    /// writes.
     #[must_use]
     pub fn identity_update(&self, logged: u64) -> Option<ServerIdentity> {
         let state = self.state();

@@ -59,6 +59,8 @@ impl UpgradeHistory {
         if span.is_empty() {
             return Ok(Self { upgraded_at, committed_since: 0 });
         }
+
+        // A status that is no longer known counts as a commit.
         let committed = format!(
             "SELECT count(*) FROM pg_catalog.generate_series({}::int8, {}::int8 - 1) n
              WHERE pg_catalog.pg_xact_status(n::text::xid8) IS DISTINCT FROM 'aborted'",
@@ -73,6 +75,7 @@ impl UpgradeHistory {
 /// Extends a 32-bit XID to 64 bits, given a later 64-bit XID.
 fn widen_xid(after: u64, low: u64) -> u64 {
     let xid = (after & !0xffff_ffff) | low;
+    // A result beyond `after` must be from before the last wraparound.
     if xid > after { xid.saturating_sub(1 << 32) } else { xid }
 }
 
@@ -111,10 +114,13 @@ pub fn check_upgrade(
     history: UpgradeHistory,
     evidence: Evidence,
 ) -> Result<(), UpgradeError> {
+    // XIDs continue across an upgrade, so the upgrade cannot precede an XID that was logged.
     let is_upgraded = history.upgraded_at >= logged.xmin.max(1);
     if !current.is_same_database(logged) || !is_upgraded && logged.xmin > 0 {
         return Err(UpgradeError::DifferentServer);
     }
+
+    // The new cluster's WAL starts after the old one's, so its slot must be ahead of the log.
     let Some(slot) = slot else { return Err(UpgradeError::NoSlot) };
     let is_ours = slot.is_ours() && slot.database == current.database && slot.confirmed > after;
     if !is_ours {
@@ -123,6 +129,9 @@ pub fn check_upgrade(
     if evidence.is_confirmed {
         return Ok(());
     }
+
+    // Without an operator's word, two things must hold: `pg_upgrade` itself created the slot, which
+    // nobody has read since, and the log lacks no commit of the old server.
     let was_migrated = logged.version >= SLOTS_MIGRATE_FROM && logged.xmin > 0 && !slot.was_read;
     let has_everything =
         evidence.has_read_old_server || history.committed_since == 0 && !evidence.has_prepared;

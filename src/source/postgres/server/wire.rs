@@ -1,5 +1,10 @@
 //! A minimal client for the replication protocol, which tokio-postgres does not support: it logs
 //! in, runs commands, and exchanges frames.
+//!
+//! After the login, a session is used in one of three ways: `command` runs a statement, `start`
+//! begins streaming for `read` and `write`, and `copy` requests a result for `rows`. While changes
+//! are read, the session also watches the server's notices, because some ways of losing changes
+//! raise no error.
 
 use super::burst_socket::{BurstSocket, READ_BYTES};
 use super::consistency::ConsistencyWatch;
@@ -38,6 +43,7 @@ const READY_FOR_QUERY: u8 = b'Z';
 /// A session in replication mode, which accepts replication commands and simple SQL queries.
 pub struct ReplicationSession {
     socket: Wire,
+    /// The bytes that have been received but not parsed.
     input: BytesMut,
     /// The backend PID that was reported at login.
     process: i32,
@@ -64,6 +70,8 @@ impl Session for ReplicationSession {
             consistency,
             standby_warning: None,
         };
+
+        // `replication=database` selects logical replication, and also allows SQL.
         let mut parameters = vec![
             ("user", &login.user[..]),
             ("database", &login.database),
@@ -93,6 +101,8 @@ impl ReplicationSession {
         self.send_query(sql).await?;
         let mut first = None;
         let mut failure = None;
+
+        // Read up to ReadyForQuery even after an error, so that the session stays usable.
         loop {
             match self.message().await? {
                 Message::DataRow(row) if first.is_none() => {
@@ -114,6 +124,7 @@ impl ReplicationSession {
     /// Starts verifying that decoding skips nothing after this position.
     pub async fn watch_after(&mut self, received: u64) -> Result<(), Failure> {
         self.consistency = ConsistencyWatch::after(received);
+        // The notices about the decoding snapshot have the level LOG, which is not sent by default.
         self.command("SET client_min_messages = log").await.map(drop)
     }
 
@@ -125,6 +136,9 @@ impl ReplicationSession {
             while self.input.is_empty() {
                 self.fill().await?;
             }
+
+            // This message starts the stream. `postgres_protocol` cannot parse it, so it is skipped
+            // as a raw frame.
             if self.input[0] == COPY_BOTH_RESPONSE {
                 while self.frame()?.is_none() {
                     self.fill().await?;
@@ -201,6 +215,8 @@ impl ReplicationSession {
                     _ => {}
                 }
             }
+
+            // If the COPY has ended after these rows, the next call reports the end.
             if !rows.is_empty() {
                 return Ok(rows);
             }
@@ -242,10 +258,13 @@ impl ReplicationSession {
         let _: Result<Result<(), Failure>, _> = tokio::time::timeout(CONNECT_TIMEOUT, ending).await;
     }
 
+    /// Handles a notice during decoding. Fails if it shows that changes are being skipped.
     fn on_notice(&mut self, body: &[u8]) -> Result<(), Failure> {
         let server_message = parse_server_message(body)?;
         self.consistency.on_notice(&server_message)?;
         let notice = server_message.into_failure();
+
+        // The routine's name identifies the warning, whose text may be translated.
         if notice.origin.routine == "StandbySlotsHaveCaughtup" {
             self.standby_warning = Some(notice.message);
             return Ok(());
@@ -253,12 +272,14 @@ impl ReplicationSession {
         check_publication(&notice)
     }
 
+    /// Answers the server's authentication requests until the session is ready for queries.
     async fn authenticate(&mut self, login: &Login) -> Result<(), Failure> {
         let mut scram = None;
         let mut is_bound = false;
         loop {
             let mut out = BytesMut::new();
             match self.message().await? {
+                // An impostor could otherwise avoid channel binding by asking for no password.
                 Message::AuthenticationOk if login.binding == BindingMode::Require && !is_bound => {
                     return Err(login_error(
                         "the login is not bound to the server's certificate, which \
@@ -266,6 +287,7 @@ impl ReplicationSession {
                     ));
                 }
                 Message::AuthenticationOk => {}
+                // Refuse before the password is sent to a server that has not been verified.
                 Message::AuthenticationCleartextPassword
                 | Message::AuthenticationMd5Password(_)
                     if login.binding == BindingMode::Require =>
@@ -346,6 +368,7 @@ impl ReplicationSession {
             _ if !offered.contains(&SCRAM_SHA_256) => Err(Failure::connection(
                 "the server requested a SASL mechanism other than SCRAM-SHA-256",
             )),
+            // Tell the server that binding was possible, so that it can detect a downgrade.
             Some(_) => Ok((SCRAM_SHA_256, ChannelBinding::unrequested())),
             None => Ok((SCRAM_SHA_256, ChannelBinding::unsupported())),
         }
@@ -373,6 +396,7 @@ impl ReplicationSession {
 
     /// Removes one complete frame from the input, and returns its tag and body.
     fn frame(&mut self) -> Result<Option<(u8, BytesMut)>, Failure> {
+        // The header is a tag byte and a length, which counts itself but not the tag.
         let Some(header) = self.input.get(..5) else { return Ok(None) };
         let tag = header[0];
         let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
@@ -384,6 +408,7 @@ impl ReplicationSession {
             self.input.reserve(length + 1 + READ_BYTES - self.input.len());
             return Ok(None);
         }
+
         let mut frame = self.input.split_to(length + 1);
         if frame.len() > FRAME_BYTES_SHARED {
             // Otherwise the following data would keep the large allocation alive and reuse it.
@@ -393,6 +418,7 @@ impl ReplicationSession {
         Ok(Some((tag, frame)))
     }
 
+    /// Reads more bytes into `input`. Cancel-safe.
     async fn fill(&mut self) -> Result<(), Failure> {
         self.input.reserve(READ_BYTES);
         match self.socket.read_buf(&mut self.input).await? {
@@ -410,7 +436,10 @@ fn failure_of(body: &[u8]) -> Failure {
     parse_server_message(body).map_or_else(|failure| failure, ServerMessage::into_failure)
 }
 
+/// Parses the body of an error or a notice.
 fn parse_server_message(body: &[u8]) -> Result<ServerMessage, Failure> {
+    // `postgres_protocol` parses only whole messages, so a header is put back. Errors and notices
+    // have the same fields.
     let mut framed = BytesMut::with_capacity(body.len() + 5);
     framed.extend_from_slice(b"E");
     framed

@@ -59,7 +59,7 @@ struct SlotProgress {
     clock: i64,
 }
 
-/// A requested block.
+/// A requested block: the transactions that end after `after`, up to and including `upto`.
 #[derive(Debug, Clone, Copy)]
 struct Block {
     after: u64,
@@ -68,7 +68,7 @@ struct Block {
 }
 
 impl SlotProgress {
-    /// Reads both positions. Returns `None` if the slot no longer exists.
+    /// Reads the positions. Returns `None` if the slot no longer exists.
     async fn query(sql: &mut Sql, slot: &str) -> Result<Option<Self>, Failure> {
         let query = format!(
             "SELECT pg_catalog.pg_current_wal_flush_lsn(), confirmed_flush_lsn, restart_lsn,
@@ -96,6 +96,8 @@ impl SlotProgress {
     /// Returns the next block after `after`, covering at least `bytes` of WAL, or `None` if
     /// streaming is cheaper.
     fn next_block(&self, after: u64, bytes: u64) -> Option<Block> {
+        // Each query rereads the WAL from `restart`. The block grows so that this stays a small
+        // part of its cost.
         let bytes = bytes.max(after.saturating_sub(self.restart) / BLOCK_REREAD_FACTOR);
         // Include a remainder that is too small for a block of its own.
         let upto = after.saturating_add(bytes);
@@ -113,7 +115,7 @@ impl Connection {
     /// The connection is lost.
     pub async fn copy_slot(&mut self) -> Result<Option<String>, SourceError> {
         if let Some(attempts) = &self.attempts {
-            // The limit is reset once a block returns data.
+            // Count the attempt as futile in advance. The limit is reset once a block returns data.
             attempts.streaming_limit.grow();
         }
         match self.session.command(&self.read_options.copy_query()).await {
@@ -135,11 +137,13 @@ impl Connection {
         if let Some(attempts) = &self.attempts {
             attempts.failed.store(!self.groups.is_closed(), Ordering::Relaxed);
         }
+
         // Streaming may succeed where a block failed. If not, it reports the actual problem.
         let error = match error {
             SourceError::Stop(why) => SourceError::Retry(why),
             other => other,
         };
+
         // The abandoned query must end now, however long the consumer takes to receive the error.
         self.session.close();
         while timeout(BLOCK_STALL_TIMEOUT, self.groups.reserve()).await.is_err() {
@@ -180,6 +184,8 @@ impl Connection {
             released_upto: 0,
         };
         blocks.read().await?;
+
+        // Replacing the connection's session also drops the temporary copy of the slot.
         if let Some(successor) = blocks.successor {
             self.session = successor;
             return Ok(());
@@ -231,6 +237,7 @@ impl Connection {
 struct BlockReader<'a> {
     /// The connection whose session owns the copy.
     connection: &'a mut Connection,
+    /// The name of the slot's temporary copy.
     copy: String,
     /// A session for other queries while the connection's own session returns a block.
     control: Sql,
@@ -251,6 +258,8 @@ impl BlockReader<'_> {
         let mut progress = self.progress().await?;
         let from = progress.map_or(0, |progress| progress.confirmed);
         self.released_upto = from;
+
+        // Blocks start small and double, because no row arrives until its whole block is decoded.
         let mut bytes = BLOCK_BYTES_MIN;
         let mut empty_blocks = 0;
         let mut next = self.request(progress, from, bytes).await?;
@@ -265,15 +274,23 @@ impl BlockReader<'_> {
                 self.successor = self.connection.open_streaming(last.upto).await.ok();
                 self.confirm_at = Instant::now();
             }
+
             let delivered = self.deliver(block).await?;
             self.connection.received = self.connection.received.max(block.upto);
+
+            // A block counts as empty if its changes are negligible compared to the WAL that it
+            // covers.
             let is_empty = delivered < (block.upto - block.after) / 256;
             if !is_empty && let Some(attempts) = &self.connection.attempts {
                 attempts.streaming_limit.reset();
             }
+
+            // The successor starts after the last requested block, so every requested block must be
+            // delivered.
             if self.successor.is_some() {
                 continue;
             }
+
             // An empty block means that the WAL is unrelated to this stream, or that a large
             // transaction is in progress.
             empty_blocks = if is_empty { empty_blocks + 1 } else { 0 };
@@ -282,6 +299,8 @@ impl BlockReader<'_> {
             }
             self.release_wal().await?;
             progress = self.progress().await?;
+
+            // The server may have written enough for another block in the meantime.
             if next.is_none() {
                 next = self.request(progress, block.upto, bytes).await?;
             }
@@ -320,6 +339,8 @@ impl BlockReader<'_> {
         loop {
             self.confirm_stored().await;
             let Connection { session, groups, .. } = &mut *self.connection;
+
+            // Decoding may take long, so the wait is interrupted whenever a confirmation is due.
             let rows = tokio::select! {
                 () = groups.closed() => Err(Failure::connection("the stream was closed")),
                 rows = session.rows() => rows,
@@ -337,6 +358,9 @@ impl BlockReader<'_> {
                 rows.into_iter().filter_map(|row| row_to_frame(row, block.clock)).collect()
             };
             brought += frames.iter().map(|frame| frame.len() as u64).sum::<u64>();
+
+            // The running query keeps the server from removing dead rows, so it must not wait long
+            // for a stalled applier.
             let deadline = (Instant::now() + BLOCK_STALL_TIMEOUT).min(started_at + BLOCK_TIMEOUT);
             let Ok(sent) = timeout_at(deadline, self.connection.groups.send(Ok(frames))).await
             else {
@@ -363,6 +387,9 @@ impl BlockReader<'_> {
             return;
         }
         let Connection { positions, received, feedback_interval, .. } = &*self.connection;
+
+        // Once the successor holds the slot, no other session can confirm. It also needs regular
+        // updates, or the server would time it out.
         if let Some(session) = &mut self.successor {
             self.confirm_at = started_at + *feedback_interval;
             if send_status(session, positions, *received, StatusUpdate::Feedback).await.is_err() {
@@ -411,6 +438,9 @@ fn row_to_frame(mut row: BytesMut, clock: i64) -> Option<Bytes> {
     if row.starts_with(SIGNATURE) {
         row.advance((SIGNATURE.len() + 8).min(row.len()));
     }
+
+    // The position follows the column count and its own length. The COPY's trailer is too short to
+    // have one.
     let at: [u8; 8] = row.get(6..14)?.try_into().ok()?;
 
     // A frame's header is one byte shorter than a row's. It has a type, two positions and a clock.

@@ -32,15 +32,21 @@ const NOT_A_SHARD: &str = "received a change for a distributed table instead of 
 /// Relations whose changes need special handling.
 #[derive(Clone, Copy)]
 enum CitusRelation {
+    /// A distributed table itself, which should have no rows of its own.
     Shell,
+    /// A shard that is read at this node.
     Shard,
+    /// `pg_dist_placement`, which says where each shard is.
     Placements,
+    /// `pg_dist_transaction`, with the index of its column `gid`.
     Transactions { gid_column: usize },
 }
 
 /// What to do with a message.
 pub enum MessageAction {
+    /// Pass the message to the assembler.
     Forward,
+    /// The message has been handled here, and the assembler must not get it.
     Consume,
     /// The message ends a transaction that makes the connection's shard information outdated.
     Reconnect,
@@ -49,9 +55,11 @@ pub enum MessageAction {
 /// One connection's Citus state. Every server has one, because Citus may be installed while it is
 /// being read.
 pub struct CitusStream {
+    /// `None` if Citus was not installed when the connection began.
     node: Option<CitusNode>,
     /// The transactions that had ended before the node's metadata was read.
     visible_xids: XidSnapshot,
+    /// The relations that need special handling, by their OID in the stream.
     watched: FxHashMap<u32, CitusRelation>,
     /// Open transactions after which the metadata must be read again.
     invalidating_xids: FxHashSet<u32>,
@@ -60,6 +68,7 @@ pub struct CitusStream {
 impl CitusStream {
     /// Reads the node's Citus metadata.
     pub async fn load(sql: &mut Sql) -> Result<Self, Failure> {
+        // The snapshot is taken first, so the metadata reflects every transaction in it.
         let visible_xids = snapshot::current_snapshot(sql).await?;
         let node = CitusNode::load(sql).await?;
         Ok(Self {
@@ -79,6 +88,8 @@ impl CitusStream {
     ) -> Option<u32> {
         let Relation { id, namespace, name, columns, .. } = &*relation;
         let id = *id;
+
+        // Citus's catalog is never replicated, but changes to two of its tables are interpreted.
         if namespace == "pg_catalog" && name.starts_with("pg_dist_") {
             let gid_column = columns.iter().position(|column| column.name == "gid");
             let watched = match (name.as_str(), gid_column) {
@@ -91,6 +102,7 @@ impl CitusStream {
             self.watched.insert(id, watched);
             return None;
         }
+
         let Some(node) = &self.node else { return Some(id) };
         let kind = node.kind(id, namespace, name);
         if node.may_be_stale(id, namespace, name) {
@@ -127,6 +139,7 @@ impl CitusStream {
         message: &mut Message,
         assembler: &mut TransactionAssembler,
     ) -> Result<MessageAction, ProtocolError> {
+        // This is the fast path for servers without Citus.
         if self.watched.is_empty() && self.invalidating_xids.is_empty() {
             return Ok(MessageAction::Forward);
         }
@@ -154,6 +167,7 @@ impl CitusStream {
         })
     }
 
+    /// Handles an INSERT, UPDATE or DELETE.
     fn row(
         &mut self,
         change: Change,
@@ -169,6 +183,7 @@ impl CitusStream {
                 assembler.leave_out_change(relation, change, NOT_A_SHARD.into())?
             }
             (Some(CitusRelation::Placements), _) => self.invalidate(assembler),
+            // The gid shows which two-phase transaction this ordinary transaction belongs to.
             (Some(CitusRelation::Transactions { gid_column }), Message::Insert { tuple, .. }) => {
                 let gid = tuple.columns.get(*gid_column).ok_or(ProtocolError::MissingCitusGid)?;
                 assembler.join(&String::from_utf8_lossy(gid.as_bytes()));
@@ -188,6 +203,7 @@ impl CitusStream {
     ) -> Result<MessageAction, ProtocolError> {
         for relation in relations.extract_if(.., |relation| self.watched.contains_key(relation)) {
             if matches!(self.watched.get(&relation), Some(CitusRelation::Shard)) {
+                // `is_row_specific` makes the recopy automatic.
                 let truncated = UnreadableChange {
                     cause: "a shard was truncated".into(),
                     is_row_specific: true,

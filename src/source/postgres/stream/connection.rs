@@ -1,5 +1,12 @@
 //! A replication connection. It reads the socket and confirms positions to the server, even while
 //! its consumer is stalled.
+//!
+//! The connection runs as a task of its own, because the server disconnects a client that is silent
+//! for `wal_sender_timeout`. It sends undecoded frames to the stream (`decoded`) through a bounded
+//! channel, in *groups* of one read each. Positions come back through `Positions`.
+//!
+//! A *ping* is a status update that asks for a reply. The reply shows how far the server has
+//! decoded, even if that WAL had no changes for this stream.
 
 use super::visibility::VisibilityWait;
 use crate::limits::{BLOCK_BYTES, FRAME_GROUP_BYTES_LARGE, PING_INTERVAL, STREAMS_BEFORE_BLOCKS};
@@ -38,9 +45,9 @@ pub struct Positions {
     requested: AtomicU64,
     /// The stream has read everything up to here.
     reached: AtomicU64,
-    /// `reached` at the last call of [`Self::has_newly_stalled`], and at the last one that returned
-    /// true.
+    /// The value of `reached` at the last call of [`Self::has_newly_stalled`].
     last_checked: AtomicU64,
+    /// The value of `reached` when a stall was last reported.
     last_stalled: AtomicU64,
     /// The server's warning that it is waiting for a standby. Cleared when it sends more.
     standby_warning: parking_lot::Mutex<Option<String>>,
@@ -48,6 +55,7 @@ pub struct Positions {
     /// it again from the start.
     in_large_transaction: AtomicBool,
     pub(crate) visibility: VisibilityWait,
+    /// Wakes the connection task when there is a position to request or to confirm.
     changed: Notify,
 }
 
@@ -201,8 +209,8 @@ pub struct Connection {
     pub groups: mpsc::Sender<FrameGroup>,
     /// Everything that ends at or before this position has been received.
     pub received: u64,
-    /// The same position at the start of the connection, even if it resumes within a transaction.
-    /// `received` is 0 in that case.
+    /// The position up to which everything had been received when the connection began. Unlike
+    /// `received`, it is not zero if the stream resumes within a transaction.
     pub resumed_at: u64,
     /// The maximum interval between status updates. The server is pinged as often, so that the age
     /// of its last response indicates its health.
@@ -222,6 +230,8 @@ impl Connection {
     pub async fn run(self) {
         let mut feed = Feed::new(self);
         let Err(error) = feed.run().await else { return };
+
+        // The frames that were already read are delivered before the error.
         let groups = &feed.connection.groups;
         if let Some(group) = feed.waiting.take() {
             let _ = groups.send(Ok(group)).await;
@@ -243,8 +253,9 @@ struct Feed {
     waiting: Option<Vec<Bytes>>,
     /// Whether the last group sent to the stream is large and may still be waiting to be decoded.
     is_large: bool,
-    /// The position that the last ping was sent for, and whether anything has arrived since.
+    /// The requested position for which the last ping was sent.
     pinged_for: u64,
+    /// Whether anything has arrived since the last ping.
     got_response: bool,
     last_received_at: Instant,
     last_status_at: Instant,
@@ -275,10 +286,12 @@ impl Feed {
     /// Runs until the stream is dropped or the connection fails.
     async fn run(&mut self) -> Result<(), SourceError> {
         loop {
-            // While the stream is stalled, a response would only queue up behind its unprocessed
-            // frames.
+            // The socket is read only while the stream has room. Otherwise no pings are sent
+            // either, because their replies would not be read.
             let reads = self.waiting.is_none() && !self.is_large;
             let is_behind = reads && self.ping_if_behind().await?;
+
+            // Status updates are sent sooner while a caller or the server is waiting for one.
             let is_status_urgent = (is_behind && self.got_response)
                 || self.connection.positions.has_unconfirmed()
                 || self.connection.positions.visibility.yields();
@@ -320,6 +333,9 @@ impl Feed {
                 () = positions.visibility.yielded.notified() => continue,
                 () = tokio::time::sleep_until(due) => None,
             };
+
+            // `None` means that the timer has expired. A periodic ping is sent only if the previous
+            // one was answered.
             let update = match read {
                 Some(read) => {
                     let group = read.map_err(|failure| self.connection.source_error(&failure))?;
@@ -350,10 +366,14 @@ impl Feed {
                 Failure::connection(format!("the server has not responded for {seconds} s"));
             return Err(self.connection.source_error(&silent));
         }
+
         let requested = positions.requested.load(Ordering::Relaxed);
         if requested <= *received {
             return Ok(false);
         }
+
+        // Blocks can be read only at the start of a connection, so this one ends with a transient
+        // error. That would waste the received part of a large transaction.
         let far_behind = requested > received + BLOCK_BYTES
             && !positions.in_large_transaction.load(Ordering::Relaxed);
         if far_behind && self.time.is_too_long() {
@@ -363,6 +383,8 @@ impl Feed {
                 format!("{mib} MiB behind; reconnecting to read in blocks"),
             ));
         }
+
+        // A new request is pinged at once. The timer in `run` repeats the ping.
         if requested > self.pinged_for {
             self.send_status(StatusUpdate::Ping).await?;
             self.pinged_for = requested;
@@ -381,6 +403,8 @@ impl Feed {
             reply_requested |= header.reply_requested;
             self.connection.received = self.connection.received.max(header.position);
         }
+
+        // A warning stays until the server sends something new.
         let warning = self.connection.session.standby_warning.take();
         if warning.is_some() || self.connection.received > before {
             self.connection.positions.set_standby_warning(warning);
@@ -402,7 +426,7 @@ impl Feed {
     }
 }
 
-/// How long a connection has been streaming, and how much of that time was not the server's fault.
+/// Measures how long a connection has been streaming, to decide when to switch to blocks.
 struct StreamingTime {
     /// How long to stream before switching to blocks, if far behind. `None` if blocks cannot be
     /// used with this server.
@@ -429,6 +453,7 @@ impl StreamingTime {
         }
     }
 
+    /// Whether the limit has passed, and the server rather than the applier is the bottleneck.
     fn is_too_long(&self) -> bool {
         let time = self.started_at.map_or(Duration::ZERO, |started_at| started_at.elapsed());
         self.limit.is_some_and(|limit| time > limit) && self.stalled < time / 2

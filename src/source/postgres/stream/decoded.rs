@@ -1,5 +1,10 @@
 //! A running stream: decodes its connection's frames, and assembles batches.
 //!
+//! The puller calls `next`, which works in two steps. `assemble_next` feeds frames to the assembler
+//! until that has an event, and pauses for any message that needs a query. Then
+//! `announce_table_changes` tells the transaction leader about schema changes, before the event is
+//! returned.
+//!
 //! The puller may cancel `next` at any await. Whatever waits for a query or for the transaction
 //! leader therefore stays in `DecodeState` until that wait has ended.
 
@@ -55,10 +60,12 @@ pub struct PostgresStream {
     pub gids: GidPattern,
     /// Detects similar gids that the pattern does not group.
     pub gid_watch: GidWatch,
+    /// What the transaction leader has been told about the published tables.
     pub reports: Arc<Reports>,
     pub citus: CitusStream,
-    /// A session for querying table columns.
+    /// A session for querying table columns. It is `None` after an idle period or an error.
     pub sql: Option<Sql>,
+    /// Opens and releases `sql`.
     pub sessions: StreamSessions,
     pub assembler: TransactionAssembler,
     pub commits: CommitWatch,
@@ -70,12 +77,14 @@ pub struct PostgresStream {
     pub start: Option<OpId>,
     /// Where the server's WAL ended when the connection was opened.
     pub backlog_end: OpId,
+    /// Whether the event triggers' notes could be trusted when the stream was opened.
     pub(crate) has_notes: bool,
     /// Whether the server can publish generated columns.
     pub may_send_generated: bool,
 }
 
-/// A transaction's unreplicable changes, each with the transaction's end position.
+/// A transaction's unreplicable changes, each with the transaction's end position, which is `None`
+/// for a PREPARE.
 type MissingChanges = Vec<(UnreplicableChange, Option<OpId>)>;
 
 /// A message that is held back from the assembler until a query has finished.
@@ -88,14 +97,15 @@ struct HeldMessage {
 /// The decoding state of one connection.
 pub struct DecodeState {
     decoder: Decoder,
+    /// The frames that have been received but not processed.
     pub(super) frames: VecDeque<Bytes>,
     /// A RELATION message whose layout must be resolved before the next frame is processed.
     pub(super) relation: Option<Box<Message>>,
     /// The table of that message, completed from the catalog or the last report. It outlives a
     /// canceled wait for the transaction leader.
     pub(super) loaded: Option<LoadedRelation>,
-    /// The last transaction that may have waited for a reading of the publication, until its batch
-    /// is ended.
+    /// The XID of the last transaction that may have waited for a reading of the publication. It is
+    /// cleared when `has_passed_reading` ends the batch.
     pub(super) waited_in: Option<u32>,
     /// The names in the TYPE messages that precede the RELATION message, by OID.
     pub(super) types: HashMap<u32, String>,
@@ -115,12 +125,12 @@ pub struct DecodeState {
     pub(super) schema: SchemaChanges,
     /// The next event, which waits until the leader knows of the changes in `ddl` and `schema`.
     held_event: Option<StreamEvent>,
-    /// Present while values arrive in binary format. The flag is cleared once that is no longer
-    /// needed.
+    /// The source's flag that requests binary values. It is present only on a connection that
+    /// receives them, which clears it after passing the oversized value.
     in_binary: Option<Arc<AtomicBool>>,
     /// Once this position is acknowledged, values may be requested as text again.
     text_from: Option<OpId>,
-    /// Why no more frames will arrive. Those that have are still processed.
+    /// Why the connection has ended. The frames that arrived before are still processed.
     pub(super) lost: Option<SourceError>,
     /// Why no more frames are processed. It is returned after the events that are assembled.
     failed: Option<SourceError>,
@@ -163,7 +173,8 @@ impl DecodeState {
         }
     }
 
-    /// Records a table's columns, and the positions in its rows of those that are not among them.
+    /// Records a table's columns. `ignored` has the positions of the values that must be removed
+    /// from its rows.
     pub(super) fn set_columns(&mut self, id: u32, relation: &Relation, ignored: Vec<usize>) {
         self.ignored.set(id, ignored);
         if self.in_binary.is_some() {
@@ -183,6 +194,7 @@ impl PostgresStream {
     fn process_frame(&mut self, frame: Bytes) -> Result<(), ProtocolError> {
         match self.state.decoder.decode(frame)? {
             Frame::Keepalive { end, sent_at } => self.assembler.keepalive(end, sent_at),
+            // Resolving a layout may need queries, so it is left to `resolve_pending`.
             Frame::Message { message, .. } if Relation::from_message(&message).is_some() => {
                 self.state.relation = Some(message);
             }
@@ -223,6 +235,7 @@ impl PostgresStream {
             return Ok(());
         }
 
+        // A transaction with unreplicable changes may end only if the catalog agrees to omit them.
         let missing = self.assembler.left_out(&message);
         if !missing.is_empty() {
             self.state.missing = Some((missing, HeldMessage { change, sent_at, message }));
@@ -282,6 +295,8 @@ impl PostgresStream {
                 cause.with_recopy(table)
             };
             self.catalog.leave_out(table, *end, (&cause, *is_row_specific)).await?;
+
+            // The oversized value is behind the stream once this transaction has been acknowledged.
             if self.state.in_binary.is_some() {
                 self.state.text_from = self.state.text_from.max(*end);
             }
@@ -340,6 +355,8 @@ impl PostgresStream {
             batch.last_commit = self.commits.take_upto(batch.upto.term);
             self.positions.set_reached(batch.upto.max(batch.head).term);
             self.state.confirm_tracker.on_delivered(batch);
+
+            // A batch of mere keepalives can advance the logged position without an acknowledgment.
             self.confirm();
             self.count_ignored_markers();
         }
@@ -366,6 +383,7 @@ impl PostgresStream {
         }
     }
 
+    /// Shares the acknowledged positions with the connection task and the source.
     fn confirm(&self) {
         if let Some(position) = self.state.confirm_tracker.confirmable() {
             self.positions.confirm(position);
@@ -375,9 +393,9 @@ impl PostgresStream {
         }
     }
 
-    /// Whether the first transaction after an awaited reading of the publication has begun. More
-    /// frames arrive during each reading, so a series of migrations would otherwise never end its
-    /// batch.
+    /// Whether the batch should end, because the stream has passed the transactions for which it
+    /// awaited a reading of the publication. More frames arrive during each reading, so a series of
+    /// migrations would otherwise never end its batch.
     fn has_passed_reading(&mut self) -> bool {
         let xid = self.state.ddl.current.xid;
         let Some(waited_in) = self.state.waited_in else { return false };
@@ -423,6 +441,8 @@ impl PostgresStream {
             if let Some(event) = self.assembler.poll(ends_batch) {
                 return Ok(event);
             }
+
+            // A pending message must be finished before the next frame, to keep their order.
             if self.state.has_pending() && self.state.failed.is_none() {
                 match self.resolve_pending().await {
                     Ok(()) => {}
@@ -440,15 +460,20 @@ impl PostgresStream {
                 }
                 continue;
             }
+
+            // A lost connection becomes an error only now that its frames have been processed.
             if let Some(error) = self.state.lost.take() {
                 self.state.failed.get_or_insert(error);
             }
+
+            // Frames that have already arrived join the same batch, so batches grow under load.
             if self.state.failed.is_none()
                 && let Ok(group) = self.groups.try_recv()
             {
                 self.on_received(Some(group));
                 continue;
             }
+
             // No more frames are available, so emit the partial batch.
             if let Some(event) = self.assembler.poll(true) {
                 return Ok(event);
@@ -465,9 +490,13 @@ impl PostgresStream {
 #[async_trait]
 impl Stream for PostgresStream {
     async fn next(&mut self) -> Result<StreamEvent, SourceError> {
+        // The session may be released only if no canceled call has left work that needs it.
         if !self.state.has_pending() && self.state.held_event.is_none() {
             self.sessions.release(&mut self.sql);
         }
+
+        // The event is held in the state, so that it survives a cancellation during the
+        // announcement.
         loop {
             if self.state.held_event.is_some() {
                 self.announce_table_changes().await?;
@@ -495,6 +524,7 @@ impl Stream for PostgresStream {
     }
 
     fn acknowledged(&self) -> OpId {
+        // The connection task confirms asynchronously, so it may be behind the puller.
         let confirmed = OpId::end_of_term(self.positions.confirmed());
         confirmed.min(self.state.confirm_tracker.acknowledged())
     }

@@ -1,7 +1,12 @@
 //! Resolves the layout of a table that a RELATION message describes.
 //!
-//! The message lacks the types' names and often the key. They come from the table's entry in the
-//! last report if notes show that it is current, and otherwise from the catalog.
+//! The server sends that message before a table's first change on a connection, and again after the
+//! table is altered. The assembler needs the resulting *layout*, the table's columns and key, to
+//! convert the rows.
+//!
+//! The message lacks the types' names and often the key. They come from the *last report*, the list
+//! of tables that the transaction leader last received, if the event triggers' notes show that it
+//! is current. Otherwise the server's catalog is queried.
 
 use super::decoded::PostgresStream;
 use super::schema_changes::read_signer;
@@ -24,10 +29,11 @@ pub(super) struct LoadedRelation {
     /// The OID by which the transaction log knows the table.
     logged_id: Option<u32>,
     types: Types,
-    /// Whether the last report had it with these columns.
+    /// Whether the last report had the table with these columns.
     is_known: bool,
 }
 
+/// What the stream needs to know about the types of a table's columns.
 #[derive(Clone)]
 struct Types {
     /// The names of the columns' user-defined types, by OID.
@@ -107,16 +113,23 @@ impl PostgresStream {
         };
         let id = relation.id;
         relation.passed_drops = self.state.ddl.drops.passed(self.state.ddl.current.xid, id);
+
+        // If the message differs from the last report, the transaction's notes may explain why, and
+        // bring the report up to date.
         let differs_from_report =
             !self.is_known(&relation) || self.reports.columns.has_other_key(&relation);
         self.follow_notes(differs_from_report).await?;
         self.state.set_columns(id, &relation, Vec::new());
+
         let xid = self.state.ddl.current.xid;
-        // No reader will see these rows, and the leader would wait for a copy of their table.
+        // The transaction drops this table later on. No reader will see its rows, and the leader
+        // would wait for a copy of a table that no longer exists.
         if self.state.schema.includes(xid) && self.reports.timeline().is_dropped_by(xid, id) {
             self.assembler.exclude(id);
             return Ok(None);
         }
+
+        // A Citus shard is mapped first, because the rules name its distributed table.
         let logged_id = self.citus.relation(&mut relation, &self.assembler);
         if logged_id.is_none() || self.rules.name_of(&relation.namespace, &relation.name).is_none()
         {
@@ -131,13 +144,19 @@ impl PostgresStream {
             self.assembler.exclude(id);
             return Ok(None);
         }
+
+        // The report is consulted again, because following the notes may have changed it.
         let is_listed = self.reports.new_tables.is_listed(&relation);
         let is_known = self.is_known(&relation);
         if let Some((relation, types)) = self.complete_from_report(&relation) {
+            // Completing the message may have removed ignored columns.
             let is_known = self.is_known(&relation);
             return Ok(Some(LoadedRelation { relation, id, logged_id, types, is_known }));
         }
         let types = self.complete_from_catalog(id, &mut relation, is_known).await?;
+
+        // The table may have been created by a transaction that the catalog does not show yet. It
+        // must not be mistaken for a dropped table.
         if logged_id == Some(id) && !is_listed && !relation.is_committed {
             self.reports.new_tables.note_described(&relation);
             self.state.ddl.add_unlisted(relation.clone());
@@ -145,8 +164,8 @@ impl PostgresStream {
         Ok(Some(LoadedRelation { relation, id, logged_id, types, is_known }))
     }
 
-    /// Completes a RELATION message from the last report. Returns `None` unless that report is as
-    /// good as a query now.
+    /// Completes a RELATION message from the last report. Returns `None` if the report may be
+    /// outdated or lacks a type, so that the catalog must be queried.
     fn complete_from_report(&mut self, message: &Relation) -> Option<(Relation, Types)> {
         let tables = Arc::clone(self.reports.timeline().reported()?);
         let entry = tables.get(message.id).map(|table| &table.entry);
@@ -155,6 +174,9 @@ impl PostgresStream {
         if !relation.has_only_types_of(entry) {
             return None;
         }
+
+        // The report can be used if it includes the arriving transaction, or if nothing suggests
+        // that the table has changed.
         let ddl = &self.state.ddl;
         if ddl.is_committing() && self.state.schema.includes(ddl.current.xid) {
             relation.is_committed = true;
@@ -170,6 +192,7 @@ impl PostgresStream {
                 return None;
             }
         }
+
         self.state.set_columns(relation.id, &relation, ignored);
         self.reports.columns.note_streamed(&relation);
         let types = Types::of(&relation, entry);
@@ -203,20 +226,25 @@ impl PostgresStream {
         let loaded = async {
             if !is_known || reports.columns.has_other_key(relation) {
                 if positions.visibility.wait(session, transaction).await? {
-                    // Any other transaction may have ended with a rollback.
+                    // A transaction that was sent before its commit may have rolled back instead.
                     relation.is_committed = transaction.phase == Phase::Committed;
                 } else {
+                    // The catalog does not show the transaction, so the names of its new types must
+                    // come from the stream's TYPE messages.
                     relation.uncommitted_types.clone_from(&state.types);
                     state.ddl.add_altered();
                 }
             }
-            // A reading from after the transaction is as good as a query now.
+
+            // The key need not be queried if a reading from after the transaction confirms it.
             let is_confirmed = positions.visibility.is_reported(transaction.xid)
                 && reports.columns.confirms(relation);
             if !is_known && !is_confirmed && *may_send_generated {
                 let ignored = relation.remove_ignored_columns(session, publication).await?;
                 state.set_columns(id, relation, ignored);
             }
+
+            // `is_changing_schema` needs the signer to recognize the transaction's notes.
             if state.schema.signer.is_none() && state.ddl.current_notes().is_some() {
                 state.schema.signer = Some(read_signer(session, target).await?);
             }

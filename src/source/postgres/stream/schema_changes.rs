@@ -1,10 +1,10 @@
 //! Tells the transaction leader how a stream's transactions change the schema, before it gets their
 //! rows.
 //!
-//! Their notes go to the publication's timeline in the order of the commits. If the timeline can
-//! use them, the server is not asked anything. There are two entry points: `follow_notes` updates
-//! the tables for the transaction that is arriving, and `announce_ddl` handles those that have
-//! ended.
+//! Event triggers on the source write *notes* about each schema change into the WAL. The notes go
+//! to the publication's timeline (`tables::timeline`) in commit order. If the timeline can use
+//! them, no query is needed. There are two entry points: `follow_notes` updates the tables for the
+//! transaction that is arriving, and `announce_ddl` handles the transactions that have ended.
 //!
 //! All calls may be canceled and repeated. Progress is therefore kept in the stream's state instead
 //! of in local variables, and an item leaves its queue only after the last `await` for it.
@@ -22,8 +22,8 @@ use untorn_pg_client::triggers::Triggers;
 use untorn_pg_client::triggers::notes::{Notes, Signer};
 use untorn_pg_client::{Failure, Sql, Target};
 
-/// Reads what identifies the triggers' notes. Only a connection failure is an error, because
-/// polling finds a change whose notes are ignored.
+/// Reads the `Signer`, which tells genuine notes from forged ones. Only a connection failure is an
+/// error. After any other failure, notes are ignored, and polling finds the changes instead.
 pub async fn read_signer(sql: &mut Sql, target: &Target) -> Result<Signer, Failure> {
     let read = async {
         let triggers = Triggers::read(sql, target.user()).await?;
@@ -58,7 +58,7 @@ pub(super) struct SchemaChanges {
     pub(super) signer: Option<Signer>,
     /// The committed transactions with genuine notes, until they are announced.
     pub(super) unannounced: Vec<SchemaChange>,
-    /// Those of them that the catalog may not show yet.
+    /// The XIDs in `unannounced` that the catalog may not show yet.
     invisible: Vec<u32>,
     /// The search for the rest of the arriving transaction's notes.
     ahead: Option<ReadAhead>,
@@ -102,7 +102,10 @@ impl PostgresStream {
         if !self.catalog.follows_schema() {
             return Ok(());
         }
+
+        // The timeline needs transactions in commit order, so the ended ones come first.
         self.add_ended().await?;
+
         let xid = self.state.ddl.current.xid;
         let is_new = self.state.schema.searched.is_none_or(|searched| searched.xid != xid);
         let is_due = (is_needed && self.state.ddl.is_committing())
@@ -112,6 +115,7 @@ impl PostgresStream {
             self.state.schema.searched = Some(SearchedTransaction { xid, is_included });
         }
         self.state.schema.ahead = None;
+
         if self.reports.timeline().has_unreported() {
             self.catalog.tables_noted().await;
         }
@@ -129,8 +133,8 @@ impl PostgresStream {
         Ok(self.add_transaction(xid, end, &notes).await? == Coverage::Included)
     }
 
-    /// Returns the end of the arriving transaction and all its notes, unless it is too large for
-    /// that.
+    /// Returns the end of the arriving transaction and all its notes. Returns `None` if the
+    /// transaction is too large to buffer, or the connection is lost.
     async fn read_ahead(&mut self) -> Option<(u64, Notes)> {
         loop {
             let state = &mut self.state;
@@ -142,6 +146,8 @@ impl PostgresStream {
             if ahead.bytes() > READ_AHEAD_BYTES || state.lost.is_some() {
                 return None;
             }
+
+            // The frames are only queued here. They are processed later, in order.
             let group = self.groups.recv().await;
             self.on_received(group);
         }
@@ -177,6 +183,7 @@ impl PostgresStream {
         end: u64,
         notes: &Notes,
     ) -> Result<Coverage, SourceError> {
+        // Notes can be applied only to tables that are current and do not include them yet.
         let is_new = {
             let timeline = self.reports.timeline();
             timeline.is_current() && !timeline.includes(xid, end)
@@ -203,7 +210,7 @@ impl PostgresStream {
     }
 
     /// Reports the earlier changes of the tables that these notes change again. The leader can
-    /// often follow two changes without a copy, but not their sum.
+    /// often follow two separate changes without a copy, but not both at once.
     async fn report_before(&mut self, notes: &[Note]) {
         if self.reports.timeline().changes_unreported(notes) {
             self.catalog.tables_noted().await;
@@ -297,6 +304,8 @@ impl PostgresStream {
         if !notes.is_empty() {
             self.catalog.rewritten(&notes, true).await?;
         }
+
+        // The notes are removed only now, so that a canceled call announces them again.
         for (xid, note) in std::mem::take(&mut ddl.rewritten) {
             schema.widened.remove(&Widening { xid, table: note.relation });
         }

@@ -17,7 +17,8 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::XidSnapshot;
 use untorn_pg_client::{Failure, Sql, Target};
 
-/// A transaction holds this lock until it is visible. Once prepared, it has no process.
+/// Finds the lock that a transaction holds on its own XID until it is visible. The lock of a
+/// prepared transaction has no process.
 const XID_LOCK: &str = "
     SELECT pid IS NULL AS is_prepared,
         pg_catalog.current_setting('synchronous_standby_names') AS standby_names,
@@ -25,21 +26,25 @@ const XID_LOCK: &str = "
     FROM pg_catalog.pg_locks
     WHERE transactionid = $1::text::xid AND mode = 'ExclusiveLock' AND granted";
 
-/// The server releases waiting commits only when a standby replies, which an idle one does every 10
-/// s. This gives it a commit record to reply to. A transaction without changes waits for no
-/// standby.
+/// Writes a commit record, to make the other standby reply. The server releases waiting commits
+/// only on a reply, and an idle standby sends one only every 10 s. This transaction has no changes,
+/// so it waits for no standby itself.
 const WRITE_COMMIT_RECORD: &str = "SELECT pg_catalog.pg_current_xact_id()";
 
+/// The state of the wait, shared by a stream, its connection task and its source.
 #[derive(Default)]
 pub(crate) struct VisibilityWait {
     state: Mutex<State>,
+    /// Wakes the connection task when the stream begins to yield.
     pub(super) yielded: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// The last transaction and when its wait began. The stream's calls are canceled and repeated.
+    /// The last awaited transaction, and when its wait began. The time is kept here because the
+    /// stream's calls are canceled and repeated.
     awaited: Option<(SentTransaction, Instant)>,
+    /// Whether the current wait has lasted long enough to be reported.
     is_overdue: bool,
     /// The last transaction that was found to have ended.
     ended: Option<u32>,
@@ -47,7 +52,7 @@ struct State {
     has_news: bool,
     /// The transactions that the last reading of the publication has seen.
     read: XidSnapshot,
-    /// Likewise for the last one that the transaction leader has received.
+    /// The transactions seen by the last reading that the transaction leader has received.
     reported: XidSnapshot,
     /// Until when the stream yields to another standby. This expires, because a canceled wait may
     /// never be repeated.
@@ -71,11 +76,17 @@ impl VisibilityWait {
             let Some(lock) = locks.first() else { break true };
             let is_prepared: bool = lock.get("is_prepared");
             let clients: Vec<&str> = lock.get("clients");
+
+            // A running or prepared transaction may stay open indefinitely, so its end is not
+            // awaited.
             match transaction.phase {
                 Phase::InProgress => break false,
                 Phase::Prepared if is_prepared => break false,
                 Phase::Prepared | Phase::Committed => {}
             }
+
+            // The record is in the WAL, but the transaction may be waiting for a synchronous
+            // standby.
             let standbys = SynchronousStandbys::parse(lock.get("standby_names"));
             let waited = started_at.elapsed();
             if standbys.needs_untorn(&clients) {
@@ -84,14 +95,17 @@ impl VisibilityWait {
                     break false;
                 }
             } else if standbys.includes_untorn() {
+                // Another standby can confirm the commit, once the server stops relying on untorn.
                 self.state.lock().yields_until = Some(Instant::now() + VISIBILITY_WAIT);
                 self.yielded.notify_one();
                 sql.text(WRITE_COMMIT_RECORD).await?;
             }
+
             let is_overdue = waited >= VISIBILITY_WAIT;
             self.state.lock().is_overdue = is_overdue;
             sleep(if is_overdue { VISIBILITY_WAIT / 4 } else { VISIBILITY_POLL }).await;
         };
+
         let mut state = self.state.lock();
         state.is_overdue = false;
         state.yields_until = None;
@@ -102,6 +116,7 @@ impl VisibilityWait {
         Ok(has_ended)
     }
 
+    /// Whether the transaction is known to have ended, without asking the server.
     fn has_ended(&self, xid: u32) -> bool {
         let state = self.state.lock();
         state.ended == Some(xid) || state.reported.contains(xid)
@@ -118,6 +133,7 @@ impl VisibilityWait {
         self.state.lock().read = snapshot;
     }
 
+    /// Records that the transaction leader has received the last reading.
     pub(crate) fn on_reported(&self) {
         let state = &mut *self.state.lock();
         state.reported.clone_from(&state.read);

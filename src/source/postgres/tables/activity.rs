@@ -1,10 +1,14 @@
 //! How far a server has come, before and after a reading of its publication.
+//!
+//! `publication_watch` uses this to skip a reading if nothing was written, and to relate a reading
+//! to the stream's position.
 
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::record::XidSnapshot;
 use untorn_pg_client::catalog_changes::WAL;
 use untorn_pg_client::{Failure, Sql};
 
+/// A server's transactions and WAL positions at one moment.
 #[derive(Clone)]
 pub struct Activity {
     /// See [`WAL`].
@@ -13,6 +17,7 @@ pub struct Activity {
     /// The oldest running transaction, with its epoch. All changes of earlier ones precede
     /// `wal_end`.
     pub xmin: u64,
+    /// The WAL insert position, which may be ahead of `flushed`.
     pub wal_end: u64,
     pub flushed: u64,
 }
@@ -32,6 +37,8 @@ impl Activity {
         let [Some(fingerprint), Some(snapshot), Some(wal_end), Some(flushed)] = row else {
             return None;
         };
+
+        // A snapshot's text form is `xmin:xmax:running`.
         Some(Self {
             fingerprint: fingerprint.clone(),
             snapshot: XidSnapshot::parse(snapshot)?,

@@ -1,4 +1,5 @@
-//! Lets the copy of a table continue where it gave way to a user.
+//! Lets the copy of a table continue after it has given way: its session was terminated because a
+//! user was waiting for the table's lock.
 //!
 //! The rows are read in physical order, each with its `ctid`. A new session imports the same
 //! snapshot, and reads those after the last one. That is valid while the table keeps its file. The
@@ -38,10 +39,12 @@ const BINARY_LOCATION_BYTES: usize = 10;
 /// Why a copy must start again.
 pub(super) type Obstacle = &'static str;
 
+/// How far a `TableReader` has come, and what it needs to continue in another session.
 pub(super) struct Bookmark {
     pub(super) snapshot: Arc<Exported>,
+    /// The path of the table's file when the copy began. A rewrite changes it.
     file: Option<String>,
-    /// The last row's `ctid`, as COPY has sent it.
+    /// The last row's `ctid`, as COPY has sent it. Empty before the first row.
     last: Vec<u8>,
     /// The attribute numbers of the columns that were dropped since the snapshot.
     pub(super) dropped: Vec<i16>,
@@ -52,8 +55,10 @@ fn lock_sql(table: &PublishedRelation) -> String {
 }
 
 impl Bookmark {
-    /// Returns `None` unless the table's rows are in one heap. If that gets another file before the
-    /// session has locked it, the copy merely cannot resume.
+    /// Creates the bookmark, and makes the session scan in physical order. Returns `None` unless
+    /// the table's rows are in one heap.
+    ///
+    /// The table is not locked yet. If it is rewritten before it is, the copy merely cannot resume.
     pub(super) async fn new(
         snapshot: &Arc<Exported>,
         sql: &mut Sql,
@@ -74,15 +79,18 @@ impl Bookmark {
         }))
     }
 
-    /// Appends a row to a page without its last field, which is its location.
+    /// Appends a row to a page without its last field, the `ctid`, which is remembered instead.
+    /// Returns `None` if the row is malformed.
     pub(super) fn pass(&mut self, row: &Bytes, is_binary: bool, page: &mut Vec<u8>) -> Option<()> {
         let location = if is_binary {
+            // A binary row begins with its number of fields, which must be reduced by one.
             let (count, fields) = row.split_first_chunk()?;
             let (fields, location) = fields.split_last_chunk::<BINARY_LOCATION_BYTES>()?;
             page.extend_from_slice(&u16::from_be_bytes(*count).checked_sub(1)?.to_be_bytes());
             page.extend_from_slice(fields);
             &location[..]
         } else {
+            // Tabs within values are escaped, so the last tab precedes the `ctid`.
             let line = row.strip_suffix(b"\n")?;
             let tab = line.iter().rposition(|byte| *byte == b'\t')?;
             page.extend_from_slice(&line[..tab]);
@@ -106,8 +114,8 @@ impl Bookmark {
         Some(String::from_utf8_lossy(&self.last).into_owned())
     }
 
-    /// Locks the table in the session `reader`, and updates its names. The session `current` must
-    /// be in no transaction, because the snapshot has the old catalog.
+    /// Locks the table in the session `reader`, and updates the names in `table`. The snapshot in
+    /// `reader` shows the old catalog, so `current` must be a session outside any transaction.
     pub(super) async fn find_table(
         &mut self,
         reader: &mut Sql,
@@ -115,7 +123,8 @@ impl Bookmark {
         table: &mut PublishedRelation,
     ) -> Result<Result<(), Obstacle>, Failure> {
         let id = table.relation.id;
-        // This waits for the user by OID, because that transaction may rename the table.
+        // Wait for the user's lock. Unlike LOCK TABLE, this function takes an OID, which stays
+        // valid if the user renames the table.
         reader.text(&format!("SELECT pg_catalog.pg_relation_size({id})")).await?;
         let Some(found) = current.query(TABLE, &[&id]).await?.pop() else {
             return Ok(Err("the table was dropped, or may not be read any more"));
@@ -123,25 +132,32 @@ impl Bookmark {
         table.relation.namespace = found.get("nspname");
         table.relation.name = found.get("relname");
         reader.text(&lock_sql(table)).await?;
+
+        // Compare the file only now that the lock prevents a rewrite. Looking it up by name also
+        // detects another table that has taken the name.
         let locked = "SELECT pg_catalog.pg_relation_filepath(pg_catalog.to_regclass($1)) AS file";
         let locked = current.query(locked, &[&table.relation.quoted()]).await?;
         if locked.first().and_then(|row| row.get("file")) != self.file {
             return Ok(Err("the table was rewritten"));
         }
+
         let columns = current.query(COLUMNS, &[&id]).await?;
         let found = self.find_columns(table, &columns);
         if !self.dropped.is_empty() {
-            // Readers must not miss these values before the replica has dropped the column too.
+            // Dropped columns are copied as NULL from here on. Advancing the snapshot's position
+            // hides the copy from readers until the replica has dropped them too.
             self.snapshot.position.fetch_max(wal::flush(current).await?, Ordering::Relaxed);
         }
         Ok(found)
     }
 
+    /// Gives the columns their current names, and records which have been dropped.
     fn find_columns(
         &mut self,
         table: &mut PublishedRelation,
         current: &[tokio_postgres::Row],
     ) -> Result<(), Obstacle> {
+        // A change between `text` and `varchar` keeps the values and their format.
         let is_string = |id| [Type::TEXT.oid(), Type::VARCHAR.oid()].contains(&id);
         let has_key = table.relation.columns.iter().any(|column| column.key);
         self.dropped.clear();
@@ -149,6 +165,7 @@ impl Bookmark {
             let Some(found) =
                 current.iter().find(|row| row.get::<_, i16>("attnum") == column.number)
             else {
+                // Without a key, all columns identify a row.
                 if column.key || !has_key {
                     return Err("a column that identifies its rows was dropped");
                 }

@@ -1,6 +1,9 @@
-//! Notices that a table's columns have changed, in the stream or in the publication, whichever is
-//! first. From then on the last comparison with the replica proves nothing: a column there may
-//! already have rounded the new rows.
+//! Notices that a table's columns have changed, in the stream or in the publication, whichever
+//! shows it first.
+//!
+//! The stream uses this to decide whether a RELATION message needs a query. The time of the last
+//! change also shows whether the last comparison with the replica's schema is outdated: a column
+//! there may already be rounding the new values.
 
 use super::relation::Relation;
 use super::row_identity::sends_key;
@@ -34,6 +37,7 @@ struct State {
     tables: HashMap<u32, Vec<WatchedColumn>>,
     /// The keys by table OID, as of the same time.
     keys: HashMap<u32, WatchedKey>,
+    /// When a table was last seen with changed columns.
     altered_at: Option<Instant>,
 }
 
@@ -56,6 +60,7 @@ fn key(table: &Relation) -> WatchedKey {
 }
 
 impl State {
+    /// Updates `altered_at` if the table is known with other columns.
     fn compare(&mut self, table: &Relation) {
         if self.tables.get(&table.id).is_some_and(|known| *known != columns(table)) {
             self.altered_at = Some(Instant::now());
@@ -77,6 +82,7 @@ impl ColumnWatch {
     /// Forgets the tables that have left the publication, given all that remain.
     pub fn retain(&self, published: impl ExactSizeIterator<Item = u32>) {
         let mut state = self.0.lock();
+        // Every published table has been recorded, so equal counts mean that none has left.
         if state.tables.len() != published.len() {
             let published: HashSet<u32> = published.collect();
             state.tables.retain(|id, _| published.contains(id));
@@ -84,6 +90,7 @@ impl ColumnWatch {
         }
     }
 
+    /// Compares the table of a RELATION message with the published one, which it does not replace.
     pub fn note_streamed(&self, table: &Relation) {
         self.0.lock().compare(table);
     }
@@ -93,13 +100,14 @@ impl ColumnWatch {
         self.0.lock().tables.get(&table.id) == Some(&columns(table))
     }
 
-    /// Whether the last reading of the publication identified the table's rows otherwise.
+    /// Whether the last reading of the publication lacked the table, or had another key or replica
+    /// identity for it.
     pub fn has_other_key(&self, table: &Relation) -> bool {
         self.0.lock().keys.get(&table.id) != Some(&key(table))
     }
 
-    /// Whether the last reading of the publication had all of these columns, and the same ones as
-    /// its key.
+    /// Whether the last reading of the publication had all of the table's columns, and the same
+    /// key. Returns false for a table whose key the stream does not show.
     pub fn confirms(&self, table: &Relation) -> bool {
         let state = self.0.lock();
         let Some(known) = state.tables.get(&table.id) else { return false };

@@ -1,4 +1,10 @@
 //! Reads the rows of a published table with COPY.
+//!
+//! Copies and verifications both use `TableReader`, which returns the rows in pages.
+//!
+//! A read must not block the source's users. If one waits for the table's lock, a guard terminates
+//! the reading session, which has then *given way*, or *yielded*. A reader with a `Bookmark`
+//! continues in a new session. Any other returns a transient error, and is started again.
 
 use super::bookmark::Bookmark;
 use super::copy_decoder::CopyDecoder;
@@ -28,7 +34,8 @@ use untorn_core::record::{Key, Row, TableSchema};
 use untorn_pg_client::copy_text::{BINARY_HEADER, BINARY_TRAILER};
 use untorn_pg_client::{Failure, Sql, Target, literal, quote};
 
-/// A policy would silently omit rows. With this setting, the server raises an error instead.
+/// A row-level security policy would silently omit rows. With this setting, the server raises an
+/// error instead.
 pub(super) const NO_ROW_SECURITY: &str = "SET row_security = off";
 
 /// If the failure is due to missing privileges, returns an error with the statements that grant
@@ -111,6 +118,8 @@ async fn copy_source(
     let own_path: &str = row.get("own_path");
     let planning_path: Option<&str> = row.get("planning_path");
 
+    // A plain COPY cannot read a `ctid`, a partitioned table or a generated column, and cannot
+    // filter rows or values.
     let needs_query = bookmark.is_some()
         || only_keys
         || table.partitioned
@@ -124,6 +133,9 @@ async fn copy_source(
     let Some(planning_path) = planning_path else {
         return Ok(format!("({query})"));
     };
+
+    // The subquery in WHERE runs once, after planning and before the first row. It restores the
+    // path, which affects the text of types such as `regclass`.
     let set = |path: &str| {
         format!("SELECT pg_catalog.set_config('search_path', {}, false)", literal(path))
     };
@@ -134,6 +146,7 @@ async fn copy_source(
 
 /// Returns the query for a table's rows on this server.
 fn select(table: &PublishedRelation, bookmark: Option<&Bookmark>, only_keys: bool) -> String {
+    // Omitted columns are read as NULL, so that all rows have the same layout.
     let value = |column: &RelationColumn| {
         let is_dropped = bookmark.is_some_and(|bookmark| bookmark.dropped.contains(&column.number));
         if is_dropped || only_keys && !column.key { "NULL".to_owned() } else { quote(&column.name) }
@@ -148,6 +161,8 @@ fn select(table: &PublishedRelation, bookmark: Option<&Bookmark>, only_keys: boo
     let filter = table.filter.as_ref().map(|filter| format!(" WHERE {filter}")).unwrap_or_default();
     let select = |(_, name): &(u32, String)| format!("SELECT {columns} FROM {only}{name}{filter}");
     let selects: Vec<String> = table.stored_in().iter().map(select).collect();
+
+    // A Citus node may have no shard of the table.
     if selects.is_empty() { "SELECT WHERE false".to_owned() } else { selects.join(" UNION ALL ") }
 }
 
@@ -155,14 +170,15 @@ fn select(table: &PublishedRelation, bookmark: Option<&Bookmark>, only_keys: boo
 pub struct TableReader {
     target: Target,
     sql: Sql,
-    /// `None` if no rows are read.
+    /// Makes the session give way to users. It is `None` if no rows are read.
     guard: Option<Arc<ReadGuard>>,
     table: PublishedRelation,
     pub(super) decoder: CopyDecoder,
-    /// `None` after the last row.
+    /// The running COPY. It is `None` before the start and after the last row.
     rows: Option<Pin<Box<CopyOutStream>>>,
     /// Where the reader resumes after it has given way to a user. Without one, it starts again.
     bookmark: Option<Bookmark>,
+    /// Whether COPY uses the binary format. Such pages are passed on without decoding.
     pub(super) is_binary: bool,
     /// Whether the columns outside the key are read as NULL.
     pub(super) only_keys: bool,
@@ -184,6 +200,7 @@ impl TableReader {
         Ok(reader)
     }
 
+    /// Registers the table's columns in `catalog`, and returns a reader that has not started.
     pub(super) async fn new(
         target: Target,
         mut sql: Sql,
@@ -215,6 +232,7 @@ impl TableReader {
         self.sql
     }
 
+    /// Lets the reader resume after giving way, if the table allows that. Call this before `start`.
     pub(super) async fn keep_bookmark(
         &mut self,
         snapshot: &Arc<Exported>,
@@ -234,6 +252,7 @@ impl TableReader {
         Err(read_error(&self.target, &self.table, failure).await)
     }
 
+    /// Sends the COPY, for the rows after the bookmark if there is one.
     async fn send_statement(&mut self) -> Result<(), Failure> {
         let mut table = self.table.clone();
         if let Some(last) =
@@ -244,6 +263,8 @@ impl TableReader {
         }
         let source = copy_source(&self.sql, &table, self.bookmark.as_ref(), self.only_keys);
         let (_, source) = try_join(self.sql.shared_text(NO_ROW_SECURITY), source).await?;
+
+        // `SQL_ASCII` makes the server send text unconverted, and the decoder converts it.
         let options = match (self.is_binary, &self.decoder.charset) {
             (true, _) => " (FORMAT binary)",
             (false, Some(_)) => " (ENCODING 'SQL_ASCII')",
@@ -258,8 +279,11 @@ impl TableReader {
         if self.rows.is_none() {
             return Ok(None);
         }
-        // The socket of a session that has given way may still have megabytes of rows.
+        // Check before reading, because the socket of a terminated session may still hold megabytes
+        // of rows.
         Box::pin(self.resume_if_yielded()).await?;
+
+        // The extra capacity is for the row that crosses the limit.
         let mut page = Vec::with_capacity(COPY_PAGE_BYTES + COPY_PAGE_BYTES / 8);
         while page.len() < COPY_PAGE_BYTES
             && let Some(rows) = &mut self.rows
@@ -275,12 +299,14 @@ impl TableReader {
     }
 
     fn add_row(&mut self, mut row: Bytes, page: &mut Vec<u8>) -> Result<(), SourceError> {
+        // The header arrives with the first row of each statement, and the trailer by itself.
         if self.is_binary && row.starts_with(BINARY_HEADER) {
             row.advance(BINARY_HEADER.len());
         }
         if self.is_binary && row.len() <= BINARY_TRAILER.len() {
             return Ok(());
         }
+
         self.received += 1;
         let Some(bookmark) = &mut self.bookmark else {
             page.extend_from_slice(&row);
@@ -294,8 +320,10 @@ impl TableReader {
         })
     }
 
+    /// Handles the end of the COPY.
     async fn finish(&mut self) -> Result<(), SourceError> {
         self.rows = None;
+        // The session may have given way just after its last row, which makes the check fail too.
         if let Err(error) = self.check_complete().await {
             return if self.resume_if_yielded().await? { Ok(()) } else { Err(error) };
         }
@@ -305,7 +333,7 @@ impl TableReader {
         Ok(())
     }
 
-    /// Succeeds if the statement failed because it gave way, and another one continues it.
+    /// Handles a failed COPY. Succeeds only if the session had given way, and the read has resumed.
     async fn recover(&mut self, failure: Failure) -> Result<(), SourceError> {
         if is_too_long(&failure) {
             Err(self.long_value_error(&failure).await)
@@ -318,10 +346,13 @@ impl TableReader {
         }
     }
 
-    /// Continues in a new session if this one has given way to a user, and returns whether it had.
+    /// Continues in a new session if the current one has given way to a user. Returns false if it
+    /// has not given way, and an error if the read cannot resume.
     async fn resume_if_yielded(&mut self) -> Result<bool, SourceError> {
         let Some(guard) = self.guard.clone() else { return Ok(false) };
         let Some(mut process) = guard.yielded_to(&mut self.sql).await? else { return Ok(false) };
+
+        // The new session may have to give way as well, before its COPY has begun.
         loop {
             let Some(bookmark) = &mut self.bookmark else {
                 return Err(guard.restart_error(&self.table.name, process, None));
@@ -363,6 +394,8 @@ impl TableReader {
             relation.columns.iter().filter(|c| c.key).map(|c| quote(&c.name)).collect();
         let bytes = |column: &&RelationColumn| column.type_id == Type::BYTEA.oid();
         let mut found = String::new();
+
+        // The search needs a new session, because the reader's transaction has failed.
         if let Ok(mut sql) = self.target.session().await {
             for column in relation.columns.iter().filter(bytes) {
                 let name = quote(&column.name);
@@ -412,8 +445,9 @@ impl TableReader {
         // The query sees the catalog as of the snapshot; the functions see it as it is.
         let query = include_str!("copy_replaced.sql");
         let label = self.target.label();
-        // VACUUM FULL preserves the rows for every snapshot. So if any row was read, all were,
-        // unless it came from another partition or shard.
+        // A new file alone proves nothing, because VACUUM FULL preserves the rows for every
+        // snapshot. A harmful rewrite hides all rows, so one received row rules it out, unless that
+        // row may be from another partition or shard.
         let may_be_empty =
             self.table.partitioned || self.table.distributed.is_some() || self.received == 0;
         for (id, name) in self.table.stored_in() {

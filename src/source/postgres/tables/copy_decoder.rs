@@ -9,11 +9,12 @@ use untorn_core::record::{Key, Row};
 use untorn_pg_client::Target;
 use untorn_pg_client::copy_text::{cells, lines};
 
+/// Decodes the pages of one table's copy, in order.
 pub(super) struct CopyDecoder {
     pub(super) layout: TableLayout,
     /// Set if text arrives in the database's encoding.
     pub(super) charset: Option<Charset>,
-    /// The number of rows so far.
+    /// The number of rows so far. It distinguishes identical rows of a table without a key.
     decoded: u64,
     /// The row count of the last page, as an estimate for the next.
     page_rows: usize,

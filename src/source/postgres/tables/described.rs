@@ -1,4 +1,7 @@
 //! The tables of a publication at one time.
+//!
+//! `Tables` is immutable. A change produces a new value that shares the `Arc`s of the unchanged
+//! tables, so comparing pointers finds the changed ones cheaply.
 
 use super::entry::Entry;
 use super::published::PublishedRelation;
@@ -11,9 +14,12 @@ use untorn_core::definition::TableDefinition;
 
 /// A published table, which may be an excluded one.
 pub struct Described {
+    /// The server's description, from which the other fields are derived.
     pub entry: Entry,
+    /// The form that is needed to copy the table.
     pub relation: PublishedRelation,
-    /// For the transaction log, and for the comparison with the replica. `None` if it is excluded.
+    /// The forms for the transaction log and for the comparison with the replica, or `None` if the
+    /// table is excluded.
     pub replicated: Option<(PublishedTable, TableDefinition)>,
 }
 
@@ -37,9 +43,11 @@ impl Described {
     }
 }
 
+/// All published tables, including those that the configuration excludes.
 #[derive(Default)]
 pub struct Tables {
     by_oid: BTreeMap<u32, Arc<Described>>,
+    /// The cached result of `definitions`.
     definitions: OnceLock<Arc<[TableDefinition]>>,
 }
 
@@ -52,7 +60,8 @@ impl Tables {
         self.by_oid.values()
     }
 
-    /// Returns these tables without those of some OIDs, and with others.
+    /// Returns a copy in which the tables with `oids` are removed, and then `tables` are added or
+    /// replaced.
     pub fn replacing(
         &self,
         oids: impl IntoIterator<Item = u32>,

@@ -1,5 +1,9 @@
-//! A published table as one row of [`untorn_pg_client::published`] describes it, and what follows
-//! from that. It is pure: the entry may come from a query or from a note.
+//! A published table's *entry*: the JSON that the query in [`untorn_pg_client::published`] returns
+//! for it.
+//!
+//! An entry comes from a reading of the catalog, or from a note that an event trigger wrote into
+//! the stream. This module derives the table's other descriptions from it without I/O, so both ways
+//! give the same result.
 
 use super::published::PublishedRelation;
 use super::relation::{Relation, RelationColumn};
@@ -31,6 +35,7 @@ impl<T> PartialEq for Incidental<T> {
     }
 }
 
+/// What the catalog said about one published table at one time.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
     pub oid: u32,
@@ -39,15 +44,21 @@ pub struct Entry {
     /// The number of rows, or -1 if the table was never analyzed.
     estimate: Incidental<f64>,
     row_filter: Option<String>,
+    /// The attribute numbers of the published columns, if the publication has a column list.
     pub column_list: Option<String>,
-    /// This and the next four are parts of its [`Scope`].
+    /// Distinguishes the publication from another of the same name. See [`Scope`].
     publication: String,
+    /// A token that changes when the table leaves the publication and returns.
     since: String,
+    /// A token that changes when a column is altered.
     altered: Option<String>,
+    /// The attribute numbers of the generated columns, if there are any.
     generated: Option<String>,
+    /// Identifies the table's storage, and changes with every rewrite.
     file: Option<String>,
+    /// Catalog values that reveal that the table was temporarily unpublished. See `Traces`.
     traces: [Option<String>; 11],
-    /// All that are not dropped, in the order of their numbers.
+    /// The columns that are not dropped, in the order of their attribute numbers.
     pub columns: Vec<EntryColumn>,
     pub keys: Keys,
     exact_types: ColumnTypes,
@@ -57,6 +68,7 @@ pub struct Entry {
     creation: Incidental<Option<Creation>>,
 }
 
+/// A column of an entry, whether or not it is published.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct EntryColumn {
     number: i16,
@@ -64,25 +76,29 @@ pub struct EntryColumn {
     pub type_id: u32,
     modifier: i32,
     sql_type: String,
-    /// The transaction that last altered it, and whether that is the one which read the entry.
+    /// The XID of the transaction that last altered the column.
     writer: u32,
+    /// Whether `writer` is the transaction that read the entry.
     is_own: Incidental<bool>,
     /// The name of its type, or of the base type of its domain.
     base_name: String,
     /// See [`RelationColumn::filled`].
     is_filled: bool,
+    /// Whether the column's values are replicated.
     pub is_sent: bool,
-    /// Whether the server sends it only for its own sake: see
-    /// [`untorn_pg_client::triggers::generated`].
+    /// Whether this is a generated column that is published only so that the server accepts updates
+    /// and deletes. See [`untorn_pg_client::triggers::generated`].
     pub is_ignored: bool,
     /// Whether `ALTER TYPE` can change the text of its values.
     pub is_alterable: bool,
-    /// PostgreSQL keeps a constant default in its catalog, and writes it into no existing row.
+    /// Whether the column was added with a constant default. PostgreSQL keeps that value in its
+    /// catalog, instead of writing it into the existing rows.
     has_old_value: bool,
-    /// That default. It is `None` if there is none, or if it is too long.
+    /// The value for those rows, or `None` if there is none or it is too long.
     old_value: Option<String>,
 }
 
+/// A partition's parent table, and the partition's bound.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Parent {
     namespace: String,
@@ -90,13 +106,14 @@ struct Parent {
     bound: String,
 }
 
-/// The beginning of a table whose rows have always had its present form.
+/// How a table was created. It is known only if the table's rows have always had their present
+/// form, and lets `new_tables` decide whether the table needs a copy.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Creation {
     pub xid: i64,
     /// Whether the transaction that read the entry has created the table.
     pub is_own: bool,
-    /// The rules of a publication that would have covered it from then on.
+    /// The names of the publication rules that would have covered the table since its creation.
     pub rules: Vec<String>,
 }
 
@@ -118,6 +135,8 @@ impl Entry {
         (self.estimate.0 >= 0.0).then_some(self.estimate.0 as u64)
     }
 
+    /// Returns how the table was created, unless that is unknown or one of its types may have
+    /// changed since its first rows.
     pub fn creation(&self) -> Option<&Creation> {
         if self.types.as_ref().is_some_and(Types::may_postdate_rows) {
             return None;
@@ -141,13 +160,14 @@ impl Entry {
         })
     }
 
-    /// Whether only the transaction of a later entry has altered columns since this one, and the
-    /// trigger has seen that. `VACUUM FULL` alters only those whose old values it writes into the
-    /// rows.
+    /// Whether notes account for every column change between this entry and `later`. The event
+    /// trigger must be unchanged, and only the transaction of `later` may have altered columns.
     pub fn has_notes_until(&self, later: &Self) -> bool {
         let is_explained = |known: &EntryColumn| {
             let now = later.columns.iter().find(|column| column.number == known.number);
             now.is_none_or(|now| {
+                // `VACUUM FULL` updates a column's catalog row when it writes the old value into
+                // the rows. That changes no value.
                 let was_vacuumed = known.has_old_value && !now.has_old_value;
                 now.writer == known.writer || now.is_own.0 || was_vacuumed
             })
@@ -156,6 +176,7 @@ impl Entry {
             && self.columns.iter().all(is_explained)
     }
 
+    /// Returns this entry with the storage of `later`, and nothing else changed.
     pub fn with_file_of(&self, later: &Self) -> Self {
         let mut entry = Self { file: later.file.clone(), ..self.clone() };
         entry.traces[STORAGE_TRACE].clone_from(&later.traces[STORAGE_TRACE]);
@@ -190,12 +211,16 @@ impl Entry {
         }
     }
 
+    /// Builds the text of the table's `Scope`. The transaction leader compares it with the previous
+    /// one to decide whether the table needs a new copy.
     fn scope(
         &self,
         relation: &Relation,
         names: &Names,
         distributed: Option<&DistributedTable>,
     ) -> String {
+        // Besides types, the scope's field `types` holds the key, the generated columns, and either
+        // the shard placement or the traces.
         let key = relation.columns.iter().filter(|column| column.key);
         let key: Vec<String> = key.map(|column| column.number.to_string()).collect();
         let mut parts =
@@ -207,6 +232,7 @@ impl Entry {
             Some(table) => format!(",{}", table.distribution),
             None => Traces::from_values(self.traces.each_ref().map(Option::as_deref)).to_string(),
         };
+
         let columns = self.column_list.iter().map(|numbers| format!("columns {numbers}"));
         let rows = self.row_filter.iter().map(|filter| format!("rows {filter}"));
         let scope = Scope {
@@ -226,6 +252,7 @@ impl Entry {
         let names = self.type_names();
         let details = |column: &EntryColumn| {
             let old_value = match &column.old_value {
+                // This is the value in rows that are older than the column.
                 _ if !column.has_old_value => OldValue::Null,
                 Some(value) => OldValue::Constant {
                     type_name: column.to_relation_column().to_column(&names).type_name,

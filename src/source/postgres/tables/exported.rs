@@ -1,5 +1,7 @@
-//! The sessions that read from an exported snapshot. Opening one takes about eight round trips, so
-//! the next table reuses it.
+//! A pool of the sessions that read tables from one exported snapshot.
+//!
+//! Opening a session takes about eight round trips, so the next table reuses it. Between tables,
+//! the session rolls back to a savepoint, which releases its locks but keeps the snapshot.
 
 use super::copy::TableReader;
 use super::guard::ReadGuard;
@@ -39,6 +41,9 @@ impl Exported {
             return Ok(sql);
         }
         let mut sql = self.target.session().await?;
+
+        // The guard recognizes its sessions by name. The name is set before the savepoint, so that
+        // `release` does not undo it.
         let begin = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; {}; \
              SAVEPOINT imported",
@@ -63,6 +68,7 @@ impl Exported {
 
 /// A reader that gives its session back after the last row.
 pub(super) struct SnapshotReader {
+    /// `None` once the session has been given back.
     reader: Option<TableReader>,
     schema: TableSchema,
     exported: Arc<Exported>,

@@ -1,4 +1,9 @@
 //! Lets copies and verifications give way to a source's users, and reports when they do.
+//!
+//! A read holds a lock on its table. A migration would wait for that lock, and all queries would
+//! queue behind the migration. So a *guard* runs in another session, and terminates a reading
+//! session as soon as somebody waits for it (rule "give way"). The reader then calls `yielded_to`
+//! to tell that from a lost connection.
 
 use crate::limits::GUARD_REPORT_WAIT;
 use crate::postgres::error::SourceFailure;
@@ -18,13 +23,14 @@ pub struct ReadGuards(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     guards: Vec<Weak<ReadGuard>>,
-    /// How often reading a table has given way since it last finished.
+    /// For each table, how often a read has had to start again since one last finished.
     yields: BTreeMap<String, u32>,
 }
 
 /// Guards the sessions of one snapshot or verification.
 pub struct ReadGuard {
     target: Target,
+    /// The name that a session sets to come under this guard.
     pub name: GuardedName,
     /// What the sessions do, for messages.
     purpose: &'static str,
@@ -33,7 +39,8 @@ pub struct ReadGuard {
 }
 
 impl ReadGuards {
-    /// Starts a guard for the session's open transaction, which others may join while that lasts.
+    /// Starts a guard for the session's open transaction. While that is open, other sessions can
+    /// join by setting the guard's name.
     pub async fn start(
         &self,
         target: &Target,
@@ -61,12 +68,14 @@ impl ReadGuards {
         *count
     }
 
+    /// Returns a warning for each read that delays a concurrent index build.
     pub fn warnings(&self) -> Vec<String> {
         let guards: Vec<_> = self.0.lock().guards.iter().filter_map(Weak::upgrade).collect();
         guards.iter().filter_map(|guard| guard.warning()).collect()
     }
 }
 
+/// Starts the guard's loop, which runs on the server.
 async fn start_loop(target: &Target, name: &GuardedName) -> Result<LockGuard, SourceError> {
     let guard = Box::pin(LockGuard::start(target, name, Duration::ZERO)).await;
     guard.map_err(|failure| failure.to_source_error(&target.label()))
@@ -106,6 +115,7 @@ impl ReadGuard {
         ))
     }
 
+    /// Records that a table was read completely, which resets its count of yields.
     pub fn note_finished(&self, table: &str) {
         self.all.0.lock().yields.remove(table);
     }

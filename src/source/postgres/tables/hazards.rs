@@ -1,6 +1,8 @@
-//! Finds what makes a source reject the application's statements because of untorn's publication,
-//! or may do so after the next migration. Replication itself is not affected, so these are
-//! warnings.
+//! Warns of tables that the application cannot update because of untorn's publication.
+//!
+//! PostgreSQL rejects updates and deletes on a published table without a replica identity. untorn's
+//! event triggers prevent that for new tables, so missing triggers are a hazard too.
+//! `publication_watch` looks for both. Replication itself is not affected.
 
 use untorn_pg_client::triggers::identity::{self, Unsuitable};
 use untorn_pg_client::triggers::{State, Triggers};
@@ -13,7 +15,7 @@ const TABLES_LISTED: usize = 5;
 pub struct Hazards {
     /// The tables whose updates and deletes the server rejects.
     pub rejected: Vec<Unsuitable>,
-    /// `None` if nobody expects event triggers.
+    /// The state of the event triggers, or `None` if they are neither installed nor expected.
     triggers: Option<State>,
 }
 
@@ -22,6 +24,9 @@ impl Hazards {
         let mut rejected = identity::unsuitable(sql, publication).await?;
         rejected.retain(|table| table.is_rejected);
         let state = Triggers::read(sql, role).await?.state;
+
+        // `untorn init` names the role after the publication, and installs the triggers. A source
+        // that was set up by hand need not have them.
         let is_from_init = role.strip_suffix("_reader") == Some(publication);
         Ok(Self { rejected, triggers: (is_from_init || state != State::Missing).then_some(state) })
     }
@@ -61,6 +66,7 @@ impl Hazards {
                 "{server} has {more} more such tables; `untorn check --connect` lists them"
             ));
         }
+
         let state = match self.triggers {
             None | Some(State::Current) => return warnings,
             Some(State::Outdated) => "outdated, so",

@@ -4,6 +4,9 @@
 //! Such a table was created after a rule that covers it was first seen (`FOR ALL TABLES`, its
 //! schema, or a partitioned table above it), and that rule is unchanged. A table for which this
 //! cannot be proved is copied.
+//!
+//! A *report* is the list of tables that the transaction leader is given. `Reports` calls `update`
+//! for each one, and the stream records here which tables it has seen.
 
 use super::described::{Described, Tables};
 use super::relation::Relation;
@@ -18,6 +21,7 @@ const RULES: &str = include_str!("publication_rules.sql");
 
 const PREPARED_CREATOR: &str = include_str!("prepared_creator.sql");
 
+/// Decides which tables of a report need no copy. Shared by a source and its stream.
 #[derive(Default)]
 pub struct NewTables(Mutex<State>);
 
@@ -39,8 +43,10 @@ struct State {
     streamed_names: HashSet<String>,
 }
 
+/// One way in which a publication covers future tables, and how long it has been unchanged.
 #[derive(Clone)]
 pub struct Rule {
+    /// A text that changes whenever the rule is altered.
     version: String,
     /// The next XID when this version was first seen.
     since: i64,
@@ -68,7 +74,8 @@ pub async fn read_rules(sql: &Sql, publication: &str) -> Result<Rules, Failure> 
     Ok(rules)
 }
 
-/// Returns the gid of a prepared transaction that creates one of these tables, or any table.
+/// Returns the gid of a prepared transaction that creates one of `tables`, or any table if that is
+/// `None`.
 async fn find_prepared_creator(
     sql: &Sql,
     tables: Option<&[u32]>,
@@ -78,7 +85,8 @@ async fn find_prepared_creator(
 }
 
 impl NewTables {
-    /// Begins again for a stream that is being opened, because another process may have read it.
+    /// Resets the state for a stream that is being opened. Another process may have read the stream
+    /// meanwhile, so it is no longer known which tables it has sent.
     pub async fn restart(&self, sql: &Sql, publication: &str) -> Result<(), Failure> {
         let rules = read_rules(sql, publication).await?;
         let mut state = self.0.lock();
@@ -86,8 +94,10 @@ impl NewTables {
         Ok(())
     }
 
-    /// Records the tables of a report, and returns those that are new. `read` has the rules if the
-    /// report has a new reading, and `created` the tables whose notes show that they are covered.
+    /// Records the tables of a report, and returns the OIDs of the new ones that need no copy.
+    ///
+    /// `read` has the publication's rules if the report includes a new reading of the catalog.
+    /// `created` has the tables that notes show to have been published since their creation.
     pub fn update(
         &self,
         tables: &Arc<Tables>,
@@ -95,6 +105,7 @@ impl NewTables {
         created: &BTreeSet<u32>,
     ) -> BTreeSet<u32> {
         let mut state = self.0.lock();
+        // An unchanged rule keeps the time at which it was first seen.
         if let Some(mut rules) = read.cloned() {
             for (name, rule) in &mut rules {
                 if let Some(known) =
@@ -105,10 +116,13 @@ impl NewTables {
             }
             state.rules = rules;
         }
+
         let before = std::mem::replace(&mut state.listed, Arc::clone(tables));
         let is_covered = |table: &Described| {
             let Some(creation) = table.entry.creation() else { return false };
             let mut rules = creation.rules.iter().filter_map(|name| state.rules.get(name));
+
+            // Only a new reading proves that the rule was still unchanged after the creation.
             read.is_some() && rules.any(|rule| rule.precedes(creation.xid))
         };
         let is_new = |table: &&Arc<Described>| {

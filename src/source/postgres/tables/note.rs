@@ -1,5 +1,8 @@
-//! The entries of published tables in a source's notes. The trigger runs the query with which
-//! `publication_watch` reads them.
+//! Parses the descriptions of published tables in a source's notes.
+//!
+//! A *note* is a message that an event trigger writes into the WAL after a DDL statement. The
+//! trigger runs the same query as `publication_watch`, so the timeline can use a note in place of a
+//! reading of the catalog.
 
 use super::described::Described;
 use super::entry::Entry;
@@ -11,19 +14,21 @@ use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::record::XidSnapshot;
 use untorn_pg_client::triggers::entries_format;
 
-/// What one statement has left of the objects that it may have changed.
+/// The state, after one statement, of the objects that the statement may have changed.
 pub struct Note {
-    /// The end of the WAL, and the transactions that had committed, before they were described.
+    /// The end of the WAL before the trigger described the objects.
     pub began: u64,
+    /// The transactions that had committed by then.
     pub snapshot: XidSnapshot,
-    /// The OIDs of those objects.
+    /// The OIDs of the objects that the statement may have changed.
     pub units: Vec<u32>,
-    /// The published tables among them.
+    /// The published tables among `units`.
     pub tables: Vec<Arc<Described>>,
-    /// The tables among them that exist, whether or not they are published.
+    /// The tables among `units` that exist, whether or not they are published.
     pub existing: Vec<u32>,
 }
 
+/// The fields of a note's JSON that are needed here.
 #[derive(Deserialize)]
 struct Json {
     began: String,
@@ -41,8 +46,10 @@ struct Published {
 }
 
 impl Note {
-    /// Parses a note. Returns `None` if its entries have another format or publication, or if a
-    /// table has values that name objects, because a change of any object could alter those.
+    /// Parses a note. Returns `None` if it is malformed, or has another format or publication.
+    ///
+    /// Also returns `None` if a table has a type such as `regclass`, whose values change when an
+    /// unrelated object is renamed.
     pub fn parse(json: &[u8], publication: &str, rules: &TableRules) -> Option<Self> {
         let Json { began, snapshot, units, published } = serde_json::from_slice(json).ok()?;
         let Published { format, publication: noted_for, entries, existing } = published?;
@@ -62,12 +69,12 @@ impl Note {
         })
     }
 
-    /// Whether it says that this table exists, and is not published.
+    /// Whether the note says that this table exists, but is not published.
     pub fn lacks(&self, oid: u32) -> bool {
         self.existing.contains(&oid) && self.tables.iter().all(|table| table.entry.oid != oid)
     }
 
-    /// Whether it may describe something differently than it would after a change of these objects.
+    /// Whether a change of these objects could make the note outdated.
     pub fn depends_on(&self, units: &[u32]) -> bool {
         let types = self.tables.iter().flat_map(|table| &table.entry.types);
         let mut used = self.units.iter().copied().chain(types.flat_map(|types| types.ids()));

@@ -33,8 +33,11 @@ pub async fn load(
 
 /// A user's privileges on a table.
 pub struct Privileges {
+    /// Whether the user has USAGE on the table's schema.
     usage: bool,
+    /// Whether the user may read all published columns, or `None` if the table was dropped.
     select: Option<bool>,
+    /// Whether row-level security applies to the user.
     rows_hidden: bool,
 }
 

@@ -5,6 +5,9 @@
 //! A stream may be waiting, so independent queries are sent together. After an ordinary migration,
 //! a reading takes four round trips: it finds the changed objects, finds their dependents,
 //! describes the tables, and commits.
+//!
+//! A *reading* is the result of one poll. The source passes it to the `timeline`, which decides
+//! when the transaction leader learns of it.
 
 use super::activity::Activity;
 use super::described::{Described, Tables};
@@ -39,7 +42,7 @@ pub struct Publication {
 /// One poll of a publication.
 pub struct Poll {
     pub result: Result<Publication, PublicationError>,
-    /// It shows at least these transactions.
+    /// The transactions whose changes the result is certain to show.
     pub seen: XidSnapshot,
     /// The server's state afterward.
     pub after: Activity,
@@ -57,8 +60,9 @@ pub enum PublicationError {
 /// Caches the publication while the catalog is unchanged.
 #[derive(Default)]
 pub struct PublicationWatch {
+    /// The last reading. It stays locked during a poll, so polls do not overlap.
     last: Mutex<Option<CachedPublication>>,
-    /// As of the last reading.
+    /// The hazards that the last reading has found.
     pub hazards: parking_lot::Mutex<Hazards>,
 }
 
@@ -68,14 +72,15 @@ impl Described {
         Scope::parse(&self.relation.scope).types.split(',')
     }
 
-    /// Returns the next XID at the time of the reading, if `ALTER TYPE` can change its values'
-    /// text.
+    /// Returns the server's next XID at the time when the table was described. Returns `None`
+    /// unless `ALTER TYPE` can change the text of the table's values.
     fn next_xid(&self) -> Option<u64> {
         self.type_parts().find_map(|part| part.strip_prefix(NOW)?.split_once('.')?.1.parse().ok())
     }
 }
 
-/// Tables whose values may have got another text form while transactions were running.
+/// Tables whose values may have changed their text form while transactions were running, for
+/// example by a renamed enum label. They are described again after those transactions.
 #[derive(Clone)]
 struct OpenWriters {
     tables: BTreeSet<u32>,
@@ -101,7 +106,7 @@ struct CachedPublication {
     version: String,
     /// The state of the catalog. Comparing it with a later one finds the changed objects.
     fingerprints: Fingerprints,
-    /// Empty unless the server has Citus.
+    /// The fingerprint of Citus's shard placements. Empty unless the server has Citus.
     placements: String,
     /// The names of the objects that the tables' values may refer to.
     names: BTreeSet<String>,
@@ -147,6 +152,8 @@ impl CachedPublication {
         if placements != self.placements || !type_parts::are_current(sql, &self.names).await? {
             return Ok(Outdated::Everything);
         }
+
+        // These tables are described again even if the catalog is unchanged.
         let mut oids = Vec::new();
         if let Some(writers) = &self.open
             && writers.have_ended(sql).await?
@@ -156,7 +163,9 @@ impl CachedPublication {
         if changes.is_none() && oids.is_empty() {
             return Ok(Outdated::Nothing);
         }
-        // A distributed table is described by its shards, and any object may be what a value names.
+
+        // In two cases, a change cannot be traced to the tables that it affects: a distributed
+        // table depends on its shards, and a value such as a `regclass` may name any object.
         let is_distributed = self.tables.iter().any(|table| table.relation.distributed.is_some());
         if is_distributed || !placements.is_empty() || !self.names.is_empty() {
             return Ok(Outdated::Everything);
@@ -221,8 +230,8 @@ async fn fetch_and_commit(
 }
 
 impl PublicationWatch {
-    /// Returns the OIDs that these tables had in the last reading, unless Citus stores one in
-    /// others.
+    /// Returns the OIDs that these tables had in the last reading. Returns `None` if there is no
+    /// reading, or a table is distributed and so has its rows in other tables.
     pub async fn oids_of(&self, names: &[String]) -> Option<Vec<u32>> {
         let names = BTreeSet::from_iter(names);
         let last = self.last.lock().await;
@@ -239,9 +248,11 @@ impl PublicationWatch {
         Some(oids)
     }
 
-    /// Returns the publication, from the cache as far as that is current. `has_news` says that it
-    /// probably is not. Without a cache, the `stored` tables serve if the catalog has not changed
-    /// since they were read.
+    /// Returns the publication, and describes only the tables whose cached entries are outdated.
+    ///
+    /// `has_news` says that the catalog has probably changed, which skips the check for an idle
+    /// server. If nothing is cached, the `stored` tables of an earlier process are used, provided
+    /// that the catalog has not changed since.
     pub async fn read(
         &self,
         sql: &Sql,
@@ -272,6 +283,8 @@ impl PublicationWatch {
         let are_notes_reliable = observation.has_notes;
         let version =
             format!("{} {publication}", observation.fingerprints.total().unwrap_or_default());
+
+        // Choose the tables to start from, and find out which of them are outdated.
         let (outdated, known_tables) = match (last.as_ref(), stored) {
             (Some(found), _) => (
                 found.outdated(sql, changes.as_ref(), &placements).await?,
@@ -284,6 +297,7 @@ impl PublicationWatch {
             }
             (None, _) => (Outdated::Everything, Arc::default()),
         };
+
         // These are the tables to describe again. `None` stands for all.
         let oids = match (outdated, last.as_mut()) {
             (Outdated::Nothing, Some(found)) => {
@@ -295,10 +309,12 @@ impl PublicationWatch {
             (Outdated::Tables(oids), _) => Some(oids),
             _ => None,
         };
+
         // A cached plan that was made for a few tables could take quadratic time for many.
         if oids.as_ref().is_none_or(|oids| oids.len() > CACHED_PLAN_OBJECTS_MAX) {
             sql.forget_plans();
         }
+
         // Stored tables come without hazards, so only those of a cached reading can be updated.
         let known_hazards = self.hazards.lock().clone();
         let hazards = async {
@@ -317,11 +333,13 @@ impl PublicationWatch {
         };
         *self.hazards.lock() = hazards;
 
-        // Without changes, this reading was made because the open writers have ended.
+        // If nothing has changed, this reading was made because the open writers have ended, and
+        // they are forgotten. Otherwise the tables that were just described join them.
         let mut open = None;
         if changes.is_some() || last.as_ref().is_some_and(|found| found.placements != placements) {
             open = open_writers(last.as_ref().and_then(|found| found.open.clone()), &described);
         }
+
         let tables = match oids {
             Some(oids) => known_tables.replacing(oids, described),
             None => Tables::default().replacing([], described),

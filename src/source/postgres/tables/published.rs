@@ -1,4 +1,7 @@
 //! Lists the tables of a publication, with what is needed to copy each.
+//!
+//! The functions here query the catalog as the caller's session sees it, and cache no results. They
+//! return excluded tables too. `retain_replicated` applies the configuration.
 
 use super::entry::Entry;
 use super::relation::Relation;
@@ -15,7 +18,8 @@ use untorn_pg_client::{Failure, Sql};
 /// A published table, with the information needed to copy it.
 #[derive(Clone)]
 pub struct PublishedRelation {
-    /// The table's name on the replica.
+    /// The table's name on the replica, once the table rules have been applied. Until then it is
+    /// the name at the source.
     pub name: String,
     pub relation: Relation,
     /// Whether it is partitioned, in which case its rows are read from its partitions.
@@ -61,7 +65,7 @@ pub async fn list(sql: &mut Sql, publication: &str) -> Result<Vec<PublishedRelat
     list_among(sql, publication, None).await
 }
 
-/// Like [`list`], but only those of these OIDs, if there are any.
+/// Like [`list`], but only for the tables with these OIDs. `None` selects all.
 pub(in crate::postgres) async fn list_among(
     sql: &Sql,
     publication: &str,
@@ -77,6 +81,8 @@ pub async fn find(
     rules: &TableRules,
     name: &str,
 ) -> Result<Option<PublishedRelation>, Failure> {
+    // Rename rules cannot be inverted, so they are applied to the names of all user tables, whose
+    // OIDs start at 16384. Only the matches are described in full.
     let all = "SELECT c.oid, nspname::text, relname::text FROM pg_catalog.pg_class c
         JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
         WHERE c.oid >= 16384 AND relkind IN ('r', 'p', 'f')";
@@ -88,7 +94,8 @@ pub async fn find(
     Ok(list_among(sql, publication, Some(&oids)).await?.into_iter().next())
 }
 
-/// Like [`list_among`], with their entries. Citus's distributed tables stand for their shards.
+/// Like [`list_among`], but also returns each table's entry. With Citus, it returns the distributed
+/// tables and omits their shards.
 pub(super) async fn entries(
     sql: &Sql,
     publication: &str,
@@ -97,6 +104,7 @@ pub(super) async fn entries(
     if oids.is_some_and(<[u32]>::is_empty) {
         return Ok(Vec::new());
     }
+
     let listed = async {
         match oids {
             Some(oids) => sql.query_cached(&SOME_ENTRIES, &[&publication, &oids]).await,
@@ -111,6 +119,7 @@ pub(super) async fn entries(
     };
     let mut entries: Vec<Entry> = rows.iter().map(parse).collect::<Result<_, _>>()?;
     entries.sort_by(|one, other| (&one.namespace, &one.name).cmp(&(&other.namespace, &other.name)));
+
     let names = Names::load(sql, &entries).await?;
     let estimates: HashMap<u32, Option<u64>> =
         entries.iter().map(|entry| (entry.oid, entry.estimate())).collect();
@@ -118,6 +127,7 @@ pub(super) async fn entries(
         let kind = citus.as_ref().map(|node| node.kind(entry.oid, &entry.namespace, &entry.name));
         let table = match kind {
             None | Some(TableKind::Ordinary) => entry.to_relation(&names, None),
+            // A distributed table is itself empty, so its estimate is the sum of its local shards'.
             Some(TableKind::Shell(distributed)) => PublishedRelation {
                 estimate: distributed
                     .shards

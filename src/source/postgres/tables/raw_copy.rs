@@ -1,4 +1,7 @@
 //! Reads a snapshot's table without decoding its rows.
+//!
+//! A direct copy passes the output of `COPY TO` straight to the replica's `COPY FROM`. A large
+//! table is divided into ranges of disk blocks, which several sessions read in parallel.
 
 use super::copy::read_error;
 use super::exported::SnapshotReader;
@@ -34,7 +37,7 @@ const PORTABLE_TYPES: [Type; 18] = [
     Type::JSONB,
 ];
 
-/// The number of blocks of a table that can be read in ranges.
+/// Returns a table's number of blocks, or no row if the table cannot be read in ranges.
 const BLOCKS: &str = "
     SELECT pg_catalog.pg_relation_size(c.oid) / pg_catalog.current_setting('block_size')::int8
         AS blocks
@@ -48,6 +51,7 @@ pub(super) async fn sizes(
     tables: &[PublishedRelation],
 ) -> Result<HashMap<String, u64>, Failure> {
     let ids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
+    // A table's size includes its partitions and other descendants.
     let query = |size| {
         format!(
             "WITH RECURSIVE tree(part, nth) AS (
@@ -58,6 +62,9 @@ pub(super) async fn sizes(
          FROM tree LEFT JOIN pg_catalog.pg_class c ON c.oid = part GROUP BY nth ORDER BY nth"
         )
     };
+
+    // Rolling back to the savepoint restores the timeout, and keeps the transaction usable if the
+    // query fails.
     sql.text("SAVEPOINT sizes; SET LOCAL lock_timeout = '100ms'").await?;
     let measured = sql.query(&query("pg_catalog.pg_table_size(part)"), &[&ids]).await;
     sql.text("ROLLBACK TO sizes; RELEASE sizes").await?;
@@ -70,6 +77,7 @@ pub(super) async fn sizes(
     Ok(tables.iter().map(|table| table.name.clone()).zip(sizes).collect())
 }
 
+/// Chooses the format of a raw copy. It is binary only if all columns have portable types.
 fn format_of(table: &PublishedRelation, exact_types: ColumnTypes) -> RawFormat {
     let portable = |id| PORTABLE_TYPES.into_iter().find(|known| known.oid() == id);
     let types: Vec<_> =
@@ -84,7 +92,8 @@ fn format_of(table: &PublishedRelation, exact_types: ColumnTypes) -> RawFormat {
     }
 }
 
-/// Returns a table restricted to one of `count` ranges. The last range has no end.
+/// Returns the table with a row filter for range `index` of `count`. The last range has no upper
+/// bound, so no row is missed if `blocks` is outdated.
 fn range_of(table: &PublishedRelation, blocks: i64, index: i64, count: i64) -> PublishedRelation {
     let bound = |operator, index| format!("ctid {operator} '({},0)'", blocks * index / count);
     let mut conditions = Vec::new();
@@ -121,6 +130,8 @@ impl PostgresSnapshot {
             Err(failure) => return Err(read_error(&self.exported.target, table, failure).await),
         };
         let format = format_of(table, exact_types);
+
+        // There may be fewer sessions than requested.
         let count = sessions.len() as i64;
         let mut schema = None;
         let mut ranges = Vec::<Box<dyn RawReader>>::new();
@@ -139,8 +150,9 @@ impl PostgresSnapshot {
         Ok(schema.map(|schema| RawCopy { schema, format, ranges }))
     }
 
-    /// Opens up to `count` sessions in total, and returns the table's blocks. All of them lock the
-    /// table before any reads it, because VACUUM FULL moves rows between ranges.
+    /// Opens up to `count` sessions in total. Returns the table's number of blocks, or zero if it
+    /// is not divided. All sessions lock the table before any reads it, because VACUUM FULL moves
+    /// rows between ranges.
     async fn add_sessions(
         &self,
         sessions: &mut Vec<Sql>,
@@ -152,10 +164,12 @@ impl PostgresSnapshot {
         }
         let rows = sessions[0].query(BLOCKS, &[&table.relation.id]).await?;
         let Some(blocks) = rows.first().and_then(|row| row.get("blocks")) else { return Ok(0) };
+
         let lock = format!("LOCK TABLE ONLY {} IN ACCESS SHARE MODE", table.relation.quoted());
         sessions[0].text(&lock).await?;
         for _ in 1..count {
-            // Waiting behind a migration that waits for the first session would never end.
+            // NOWAIT avoids queuing behind a migration that is itself waiting for the first
+            // session. If a session fails, the table is read in fewer ranges.
             if let Ok(mut sql) = self.session(table).await
                 && sql.text(&format!("{lock} NOWAIT")).await.is_ok()
             {

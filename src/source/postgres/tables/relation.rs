@@ -1,5 +1,10 @@
 //! Published tables: the server's description of them and their columns, and their layout in the
 //! transaction log.
+//!
+//! A `Relation` comes from the catalog, or from a RELATION message in the stream. The message shows
+//! the table as it was when the rows were written, but is incomplete. `load_key` or `complete_from`
+//! adds the rest from the catalog, where the table may have changed since. `register` then produces
+//! the layout with which rows are converted.
 
 use super::entry::Entry;
 use super::row_identity::{Keys, RowIdentity, SentColumns, sends_key};
@@ -65,6 +70,7 @@ pub struct Relation {
     pub is_committed: bool,
     /// See [`RelationInfo::is_reported`].
     pub is_reported: bool,
+    /// The notes about dropped columns that precede the RELATION message in the stream.
     pub passed_drops: PassedDrops,
 }
 
@@ -119,21 +125,24 @@ impl Relation {
         self.id = shell.id;
         self.namespace.clone_from(&shell.namespace);
         self.name.clone_from(&shell.name);
-        // A shard that is being moved gets its rows before its key.
+        // A shard that is being moved gets its rows before its key. Treating its identity as
+        // NOTHING makes `set_streamed_key` take the key from the catalog.
         if self.replident == b'd' && self.columns.iter().all(|column| !column.key) {
             self.replident = b'n';
         }
     }
 
-    /// Reads the table's row identity from the catalog, because a RELATION message only reports the
-    /// server's notion of the key. If rows are matched by all columns, also reads which columns may
-    /// be filled and which were added later (none if the publication has a column list). A table
-    /// that has since been dropped keeps the message's key, or has none if it logged full rows.
+    /// Reads the table's row identity from the catalog, because the key flags of a RELATION message
+    /// do not always identify a row. See `row_identity`.
+    ///
+    /// If rows are matched by all columns, this also reads which columns may be filled, and which
+    /// were added later.
     pub async fn load_key(&mut self, sql: &mut Sql, publication: &str) -> Result<(), Failure> {
         self.set_streamed_key(Keys::load(sql, self.id).await?.as_ref());
         if !self.is_matched_by_content() {
             return Ok(());
         }
+
         let rows = sql
             .query_cached(include_str!("relation_columns.sql"), &[&self.id, &publication])
             .await?;
@@ -152,8 +161,9 @@ impl Relation {
         Ok(())
     }
 
-    /// Like [`Self::remove_ignored_columns`] and [`Self::load_key`], with an entry instead of the
-    /// catalog. It is `None` if the table has been dropped.
+    /// Like [`Self::remove_ignored_columns`] and [`Self::load_key`], but uses an entry instead of
+    /// querying the catalog. `entry` is `None` if the table has been dropped. Returns the positions
+    /// of the removed columns.
     pub fn complete_from(&mut self, entry: Option<&Entry>) -> Vec<usize> {
         let columns = entry.map_or(&[][..], |entry| &entry.columns);
         let ignored = columns.iter().filter(|column| column.is_ignored);
@@ -170,8 +180,8 @@ impl Relation {
         positions
     }
 
-    /// Whether an entry has all that [`Self::type_names`] and [`Self::has_alterable_identity`]
-    /// would look up.
+    /// Whether every column's type is built in or occurs in the entry. If so, the queries of
+    /// [`Self::type_names`] and [`Self::has_alterable_identity`] are not needed.
     pub fn has_only_types_of(&self, entry: Option<&Entry>) -> bool {
         let known = entry.map_or(&[][..], |entry| &entry.columns);
         let mut types = self.columns.iter().map(|column| column.type_id);
@@ -203,6 +213,7 @@ impl Relation {
             None if was_full => &no_keys,
             None => return,
         };
+
         let identified = keys.identify(&self.sent_columns(was_full));
         let flagged =
             |column: &RelationColumn| column.key == identified.declared.contains(&column.name);
@@ -213,7 +224,7 @@ impl Relation {
     }
 
     /// Completes the columns of a table whose rows are matched by content. `current` has the
-    /// table's columns, each with whether rows get it from now on.
+    /// table's present columns, each with whether the server sends it in new rows.
     fn set_content_columns(&mut self, current: impl Iterator<Item = (RelationColumn, bool)>) {
         for (known, is_sent) in current {
             match self.columns.iter_mut().find(|column| column.name == known.name) {
@@ -235,8 +246,8 @@ impl Relation {
         positions
     }
 
-    /// Removes the [generated] columns that the publication sends only for the server's sake, and
-    /// returns their positions.
+    /// Removes the [generated] columns that are published only so that the server accepts updates
+    /// and deletes. Returns their positions.
     pub async fn remove_ignored_columns(
         &mut self,
         sql: &mut Sql,
@@ -263,6 +274,8 @@ impl Relation {
     pub async fn has_alterable_identity(&self, sql: &Sql) -> Result<bool, Failure> {
         let is_user_defined = |id: &u32| *id >= super::type_parts::FIRST_USER_OID;
         let types: Vec<u32> = self.identity_types().filter(is_user_defined).collect();
+
+        // The categories are arrays, composite types, enums and ranges.
         let query = "SELECT FROM pg_catalog.pg_type
             WHERE oid = ANY ($1) AND typcategory IN ('A', 'C', 'E', 'R')";
         Ok(!types.is_empty() && !sql.query_cached(query, &[&types]).await?.is_empty())
@@ -301,8 +314,8 @@ impl Relation {
         columns
     }
 
-    /// Returns the table's layout in the transaction log. `relation` is its OID if changes of it
-    /// are about to be sent.
+    /// Registers the table's columns in the transaction log, and returns its layout. A stream
+    /// passes the table's OID as `relation`, and a copy passes `None`.
     pub async fn layout(
         self,
         sql: &mut Sql,
@@ -318,6 +331,7 @@ impl Relation {
     /// Returns the names of its columns' user-defined types, by OID.
     pub async fn type_names(&self, sql: &Sql) -> Result<HashMap<u32, String>, Failure> {
         let types: Vec<u32> = self.columns.iter().map(|column| column.type_id).collect();
+        // The catalog's names override the stream's wherever the catalog has the type.
         let mut names = self.uncommitted_types.clone();
         names.extend(type_names(sql, &types).await?);
         Ok(names)

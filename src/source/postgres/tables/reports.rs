@@ -1,5 +1,8 @@
 //! Turns a publication's timeline into reports for the transaction leader, and tells the stream
 //! what the last one contained.
+//!
+//! A *report* lists all replicated tables. The stream compares each RELATION message with the last
+//! report, to find out whether the leader already knows the table in that form.
 
 use super::column_watch::ColumnWatch;
 use super::described::Tables;
@@ -11,6 +14,7 @@ use untorn_api::source::publication::{RecordChanges, Report};
 use untorn_core::definition::TableDefinition;
 use untorn_core::record::OpId;
 
+/// The state of the published tables that a source shares with its stream.
 #[derive(Default)]
 pub struct Reports {
     timeline: Mutex<Timeline>,
@@ -18,7 +22,7 @@ pub struct Reports {
     pub new_tables: NewTables,
     /// The tables of the last report.
     last: Mutex<Option<Arc<Tables>>>,
-    /// What the store will contain after the last result of [`Self::unsaved`].
+    /// What will have been saved once the last result of [`Self::unsaved`] is durable.
     saving: Mutex<Option<Saved>>,
 }
 
@@ -40,6 +44,8 @@ impl Reports {
         self.columns
             .note_published(tables.newer_than(&before).map(|table| &table.relation.relation));
         self.columns.retain(tables.iter().map(|table| table.entry.oid));
+
+        // The leader does not copy a table that is marked as new.
         let mut published = tables.published();
         for table in &mut published {
             table.is_new = new.contains(&table.relation);
@@ -52,6 +58,7 @@ impl Reports {
         }
     }
 
+    /// Returns the changes that bring the saved timeline up to date, or `None` if there are none.
     pub fn unsaved(&self) -> Option<RecordChanges> {
         let timeline = self.timeline();
         if !timeline.has_unsaved() {
@@ -62,6 +69,7 @@ impl Reports {
         Some(changes)
     }
 
+    /// Records that the last result of `unsaved` is durable.
     pub fn on_saved(&self) {
         let saved = self.saving.lock().take();
         if let Some(saved) = saved {

@@ -14,12 +14,14 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_pg_client::published::KEYS;
 use untorn_pg_client::{Failure, Sql, quote};
 
+/// A set of column names.
 type Names = BTreeSet<String>;
 
+/// What the server sends of a table, which may differ from the table's present definition.
 pub struct SentColumns<'a> {
     /// The columns that are sent.
     pub sent: BTreeSet<&'a str>,
-    /// Whether it had REPLICA IDENTITY FULL when they were, whatever it has now.
+    /// Whether the table had REPLICA IDENTITY FULL when the rows were written.
     pub was_full: bool,
 }
 
@@ -39,6 +41,7 @@ pub struct RowIdentity {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 struct UniqueIndex {
     columns: Names,
+    /// Whether the index was chosen with REPLICA IDENTITY USING INDEX.
     is_identity: bool,
     is_primary: bool,
 }
@@ -46,18 +49,20 @@ struct UniqueIndex {
 /// What an unpartitioned table or a partition logs of old rows.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct LoggedIdentity {
-    /// The `relreplident`: `d`, `i`, `f` or `n`.
+    /// The `relreplident`: DEFAULT (`d`), USING INDEX (`i`), FULL (`f`) or NOTHING (`n`).
     replident: u8,
     /// The columns of its identity. If empty, the server rejects updates and deletes, except with
     /// `f`.
     columns: Names,
 }
 
+/// The working form of `Keys`, in which an unpartitioned table counts as its own only partition.
 struct TableKeys {
     quoted: String,
     is_partitioned: bool,
     replident: u8,
     indexes: Vec<UniqueIndex>,
+    /// The distinct replica identities of the tables that store the rows.
     parts: BTreeSet<LoggedIdentity>,
     /// Partitions that do not log full rows.
     not_full: Vec<String>,
@@ -75,6 +80,8 @@ impl TableKeys {
     fn identify(&self, sent: &BTreeSet<&str>) -> RowIdentity {
         let declared = self.declared_identity();
         let is_sent = |columns: &Names| columns.iter().all(|column| sent.contains(column.as_str()));
+
+        // A partition without an identity allows no updates or deletes, so it rules out no key.
         let is_logged = |columns: &Names, part: &LoggedIdentity| {
             part.replident == b'f' || part.columns.is_empty() || columns.is_subset(&part.columns)
         };
@@ -89,6 +96,7 @@ impl TableKeys {
         } else {
             keys.retain(|index| index.columns == declared);
         }
+
         if let Some(key) = keys.first() {
             let identity = match self.replident {
                 // Of a partitioned table's old rows, only the key is guaranteed to be sent.
@@ -121,6 +129,8 @@ impl TableKeys {
         RowIdentity { key: Names::new(), identity, declared, unreadable }
     }
 
+    /// Explains why rows cannot be identified, with the statements that make the server log them in
+    /// full.
     fn unreadable(&self, declared: &Names, sent: &BTreeSet<&str>) -> Problem {
         let unsent: Vec<String> = declared
             .iter()
@@ -162,11 +172,12 @@ struct Partitions {
     columns: Names,
     /// Their quoted names, unless they log full rows.
     not_full: Vec<String>,
+    /// The quoted names of the UNLOGGED ones.
     unlogged: Vec<String>,
 }
 
 impl Keys {
-    /// Reads them from the current catalog. Returns `None` if the table has been dropped.
+    /// Reads a table's keys from the current catalog. Returns `None` if the table has been dropped.
     pub async fn load(sql: &Sql, table: u32) -> Result<Option<Self>, Failure> {
         let query = format!(
             "SELECT (\n{KEYS})::text AS keys
@@ -185,6 +196,7 @@ impl Keys {
         Vec::from_iter(BTreeSet::from_iter(names))
     }
 
+    /// Determines how rows with these columns are identified.
     pub fn identify(&self, request: &SentColumns<'_>) -> RowIdentity {
         let logged = |alike: &Partitions| LoggedIdentity {
             replident: alike.replident,
@@ -199,7 +211,8 @@ impl Keys {
             not_full: self.partitions.iter().flat_map(|alike| alike.not_full.clone()).collect(),
         };
         if !table.is_partitioned {
-            // A table loses FULL when it gets a key, which its earlier rows need not satisfy.
+            // The table has left FULL since, as it does when it gets a key. The earlier rows need
+            // not be unique under that key, so they are treated as keyless.
             if request.was_full && table.replident != b'f' {
                 table.replident = b'f';
                 table.indexes.clear();

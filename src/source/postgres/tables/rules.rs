@@ -1,4 +1,8 @@
 //! Which published tables are replicated, and under which names.
+//!
+//! `TableRules` holds one server's settings `include`, `exclude`, `rename` and `shared`. All
+//! patterns match the names at the source. Streams, copies and checks all ask
+//! `TableRules::name_of`, so that they agree.
 
 use super::type_parts::FIRST_USER_OID;
 use async_trait::async_trait;
@@ -125,6 +129,7 @@ impl Rename {
         Ok(Self { from, to })
     }
 
+    /// Returns the new schema and table names, or `None` if the rule does not match.
     fn apply(&self, schema: &str, table: &str) -> Option<(String, String)> {
         let schema = self.from.schema.capture(schema)?;
         let table = self.from.table.capture(table)?;
@@ -147,8 +152,8 @@ pub struct TableRules {
     pub exclude: Vec<Pattern>,
     /// The first matching rule determines the table's name on the replica.
     pub rename: Vec<Rename>,
-    /// The tables of which only one server's rows are replicated, each with whether that is this
-    /// server. The first match applies.
+    /// Tables that several servers have, but that are replicated from only one. The flag is true if
+    /// that is this server. The first match applies.
     pub shared: Vec<(Pattern, bool)>,
 }
 
@@ -188,10 +193,12 @@ impl TableRules {
     /// Returns a table's name on the replica as `schema.table`, or `None` if it is not replicated.
     #[must_use]
     pub fn name_of(&self, schema: &str, table: &str) -> Option<String> {
+        // These tables are never replicated, whatever the configuration says.
         let is_internal = INTERNAL_TABLES.contains(&table) || table.starts_with("missing_");
         if schema == "untorn" && is_internal || is_repack_table(schema, table) {
             return None;
         }
+
         let matches_any =
             |patterns: &[Pattern]| patterns.iter().any(|pattern| pattern.matches(schema, table));
         if (!self.include.is_empty() && !matches_any(&self.include)) || matches_any(&self.exclude) {
@@ -201,6 +208,7 @@ impl TableRules {
         if shared.is_some_and(|(_, is_own)| !is_own) {
             return None;
         }
+
         let renamed = self.rename.iter().find_map(|rename| rename.apply(schema, table));
         let (schema, table) = renamed.unwrap_or_else(|| (schema.to_owned(), table.to_owned()));
         Some(table_name(&schema, &table))
@@ -221,6 +229,7 @@ impl TableRules {
             }
         }
         for (pattern, is_own) in &self.shared {
+            // A shared table needs to exist only on the server that provides it.
             if *is_own && !used(pattern) {
                 unused.push(("source.shared", pattern.to_string()));
             }
@@ -234,7 +243,8 @@ impl TableRules {
     }
 }
 
-/// Wraps the transaction log's catalog, which knows tables by their names on the replica.
+/// Wraps the transaction log's catalog, which knows tables by their names on the replica. `table`
+/// translates the source's name, and all other calls are passed through.
 pub struct RenamingCatalog {
     pub catalog: Arc<dyn Catalog>,
     pub rules: Arc<TableRules>,

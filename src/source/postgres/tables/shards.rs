@@ -3,6 +3,8 @@
 //! A distributed table exists on every node as an empty shell. Its shards are ordinary tables,
 //! named after it with a shard ID. A shard with several placements, such as a reference table's, is
 //! read from the lowest group that has one.
+//!
+//! A *group* is a primary node with its standbys, and a *placement* is a shard's copy in one group.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -14,9 +16,10 @@ use untorn_pg_client::{Failure, Sql, quote};
 const INTERNAL_SCHEMAS: [&str; 4] = ["pg_catalog", "citus", "citus_internal", "columnar_internal"];
 /// The ID that Citus assigns to its first shard.
 const FIRST_SHARD: i64 = 102_008;
-/// The maximum number of shards that Citus creates for a table. It lists those of a split only when
-/// the split ends.
+/// The maximum number of shards that Citus creates for a table. The shards of a split enter the
+/// metadata only when the split ends, so IDs up to this far beyond the known ones may be in use.
 const NEW_SHARDS_MAX: i64 = 64_000;
+/// PostgreSQL's limit on the length of an identifier.
 const NAME_BYTES_MAX: usize = 63;
 
 const SHARDS: &str = include_str!("shards.sql");
@@ -66,13 +69,15 @@ pub struct DistributedTable {
     pub identity: u32,
     pub distribution: Distribution,
     pub shards: Vec<NodeShard>,
-    /// A shard that is placed here and does not exist, or is placed nowhere.
+    /// The ID of a shard that is placed here and does not exist, or is placed nowhere.
     missing: Option<i64>,
+    /// The distribution column, if the table is distributed by hash.
     hashed_by: Option<String>,
 }
 
 impl DistributedTable {
-    /// Builds the table from its rows in the result of [`SHARDS`].
+    /// Builds the table from its rows in the result of [`SHARDS`]. `group` is this node's group,
+    /// and `numbered` has the node's tables by the number at the end of their names.
     fn from_rows(
         rows: &[Row],
         group: u32,
@@ -82,6 +87,8 @@ impl DistributedTable {
         let shell = NodeTable::from_row(first);
         let hashed_by = first.get("hashed_by");
 
+        // `placement` hashes where the shards are. `identity` hashes when their placements were
+        // written, so it also changes if a shard moves away and back.
         let mut placement = crc32fast::Hasher::new();
         let mut identity = crc32fast::Hasher::new_with_initial(shell.id);
         let mut groups = BTreeSet::new();
@@ -108,6 +115,7 @@ impl DistributedTable {
                 _ => missing = Some(shard),
             }
         }
+
         let distribution = Distribution {
             placement: placement.finalize(),
             group,
@@ -157,8 +165,11 @@ impl DistributedTable {
 /// A table's role in Citus.
 #[derive(Clone, Debug)]
 pub enum TableKind {
+    /// A table that Citus does not manage.
     Ordinary,
+    /// The empty table that represents a distributed table.
     Shell(Arc<DistributedTable>),
+    /// A shard that is read at this node.
     Shard(Arc<DistributedTable>),
     /// A shard that is read elsewhere: a second placement, or one that a move is creating or has
     /// left behind.
@@ -186,12 +197,15 @@ impl CitusNode {
             .query_cached("SELECT groupid::oid FROM pg_catalog.pg_dist_local_group", &[])
             .await?;
         let group = group.first().map_or(0, |row| row.get("groupid"));
-        // The order matters: a shard exists before it is placed.
+
+        // A shard's table is created before its placement. Reading the placements first thus keeps
+        // a new shard from appearing to be missing.
         let rows = sql.query_cached(SHARDS, &[]).await?;
         let mut numbered: HashMap<i64, Vec<NodeTable>> = HashMap::new();
         for table in sql.query_cached(NUMBERED, &[]).await?.iter().map(NodeTable::from_row) {
             numbered.entry(shard_id(&table.name).unwrap_or_default()).or_default().push(table);
         }
+
         let mut node = Self { tables: HashMap::new(), unlisted: Vec::new(), group };
         let by_table =
             rows.chunk_by(|one, next| one.get::<_, u32>("oid") == next.get::<_, u32>("oid"));
@@ -229,6 +243,9 @@ impl CitusNode {
             if self.tables.contains_key(&table.id) {
                 continue;
             }
+
+            // A known shard that is not read here is a spare. So is a table that has a shard's name
+            // and a plausible ID, because Citus may be creating or dropping it.
             if shells.get(shard).is_some_and(|shell| table.is_shard_of(shell)) {
                 self.add(table, TableKind::Spare);
             } else if possible.contains(shard)
@@ -278,6 +295,7 @@ pub async fn placement_fingerprint(sql: &Sql) -> Result<String, Failure> {
     Ok(sql.shared_text(all).await?.unwrap_or_default())
 }
 
+/// Returns the number after the last underscore of a name.
 fn shard_id(name: &str) -> Option<i64> {
     let (_, suffix) = name.rsplit_once('_')?;
     if !suffix.bytes().all(|byte| byte.is_ascii_digit()) {

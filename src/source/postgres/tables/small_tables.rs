@@ -19,9 +19,9 @@ use untorn_api::source::{Catalog, CopyReader, SourceError};
 use untorn_core::record::{Key, Row, TableSchema};
 use untorn_pg_client::{Failure, Sql, Target, quote};
 
-/// Those of the tables $1 that still have the names $2 and their files. A rewritten table looks
-/// empty to an older snapshot. The query sees the catalog as of the snapshot, and the functions see
-/// it as it is.
+/// Selects the tables among the OIDs $1 that still have the names $2 and have not been rewritten. A
+/// rewritten table looks empty to an older snapshot. The query sees the catalog as of the snapshot,
+/// whereas the functions see its present state.
 const UNCHANGED: &str = "
     SELECT c.oid FROM ROWS FROM (pg_catalog.unnest($1::oid[]), pg_catalog.unnest($2::text[]))
         AS t (id, name)
@@ -42,7 +42,8 @@ fn copy_statement(table: &PublishedRelation) -> String {
     format!("COPY {} ({}) TO STDOUT", table.relation.quoted(), columns.join(", "))
 }
 
-/// The session must have locked the tables.
+/// Returns the OIDs of the tables that were not renamed or rewritten since the snapshot. The
+/// session must have locked the tables.
 async fn unchanged(sql: &Sql, tables: &[&PublishedRelation]) -> Result<Vec<u32>, Failure> {
     let oids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
     let names: Vec<String> = tables.iter().map(|table| table.relation.quoted()).collect();
@@ -50,7 +51,8 @@ async fn unchanged(sql: &Sql, tables: &[&PublishedRelation]) -> Result<Vec<u32>,
     Ok(rows.iter().map(|row| row.try_get("oid")).collect::<Result<_, _>>()?)
 }
 
-/// See [`untorn_api::source::SourceSnapshot::read_small`].
+/// Returns readers for the tables that could be read, by name. The caller must read the others
+/// separately. See [`untorn_api::source::SourceSnapshot::read_small`].
 pub(super) async fn read(
     snapshot: &Exported,
     mut tables: Vec<&PublishedRelation>,
@@ -61,6 +63,7 @@ pub(super) async fn read(
     if tables.is_empty() || target.reads_raw_text() {
         return Ok(BTreeMap::new());
     }
+
     let to_error = |failure: Failure| failure.to_source_error(&target.label());
     let statements: Vec<String> = tables.iter().map(|table| copy_statement(table)).collect();
     let columns = tables.iter().flat_map(|table| &table.relation.columns);
@@ -76,6 +79,8 @@ pub(super) async fn read(
         try_join3(sql.shared_text(&settings), type_names(&sql, &types), copies)
             .await
             .map_err(to_error)?;
+
+    // The check comes after the COPY statements, whose locks prevent further changes.
     let unchanged = unchanged(&sql, &tables).await.map_err(to_error)?;
     snapshot.release(sql).await;
 
@@ -97,6 +102,7 @@ pub(super) async fn read(
     Ok(try_join_all(readers).await?.into_iter().collect())
 }
 
+/// A reader for a table whose COPY output is already in memory.
 struct SmallTable {
     target: Target,
     decoder: CopyDecoder,
@@ -118,6 +124,8 @@ impl CopyReader for SmallTable {
         if self.text.is_empty() {
             return Ok(None);
         }
+
+        // A page ends at the first line break after the size limit.
         let line_end = self.text.iter().skip(COPY_PAGE_BYTES).position(|byte| *byte == b'\n');
         let bytes = line_end.map_or(self.text.len(), |at| COPY_PAGE_BYTES + at + 1);
         let page = self.decoder.decode(&self.target, self.text.split_to(bytes))?;

@@ -1,5 +1,8 @@
-//! The snapshot from which tables are copied. One session keeps it, and holds no lock on any table,
-//! so it outlasts the readers that give way to users.
+//! The snapshot from which the applier copies tables.
+//!
+//! One session exports the snapshot, and each table is read by another session that imports it. A
+//! reading session is terminated if a user waits for its lock (rule "give way"). The exporting
+//! session locks no table, so the snapshot outlasts that.
 
 use super::copy::{TableReader, read_error};
 use super::exported::{Exported, SnapshotReader};
@@ -20,18 +23,23 @@ use untorn_api::source::{Catalog, CopyReader, SnapshotTable, SourceError, Source
 use untorn_core::record::{OpId, XidSnapshot};
 use untorn_pg_client::{Failure, Sql, Target};
 
+/// The replicated tables of one server at one moment.
 pub struct PostgresSnapshot {
     pub(super) exported: Arc<Exported>,
+    /// The transactions whose changes the copied rows contain.
     visible_xids: XidSnapshot,
     rules: Arc<TableRules>,
-    /// By their names on the replica.
+    /// The tables, by their names on the replica.
     published: HashMap<String, PublishedRelation>,
     tables: Vec<SnapshotTable>,
+    /// The tables' sizes in bytes, by the same names.
     sizes: HashMap<String, u64>,
     /// The tables of which only the keys are read.
     only_keys: HashSet<String>,
-    /// The transactions that it should have waited for. Their tables cannot be read from it.
+    /// The writing transactions that were still open when the wait for them timed out. Their tables
+    /// cannot be read from this snapshot.
     pub(crate) writers: Writers,
+    /// Keeps the exporting transaction open, so that other sessions can import the snapshot.
     _exporter: Mutex<Sql>,
 }
 
@@ -56,10 +64,13 @@ impl PostgresSnapshot {
         published::retain_replicated(&mut published, &rules)
             .map_err(|clash| fatal(&label, clash.to_string()))?;
         let sizes = raw_copy::sizes(&mut exporter, &published).await.map_err(to_error)?;
+
+        // PostgreSQL cannot export a snapshot from a subtransaction, so the savepoint is released.
         let export =
             "ROLLBACK TO described; RELEASE described; SELECT pg_catalog.pg_export_snapshot()";
         let name = exporter.text(export).await.map_err(to_error)?.unwrap_or_default();
         let visible_xids = current_snapshot(&mut exporter).await.map_err(to_error)?;
+
         let tables = published.iter().map(|table| SnapshotTable {
             published: table.to_published_table(),
             estimate: table.estimate,
@@ -114,6 +125,8 @@ impl SourceSnapshot for PostgresSnapshot {
         let complete = tables.iter().filter(|table| !self.only_keys.contains(**table));
         let tables = complete.filter_map(|table| self.find(table).ok()).collect();
         let catalog = RenamingCatalog { catalog, rules: Arc::clone(&self.rules) };
+
+        // After an error, the caller reads each table separately, which reports any real problem.
         small_tables::read(&self.exported, tables, &catalog).await.unwrap_or_else(|error| {
             tracing::debug!(
                 stream = self.exported.target.name(),
@@ -144,6 +157,8 @@ impl SourceSnapshot for PostgresSnapshot {
 }
 
 impl PostgresSnapshot {
+    /// Returns the table with this name on the replica, or a transient error if it cannot be copied
+    /// from this snapshot.
     fn find(&self, table: &str) -> Result<&PublishedRelation, SourceError> {
         let found = self.published.get(table);
         let label = self.exported.target.label();
@@ -161,7 +176,8 @@ impl PostgresSnapshot {
         }
     }
 
-    /// Returns a reader that has not started. That of a large table resumes after it has given way.
+    /// Returns a reader that has not started. For a large table, the reader can resume after it has
+    /// given way.
     pub(super) async fn reader(
         &self,
         sql: Sql,
@@ -184,6 +200,8 @@ impl PostgresSnapshot {
     pub(super) async fn session(&self, published: &PublishedRelation) -> Result<Sql, SourceError> {
         let target = &self.exported.target;
         let sql = self.exported.import().await?;
+
+        // The replica merges the shards, so a row in the wrong shard could collide with another.
         if let Some(distributed) = &published.distributed {
             match distributed.misplaced_row(&sql).await {
                 Ok(None) => {}

@@ -1,5 +1,8 @@
 //! Tracks the names of the objects that values of `regclass` and similar types refer to. Renaming
 //! one changes the text of all rows that refer to it, and the server sends no change.
+//!
+//! A fingerprint of the names is therefore part of such a table's `Scope`, where the transaction
+//! leader notices a change.
 
 use super::entry::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,14 +10,14 @@ use untorn_core::coordinator::NAMES;
 use untorn_pg_client::published::NAMING_TYPES;
 use untorn_pg_client::{Failure, Sql};
 
-/// The first OID of a user-defined type.
+/// The lowest OID that a user-defined object can have.
 pub const FIRST_USER_OID: u32 = 16_384;
 
 /// A kind of catalog object whose names are the text form of values.
 struct ObjectKind {
     /// The suffix for [`NAMES`].
     kind: &'static str,
-    /// The built-in types of such values, and their arrays.
+    /// The OIDs of the built-in types of such values, and of their array types.
     types: &'static [u32],
     /// The query for all objects that can be renamed, as `of` (the OID) and `name`. It excludes
     /// objects that are created and dropped automatically.
@@ -86,6 +89,7 @@ async fn names(
     sql: &Sql,
     ObjectKind { kind, query: all, .. }: &ObjectKind,
 ) -> Result<String, Failure> {
+    // Each object gets its own short hash, so that a rename can be told from a new object.
     let query = format!(
         "SELECT pg_catalog.string_agg(of || '.' || pg_catalog.to_hex(pg_catalog.hashtext(name) & \
          65535), '.' ORDER BY of) FROM ({all}) a"
@@ -111,7 +115,7 @@ pub async fn are_current(sql: &Sql, found: &BTreeSet<String>) -> Result<bool, Fa
 pub struct Names(BTreeMap<&'static str, String>);
 
 impl Names {
-    /// Reads those that the values of these tables refer to.
+    /// Reads the fingerprints for the kinds of objects that the values of these tables refer to.
     pub async fn load(sql: &Sql, entries: &[Entry]) -> Result<Self, Failure> {
         let types = entries.iter().flat_map(|entry| &entry.types);
         let types: BTreeSet<u32> = types.flat_map(|types| types.ids()).collect();
@@ -124,6 +128,7 @@ impl Names {
         Ok(Self(found))
     }
 
+    /// Whether the table has a type whose values name objects.
     pub fn are_needed_by(entry: &Entry) -> bool {
         entry.types.iter().flat_map(|types| types.ids()).any(|id| NAMING_TYPES.contains(&id))
     }

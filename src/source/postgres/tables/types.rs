@@ -1,9 +1,11 @@
-//! The types of one table whose values' text can depend on the catalog, with all that they consist
-//! of.
+//! The column types of one table whose text form depends on the catalog, and their component types.
 //!
 //! Rows store only references to an enum's labels, a composite type's attributes and the objects
 //! that `regclass` and similar types name. So altering one changes the text of all rows, and the
 //! server sends no change.
+//!
+//! This module describes such types, so that a change is detected, and builds the SQL that creates
+//! them on a replica.
 
 use super::entry::Incidental;
 use super::type_parts::{FIRST_USER_OID, Names};
@@ -12,9 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::coordinator::{NAMES, NOW, RENAMES, Shape};
 use untorn_pg_client::literal;
 
+/// The part of a table's `Entry` that describes these types.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct Types {
-    /// By OID.
+    /// The types and their components, by OID.
     all: BTreeMap<u32, Type>,
     /// Whether one of them may have changed since the table's first rows were written.
     may_postdate_rows: Incidental<bool>,
@@ -30,13 +33,14 @@ struct Type {
     /// or `m` (multirange).
     kind: char,
     is_array: bool,
-    /// This and the name are quoted where necessary.
+    /// The type's schema. Like `name`, it is quoted where necessary.
     namespace: String,
     name: String,
     /// The types that it consists of, in order.
     parts: Vec<u32>,
     /// Its parts of [`untorn_core::coordinator::Scope::types`].
     versions: Vec<String>,
+    /// The extension that provides the type, if any.
     extension: Option<String>,
     /// What follows `AS` in the statement that creates it.
     definition: Option<String>,
@@ -54,6 +58,7 @@ impl Types {
     /// Returns what the text of their values depends on, for
     /// [`untorn_core::coordinator::Scope::types`].
     pub fn scope_parts(&self, names: &Names) -> Vec<String> {
+        // The parts are sorted, so that the same types always give the same text.
         let named: BTreeSet<&String> = self.ids().filter_map(|id| names.of_type(id)).collect();
         let versions = self.all.values().flat_map(|found| &found.versions);
         let sorted: BTreeSet<&String> = versions.chain(named.iter().copied()).collect();
@@ -68,7 +73,7 @@ impl Types {
         parts
     }
 
-    /// Returns where the labels of enums occur in a type's values, unless they contain none.
+    /// Returns where enum labels occur in a type's values, or `None` if they contain no enum.
     pub fn shape(&self, id: u32) -> Option<Shape> {
         let Type { kind, namespace, name, parts, .. } = self.all.get(&id)?;
         let inner = || self.shape(*parts.first()?);
@@ -90,9 +95,13 @@ impl Types {
     pub fn create_sql(&self, id: u32) -> Option<String> {
         let mut depths = BTreeMap::new();
         self.measure(id, 0, &mut depths);
+
+        // The deepest components are created first. An array type is created with its element type.
         let needed = depths.into_iter().filter_map(|(id, depth)| Some((depth, self.all.get(&id)?)));
         let mut needed: Vec<(usize, &Type)> = needed.filter(|(_, found)| !found.is_array).collect();
         needed.sort_by_key(|(depth, _)| std::cmp::Reverse(*depth));
+
+        // The outermost type that is not a domain is the missing one. Any other may already exist.
         let missing = needed.iter().filter(|(_, found)| found.kind != 'd');
         let missing = missing.map(|(depth, _)| *depth).min();
         let statements =
@@ -117,6 +126,8 @@ impl Types {
 }
 
 impl Type {
+    /// Returns the SQL that creates this type alone. With `may_exist`, an existing type is no
+    /// error.
     fn create_sql(&self, may_exist: bool) -> Option<String> {
         let Self { namespace, name, .. } = self;
         let schema = match namespace.as_str() {
@@ -134,6 +145,8 @@ impl Type {
         if !may_exist {
             return Some(schema + &statement);
         }
+
+        // CREATE TYPE and CREATE DOMAIN have no IF NOT EXISTS.
         let block = format!("BEGIN {statement} EXCEPTION WHEN duplicate_object THEN NULL; END");
         Some(format!("{schema}DO {};", literal(&block)))
     }

@@ -1,4 +1,7 @@
 //! Determines why tables have left the publication.
+//!
+//! A table may have been dropped or deliberately excluded. But if it still exists and is merely no
+//! longer published, the replica would silently fall behind, so the operator must be told.
 
 use super::rules::TableRules;
 use std::collections::BTreeMap;
@@ -9,7 +12,7 @@ use untorn_pg_client::{Failure, Sql, quote};
 
 const TABLES: &str = include_str!("unpublished.sql");
 
-/// Returns the reason for each of these names.
+/// Returns why each table is absent. `names` are the tables' names on the replica.
 pub async fn absences(
     sql: &mut Sql,
     server: &Server,
@@ -17,13 +20,16 @@ pub async fn absences(
     rules: &TableRules,
     names: &[String],
 ) -> Result<BTreeMap<String, Absence>, Failure> {
+    // A table counts as dropped unless the query finds it.
     let mut found: BTreeMap<_, _> =
         names.iter().map(|name| (name.clone(), Absence::Dropped)).collect();
-    // With a rule, a table may have any name at the source.
+
+    // With a rename rule, a table may have any name at the source, so all tables are listed.
     let mut unqualified: Option<Vec<&str>> = None;
     if rules.rename.is_empty() {
         unqualified = names.iter().map(|name| Some(split_table_name(name)?.1)).collect();
     }
+
     for row in sql.query_cached(TABLES, &[&publication, &unqualified]).await? {
         let schema: &str = row.get("nspname");
         let table: &str = row.get("relname");
@@ -39,6 +45,7 @@ pub async fn absences(
             *absence = Absence::Intended;
             continue;
         }
+
         let quoted = format!("{}.{}", quote(schema), quote(table));
         let mut fixes = Vec::new();
         if is_unlogged {

@@ -14,18 +14,21 @@ use untorn_pg_client::{Failure, Sql, literal};
 
 const WRITERS: &str = include_str!("writers.sql");
 
-/// A transaction holds this lock until it is visible.
+/// Selects the XIDs in $1 that are still open. A transaction holds the lock on its own XID until it
+/// is visible.
 const OPEN: &str = "SELECT transactionid::text AS xid FROM pg_catalog.pg_locks
     WHERE transactionid = ANY ($1::text[]::xid[]) AND mode = 'ExclusiveLock' AND granted";
 
 /// How many transactions a message names.
 const NAMED_MAX: usize = 5;
 
+/// An open transaction, and one table that it has written to.
 struct Writer {
-    /// `None` stands for any table.
+    /// The table's OID, or `None` if it may be any table.
     table: Option<u32>,
     xid: String,
     process: Option<i32>,
+    /// Set if the transaction is prepared.
     gid: Option<String>,
     /// Its age when the wait began, if the role may see that.
     seconds: Option<i64>,
@@ -68,6 +71,9 @@ impl Writers {
             seconds: row.get("seconds"),
             gid: row.try_get("gid").unwrap_or_default(),
         };
+
+        // The writers are listed only once. The stream carries the changes of later ones, and
+        // waiting for those too might never end.
         let mut writers: Vec<Writer> =
             sql.query(WRITERS, &[&tables]).await?.iter().map(writer).collect();
         let (mut pause, longest) = WRITERS_POLL;
@@ -85,7 +91,7 @@ impl Writers {
         self.0.is_empty()
     }
 
-    /// Names those of a table, if it has any.
+    /// Describes the open writers of a table for a message, or returns `None` if it has none.
     pub(super) fn of(&self, table: u32) -> Option<String> {
         let own = self.0.iter().filter(|writer| writer.table.is_none_or(|oid| oid == table));
         let mut names: Vec<String> = own.map(Writer::describe).take(NAMED_MAX).collect();

@@ -7,7 +7,7 @@ use crate::postgres::decoding::tuple::UnreadableChange;
 use untorn_core::record::SourceTransactionId;
 
 impl TransactionAssembler {
-    /// Returns the transaction's XID.
+    /// Returns the XID of the transaction that is being sent, or `None` between transactions.
     #[must_use]
     pub fn open_xid(&self) -> Option<u32> {
         self.block.or(self.current.as_ref().map(OpenTransaction::xid))

@@ -1,5 +1,8 @@
 //! Turns the row changes of pgoutput into writes of the transaction that is being sent. Changes of
 //! relations that are not replicated are ignored.
+//!
+//! A change that cannot be converted is not an error here, because its transaction may still roll
+//! back. It is recorded with `leave_out`, and reported when the transaction ends.
 
 use super::{Change, TransactionAssembler};
 use crate::limits::CHUNK_BYTES;
@@ -35,6 +38,7 @@ impl TransactionAssembler {
         new_tuple: TupleData,
     ) -> Result<(), ProtocolError> {
         let Some(layout) = self.layout(relation)? else { return Ok(()) };
+        // Unlike inserts, updates never share a WAL record.
         let origin = RowOrigin { wal_at: change.wal_at, ordinal: 0 };
         let UpdateWrites { old, new } =
             match layout.update(old_tuple, new_tuple, &self.name, origin) {
@@ -92,13 +96,20 @@ impl TransactionAssembler {
         let in_block = self.block.is_some();
         let connection = self.connection;
         let transaction = self.transaction(layout)?;
+
+        // Only streamed blocks name subtransactions. Otherwise the server has already removed the
+        // changes that were rolled back.
         let sub_xid = if in_block { sub_xid } else { transaction.xid() };
+
+        // A row that is filled from another key needs all earlier writes to be emitted first.
         let before =
             if begins_chunk(&op) { transaction.take_chunks(connection) } else { Vec::new() };
         transaction.push(sub_xid, layout, key, op);
         if let Some((key, op)) = second {
             transaction.push(sub_xid, layout, key, op);
         }
+
+        // Emitting a large transaction in chunks bounds its memory (rule "bounded").
         let after = if transaction.bytes() >= CHUNK_BYTES {
             transaction.take_chunks(connection)
         } else {

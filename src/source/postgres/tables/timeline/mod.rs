@@ -38,7 +38,7 @@ use untorn_core::record::{HybridTime, XidSnapshot};
 pub struct Reading {
     pub tables: Arc<Tables>,
     pub rules: Arc<Rules>,
-    /// Tells its server from a replacement, which reuses XIDs and WAL positions.
+    /// The server's identity. A replacement server reuses XIDs and WAL positions.
     pub server: String,
     /// The transactions whose changes the reading shows.
     pub seen: XidSnapshot,
@@ -49,16 +49,16 @@ pub struct Reading {
     /// Whether every change is announced by notes that nobody can forge.
     pub has_notes: bool,
     pub began_at: HybridTime,
-    /// The result of [`Timeline::connection`] before it began.
+    /// The result of [`Timeline::connection`] before the reading began.
     pub connection: u64,
 }
 
 /// How the tables relate to a committed transaction that may have changed the schema.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Coverage {
-    /// They include its changes.
+    /// The tables include the transaction's changes.
     Included,
-    /// Only a reading can show those.
+    /// Only a reading can show what the transaction has changed.
     Unknown,
 }
 
@@ -76,15 +76,18 @@ struct Noted {
 #[derive(Clone, Serialize, Deserialize)]
 struct Place {
     server: String,
+    /// Whether the server's notes can be trusted.
     has_notes: bool,
-    /// The transactions that the last reading has seen. A crash may reuse the XIDs of those that
-    /// end after `seen_until`.
+    /// The transactions that the last reading has seen.
     seen: XidSnapshot,
+    /// The flush position of that reading. `seen` applies only to transactions that end by then,
+    /// because a crash may reuse the XIDs of later ones.
     seen_until: u64,
     /// The end of the last transaction whose notes were used.
     position: u64,
     /// A note that was written before this position may lack a change that the tables have.
     notes_from: u64,
+    /// The transactions whose notes were applied on top of the last reading, in commit order.
     noted: Vec<Noted>,
 }
 
@@ -97,8 +100,9 @@ struct Known {
 /// What the transaction leader has not acted on yet.
 #[derive(Default)]
 struct Unreported {
-    /// The tables that notes have changed, and those of them that they have created.
+    /// The OIDs of the tables that notes have changed.
     changed: BTreeSet<u32>,
+    /// The tables among `changed` that were newly created.
     created: BTreeSet<u32>,
     /// The changes precede this position.
     until: u64,
@@ -107,11 +111,11 @@ struct Unreported {
 /// A report that is due to the transaction leader.
 pub struct Due {
     pub tables: Arc<Tables>,
-    /// The stream has sent every row of these since their creation.
+    /// The OIDs of the tables for which the stream carries every row since their creation.
     pub created: BTreeSet<u32>,
     /// No change that the tables show ends after this position.
     pub until: u64,
-    /// The reading that they include for the first time.
+    /// The reading that is new in this report, or `None` if only notes are new.
     pub reading: Option<Reading>,
 }
 
@@ -122,12 +126,14 @@ pub struct Timeline {
     /// Whether the stream passes on its notes.
     follows_notes: bool,
     connection: u64,
+    /// `None` until the first reading or restore, and after `forget`.
     known: Option<Known>,
     /// The transactions without usable notes that no reading has seen.
     unread: BTreeSet<u32>,
-    /// The readings that are held back. The oldest stays, or a stream that always lags would never
-    /// pass one.
+    /// A reading that is held back until the stream has passed it. Newer readings do not replace
+    /// it, or a stream that always lags would never pass one.
     oldest: Option<Reading>,
+    /// The latest reading, until it is used.
     newest: Option<Reading>,
     unreported: Option<Unreported>,
     /// Whether [`Self::unreported`] has grown since the last [`Due`].
@@ -135,10 +141,10 @@ pub struct Timeline {
     /// The replica's names for the tables that notes have dropped.
     dropped: BTreeSet<String>,
     saved: Saved,
-    /// The last reading, perhaps an earlier process's, if its entries say everything about the
-    /// tables.
+    /// The tables of the last reading, which may be an earlier process's. It is `None` if notes
+    /// cannot keep them current.
     pub read: Option<ReadTables>,
-    /// How often the tables have changed, or have ceased to be current.
+    /// Counts how often the tables have changed or ceased to be current, to detect unsaved changes.
     changes: u64,
 }
 
@@ -150,8 +156,8 @@ impl Place {
         is_passed || is_seen_by_reading
     }
 
-    /// Whether a note still describes its objects. It is written before its transaction commits, so
-    /// another one may have changed its objects since.
+    /// Whether a note is still accurate. A note is written before its transaction commits, so
+    /// another transaction may have changed the same objects in between.
     fn accepts(&self, note: &Note) -> bool {
         let is_missed =
             |other: &Noted| other.end > note.began || !note.snapshot.contains(other.xid);
@@ -202,7 +208,7 @@ impl Timeline {
         is_current.then_some(known)
     }
 
-    /// Like [`Self::current`], if the transaction leader has acted on them.
+    /// Returns the tables if they are current, and the transaction leader has acted on them.
     pub fn reported(&self) -> Option<&Arc<Tables>> {
         match self.unreported {
             Some(_) => None,
@@ -226,7 +232,7 @@ impl Timeline {
     }
 
     /// Whether these notes change a table whose last change is unreported. The leader can often
-    /// follow two changes without a copy, but not their sum.
+    /// follow two separate changes without a copy, but not both at once.
     pub fn changes_unreported(&self, notes: &[Note]) -> bool {
         let mut units = notes.iter().flat_map(|note| &note.units);
         self.unreported.as_ref().is_some_and(|known| units.any(|oid| known.changed.contains(oid)))

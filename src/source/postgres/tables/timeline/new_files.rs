@@ -1,4 +1,8 @@
 //! Recognizes tables that have moved to a new file with the same values, and so need no copy.
+//!
+//! The transaction leader copies a table whose file and columns change in the same report, because
+//! a rewrite may have changed its values. If the notes prove that it has not, the new file is
+//! reported first, by itself (rule "exact casts").
 
 use super::{Known, Timeline};
 use crate::postgres::tables::described::Described;
@@ -10,12 +14,12 @@ use std::sync::Arc;
 use untorn_core::coordinator::RewriteNote;
 
 impl Timeline {
-    /// Gives tables their new files ahead of a transaction, if those have the same values as the
-    /// old ones. A new file together with altered columns would otherwise cause a copy.
+    /// Applies only the harmless file changes in a transaction's notes. The caller adds the
+    /// transaction itself afterward.
     ///
-    /// That is so after an earlier `VACUUM FULL` or `TRUNCATE`, which write no note, and if the
-    /// transaction rewrites a table only to widen integers. Returns the OIDs of the tables of the
-    /// second kind.
+    /// A file change is harmless if it comes from an earlier `VACUUM FULL` or `TRUNCATE`, which
+    /// write no note, or if the transaction rewrites the table only to widen integers. Returns the
+    /// OIDs of the widened tables.
     pub fn add_new_files(
         &mut self,
         end: u64,
@@ -28,6 +32,7 @@ impl Timeline {
             return Vec::new();
         }
 
+        // Collect each table's entries, in the order of the statements.
         let mut noted: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
         for table in notes.iter().flat_map(|note| &note.tables) {
             noted.entry(table.entry.oid).or_default().push(&table.entry);
@@ -58,6 +63,7 @@ impl Timeline {
 /// table's entries in the notes of one transaction, and `rewrites` that transaction's rewrites.
 fn keeps_values(before: &Entry, entries: &[&Entry], rewrites: &BTreeSet<RewriteNote>) -> bool {
     let Some(last) = entries.last() else { return false };
+    // A column change without a note could have been any rewrite.
     if !entries.iter().all(|entry| before.has_notes_until(entry)) {
         return false;
     }
@@ -68,6 +74,7 @@ fn keeps_values(before: &Entry, entries: &[&Entry], rewrites: &BTreeSet<RewriteN
         return entries.iter().all(|entry| entry.has_file_of(last));
     }
 
+    // Every step must be exact. A column could be rounded, and then get its old type back.
     let mut previous = before;
     for entry in entries {
         if !previous.casts_exactly_to(entry) {

@@ -14,8 +14,9 @@ impl Timeline {
         self.newest = Some(reading);
     }
 
-    /// Continues from the newest reading that need not be held back. The stream has added all
-    /// transactions up to `reached`. With `is_required`, no reading is held back.
+    /// Applies the newest reading that need not be held back, and returns the resulting report, or
+    /// `None` if there is no such reading. The stream has added all transactions up to `reached`.
+    /// With `is_required`, no reading is held back.
     pub fn take_reading(&mut self, reached: u64, is_required: bool) -> Option<Due> {
         let newest = self.newest.clone()?;
         let flushed = newest.flushed;
@@ -61,6 +62,8 @@ impl Timeline {
             place.keep_progress_of(known.place);
         }
 
+        // The tables become current again once readings have seen all transactions without usable
+        // notes.
         self.unread.retain(|xid| !reading.seen.contains(*xid));
         if !is_same {
             self.dropped.clear();
@@ -79,7 +82,7 @@ impl Timeline {
 }
 
 impl Known {
-    /// Returns a reading's tables, with what the notes of later transactions have said.
+    /// Returns a reading's tables, updated with the notes of the transactions that it has not seen.
     fn merged_with(&self, reading: &Reading) -> Arc<Tables> {
         // A note that is newer than the reading prevails, or the reading would undo its change.
         let mut units = Vec::new();

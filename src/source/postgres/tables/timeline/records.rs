@@ -1,8 +1,8 @@
-//! The form in which a timeline outlives its process: one record for each table, and one for its
-//! place.
+//! Saves and restores a timeline, so that a new process knows the tables at its checkpoint. There
+//! is one record for each table, and a header with the place in the server's history.
 //!
-//! They are saved after the transaction leader has acted on the tables, so a crash may leave older
-//! ones. Whoever restores them must therefore compare the tables with the transaction log.
+//! The records are saved after the transaction leader has acted on the tables, so a crash may leave
+//! older ones. Whoever restores them must therefore compare the tables with the transaction log.
 
 use super::{Known, Place, Timeline};
 use crate::postgres::tables::described::{Described, Tables};
@@ -18,8 +18,10 @@ use untorn_pg_client::triggers::entries_format;
 /// The key of the [`Header`]. The others are the tables' OIDs.
 const HEADER: u64 = u64::MAX;
 
+/// The record that makes the tables' records usable.
 #[derive(Serialize, Deserialize)]
 struct Header {
+    /// The format of the entries, which may differ between versions of untorn.
     format: String,
     place: Place,
     /// See [`ReadTables::version`]. `None` unless a reading has shown the same tables.
@@ -35,7 +37,7 @@ pub struct ReadTables {
     pub tables: Arc<Tables>,
 }
 
-/// What the store contains.
+/// What has been saved, so that the next save writes only the differences.
 #[derive(Clone, Default)]
 pub struct Saved {
     /// See [`Timeline::changes`].
@@ -60,6 +62,7 @@ impl Saved {
         }
 
         for table in tables.newer_than(&self.tables) {
+            // Equality of entries ignores some values that are part of the scope.
             let is_saved = self.tables.get(table.entry.oid).is_some_and(|saved| {
                 saved.entry == table.entry && saved.relation.scope == table.relation.scope
             });
@@ -93,8 +96,8 @@ fn to_record(value: &impl Serialize) -> Option<Bytes> {
 }
 
 impl Timeline {
-    /// Makes it use notes from now on, and begins with the tables of these records. Returns those,
-    /// unless the records are unusable.
+    /// Makes the timeline use notes from now on, starting with the tables in these records. Returns
+    /// those tables, or `None` if the records are unusable.
     pub fn restore(
         &mut self,
         records: &BTreeMap<u64, Bytes>,
@@ -106,6 +109,7 @@ impl Timeline {
         // If the records are unusable, the next save needs their keys to delete them.
         self.saved = Saved { others: records.keys().copied().collect(), ..Saved::default() };
         let (known, version) = parse(records, rules)?;
+
         let tables = Arc::clone(&known.tables);
         self.add_unreported(known.place.position);
         self.known = Some(known);
@@ -120,6 +124,7 @@ impl Timeline {
         Some(tables)
     }
 
+    /// Whether the saved records are outdated.
     pub fn has_unsaved(&self) -> bool {
         self.follows_notes
             && (self.saved.changes != self.changes || self.saved.version != self.version())
@@ -132,15 +137,16 @@ impl Timeline {
     }
 
     /// Returns how the records must change, and what to pass to [`Self::on_saved`] afterward.
-    /// Tables that are not current lose only their header, because most of them will be needed
-    /// again.
     pub fn unsaved(&self) -> (RecordChanges, Saved) {
+        // Tables that are not current must not be restored. Deleting the header is enough for that,
+        // and most of the other records will be needed again.
         let Some(Known { tables, place }) = self.current() else {
             return (
                 vec![(HEADER, None)],
                 Saved { changes: self.changes, version: None, ..self.saved.clone() },
             );
         };
+
         let mut changes = self.saved.changes_to(tables);
         let version = self.version();
         let header = Header {

@@ -47,6 +47,8 @@ impl Timeline {
         }
         let Some(tables) = known.after(notes) else { return Coverage::Unknown };
 
+        // The transaction is recorded even if no table has changed, because later notes may depend
+        // on its other objects.
         let units: BTreeSet<u32> =
             notes.iter().flat_map(|note| note.units.iter().copied()).collect();
         let changed = units.iter().copied().filter(|oid| !tables.agrees_on(&known.tables, *oid));
@@ -95,6 +97,8 @@ impl Timeline {
                 created.push(oid);
             }
         }
+
+        // A table that changes again before it is reported no longer counts as newly created.
         let unreported = self.add_unreported(end);
         unreported.created.retain(|oid| !changed.contains(oid));
         unreported.created.extend(created);
@@ -103,8 +107,7 @@ impl Timeline {
 }
 
 impl Known {
-    /// Returns the tables after a transaction, unless only the server can say what it means for
-    /// their rows.
+    /// Returns the tables after a transaction's notes, or `None` if a reading is needed instead.
     fn after(&self, notes: &[Note]) -> Option<Tables> {
         let mut tables = self.tables.replacing([], []);
         for note in notes {
@@ -115,8 +118,9 @@ impl Known {
             }
             tables = tables.replacing(note.units.iter().copied(), note.tables.iter().cloned());
         }
-        // Transactions that began after the note may still have written the old text of such
-        // values.
+
+        // A change of a type can alter the text of existing values. Transactions that began after
+        // the note may still have written the old text, which only a reading can account for.
         let has_other_values = tables.newer_than(&self.tables).any(|table| {
             self.tables.get(table.entry.oid).is_some_and(|known| {
                 Scope::parse(&known.relation.scope)
