@@ -1,5 +1,5 @@
-//! Writes a hold's copies before its alterations, so that the altered tables are not locked
-//! meanwhile.
+//! Writes a hold's copies before its alterations. `ALTER TABLE` locks readers out until the
+//! transaction ends, so in the usual order they would have to wait while the copies are written.
 //!
 //! A copy that replaces all rows of a table contains the hold's earlier changes to it, and depends
 //! on no other table's rows. It can therefore move to the start of the transaction, unless an
@@ -21,8 +21,8 @@ use untorn_core::coordinator::Step;
 use untorn_core::record::TableId;
 use untorn_store::staging::Staging;
 
-/// Those of the tables $1 that share no columns with the tables $2 by inheritance. There are none
-/// if a column or a type contains the rows of one of those.
+/// Selects the tables in $1 that share no columns with the altered tables $2 by inheritance.
+/// Selects nothing if a column or a type uses the row type of an altered table.
 const UNAFFECTED: &str = include_str!("unaffected_tables.sql");
 
 /// Installs the copies that can precede a hold's alterations.
@@ -43,8 +43,11 @@ impl AheadCopies {
         }
     }
 
-    /// Writes those copies at the start of a span's transaction, and returns their tables. If the
-    /// server rejects one, all stay in their places, where the cause is dealt with.
+    /// Writes the independent copies at the start of a span's transaction, and returns their
+    /// tables.
+    ///
+    /// If the server rejects a copy, all are rolled back, and the result is empty. They are then
+    /// written at their usual positions, where rejections are handled.
     pub(crate) async fn write_copies_ahead(
         &self,
         session: &mut Sessions,
@@ -77,7 +80,8 @@ impl AheadCopies {
             for step in &alteration.steps {
                 with_steps.insert(alteration.table);
                 match step {
-                    // A copy's values may contain these names.
+                    // A copy's values may contain the new name of a table or label, so no copy can
+                    // precede the rename.
                     Step::RenameTable { .. } | Step::RenameLabel { .. } => return Ok(Vec::new()),
                     Step::Upsert { .. } | Step::KeepKeys { .. } | Step::DeleteRows { .. } => {}
                     Step::RenameColumn { .. }
@@ -116,8 +120,8 @@ impl AheadCopies {
         Ok(independent)
     }
 
-    /// Returns the switches of the tables whose parts were all visible before a span, and are
-    /// replaced together and only once within it.
+    /// Returns the switches of the tables that a span copies again exactly once. All parts of such
+    /// a table were visible before the span, and are replaced at the same position.
     fn sole_recopies(&self, span @ (from, to): Span) -> BTreeMap<TableId, Vec<PartSwitch>> {
         let mut was_visible = BTreeMap::new();
         let mut tables: BTreeMap<TableId, Vec<PartSwitch>> = BTreeMap::new();

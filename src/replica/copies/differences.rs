@@ -26,9 +26,11 @@ pub(super) const COPY: &str = "untorn.copied_rows";
 const STREAM: &str = "untorn_stream";
 
 impl CopyWriter {
-    /// Removes the old rows in `scope`, in the open transaction. Returns whether it has also
-    /// written the rows that are staged at a position: those of each of these streams, or of all
-    /// for `None`.
+    /// Replaces or deletes the old rows in `scope`, in the open transaction. `streams` selects the
+    /// copied parts; an entry of `None` stands for all streams.
+    ///
+    /// Returns `true` if the copy has been written. Returns `false` if the old rows were only
+    /// deleted, so that the caller must write the copy.
     pub(super) async fn replace_rows(
         &self,
         session: &mut Sessions,
@@ -48,12 +50,15 @@ impl CopyWriter {
                     result => result?,
                 };
             if compared.is_none() {
+                // The rollback also undoes any changes that lookups have made to the table.
                 session.run_on_all("ROLLBACK TO compared").await?;
                 self.tables.clear_cache();
             }
             session.run_on_all("RELEASE compared").await?;
         }
 
+        // Update untorn's records of which streams have rows in the table, and forget what they say
+        // about the old rows.
         let writers = compared.as_ref().map(|loaded| &loaded.writers);
         for &server in servers {
             let replica = session.at(server);
@@ -69,6 +74,7 @@ impl CopyWriter {
             }
         }
 
+        // The new versions of shared keys can be written only now that the old ones are deleted.
         if let Some(Loaded { info: Some(info), has_streams: true, .. }) = &compared {
             for &server in servers {
                 Box::pin(session.at(server).write_set_aside(info)).await?;
@@ -77,9 +83,11 @@ impl CopyWriter {
         Ok(compared.is_some())
     }
 
-    /// Loads the copy, and makes the rows in `scope` equal to it. Returns `None` if the copy has no
-    /// rows or rows with different columns. Of the rows that have the same key, all but one are
-    /// only set aside.
+    /// Loads the copy, and makes the rows in `scope` equal to it. Returns `None` if the copy is
+    /// empty, or if its rows have different schema versions.
+    ///
+    /// If several streams have the same key, only the first stream's row is written. The others are
+    /// set aside for the caller.
     async fn write_differences(
         &self,
         session: &mut Sessions,
@@ -116,6 +124,7 @@ impl CopyWriter {
         }
 
         for part in parts {
+            // A direct copy's unchanged rows are already on the servers.
             let mut copy = self.open_copy_table(session, transfer, &part).await?;
             if let Some(copy) = &mut copy {
                 if !loaded.prepare(session, &copy.info, copy.id.stream).await? {
@@ -129,6 +138,8 @@ impl CopyWriter {
                     }
                 }
             }
+
+            // Add the staged rows: the whole copy, or the changes since a direct copy.
             let mut next = Some(transfer.request(None));
             while let Some(request) = next {
                 let mut page = self.read_copied(request, part.stream).await?;
@@ -178,7 +189,8 @@ impl CopyWriter {
 
 /// What [`COPY`] contains.
 pub(super) struct Loaded {
-    /// `None` if there are no rows, and so there is no table.
+    /// The table's schema version that the rows have. `None` if there are no rows, in which case
+    /// `COPY` has not been created.
     pub(super) info: Option<Arc<TableInfo>>,
     writers: BTreeSet<SourceTabletId>,
     /// Whether it has the column [`STREAM`].
@@ -186,7 +198,8 @@ pub(super) struct Loaded {
 }
 
 impl Loaded {
-    /// Creates the table for the first rows. Returns whether it has the columns of these.
+    /// Prepares `COPY` for rows of `stream`, and creates it on the first call. Returns `false` if
+    /// these rows have another schema version than the first rows.
     async fn prepare(
         &mut self,
         session: &mut Sessions,
@@ -195,6 +208,8 @@ impl Loaded {
     ) -> Result<bool, StatementError> {
         self.writers.insert(stream);
         self.has_streams &= info.keeps_versions();
+
+        // The rows do not contain their stream, so the column's default supplies it.
         let set_stream = format!("ALTER TABLE {COPY} ALTER {STREAM} SET DEFAULT {}", stream.0);
         if let Some(first) = &self.info {
             if self.has_streams {
@@ -235,8 +250,8 @@ fn later_versions(info: &TableInfo) -> Selection {
     }
 }
 
-/// Whether a table can be compared and has enough rows for that to pay. If so, it counts toward the
-/// transaction's limit.
+/// Whether a table can be compared, and has enough rows to make that worthwhile. If so, the table
+/// is counted toward the transaction's limit of compared tables.
 async fn is_worth_comparing(
     session: &mut Sessions,
     info: &TableInfo,

@@ -1,8 +1,9 @@
-//! The first cut. Until then the staging store acts as the replica, like an embedded tablet, and
-//! the server has no readers. Copied rows and everything that is decided in the meantime become
-//! versions in the staging store and are reported as applied, so a copy can take days without
-//! accumulating state in memory. Then all rows that are visible there are transferred to the server
-//! in one transaction, and from then on decisions are applied to the server.
+//! The first cut: the transaction that makes the initial copy visible on the server.
+//!
+//! Until then, the staging store acts as the replica. It stores the copied rows and all decided
+//! changes as row versions, and reports the decisions as applied. A copy can therefore take days
+//! without accumulating state in memory. The cut transfers all visible rows to the server in one
+//! transaction, and later decisions are applied to the server.
 //!
 //! The transferred rows stay staged until they are durable on the server, and are transferred again
 //! if it loses them. If the response to the cut is lost, the next session finds out whether it
@@ -34,8 +35,9 @@ use untorn_store::staging::Staging;
 /// The plan for the transaction that makes the first rows visible.
 pub(crate) struct FirstCut {
     owner: Owner,
+    /// The update of `untorn.progress` that commits with the cut.
     advance: Advance,
-    /// The position of the rebuild that it ends, or 0.
+    /// The position at which the rebuild began, or 0 if this cut does not end a rebuild.
     from: LogPosition,
     pub(super) to: LogPosition,
     pub(super) policy: LookupPolicy,
@@ -64,6 +66,7 @@ impl FirstCut {
         self.from > LogPosition(0)
     }
 
+    /// Describes the transfer of one table's rows as of the cut.
     pub(super) fn transfer(&self, table: TableId) -> Transfer {
         Transfer {
             table,
@@ -135,6 +138,7 @@ impl CutWriter {
         cut: &FirstCut,
         copies: Copies<'_>,
     ) -> Result<(), ReplicaError> {
+        // The migration may drop and create tables, so their OIDs must be recorded again.
         for replica in session.iter_mut() {
             replica.relations.clear();
         }
@@ -143,7 +147,8 @@ impl CutWriter {
         Box::pin(self.copy_migrations.migrate_for_copies(session, copies)).await
     }
 
-    /// Writes the rows of all tables, except for those that were replaced.
+    /// Writes the rows of all tables, except those in `replaced`, whose loaded replacements already
+    /// have them.
     pub(super) async fn write_tables(
         &self,
         session: &mut Sessions,
@@ -162,12 +167,15 @@ impl CutWriter {
         for table in
             in_load_order(session, schemas.values().map(|schema| (schema, schema.table))).await?
         {
-            // Only a schema that follows has tables without columns.
+            // A table without columns is replicated only with `replica.follow_schema`.
             let is_needed = visible.contains(&table)
                 && schemas
                     .get(&table)
                     .is_some_and(|schema| policy.missing.follows || !schema.columns.is_empty());
             let transfer = cut.transfer(table);
+
+            // In a rebuild, the old rows must go first. Comparing them with the copy may already
+            // write it.
             if policy.replaces_rows() && is_needed {
                 let info = self.tables.info(session, table, CURRENT_VERSION, policy).await?;
                 let is_written = self
@@ -178,11 +186,14 @@ impl CutWriter {
                     continue;
                 }
             }
+
             if policy.missing.adopts_rows && is_needed {
                 self.adopt_rows(session, table, policy).await?;
             }
             Box::pin(self.copy_writer.transfer_rows(session, transfer, None)).await?;
-            // A table without rows has not been looked up, and so not created or altered, yet.
+
+            // Writing rows looks a table up, which creates it or adds its source column. A table
+            // without rows needs an explicit lookup.
             let may_change_table =
                 policy.missing.create_tables || self.sources.current().has_column;
             if may_change_table && is_needed && newest(&self.tables.cache(), table).is_none() {
@@ -220,8 +231,8 @@ impl CutWriter {
     }
 }
 
-/// Sorts the items into the order in which their tables can be filled: see
-/// [`crate::tables::info::TableInfo::has_check_functions`].
+/// Sorts the items into the order in which their tables can be filled. Tables whose CHECK
+/// constraints call functions come last, because the functions may read other tables.
 pub(super) async fn in_load_order<'a, T>(
     session: &mut Sessions,
     items: impl Iterator<Item = (&'a TableSchema, T)>,

@@ -5,8 +5,8 @@
 //! replace nothing, so their streams' changes are applied as usual. At the copies' position, the
 //! rows and [versions](crate::statements::shared_keys) that none of them accounts for are deleted.
 //!
-//! Keys are compared as text. If one is then missing from the table, the replica stays where it is
-//! until all servers' rows have been copied.
+//! Keys are compared as text. If a copied key has no row in the table, the comparison cannot be
+//! trusted, and the replica stays at its position until all servers' rows have been copied.
 //!
 //! For example, server A has the keys 1 and 2, and server B, which has key 3, truncates the table.
 //! Only A's keys are copied, and row 3 is deleted because it is not among them.
@@ -47,6 +47,7 @@ const PREPARE: &str = "
     CREATE UNLOGGED TABLE IF NOT EXISTS untorn.kept_keys (stream int8, key bytea);
     TRUNCATE untorn.kept_keys";
 const ADD: &str = "INSERT INTO untorn.kept_keys SELECT $1, pg_catalog.unnest($2::bytea[])";
+/// Returns a row if one source server's row has replaced another's in table $1.
 const OVERLAPS: &str = "SELECT FROM untorn.key_overlaps WHERE table_id = $1";
 
 /// Applies the copies that have only keys, by deleting the rows that they lack.
@@ -71,8 +72,8 @@ impl KeyCopies {
         }
     }
 
-    /// Removes the copies that have only keys from the switches of one position, and deletes the
-    /// rows that they lack.
+    /// Applies the copies in `parts` that have only keys, and removes them from `parts`. All of
+    /// `parts` must have the same position.
     pub(super) async fn take_key_copies(
         &self,
         session: &mut Sessions,
@@ -87,8 +88,8 @@ impl KeyCopies {
                 let is_own =
                     |part: &mut PartSwitch| part.table == table && streams.contains(&part.stream);
                 let mut kept = Vec::from_iter(parts.extract_if(.., is_own).map(|part| part.stream));
-                // A later copy in this transaction replaces such a part, so it lacks its recent
-                // changes.
+                // A hidden part will be replaced by a later copy in this transaction. Its recent
+                // changes were skipped, so its rows need not match its keys, and are not kept.
                 let hidden = self.incomplete.hidden();
                 kept.retain(|stream| !hidden.contains(&(table, *stream)));
                 let mut gone = session.first().all_writers_of(table).await?;
@@ -97,6 +98,7 @@ impl KeyCopies {
                 if kept.is_empty() || gone.is_empty() {
                     continue;
                 }
+
                 has_loaded = true;
                 let deleted = self.delete_other_rows(session, table, position, &kept, &key).await;
                 let replica = session.current_session();
@@ -108,6 +110,8 @@ impl KeyCopies {
                     self.unaltered.copy_instead((table, position), &name, &cause);
                     return Err(refusal(&*self.staging, replica, table, &cause));
                 }
+
+                // Record which streams have rows in the table now.
                 for server in 0..session.count() {
                     for stream in &gone {
                         session.at(server).remove_writer(table, *stream).await?;
@@ -116,6 +120,7 @@ impl KeyCopies {
                         session.at(server).add_writer(table, *stream).await?;
                     }
                 }
+
                 // The copy of a server that has replaced the table may change a column's type.
                 if parts.iter().any(|part| part.table == table) {
                     session.forget_layouts(&[bound_name(&*self.staging, table)]).await?;
@@ -130,7 +135,8 @@ impl KeyCopies {
         Ok(())
     }
 
-    /// Deletes the rows and versions that none of the `kept` streams has.
+    /// Deletes the rows and versions that none of the `kept` streams has. The inner error means
+    /// that keys are not enough, and the table must be copied from all source servers.
     async fn delete_other_rows(
         &self,
         session: &mut Sessions,
@@ -150,6 +156,7 @@ impl KeyCopies {
             return Ok(Err(RecopyCause::TableWithoutKey));
         }
 
+        // After an overlap, the row under a kept key may have the departed server's values.
         for server in 0..session.count() {
             if !session.at(server).sql.query(OVERLAPS, &[&i64::from(table.0)]).await?.is_empty() {
                 return Ok(Err(RecopyCause::Overlap));
@@ -171,6 +178,9 @@ impl KeyCopies {
         for &stream in kept {
             self.load_keys(session, &transfer, stream).await?;
         }
+
+        // If several streams have the same key, its row stays, but the departed streams' versions
+        // must go.
         if session.has_shared_keys(table).await? {
             let info = self.tables.info(session, table, CURRENT_VERSION, policy).await?;
             if !info.keeps_versions() || key_of(&info, "t") != key {
@@ -182,7 +192,8 @@ impl KeyCopies {
                 key = encoded,
                 is_version = is_version_of(table, &key),
                 texts = texts(info.columns.iter().map(|column| format!("t.{}", column.name))),
-                // A delete by a stream without a version removes the anonymous one.
+                // A key's first version has no known stream. It is removed by a delete from any
+                // stream without a version, such as this unused ID (rule "shared keys").
                 anonymous = u32::MAX,
             );
             for server in 0..session.count() {
@@ -216,6 +227,7 @@ impl KeyCopies {
             found += count(sql, &count_found).await?;
         }
 
+        // In a table that is stored on every server, each key is found once per server.
         let is_everywhere = session.first().shard_rule(table).await?.as_deref() == Some(EVERYWHERE);
         let copies = if is_everywhere { session.count() as i64 } else { 1 };
         let count_kept = "SELECT pg_catalog.count(*) FROM untorn.kept_keys";
@@ -239,6 +251,9 @@ impl KeyCopies {
             else {
                 continue;
             };
+
+            // With several servers, the keys are read back so that each server gets all of them. A
+            // single server can insert them by itself.
             if session.count() > 1 {
                 while let Some(rows) = copy.next_page(session, Rows::All).await? {
                     add_keys(session, id, rows.iter().map(|row| &row.key.0[..]).collect()).await?;
@@ -252,6 +267,7 @@ impl KeyCopies {
             }
         }
 
+        // Add the staged keys: the whole copy, or the changes since a direct copy.
         let placeholder = placeholder::key(stream);
         let mut next = Some(transfer.request(None));
         while let Some(request) = next {
@@ -267,6 +283,7 @@ impl KeyCopies {
 
 /// Runs a query that returns one number, and may scan its tables.
 async fn count(sql: &mut Sql, query: &str) -> Result<i64, Failure> {
+    // `scan` returns no rows, so the query is planned there as a cursor, and fetched afterward.
     scan(sql, &format!("DECLARE counted NO SCROLL CURSOR FOR {query}")).await?;
     let rows = sql.query("FETCH 1 FROM counted", &[]).await?;
     sql.text("CLOSE counted").await?;

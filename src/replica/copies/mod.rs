@@ -1,7 +1,12 @@
-//! Table copies: the initial one, before the replica has readers ([`first_cut`]), and later ones
-//! that are swapped in ([`swap_in`]), in place of all rows or of one server's ([`upsert`]).
-//! [`shared_keys`] writes the rows whose keys another server has, and [`kept_keys`] deletes one
-//! server's rows.
+//! Writes table copies to the replica's servers.
+//!
+//! [`first_cut`] writes the initial copy, before the replica has readers. [`swap_in`] installs
+//! later copies. Those replace all rows of a table, or with [`upsert`] only one source server's
+//! rows. [`shared_keys`] writes the rows whose keys another source server has too, and
+//! [`kept_keys`] deletes one source server's rows.
+//!
+//! The rows come from the staging store (`transfer`), or were loaded straight into hidden tables on
+//! the servers (`direct` and `replacement`).
 //!
 //! Two situations trigger a copy automatically: rows that were never sent, and a
 //! crash that emptied a table.

@@ -1,6 +1,10 @@
 //! Writes those rows of a copy whose keys other source servers have too. They become versions of
 //! these keys ([`crate::statements::shared_keys`]), and the other rows are written in bulk as
 //! usual.
+//!
+//! For a copy that was loaded for a comparison, this takes two steps. `set_aside` removes those
+//! rows from the loaded table before the bulk statement runs, and `write_set_aside` writes them
+//! afterward.
 
 use super::differences::COPY;
 use super::direct::scan;
@@ -22,13 +26,16 @@ const SET_ASIDE: &str = "untorn.copied_versions";
 
 /// SQL expressions that select rows of [`COPY`], whose alias is `c`, and say where they come from.
 pub(super) struct Selection {
-    /// What follows `DELETE FROM`'s table.
+    /// The USING and WHERE clauses of the DELETE that removes the rows.
     pub(super) rows: String,
+    /// The expression for a row's stream ID.
     pub(super) stream: String,
+    /// The expression for whether the row counts as an insert, rather than an update of the
+    /// stream's existing version.
     pub(super) is_inserted: String,
 }
 
-/// Returns the array of these values as text.
+/// Returns the SQL for a text array of these expressions' values.
 pub(super) fn texts(values: impl Iterator<Item = String>) -> String {
     format!("ARRAY[{}]", Vec::from_iter(values.map(|value| output(&value))).join(", "))
 }

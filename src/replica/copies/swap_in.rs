@@ -14,13 +14,16 @@
 //! to the server. Existing rows, including those of a removed source server, stay unchanged until a
 //! copy replaces them, because they cannot be hidden from readers.
 //!
-//! Unless rows record their source server, `untorn.writers` only records which streams wrote to a
-//! table. Its visible rows are then replaced all at once: the transaction leader makes the copies
-//! of all its parts visible at one position, unless one has kept its keys ([`super::upsert`]). The
-//! others' copies may have only keys ([`super::kept_keys`]). The rows of a part that becomes
-//! visible for the first time are added. If the schema follows, a row whose key already exists
-//! becomes another version of it ([`super::shared_keys`]). Otherwise it is refused, unless both
-//! parts replace the table: then the later row wins and the overlap is recorded.
+//! Without a source column, rows do not record their source server, and `untorn.writers` lists only
+//! which streams have written to a table. All its rows are then replaced at once: the transaction
+//! leader makes the copies of all its parts visible at one position. There are two exceptions. A
+//! server that has kept its keys is copied alone ([`super::upsert`]), and the other servers' copies
+//! may have only keys ([`super::kept_keys`]).
+//!
+//! The rows of a part that becomes visible for the first time are added to the table. If the schema
+//! follows, a row whose key already exists becomes another version of that key
+//! ([`super::shared_keys`]). Otherwise the row is refused, unless this transaction writes both
+//! parts. In that case the later row wins, and the overlap is recorded.
 
 use super::CopyWriter;
 use super::direct::LoadedCopy;
@@ -120,6 +123,7 @@ impl CopyInstaller {
         for server in 0..session.count() {
             self.forget_departed_keys(session.at(server), &parts).await?;
         }
+
         parts.retain(|part| part.is_visible);
         Box::pin(self.key_copies.take_key_copies(session, &mut parts)).await?;
         if parts.is_empty() {
@@ -142,8 +146,9 @@ impl CopyInstaller {
             return Box::pin(self.swap_in_tables(session, &parts)).await;
         }
 
-        // Tables whose rows are all written by this transaction, so that a user could not delete a
-        // conflicting one.
+        // `replaced` has the tables whose rows are all written by this transaction. Refusing a
+        // duplicate key there would be pointless, because a user could not delete the uncommitted
+        // row. `done` has the tables whose parts have all been written.
         let mut replaced = BTreeSet::new();
         let mut done = BTreeSet::new();
         let mut streams: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -172,6 +177,8 @@ impl CopyInstaller {
                     }
                 }
             }
+
+            // The table's next part must keep the rows that were just written.
             hidden.remove(&(part.table, part.stream));
         }
         Ok(LoadedCopy::close_all(session).await?)
@@ -234,10 +241,13 @@ impl CopyInstaller {
         let mut versions = self.staging.known_schemas().await?;
         versions.retain(|schema| schema.table == table);
         let Some(newest) = versions.pop() else { return Ok(None) };
+
+        // Only the versions with another key than the newest version matter.
         versions.retain(|schema| StreamKey::differs(schema, &newest));
         if self.follower.is_none() || versions.is_empty() {
             return Ok(Some(CURRENT_VERSION));
         }
+
         let base = self
             .staging
             .switches()
@@ -250,7 +260,8 @@ impl CopyInstaller {
         Ok(if has_older_key { copied } else { Some(CURRENT_VERSION) })
     }
 
-    /// Swaps in one part, or those of all these `streams` at once.
+    /// Swaps in one part. `streams` lists all parts of the table that become visible at this
+    /// position. They may be written together, in which case the result is `AllParts`.
     async fn swap_in_part(
         &self,
         session: &mut Sessions,
@@ -280,6 +291,7 @@ impl CopyInstaller {
             },
             may_overlap: matches!(on_conflict, OnConflict::Write(_)),
         };
+
         let has_own_rows = session.first().is_writer(table, stream).await?;
         // The other streams' rows must stay, so this stream's old rows are found by their keys.
         if has_other_rows && has_own_rows && self.history.is_upsert(part) {
@@ -309,8 +321,10 @@ impl CopyInstaller {
         let scope = replaced_scope(info, streams, has_other_rows);
         let is_written = has_old_rows
             && self.copy_writer.replace_rows(session, info, &transfer, streams, &scope).await?;
-        // Another server's part must not delete these rows again, so the parts are written
-        // together.
+
+        // Choose the parts that remain to be written. With a source column, the old rows of all
+        // `streams` were just deleted. Their copies are written together, because a call for the
+        // next part would repeat that deletion.
         let (streams, swapped) = match &info.sources {
             _ if is_written => (&[][..], Swapped::AllParts),
             Some(_) => (streams, Swapped::AllParts),
@@ -325,14 +339,15 @@ impl CopyInstaller {
             Box::pin(self.copy_writer.transfer_rows(session, transfer, Some(stream))).await?;
         }
 
+        // Displaced rows of other servers can return if the copy no longer has their keys.
         for &server in info.sharding.servers() {
             session.at(server).restore_all(info).await?;
         }
         Ok(swapped)
     }
 
-    /// Whether a row that has a key of this part can only be another server's, so that both are
-    /// kept.
+    /// Whether a duplicate key in this part is kept as another version. That requires that the
+    /// schema follows, and that all rows in the table come from other source servers.
     async fn may_share_keys(
         &self,
         session: &mut Sessions,
@@ -344,8 +359,8 @@ impl CopyInstaller {
         Ok(self.follower.is_some() && writers.iter().all(is_other))
     }
 
-    /// Deletes the versions in the tables whose last parts these switches hide. Only copies that
-    /// replace all rows can follow.
+    /// Deletes the versions of shared keys in the tables whose last parts these switches hide. The
+    /// versions are not needed again, because such a table's next copy replaces all its rows.
     async fn forget_departed_keys(
         &self,
         session: &mut ReplicaSession,
@@ -371,6 +386,7 @@ pub(crate) async fn apply_to_copies(
     server: &mut ServerState,
     work: &[Decided],
 ) -> Result<(), TabletError> {
+    // Skip the call to the staging store unless a copy is running, or may start here.
     if server.is_copying
         || work.iter().any(|decided| matches!(decided.work, Work::TableSwitch { .. }))
     {

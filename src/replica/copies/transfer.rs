@@ -1,4 +1,7 @@
 //! Writes the rows of a copy from the staging store to the server.
+//!
+//! The first cut and later copies both use this. Rows are read a page at a time, divided among the
+//! replica's servers, and written with `COPY` in the caller's transaction.
 
 use super::CopyWriter;
 use super::direct::LoadedCopy;
@@ -25,12 +28,13 @@ use untorn_core::coordinator::ReadPoint;
 use untorn_core::problem::Kind;
 use untorn_core::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableId};
 
-/// A table whose rows are written as they are visible at a position.
+/// Describes the writing of one table's copy, with its rows as of a log position.
 #[derive(Clone, Copy)]
 pub(crate) struct Transfer {
     pub(crate) table: TableId,
     pub(crate) position: LogPosition,
     pub(crate) policy: LookupPolicy,
+    /// `Replace` if the table must be checked for each key before its row is written.
     pub(crate) put_mode: PutMode,
     /// Whether the table may have another server's rows under the same keys.
     pub(crate) may_overlap: bool,
@@ -58,6 +62,8 @@ impl CopyWriter {
         request: ReadRequest,
         only: Option<SourceTabletId>,
     ) -> Result<ReadPage, TabletError> {
+        // With a common clock, one stream may overwrite another's rows, so the streams are always
+        // read together.
         if self.sources.current().has_common_clock {
             self.staging.read_merged(request).await
         } else {
@@ -65,7 +71,9 @@ impl CopyWriter {
         }
     }
 
-    /// Writes the staged rows of one stream, or those of all into an empty table.
+    /// Writes the staged rows of the stream `only`. If that is `None`, writes the rows of all
+    /// streams into a table that must be empty. `copy` is the part's direct copy, which supplies
+    /// the values that staged updates have omitted.
     pub(super) async fn transfer_staged(
         &self,
         session: &mut Sessions,
@@ -105,7 +113,11 @@ impl CopyWriter {
     ) -> Result<(), ReplicaError> {
         let rows =
             || page.iter().filter_map(|versioned| Some((versioned, versioned.row.as_ref()?)));
+
+        // A page is sorted by key, so two streams' rows with the same key are neighbors.
         let has_overlap = page.windows(2).any(|pair| pair[0].key == pair[1].key);
+
+        // One COPY takes the rows of one stream and one schema version.
         let groups: BTreeSet<_> =
             rows().map(|(found, row)| (found.stream, row.schema_version)).collect();
         for (stream, version) in groups {
@@ -117,6 +129,7 @@ impl CopyWriter {
             let is_first = std::mem::take(must_be_empty);
             let shards: Vec<_> =
                 version_rows().map(|(found, row)| info.shards_of(&found.key, row)).collect();
+
             for (shard, &server) in info.sharding.servers().iter().enumerate() {
                 let replica = session.at(server);
                 if is_first {
@@ -125,6 +138,7 @@ impl CopyWriter {
                 replica.note_writers(&info, &BTreeSet::from([stream])).await?;
                 replica.filled.insert(table);
                 replica.set_source(&info, stream).await?;
+
                 // A row that goes elsewhere may have a key that another source has put on this
                 // server.
                 let mut own = Vec::new();
@@ -141,6 +155,7 @@ impl CopyWriter {
                 {
                     replica.check_inserted_keys(&keys).await?;
                 }
+
                 let shard_rows = own.into_iter();
                 let copied = if put_mode == PutMode::Replace || has_overlap {
                     let rows = shard_rows.map(|(versioned, row)| (&versioned.key, row));
@@ -149,6 +164,8 @@ impl CopyWriter {
                     replica.copy_rows(&info, &info.quoted, shard_rows.map(|(_, row)| row)).await
                 };
                 if let Err(StatementError { failure, .. }) = copied {
+                    // The server names only the first unknown enum label. Pass on the page's
+                    // values, so that the other missing labels can be found too.
                     let values = if is_missing_label(&failure) {
                         custom_type_values(&info, version_rows().map(|(_, row)| row))
                     } else {
@@ -167,15 +184,19 @@ impl CopyWriter {
 }
 
 impl ReplicaSession {
-    /// Refuses a copy into a table that contains rows which untorn did not write. Rows that it
-    /// replicated under a former table name are deleted, and so are those of an extension's script.
+    /// Refuses a copy into a table that contains rows which untorn did not write.
+    ///
+    /// Two kinds of rows are deleted instead: those that untorn replicated under a former name of
+    /// the table, and those that an extension's script inserted.
     pub(crate) async fn ensure_empty(&mut self, info: &TableInfo) -> Result<(), ReplicaError> {
+        // `is_new` tells whether the open transaction wrote the row.
         let query = format!(
             "SELECT xmin::text = pg_current_xact_id()::xid::text AS is_new FROM {} LIMIT 1",
             info.relation_expr
         );
         let rows = self.sql.query(&query, &[]).await?;
         let Some(row) = rows.first() else { return Ok(()) };
+
         let is_seeded =
             has_only_extension_rows(&mut self.sql, &info.quoted, &info.relation_expr).await?;
         if row.get("is_new") && !is_seeded {
@@ -226,12 +247,16 @@ impl ReplicaSession {
         else {
             return self.copy_rows(info, &info.quoted, rows).await;
         };
+
+        // If the table keeps no versions of shared keys, the new rows take the place of the
+        // existing ones.
         if !self.may_share_keys(info) {
             self.free_keys(stream, &keys).await?;
             self.copy_rows(info, &info.quoted, rows).await?;
             return self.compare_displaced(info, Some(&keys)).await;
         }
 
+        // Otherwise a row with an existing key becomes a version of that key (rule "shared keys").
         let (shared, new): (Vec<_>, Vec<_>) =
             rows.zip(self.existing_inserts(&keys).await?).partition(|(_, exists)| *exists);
         if !shared.is_empty() {
@@ -247,15 +272,19 @@ impl ReplicaSession {
         into: &str,
         rows: impl Iterator<Item = &'a Row>,
     ) -> Result<(), StatementError> {
+        // COPY does not accept an empty column list.
         if info.columns.is_empty() {
             let statement = insert_empty(into, rows.count() as u64);
             return self.sql.text(&statement).await.map(drop).map_err(StatementError::at("INSERT"));
         }
+
         let names: Vec<&str> = info.columns.iter().map(|column| column.name.as_str()).collect();
         let options = if self.freezes { " (FREEZE)" } else { "" };
         let statement = format!("COPY {into} ({}) FROM STDIN{options}", names.join(", "));
         let refused = |failure| StatementError { failure, statement: statement.clone() };
         let mut text = Vec::with_capacity(PAGE_BYTES);
+
+        // The server would silently truncate or round some values, so those are checked here.
         let limit_of = |index| Some((index, SilentLimit::of(info, index)?));
         let limits: Vec<_> = (0..info.columns.len()).filter_map(limit_of).collect();
         for row in rows {
@@ -286,7 +315,8 @@ fn custom_type_values<'a>(info: &TableInfo, rows: impl Iterator<Item = &'a Row>)
     values.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Appends a row in COPY's text format.
+/// Appends a row in COPY's text format. `fills` are the values of the columns that were added after
+/// the row was written.
 fn line<'a>(cells: &'a [Cell], fills: impl Iterator<Item = &'a str>, out: &mut Vec<u8>) {
     let cells = cells.iter().map(|cell| match cell {
         Cell::Text(text) => Some(&text[..]),

@@ -55,8 +55,10 @@ use untorn_pg_client::{Failure, Sql, quote};
 use untorn_store::format::StoredOp;
 use untorn_store::staging::{Cursor, StagedWrites, Staging};
 
-/// The keys that the skipped changes have written, in the encoding of `untorn_core::record::Key`,
-/// each with its first change in every run. It exists only within the transaction.
+/// The table of the keys that the skipped changes have written, in the encoding of
+/// `untorn_core::record::Key`. The changes are read in numbered runs. A key has one row for each
+/// run that writes it, which says whether its first change in that run is an insert. The table
+/// exists only within the transaction.
 const WRITTEN: &str = "untorn.written_keys";
 
 /// The columns of table $1 that are not generated.
@@ -78,8 +80,9 @@ enum UpsertOutcome {
 /// The parts whose rows one transaction replaces by their keys.
 #[derive(Default)]
 pub(crate) struct Upserts {
-    /// The position of the last copy of each part, in the tables that have such a part.
+    /// The position of each part's last copy, for all tables in which any part is replaced by key.
     last_copies: BTreeMap<Part, LogPosition>,
+    /// Whether the table `WRITTEN` has been created.
     has_written_keys: bool,
 }
 
@@ -125,6 +128,7 @@ fn written_keys(
             let part = (write.table, *stream);
             // `None` sorts first, so this also skips the parts that have no copy.
             if copies.get(&part) >= position {
+                // An update that moves a row from another key creates this key too.
                 let is_insert =
                     matches!(write.op, StoredOp::Insert(_) | StoredOp::Fill { from: Some(_), .. });
                 keys.entry(part).or_default().entry(write.key.0.to_vec()).or_insert(is_insert);
@@ -156,8 +160,9 @@ impl UpsertWriter {
         }
     }
 
-    /// Deletes the rows that the skipped changes have replaced, in the transaction that advances
-    /// the server from one position to another.
+    /// Runs step 1: deletes the rows that the skipped changes have replaced. Call it in the
+    /// transaction that advances the server from `from` to `to`, before the other servers' changes
+    /// are applied.
     pub(crate) async fn begin_upserts(
         &self,
         session: &mut Sessions,
@@ -171,10 +176,12 @@ impl UpsertWriter {
         }
         let tables: BTreeSet<TableId> = keys.keys().map(|(table, _)| *table).collect();
 
-        // This transaction may change a column's type.
+        // This transaction may change a column's type, which must not look like somebody else's
+        // migration.
         let names: Vec<String> =
             tables.iter().map(|table| bound_name(&*self.staging, *table)).collect();
         session.forget_layouts(&names).await?;
+
         for (table, stream, switch) in self.history.row_switches(from) {
             let is_within = from < switch.position && switch.position <= to;
             if is_within && switch.base.is_some() && tables.contains(&table) {
@@ -193,6 +200,7 @@ impl UpsertWriter {
             }
         }
 
+        // Step 3 reads this table too, so it is created even if it stays empty.
         let create = format!(
             "CREATE UNLOGGED TABLE {WRITTEN} (table_id int8, stream int8, run int8, key bytea, \
              is_insert boolean)"
@@ -290,6 +298,8 @@ impl UpsertWriter {
         let relation = relation_expr(&name, found.partitioned);
         let key =
             Vec::from_iter(key.iter().map(|name| format!("t.{}", quote(bindings.column(name)))));
+
+        // Each key's earliest run tells whether the server had the row before its skipped changes.
         let written = format!(
             "(SELECT DISTINCT ON (key) key, is_insert FROM {} ORDER BY key, run) AS w
              WHERE NOT w.is_insert AND w.key = {}",
@@ -315,7 +325,8 @@ impl UpsertWriter {
         sessions.at(server).write_queried(&info, Action::Delete, &remaining).await
     }
 
-    /// Writes a stream's copy in place of the rows that have its keys.
+    /// Runs step 3: writes a stream's copy in place of the rows that have its keys. If the keys do
+    /// not match, requests copies from all source servers, and fails.
     pub(super) async fn upsert_part(
         &self,
         session: &mut Sessions,
@@ -350,6 +361,8 @@ impl UpsertWriter {
             return Ok(UpsertOutcome::NeedsAllCopies(RecopyCause::ColumnsChanged));
         };
         session.first().compared_tables += 1;
+
+        // If the copy is empty, step 1 has already deleted the server's rows.
         let Some(info) = loaded.info else { return Ok(UpsertOutcome::Written) };
         if info.key.is_empty() {
             return Ok(UpsertOutcome::NeedsAllCopies(RecopyCause::CopyWithoutKey));
@@ -374,6 +387,7 @@ impl UpsertWriter {
                     return Ok(UpsertOutcome::NeedsAllCopies(RecopyCause::KeysChanged));
                 }
             }
+
             scan(&mut session.sql, &write).await?;
             if shares_keys {
                 Box::pin(session.write_set_aside(&info)).await?;
@@ -404,6 +418,7 @@ pub(super) fn blame_table(
     }
 }
 
+/// Returns the error for a table in which one source server's rows could not be replaced.
 pub(super) fn refusal(
     staging: &dyn Staging,
     session: &ReplicaSession,
@@ -418,19 +433,22 @@ pub(super) fn refusal(
 
 /// Whether a query that may scan its tables returns any row.
 pub(super) async fn has_rows(sql: &mut Sql, query: &str) -> Result<bool, Failure> {
+    // `scan` returns no rows, so the query is planned there as a cursor, and fetched afterward.
     scan(sql, &format!("DECLARE stray NO SCROLL CURSOR FOR {query}")).await?;
     let first = sql.query("FETCH 1 FROM stray", &[]).await?;
     sql.text("CLOSE stray").await?;
     Ok(!first.is_empty())
 }
 
-/// What is run once [`COPY`] is loaded.
+/// The SQL for step 3, which runs once [`COPY`] is loaded.
 struct Statements {
-    /// Finds a key that the table should have and lacks, or that belongs to another server.
+    /// Finds a copied key that contradicts the skipped changes. A key that they did not write must
+    /// be in the table. A key that they wrote must not be, unless another server has it.
     find_stray_key: String,
-    /// The rows whose keys another server has. This one has no version of a key that it has
-    /// written.
+    /// Selects the copied rows whose keys another server has too. A key that the skipped changes
+    /// wrote counts as inserted, because this server has no version of it after step 1.
     shared: Selection,
+    /// Deletes the rows that differ from the copy, inserts the missing rows, and drops `COPY`.
     write: String,
 }
 
@@ -455,6 +473,7 @@ impl Statements {
         let has_values: String = lacking.iter().map(has_value).collect();
         let is_shared = is_shared(info.schema.table, &key_of(info, "t"));
         let stored = encoded_key(key_of(info, "t").into_iter());
+
         Self {
             shared: Selection {
                 rows: format!(

@@ -1,7 +1,8 @@
-//! Runs the statements for changes that touch no rows.
+//! Runs the statements for schema changes that rewrite no rows. `alterations` calls this once for
+//! each server.
 //!
-//! These are renames and added columns. Each runs under a savepoint, so that a refused step fails
-//! only its own table, which `alterations` then has copied.
+//! Each change is a *step*, such as a rename or an added column. A step runs under a savepoint, so
+//! that a refusal affects only its own table. `alterations` then requests a copy of that table.
 //!
 //! The transaction log has a step for each replicated table, but partitions share their columns. If
 //! `orders_1` and `orders_2` both rename a column, for example, one `ALTER TABLE orders` takes both
@@ -38,7 +39,8 @@ const DESCENDANTS: &str = "
     FROM below JOIN pg_catalog.pg_class c ON c.oid = relation
     JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace";
 
-/// The relation of a name, with the replicated tables that were written to it.
+/// Finds the relation that has the name $1, and the IDs of the replicated tables that were written
+/// to it.
 const OCCUPANT: &str = "
     SELECT c.oid, relkind = 'p' AS is_partitioned,
         ARRAY(SELECT table_id FROM untorn.relations WHERE relation = c.oid) AS tables
@@ -85,12 +87,12 @@ pub(super) enum StepError {
 pub(super) struct TableAlterer {
     /// The tables whose rows stay, with their final names.
     pub(super) kept: BTreeMap<TableId, String>,
-    /// The final bindings.
+    /// The bindings at the end of the transaction, which give each table's final name.
     pub(super) bindings: Arc<TableBindings>,
     pub(super) describer: Describer,
 }
 
-/// A table that a change of columns may have to start at.
+/// A table or one of its ancestors. An inherited column must be changed at an ancestor.
 struct Ancestor {
     name: String,
     is_partition: bool,
@@ -122,7 +124,10 @@ impl TableAlterer {
         } else {
             None
         };
+
         let mut failures = Failures::new();
+
+        // Alterations with the same position belong to one log entry.
         let entries = || alterations.chunk_by(|(one, _), (next, _)| one == next);
 
         // The tables come first, so that their columns are found under the final names.
@@ -179,6 +184,7 @@ impl TableAlterer {
             if failures.contains_key(table) {
                 continue;
             }
+
             let (old_schema, old_name) = parts(from);
             let (new_schema, _) = parts(to);
             if *with_schema
@@ -195,6 +201,7 @@ impl TableAlterer {
                 Some(Some(schema)) => table_name(schema, old_name),
                 _ => from.clone(),
             };
+
             if current != *to
                 && exists(&mut session.sql, to).await?
                 && renaming.is_own(&mut session.sql, &quoted(to)).await?
@@ -211,17 +218,21 @@ impl TableAlterer {
         Ok(())
     }
 
-    /// Renames a schema, unless a replicated table is to stay in it, or that would give a table the
-    /// name that another one needs. Returns whether it has.
+    /// Renames a whole schema, and returns whether that succeeded. If not, the caller moves the
+    /// tables one by one.
     async fn rename_schema(
         &self,
         sql: &mut Sql,
         (from, to): (&str, &str),
         entry: &[(LogPosition, Alteration)],
     ) -> Result<bool, Failure> {
+        // A replicated table is to stay in the old schema.
         if self.kept.values().any(|name| parts(name).0 == from) {
             return Ok(false);
         }
+
+        // Renaming the schema moves every table in it. None of them may land on a name that another
+        // table is about to take.
         for step in entry.iter().flat_map(|(_, alteration)| &alteration.steps) {
             let Step::RenameTable { from: old, to: new, .. } = step else { continue };
             let (schema, name) = parts(new);
@@ -230,11 +241,13 @@ impl TableAlterer {
                 return Ok(false);
             }
         }
+
         let statement = format!("ALTER SCHEMA {} RENAME TO {}", quote(from), quote(to));
         Ok(attempt(sql, &statement).await?.is_done())
     }
 
-    /// Renames a table, in place of one that no longer has its name at the source.
+    /// Renames a table. If an obsolete table has the new name, that table is dropped, or set aside
+    /// if it is partitioned.
     async fn rename_table(
         &self,
         sql: &mut Sql,
@@ -247,18 +260,21 @@ impl TableAlterer {
         let (old_schema, old_name) = parts(from);
         let (new_schema, new_name) = parts(to);
 
-        // A renamed partition is often detached too, which locks its parent. Readers lock from the
-        // top down, and with any other order they would make every attempt fail.
+        // A renamed partition is often detached too, which locks its parent. Lock the ancestors
+        // from the top down, as readers do. In any other order, busy readers would make every
+        // attempt fail.
         let mut statements = Vec::new();
         for ancestor in ancestors(sql, from, "").await?.iter().skip(1).rev() {
             statements.push(format!("LOCK ONLY {}", quoted(&ancestor.name)));
         }
+
         if let Some(occupant) = sql.query(OCCUPANT, &[&quoted(to)]).await?.first() {
             let written_as: Vec<i64> = occupant.get("tables");
             if self.kept.keys().any(|table| written_as.contains(&i64::from(table.0))) {
                 return Ok(StepOutcome::Refused(StepError::NameTaken { name: to.to_owned() }));
             }
-            // The source may only have renamed a partitioned table. The next migration finds out.
+            // A partitioned table is set aside instead of dropped, because the source may only have
+            // renamed it. The next migration finds out.
             if occupant.get("is_partitioned") {
                 let oid: u32 = occupant.get("oid");
                 let table = quoted(to);
@@ -276,7 +292,8 @@ impl TableAlterer {
             if sql.text(&found).await?.is_none() {
                 statements.push(format!("CREATE SCHEMA {schema}"));
             }
-            // The old name may be taken in the new schema, and the new name in the old one.
+            // Move the table under a temporary name. Its old name may be taken in the new schema,
+            // and its new name in the old schema.
             name = format!("{PROVISIONAL_PREFIX}moved");
             statements.push(format!("ALTER TABLE {} RENAME TO {name}", quoted(from)));
             statements
@@ -363,6 +380,8 @@ impl TableAlterer {
         let Some(top) = ancestors.get(height) else {
             return Ok(StepOutcome::Refused(StepError::TableMissing));
         };
+
+        // The statement will also change every descendant of `top`.
         let rows = sql.query(DESCENDANTS, &[&quoted(&top.name)]).await?;
         let affected: BTreeSet<String> =
             rows.iter().map(|row| table_name(row.get("schema"), row.get("name"))).collect();
@@ -375,6 +394,7 @@ impl TableAlterer {
                 attempt(sql, &add_column_sql(&top.name, column, sql_type, None)).await?
             }
             _ => {
+                // A rename or a filled column is correct only for tables that have this step too.
                 for name in self.kept.values() {
                     if affected.contains(name) && !pending.contains(&(name.as_str(), step)) {
                         return Ok(StepOutcome::Refused(StepError::AffectsOther {
@@ -400,10 +420,12 @@ impl TableAlterer {
         step: &Step,
         affected: &BTreeSet<String>,
     ) -> Result<StepOutcome, Failure> {
+        // Displaced rows are stored outside the table, where `ALTER TABLE` would not reach them.
         let displaced = "SELECT FROM untorn.displaced_rows WHERE table_name = ANY ($1) LIMIT 1";
         if !sql.query(displaced, &[&Vec::from_iter(affected)]).await?.is_empty() {
             return Ok(StepOutcome::Refused(StepError::DisplacedRows));
         }
+
         let statement = match step {
             Step::AddColumn { fill: Fill { sql_type, value, .. }, .. } => {
                 add_column_sql(&top.name, column, sql_type, Some(value))
@@ -426,6 +448,7 @@ impl TableAlterer {
                 return Ok(StepOutcome::Done);
             }
         };
+
         let mut statements = Vec::new();
         if let Step::SetColumnAside { .. } = step {
             statements.extend(
@@ -466,9 +489,11 @@ async fn ancestors(sql: &mut Sql, table: &str, column: &str) -> Result<Vec<Ances
     Ok(sql.query(ANCESTORS, &[&quoted(table), &column]).await?.iter().map(ancestor).collect())
 }
 
-/// Returns the statements that add a column, with `value` in the existing rows. The server keeps
-/// the value for the existing rows in its catalog. The source's own default, which may be another
-/// one by now, arrives with its other definitions.
+/// Returns the statements that add a column, with `value` in the existing rows.
+///
+/// PostgreSQL stores a constant default for the existing rows in its catalog, so the table is not
+/// rewritten, and the default can be dropped at once. The source's current default arrives with a
+/// later migration.
 fn add_column_sql(table: &str, column: &str, sql_type: &str, value: Option<&str>) -> String {
     let table = quoted(table);
     let column = quote(column);
@@ -476,8 +501,8 @@ fn add_column_sql(table: &str, column: &str, sql_type: &str, value: Option<&str>
         Some(value) => {
             format!("{}; ALTER TABLE {table} ALTER {column} DROP DEFAULT", literal(value))
         }
-        // This overrides the default of a domain, also for the older rows that are yet to be
-        // inserted.
+        // An explicit NULL overrides a domain's default. It also applies to older rows that lack
+        // the column and have yet to be inserted.
         None => "NULL".to_owned(),
     };
     format!(
@@ -508,9 +533,11 @@ async fn rename_in_records(
     forget_layouts(&session.sql, &[from, to]).await
 }
 
-/// Runs all of the statements or none.
+/// Runs the statements under a savepoint. If the server refuses one, all are undone, and the
+/// transaction stays usable. A transient failure is returned as an error.
 pub(super) async fn attempt(sql: &mut Sql, statements: &str) -> Result<StepOutcome, Failure> {
-    // A syntax error would prevent a savepoint in the same message.
+    // The savepoint is sent separately. PostgreSQL parses a whole message before it runs any of it,
+    // so a syntax error would leave no savepoint to roll back to.
     sql.text(&briefly("SAVEPOINT altered")).await?;
     match sql.text(&format!("{statements}; RELEASE altered")).await {
         Ok(_) => Ok(StepOutcome::Done),

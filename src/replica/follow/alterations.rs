@@ -1,9 +1,10 @@
-//! Makes the changes that the transaction leader follows without a copy. Rows with other names
-//! then reach their columns through bindings.
+//! Applies alterations: the schema changes that the transaction leader has chosen to follow without
+//! a copy, such as renames and added columns. `alter_table` runs the statements.
 //!
-//! Bindings hold for older and newer rows alike. So all changes of a hold are made first, in the
-//! transaction that then applies its rows. If one cannot be made, or the altered table rejects a
-//! row, the replica stays where it is until a copy of that table has arrived.
+//! Bindings map both the old and the new names in rows to the altered table (rule "bindings"). So a
+//! transaction can make all alterations of a hold first, and then apply all its rows. If an
+//! alteration fails, or the altered table rejects a row, the replica stays at its position until a
+//! copy of that table has arrived.
 
 use super::Follower;
 use super::alter_table::TableAlterer;
@@ -58,7 +59,9 @@ impl Alterations {
             _ => return self.take_steps(session, span, &alterations, is_retry).await,
         };
 
-        // The first attempt does without these two migrations, because they are rarely needed.
+        // A retry surrounds the steps with two migrations, which are too rarely needed to run on
+        // the first attempt. The first migration detaches the partitions that the sources have
+        // detached, so that the steps do not affect them.
         let exact = follower.state.lock().noted.clone();
         if !alterations.is_empty()
             && let Some(exact) = &exact
@@ -76,8 +79,8 @@ impl Alterations {
         Ok(())
     }
 
-    /// Alters the tables on every server. If a step is refused, it fails, and on a retry also asks
-    /// for a copy of that table.
+    /// Alters the tables on every server. Fails if a step is refused. On a retry, a refusal also
+    /// requests a copy of the table.
     async fn take_steps(
         &self,
         session: &mut Sessions,
@@ -88,6 +91,7 @@ impl Alterations {
         if alterations.is_empty() {
             return Ok(());
         }
+
         let replaced = self.history.replaced_tables(span);
         let schemas = self.staging.known_schemas().await?;
         let visible = visible_tables(&*self.staging);
@@ -99,6 +103,7 @@ impl Alterations {
             bindings: self.staging.bindings(),
             describer: Describer::of_replica(),
         };
+
         let mut failures = BTreeMap::new();
         for server in 0..session.count() {
             if let Some(follower) = &self.follower {
@@ -120,7 +125,8 @@ impl Alterations {
             let prepared =
                 self.follower.as_ref().map(|follower| follower.state.lock().prerequisites_through);
             for (table, (position, cause)) in &failures {
-                // A step may only lack a type, which is created before the next attempt.
+                // The step may have failed only because a type is missing. Request a copy only once
+                // the types for its position have been created.
                 let had_prerequisites = prepared.is_none_or(|through| *position <= through);
                 if is_retry && had_prerequisites {
                     self.unaltered.copy_instead((*table, *position), &alterer.kept[table], cause);

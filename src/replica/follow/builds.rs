@@ -1,8 +1,8 @@
 //! Builds the indexes and constraints of large tables in a session of its own.
 //!
-//! A concurrent build waits for every older snapshot at the replica, and so may take any time.
-//! Migrations continue meanwhile. One that needs the build's table cancels it, and the next one
-//! starts it again.
+//! A concurrent build waits for every older snapshot at the replica, and so may take arbitrarily
+//! long. Migrations continue meanwhile. A migration that needs the build's table cancels the build,
+//! and a later migration requests it again.
 
 use super::FollowedServer;
 use super::Follower;
@@ -19,10 +19,10 @@ use untorn_schema::{Build, compare_changed};
 pub(super) struct Builds {
     /// The builds that are running. The list is emptied when they have all ended.
     requested: watch::Sender<Vec<Build>>,
-    /// The backend that runs them.
+    /// The process ID of the backend that runs the builds.
     process: Mutex<Option<i32>>,
     canceled: Notify,
-    /// Whether a migration has found others to do meanwhile.
+    /// Whether a migration has requested more builds while these were running.
     has_more: Mutex<bool>,
 }
 
@@ -34,6 +34,7 @@ impl Builds {
     /// Starts these builds, unless others are running. In that case a later migration requests them
     /// again.
     pub(super) fn start(&self, builds: Vec<Build>) {
+        // `finish` takes this lock too, so a request cannot get lost while the running builds end.
         let mut has_more = self.has_more.lock();
         if self.requested.borrow().is_empty() {
             self.requested.send_replace(builds);
@@ -90,11 +91,13 @@ impl Follower {
     /// Runs the requested builds in a new session, and then compares the server with the sources
     /// again.
     async fn build(&self, server: &FollowedServer) -> Result<(), Failure> {
-        // Otherwise the build would continue after its session is closed, or untorn is killed.
+        // With this setting, the server stops the build when the session is closed or untorn is
+        // killed.
         let mut sql = server.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
         *server.builds.process.lock() = Some(sql.backend_pid());
         sql.text(DETECT_DEADLOCKS_FIRST).await?;
         sql.adapt_to_citus().await?;
+
         let mut describer = server.describer();
         untorn_schema::build(
             &mut sql,
@@ -103,6 +106,8 @@ impl Follower {
             &server.build_locks,
         )
         .await?;
+
+        // Update the reported differences, which still include the objects that were just built.
         let catalogs = self.state.lock().sources.clone();
         let (sources, baseline) = self.inputs(server, &catalogs);
         sql.text("SET lock_timeout = '5s'").await?;

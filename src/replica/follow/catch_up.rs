@@ -170,6 +170,9 @@ impl SchemaFollower for CatchUp {
         let catalogs = {
             let mut state = self.follower.state.lock();
             state.due = Some(Due { position, version, tables: tables.to_vec() });
+
+            // If the sources have been read with another result since, that version's catalogs are
+            // gone.
             (state.version == version).then(|| state.sources.clone())
         };
         if let Some(catalogs) = catalogs {
@@ -185,6 +188,8 @@ impl SchemaFollower for CatchUp {
         let replica = self.follower.read_replica(&self.catalogs).await;
         let version = self.follower.poll_sources(freshness).await;
         let is_settled = replica.as_ref().is_ok_and(|replica| self.follower.is_settled(replica));
+
+        // Access is guarded even if a reading has failed, so the errors are returned afterward.
         self.access.guard_after_poll(&self.follower, is_settled).await;
         let version = version?;
         replica?;
@@ -203,7 +208,8 @@ impl SchemaFollower for CatchUp {
             self.follower.servers.iter().map(|server| server.builds.running()).collect();
         let replica = self.follower.read_replica(&self.catalogs).await?;
         let mut server = self.connection.lock().await;
-        // No rows are applied now, so if the version is unchanged, none is newer than it.
+        // The lock keeps further rows from being applied. If the sources are still at `version`, no
+        // applied row is newer than that schema. Otherwise a later call migrates.
         if server.is_held() || !self.follower.is_unchanged(version).await? {
             return Ok(());
         }
@@ -221,6 +227,8 @@ impl SchemaFollower for CatchUp {
             self.follower.migration_locks.attempt(Worker::Owner, migration).await
         };
         drop(server);
+
+        // If a background build has blocked the migration, cancel it for the next attempt.
         self.follower.cancel_blocking_build(&self.follower.migration_locks);
         let outcomes =
             migrated.map_err(|error| error.problem(self.follower.first().target.name()))?;
@@ -233,6 +241,8 @@ impl SchemaFollower for CatchUp {
         if std::mem::take(&mut self.follower.state.lock().are_sequences_changed) {
             self.follower.sequences_changed.notify_one();
         }
+
+        // Record the inputs, so that polls cause no further migration until one of them changes.
         self.follower.state.lock().settled = Some(Settled { version, replica, at: Instant::now() });
         for (server, outcome) in self.follower.servers.iter().zip(outcomes.0) {
             let Outcome { mut builds, refusal, comparison, baseline, .. } = outcome;

@@ -1,9 +1,11 @@
-//! What a table gives up so that it accepts rows whose definition untorn has never seen.
+//! Concessions: temporary relaxations that let a table accept rows whose definition untorn has
+//! never seen. Examples are storing a column as text, and dropping a constraint. `rejections`
+//! decides on them.
 //!
-//! Definitions in the stream cannot replace this. Polling misses a definition that is replaced
-//! between two readings, and so do the triggers for the transactions that they only mark. A type
-//! may also need an extension that only an administrator can create. Such rows fit neither the
-//! replica's table nor the sources' current one, and would stop replication.
+//! Such rows fit neither the replica's table nor the sources' current table, and would otherwise
+//! stop replication. They occur when a definition is replaced between two readings of the catalog,
+//! and no event trigger has described it. They also occur when a type needs an extension that only
+//! an administrator can create.
 
 use crate::tables::names::quoted;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +38,8 @@ impl Concessions {
         self.text_columns.get(table).cloned().unwrap_or_default()
     }
 
-    /// Whether a copy must leave all of a table's columns as they are.
+    /// Whether any column of the table is stored as text. A copy must then leave all its columns as
+    /// they are.
     pub(super) fn has_text_columns(&self, table: &str) -> bool {
         self.text_columns.contains_key(table)
     }
@@ -74,7 +77,7 @@ impl Concessions {
         is_new
     }
 
-    /// Returns the tables that have yet to get their definitions.
+    /// Returns the tables that have concessions, possibly with duplicates.
     pub(super) fn tables(&self) -> impl Iterator<Item = &String> {
         self.text_columns.keys().chain(&self.older_copies).chain(self.remedies.keys())
     }

@@ -1,6 +1,11 @@
-//! Removes the rows of a table that a server has dropped, together with its transaction's other
-//! changes. That transaction may have moved them to another table, and the table's last changes are
-//! never applied.
+//! Removes the rows of a table that a source server has dropped.
+//!
+//! The rows must disappear together with the other changes of the source's transaction. That
+//! transaction may have moved them to another table, where readers would otherwise see them a
+//! second time. They may also be outdated, because a dropped table's last changes are not applied.
+//!
+//! If no server has the table any more, it is dropped or emptied. If other servers still publish
+//! it, only the dropping server's rows are deleted.
 
 use super::Follower;
 use super::alter_table::attempt;
@@ -23,14 +28,16 @@ use untorn_pg_client::{Failure, Sql, literal};
 use untorn_schema::{SourceCatalogs, vanished_tables};
 use untorn_store::staging::Staging;
 
-/// Those of the tables $1 whose rows are still in the relations named $2.
+/// Given table IDs $1 and their quoted names $2, returns the names that still refer to the
+/// relations to which those tables were written.
 const REMAINING: &str = "
     SELECT quoted
     FROM ROWS FROM (pg_catalog.unnest($1::int8[]), pg_catalog.unnest($2::text[])) AS t (id, quoted)
     JOIN untorn.relations ON table_id = id AND relation = pg_catalog.to_regclass(quoted)";
 
 impl Follower {
-    /// Returns schemas that are not older than the rows at hand, if all sources' are known.
+    /// Returns source schemas that are at least as new as the rows being applied, or `None` if a
+    /// source cannot be read.
     async fn schemas_after_rows(&self) -> Option<SourceCatalogs> {
         if let Some(noted) = &self.state.lock().noted {
             return Some(noted.catalogs.clone());
@@ -73,9 +80,11 @@ pub(crate) struct DroppedTables {
 }
 
 impl DroppedTables {
-    /// Empties those that the migration has not dropped. It may have been postponed because of a
-    /// reader's lock, a later change or one of the replica's own views. A table also stays if
-    /// another server has an unpublished one of that name.
+    /// Empties the tables that the migration has not dropped.
+    ///
+    /// The migration may have been postponed because of a reader's lock, a later change, or one of
+    /// the replica's own views. A table also stays if another source server has an unpublished
+    /// table of that name.
     pub(crate) async fn empty_remaining(&self, sql: &mut Sql) -> Result<(), Failure> {
         if self.names.is_empty() {
             return Ok(());
@@ -112,8 +121,8 @@ impl DroppedParts {
         }
     }
 
-    /// Returns the tables that their last writer has dropped within a span. Call it before the
-    /// migration, which forgets whether a table of the same name is another one.
+    /// Returns the tables that their last writer has dropped within a span. Call this before the
+    /// migration: afterward, a dropped table cannot be told from a new table of the same name.
     pub(crate) async fn dropped_tables(
         &self,
         session: &mut Sessions,
@@ -131,6 +140,7 @@ impl DroppedParts {
         let vanished = vanished_tables(&mut session.first().sql, &catalogs, &names).await?;
         let bindings = self.staging.bindings();
         for (table, Departed { name, servers }) in tables {
+            // Find the source servers that still have the table, under any of its names.
             let renamed =
                 bindings.get(&table).into_iter().flat_map(|bound| bound.source_names.values());
             let names: Vec<String> =
@@ -141,6 +151,7 @@ impl DroppedParts {
                     owners.push(server);
                 }
             }
+
             // A table that is merely unpublished keeps its rows.
             let still_exists = !vanished.contains(&name) && !owners.is_empty();
             let is_at_a_writer =
@@ -153,7 +164,8 @@ impl DroppedParts {
         Ok(dropped)
     }
 
-    /// Returns the tables that have departed within a span, or whose rows it is to delete.
+    /// Returns the tables that lose a part within a span, and that none of their writers publishes
+    /// any more.
     async fn departed_tables(
         &self,
         session: &mut Sessions,
@@ -178,10 +190,12 @@ impl DroppedParts {
         let sources = self.sources.current();
         let mut departed = BTreeMap::new();
         for table in tables {
+            // Skip a name that a visible table still has, whether this table or its successor.
             let Some(name) = names.get(&table).filter(|name| !in_use.contains(name)) else {
                 continue;
             };
-            // An operator decides about the rows of a server that was removed.
+            // A writer has left only if its server is still replicated and its part is hidden. The
+            // rows of a removed server are left to the operator.
             let has_left = |stream: &_| {
                 let server = sources.names.get(stream);
                 let mut live = sources.live.iter().filter(|live| sources.names.get(live) == server);
@@ -199,8 +213,8 @@ impl DroppedParts {
         Ok(departed)
     }
 
-    /// Takes the `Step::DeleteRows` within a span, for the tables that other servers still publish.
-    /// Its rows must have been applied, because they include the server's last changes to the
+    /// Runs each `Step::DeleteRows` of a span, for the tables that other servers still publish.
+    /// Call this after the span's rows, which include the dropping server's last changes to the
     /// table.
     pub(crate) async fn delete_dropped_parts(
         &self,
@@ -215,17 +229,21 @@ impl DroppedParts {
             if !is_gone || !remains || !sources.has_column {
                 continue;
             }
+
             // The rows may be from before the server got a new slot.
             let is_same_server = |other| sources.names.get(other) == sources.names.get(&stream);
             if !session.first().all_writers_of(table).await?.iter().any(is_same_server) {
                 continue;
             }
+
             let policy = LookupPolicy::for_changes(self.options.missing);
             let info = self.tables.info(session, table, CURRENT_VERSION, policy).await?;
             let own = Scope::of(&info, stream)?;
             let replica = session.first();
             replica.forget_displaced(&info, &own).await?;
             replica.delete_scope(&info, &own).await?;
+
+            // Other servers' rows that the deleted rows had displaced can now return.
             replica.restore_all(&info).await?;
         }
         Ok(self.incomplete.refresh_overlaps(session, &sources).await?)

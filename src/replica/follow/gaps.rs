@@ -1,8 +1,9 @@
-//! Answers whether an application would work on the replica, from the last known state of the
-//! sources. It asks no source anything, because one may be gone.
+//! Determines whether an application would work on the replica after a promotion. Only the last
+//! known state of the sources is used, because a source may be gone.
 //!
-//! Each reason why it would not is a gap, such as a missing role or a difference in the schema.
-//! `update_gaps` keeps a list for the status, and `find_gaps` makes a new one for a promotion.
+//! A *gap* is a reason why the application would not work, such as a missing role or a difference
+//! in the schema. `update_gaps` maintains a list for the status, and `find_gaps` makes a fresh list
+//! for a promotion.
 
 use super::roles::RoleReadings;
 use super::{FollowedServer, Follower};
@@ -29,6 +30,7 @@ pub(super) struct FoundGaps {
 /// What a server's gaps depend on. They are collected again when any of this changes.
 #[derive(PartialEq)]
 struct Inputs {
+    /// The version of the sources' schemas.
     version: u64,
     replica: Arc<Catalog>,
     roles: RoleReadings,
@@ -52,6 +54,7 @@ fn gap_for_obstacle(Obstacle { description, remedy, sql }: Obstacle) -> Gap {
     gap(description, remedy, sql)
 }
 
+/// Returns `None` for a step that can be left out without consequence for the application.
 fn gap_for_step(step: Step) -> Option<Gap> {
     let remedy = "promote with --administrator, or run this afterward";
     Some(Gap { has_step: true, ..gap(step.consequence?, remedy, Some(step.sql)) })
@@ -80,8 +83,9 @@ impl Follower {
         }
     }
 
-    /// Stores the roles that have been read, and returns them with those that an earlier process
-    /// has stored.
+    /// Returns the last known roles of each source. Roles that this process has read are also saved
+    /// in the staging store, so that they are known after a restart during which the source is
+    /// down.
     async fn last_roles(&self, staging: &dyn Staging) -> Result<Vec<Arc<Roles>>, Failure> {
         let read = self.state.lock().role_readings.sources.clone();
         let is_stored = *self.stored_roles.lock() == read;
@@ -97,6 +101,8 @@ impl Follower {
                 all.push(Arc::clone(roles));
                 continue;
             }
+
+            // This process has not read the source, so use what an earlier process has saved.
             let records =
                 staging.load_records(name, RecordKind::Roles).await.map_err(Failure::connection)?;
             let stored = records.get(&ROLES_ID).and_then(|json| serde_json::from_slice(json).ok());
@@ -126,7 +132,8 @@ impl Follower {
             .ok_or_else(|| Failure::connection("its roles are unknown"))?;
         let mut found = obstacles(&sources, roles, &LockOut::default(), writer);
         if !found.is_empty() {
-            // A lock-out may explain the obstacles. Reading it takes a session, so it comes second.
+            // A lock-out may explain the obstacles. Reading it needs a new session, so it is read
+            // only if there are any.
             let lock_out = LockOut::read(&mut server.session().await?).await?;
             found = obstacles(&sources, roles, &lock_out, writer);
         }
@@ -134,12 +141,14 @@ impl Follower {
         if inputs.replica.has_extension(jobs::EXTENSION) {
             found.extend(jobs::obstacles(&mut server.session().await?).await?);
         }
+
         let mut gaps: Vec<Gap> = found.into_iter().map(gap_for_obstacle).collect();
         gaps.extend(
             inputs.differences.iter().filter(|found| !found.harmless).map(gap_for_difference),
         );
         let remedy = "fix the cause; untorn tries again every minute";
         gaps.extend(inputs.failed_views.iter().map(|failure| gap(failure.clone(), remedy, None)));
+
         let steps =
             failover::essential_steps(&as_list(&self.last_catalogs()?), &inputs.replica, writer);
         gaps.extend(steps.into_iter().filter_map(gap_for_step));
@@ -208,6 +217,8 @@ impl Follower {
                 .warnings
                 .extend(failover::extension_warnings(&as_list(&catalogs), describer.catalog()));
             let roles = Arc::new(Roles::read(&mut sql).await?);
+
+            // These inputs are not cached, so only what `collect_gaps` reads has to be accurate.
             let inputs = Inputs {
                 version: 0,
                 replica: Arc::clone(describer.catalog()),
@@ -220,6 +231,8 @@ impl Follower {
             };
             self.collect_gaps(server, staging, &inputs).await
         };
+
+        // A failed comparison is itself a gap, so that the replica does not appear ready.
         let gaps = Box::pin(compare).await.unwrap_or_else(|failure| {
             let description =
                 format!("the replica could not be compared with its sources: {}", failure.message);

@@ -1,10 +1,13 @@
-//! Decides when access is compared with the sources', and lets no newer row become visible while a
-//! role could read more than at a source. Every migration ends with that comparison. This file adds
-//! it where rows are committed without one.
+//! Keeps new rows from becoming visible while a role could read more at the replica than at a
+//! source (rule "fail closed"). Every migration ends by comparing access with the sources'. This
+//! file runs that comparison for rows that are committed without a migration.
 //!
 //! For example, a source revokes `SELECT` on a table and then inserts a row. If the replica's
 //! migration is postponed, the row's transaction still revokes the privilege. If untorn may not
 //! revoke it, the row waits.
+//!
+//! An *exposure* is excess access that untorn could not revoke. A *suspect* is an object whose
+//! access must be compared again.
 
 use super::migrator::Migrator;
 use super::{Follower, Schemas};
@@ -33,10 +36,10 @@ const STATEMENTS_MAX: usize = 50;
 pub(super) struct Guard {
     /// The result of the last comparison.
     access: Access,
-    /// The index of the server that its exposure, or else its first denied object, is on.
+    /// The index of the server that `access` describes: the server with the worst result.
     server: usize,
-    /// The objects to compare next time, whether or not they change. The transaction of a
-    /// comparison may be rolled back, so they are forgotten only when another one has committed.
+    /// The objects to compare next time, whether or not they change. A comparison's transaction may
+    /// be rolled back, so suspects are removed only in `commit`.
     pub(super) suspects: BTreeSet<String>,
     /// Whether the next rows must be preceded by a comparison.
     pub(super) is_due: bool,
@@ -44,11 +47,11 @@ pub(super) struct Guard {
     has_started: bool,
     /// Since when polling has shown changes that were neither migrated nor compared.
     behind_since: Option<Instant>,
-    /// The version of the sources' schemas that was compared last for that reason.
+    /// The last version of the sources' schemas for which polling has made a comparison due.
     compared_version: u64,
-    /// Until when a promotion needs the remaining rows, whoever can read them.
+    /// Until this time, rows are applied despite an exposure, because a promotion needs them.
     waived_until: Option<Instant>,
-    /// The objects that have been logged as closed.
+    /// The objects whose denied access has been logged.
     logged: BTreeSet<String>,
 }
 
@@ -58,6 +61,8 @@ impl Guard {
         self.suspects.extend(outcomes.iter().flat_map(|outcome| &outcome.unguarded).cloned());
         let compared: Vec<&Access> =
             outcomes.iter().filter_map(|outcome| outcome.access.as_ref()).collect();
+
+        // An exposure of rows is worst, then any other exposure, then the number of denied objects.
         let severity = |access: &Access| {
             (access.exposure.as_ref().map(|exposure| exposure.shows_rows), access.denied.len())
         };
@@ -93,6 +98,8 @@ impl Guard {
             self.behind_since = None;
             return;
         }
+
+        // A migration usually follows soon and compares access itself, so give it some time.
         let behind_since = self.behind_since.get_or_insert_with(Instant::now);
         if behind_since.elapsed() >= ACCESS_POLL_GRACE {
             self.compared_version = version;
@@ -100,6 +107,7 @@ impl Guard {
         }
     }
 
+    /// Whether a role can read rows that it could not read at a source.
     fn is_exposed(&self) -> bool {
         self.access.exposure.as_ref().is_some_and(|exposure| exposure.shows_rows)
     }
@@ -124,7 +132,8 @@ impl Follower {
         self.guard.lock().waived_until = Instant::now().checked_add(duration);
     }
 
-    /// Whether there may be anybody to hide rows from.
+    /// Whether the replica may have ordinary roles to hide rows from. Roles that have not been read
+    /// yet count as such.
     fn has_readers(&self) -> bool {
         let state = self.state.lock();
         state
@@ -197,6 +206,7 @@ impl Follower {
                     self.first().target.label().problem(Kind::AccessExceeded, message),
                 ))
             }
+            // Either the reading has succeeded, or rows need not wait and the last reading will do.
             (None, _) => Ok(Schemas::read(self.state.lock().sources.clone())),
         }
     }
@@ -214,14 +224,15 @@ impl Follower {
         self.guard_with(session, Some(BTreeSet::new())).await
     }
 
-    /// Restricts access to the suspects and the named objects, or for `None` to all that may have
-    /// changed.
+    /// Restricts access to the suspects and to the objects in `names`. `None` stands for all
+    /// objects that may have changed.
     async fn guard_with(
         &self,
         session: &mut Sessions,
         names: Option<BTreeSet<String>>,
     ) -> Result<(), ReplicaError> {
-        // A migration may just have created the first role.
+        // Query the roles instead of using the last reading, because the first role may just have
+        // been created.
         if !has_ordinary_roles(session).await? {
             return Ok(());
         }
@@ -251,8 +262,8 @@ impl AccessGuard {
         }
     }
 
-    /// Restricts access even if no rows arrive. If the server is busy or that fails, the next rows
-    /// do it.
+    /// Restricts access after a poll, even if no rows arrive. If the server is busy or the attempt
+    /// fails, the comparison stays due and runs before the next rows.
     pub(super) async fn guard_after_poll(&self, follower: &Follower, is_settled: bool) {
         let is_behind = !is_settled && follower.notes.lock().relies_on_polling();
         let version = follower.state.lock().version;

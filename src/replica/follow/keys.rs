@@ -1,8 +1,9 @@
-//! Changes a table's key among its rows.
+//! Changes a table's key in the middle of a hold's writes (rule "one key at a time").
 //!
-//! A run keeps only the last write of each key, and a key's index may reject the rows of another.
-//! So the transaction first applies the writes with each earlier key, in turn, and drops each key
-//! that the source has given up. The writes with the new key follow with those of all other tables.
+//! Writes under different keys cannot be applied together. They are merged by key before they are
+//! sent, and one key's unique index may reject rows that were written under another. So the
+//! transaction applies the writes of each earlier key in turn, and then drops that key. The writes
+//! under the new key follow with those of all other tables.
 //!
 //! For example, a source updates the row with `id` 1, changes the key to `(tenant, id)`, and
 //! inserts a second row with `id` 1. The update must find its row by `id` alone, and the insert
@@ -36,7 +37,8 @@ use untorn_schema::Stage;
 use untorn_store::staging::{Cursor, StagedWrites, Staging};
 
 impl Follower {
-    /// Lets migrations drop the indexes of a table's other keys.
+    /// Declares that a table needs only these keys, so that the next migration may drop the indexes
+    /// of its other keys.
     fn use_only_keys<'a>(&self, table: &str, keys: impl Iterator<Item = &'a Vec<String>>) {
         let state = &mut *self.state.lock();
         let keys = keys
@@ -85,8 +87,9 @@ impl KeyChanges {
         }
 
         let schemas = self.staging.known_schemas().await?;
-        // A table that is then copied has its earlier writes hidden. One that is dropped needs none
-        // either.
+        // Tables that keep none of their rows need no change of key. If such a table is copied, its
+        // earlier writes are already hidden. If it is dropped, its versions go into `done`, which
+        // lists the writes to skip later.
         let switches = self.staging.switches().into_iter();
         let copied: BTreeSet<TableId> = switches
             .filter(|(.., switch)| {
@@ -101,6 +104,9 @@ impl KeyChanges {
         let gone = unneeded.filter(|schema| !copied.contains(&schema.table));
         let mut done: Versions = gone.map(|schema| (schema.table, schema.version)).collect();
         tables.retain(|table, _| !replaced.contains(table));
+
+        // Find the order of each table's keys from its writes. If there is no usable order, the
+        // table must be copied.
         for (table, written) in
             self.written_versions(span, tables.keys().copied().collect()).await?
         {
@@ -122,6 +128,7 @@ impl KeyChanges {
             if tables.values().all(|rekeyed| rekeyed.keys.len() == 1) {
                 break;
             }
+
             // One pass over the held writes serves the earliest key of every table.
             let mut earliest = Vec::new();
             for rekeyed in tables.values_mut() {
@@ -142,6 +149,7 @@ impl KeyChanges {
             self.apply_selected(session, span, to_skip).await?;
         }
 
+        // Only the new keys remain. The caller applies their writes.
         self.tables.select(Selection::Except(done));
         for key in tables.values().flat_map(|rekeyed| &rekeyed.keys) {
             self.create_key(session, &key.versions).await?;
@@ -149,8 +157,8 @@ impl KeyChanges {
         Ok(())
     }
 
-    /// Creates the index for the key of these versions. A delete would not, because runs ignore its
-    /// version.
+    /// Creates the index for the key of these schema versions, by looking one of them up. Applying
+    /// the writes would not do so if all are deletes, whose versions are ignored.
     async fn create_key(
         &self,
         session: &mut Sessions,
@@ -160,8 +168,8 @@ impl KeyChanges {
         self.tables.look_up(session, versions.first().copied().as_slice(), policy).await
     }
 
-    /// Returns the versions with which these tables are written, in order and without repetitions
-    /// in a row.
+    /// Returns the schema versions of each table's writes in a span, in order and without
+    /// consecutive duplicates. `None` stands for a write that has no version, such as a truncation.
     async fn written_versions(
         &self,
         (mut from, to): Span,
@@ -207,8 +215,8 @@ impl KeyChanges {
                     .prepare_run(session, &work, at, work.len(), KeyWriters::default(), None)
                     .await?;
                 for (name, changes) in by_table(run.changes) {
-                    // Unique values may have moved between rows, and these runs have no second
-                    // attempt.
+                    // Unique values may have moved between rows, which only `Replace` can handle.
+                    // These runs are not retried in another mode, so it is used from the start.
                     let applied = session.apply_changes(changes, PutMode::Replace).await;
                     applied.map_err(|error| blame(session, &name, error.into()))?;
                 }

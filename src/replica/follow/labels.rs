@@ -1,20 +1,22 @@
-//! Renames an enum's label. `unaltered` and `rejections` find the cases in which that cannot give
-//! the source's rows, and have the table copied instead.
+//! Renames an enum label in place, as a step of `alter_table`.
+//!
+//! Sometimes a rename would leave rows with other values than at the source. `unaltered` and
+//! `rejections` detect those cases, and request a copy of the table instead.
 
 use super::alter_table::{StepError, StepOutcome, attempt};
 use crate::tables::names::quoted;
 use untorn_core::coordinator::{Alteration, Bindings, Step};
 use untorn_pg_client::{Failure, Sql, literal};
 
-/// One of the columns $2 of table $1 whose type does not contain the enum $3.
+/// Finds a column of table $1, among the columns $2, whose type does not contain the enum $3.
 const UNRELATED_COLUMN: &str = include_str!("unrelated_column.sql");
 
 /// The enum $1's labels among $2.
 const LABELS: &str = "SELECT enumlabel::text AS label FROM pg_catalog.pg_enum
     WHERE enumtypid = pg_catalog.to_regtype($1) AND enumlabel = ANY ($2::text[])";
 
-/// Takes a [`Step::RenameLabel`] for the table that will have this name. `bindings` are those of
-/// the step.
+/// Runs a [`Step::RenameLabel`]. `table` is the table's final name, and `bindings` are those of the
+/// step's alteration.
 pub(super) async fn rename_label(
     sql: &mut Sql,
     table: &str,
@@ -25,7 +27,7 @@ pub(super) async fn rename_label(
     let shapes = bindings.labels.iter().flat_map(|labels| &labels.shapes);
     let columns: Vec<&String> =
         shapes.filter(|(_, shape)| shape.name_of(*id).is_some()).map(|(name, _)| name).collect();
-    // A column that is text for a while would keep the old name.
+    // A column that is temporarily stored as text would keep the old label in its values.
     let unrelated = sql.query(UNRELATED_COLUMN, &[&quoted(table), &columns, type_name]).await?;
     if let Some(row) = unrelated.first() {
         return Ok(StepOutcome::Refused(StepError::OtherType { column: row.get("name") }));

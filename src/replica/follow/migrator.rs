@@ -1,8 +1,10 @@
-//! Migrations in transactions of their own, and the cached tables that a migration leaves alone.
+//! Runs migrations in transactions of their own, and preserves the cached information about the
+//! tables that a migration has not touched.
 //!
-//! The transaction that ends a hold clears the cache of tables, and looking one up takes five
-//! queries. With hundreds of busy tables, that would delay their rows far longer than the migration
-//! does.
+//! A migration or the end of a hold clears the cache of tables, and looking a table up takes five
+//! queries. With hundreds of busy tables, those lookups would delay rows far longer than the
+//! migration does. So the caller takes a snapshot with `known_tables` beforehand, and
+//! `keep_untouched` restores the entries that are still valid.
 
 use super::{Follower, Outcomes, Schemas};
 use crate::error::ReplicaError;
@@ -27,8 +29,10 @@ use untorn_store::staging::Staging;
 /// The cache before a migration, and what it depends on.
 pub(crate) struct KnownTables {
     cache: TableCache,
+    /// Each server's schema after its last migration.
     catalogs: Vec<Arc<Catalog>>,
     sources: Arc<Sources>,
+    /// A hash of each server's triggers.
     triggers: Vec<i64>,
 }
 
@@ -68,6 +72,7 @@ impl Migrator {
         let owner = server.owner()?;
         let known = self.known_tables(server);
         let mut session = self.connection.take_sessions(server).await?;
+
         // The lock on the progress row keeps another process from taking over before the commit.
         let begin = format!(
             "BEGIN; SET LOCAL synchronous_commit = on;
@@ -75,6 +80,8 @@ impl Migrator {
             literal(&owner.log_id),
             to_bigint(owner.epoch.0)
         );
+
+        // Abandon early writes, whose open transaction holds locks that the migration may need.
         self.large_transactions.clear();
         let migrated = async {
             for index in 0..session.count() {
@@ -103,6 +110,7 @@ impl Migrator {
             server.session = Some(session);
         }
         if result.is_err() {
+            // These descriptions may include changes that were rolled back.
             for server in &follower.servers {
                 server.schema.lock().migrated = Arc::default();
             }
@@ -142,8 +150,8 @@ impl Migrator {
         })
     }
 
-    /// Caches the tables again that the committed transaction of this span has neither changed nor
-    /// copied.
+    /// Restores the cache entries of `before` for the tables that were neither changed nor copied.
+    /// Call it after the span's transaction has committed.
     pub(crate) fn keep_untouched(
         &self,
         server: &mut ServerState,
@@ -154,6 +162,7 @@ impl Migrator {
         if before.triggers != after.triggers || before.sources != after.sources {
             return;
         }
+
         let mut changed = BTreeSet::new();
         for (old, new) in before.catalogs.iter().zip(&after.catalogs) {
             // A column's information also depends on its type's definition.
@@ -171,8 +180,8 @@ impl Migrator {
         );
         let mut kept = (*before.cache).clone();
         kept.retain(|(table, _), info| {
-            // The information about other tables also depends on the definitions of partitions and
-            // functions.
+            // Only plain tables are kept. The other entries also depend on partitions, functions or
+            // a pending copy.
             let is_plain = !info.partitioned && !info.has_check_functions && !info.awaits_copy;
             is_plain && !touched.contains(table) && !changed.contains(&info.quoted)
         });

@@ -1,8 +1,12 @@
 //! `replica.follow_schema`: runs the migrations of [`untorn_schema`] between the rows.
 //!
-//! `rows` and `rejections` change only what the rows at hand need. Everything else changes with the
-//! rows that end a hold (`with_rows`), or else once they have caught up with the sources' catalogs
-//! (`catch_up`). `alterations` makes the changes that would otherwise need a copy.
+//! A migration may run at three points. `rows` and `rejections` change only what the rows being
+//! written need. `with_rows` changes everything else, in the transaction that ends a hold. Failing
+//! that, `catch_up` does so once the rows have caught up with the sources' catalogs. `alterations`
+//! makes the changes that would otherwise need a copy.
+//!
+//! The sources' schemas are known from *readings*, which are queries of their catalogs, and from
+//! *notes*, which event triggers write into the streams.
 //!
 //! For example, a source transaction adds a column and an index, and then updates some rows:
 //!
@@ -101,11 +105,13 @@ pub(crate) struct Follower {
     notes: Mutex<Notes>,
     /// Empty until the notes of the previous process have been loaded.
     stored: OnceCell<Mutex<Stored>>,
+    /// The stored description of the replica's schema. `None` until it has been loaded.
     description: tokio::sync::Mutex<Option<StoredDescription>>,
     guard: Mutex<Guard>,
     followed_roles: tokio::sync::Mutex<FollowedRoles>,
     /// The sources' roles that this process has stored.
     stored_roles: Mutex<Vec<Option<Arc<Roles>>>>,
+    /// Tracks the locks that migrations wait for.
     pub(crate) migration_locks: LockWait,
 
     /// Wakes the task that keeps the sequences ahead of the sources'.
@@ -115,9 +121,11 @@ pub(crate) struct Follower {
 /// What the follower knows about the sources, and about the migration that is under way.
 #[derive(Default)]
 struct State {
-    /// The last reading of each source, and how often any of them has changed.
+    /// The last reading of each source's catalog.
     sources: SourceCatalogs,
+    /// Increases whenever a reading in `sources` changes.
     version: u64,
+    /// The published columns and keys, including former ones that older rows may still need.
     published: Arc<Published>,
     /// The last argument of [`Self::published_in`].
     last_publications: Vec<Arc<[TableDefinition]>>,
@@ -125,7 +133,9 @@ struct State {
     last_published: Arc<Published>,
     /// The columns of each published table, from the source that reported it last.
     columns: BTreeMap<String, Vec<ColumnDefinition>>,
+    /// The inputs of the last catch-up. `None` makes the next poll cause a migration.
     settled: Option<Settled>,
+    /// The reading to migrate to in the transaction that ends a hold.
     due: Option<Due>,
     /// The definitions that belong to the transaction which is being applied, or has just failed.
     noted: Option<Schemas>,
@@ -134,6 +144,8 @@ struct State {
     /// The server's reason for the last rejection.
     rejection: Option<Failure>,
     concessions: Concessions,
+    /// The names that the replica's tables and columns have at the sources, according to the
+    /// bindings.
     other_names: Arc<[OtherNames]>,
     /// The value of [`Notes::generation`] at which all sources were last read.
     read_generation: Option<u64>,
@@ -143,7 +155,7 @@ struct State {
     prerequisites_through: LogPosition,
 }
 
-/// What a migration leads toward.
+/// The source schemas that a migration aims at.
 #[derive(Clone)]
 pub(crate) struct Schemas {
     catalogs: SourceCatalogs,
@@ -155,15 +167,16 @@ pub(crate) struct Schemas {
 /// Where the sources' schemas were taken from.
 #[derive(Clone, Copy, PartialEq)]
 enum Origin {
-    /// The notes in the streams, up to the last of the rows at hand.
+    /// The notes in the streams, up to the last row being applied.
     Stream,
-    /// A reading of the catalogs that has seen exactly the migrations among those rows.
+    /// A reading of the catalogs that has seen exactly the migrations among the rows being applied.
     ExactReading,
-    /// A reading that may be ahead of them.
+    /// A reading that may be ahead of the rows being applied.
     Reading,
 }
 
 impl Schemas {
+    /// Wraps a reading that may be ahead of the rows, for a migration of all changed objects.
     fn read(catalogs: SourceCatalogs) -> Self {
         Self { catalogs, names: None, origin: Origin::Reading }
     }
@@ -201,7 +214,8 @@ impl Outcomes {
     }
 }
 
-/// The schemas with which the last migration began. Another would do the same.
+/// The schemas with which the last migration began. While they are unchanged, another migration
+/// would have the same result.
 struct Settled {
     version: u64,
     replica: Vec<Arc<Catalog>>,
@@ -330,6 +344,9 @@ impl Follower {
         let Some(settled) = &state.settled else { return false };
         let is_same_replica =
             settled.replica.iter().map(Arc::as_ptr).eq(replica.iter().map(Arc::as_ptr));
+
+        // The cause of a remaining difference may go away without a change to either catalog, so
+        // such a migration is repeated from time to time.
         let is_retry_due = has_warning && settled.at.elapsed() >= SCHEMA_RETRY_AFTER;
         settled.version == state.version && is_same_replica && !is_retry_due
     }
@@ -348,6 +365,8 @@ impl Follower {
             .map(|(server, session)| self.migrate_server(server, session, schemas, stage));
         let results = join_all(Vec::from_iter(migrations)).await;
         let outcomes = Outcomes(sessions.first_error(results)?);
+
+        // The servers must keep the same schema, so a change that only some accept fails on all.
         sessions.first_error(outcomes.check_agreement())?;
 
         self.guard.lock().record(&outcomes.0);
@@ -374,6 +393,8 @@ impl Follower {
         sources.building = server.builds.running();
         sources.suspects.clone_from(&self.guard.lock().suspects);
         let mut describer = server.describer();
+
+        // Prepared statements fail once the types of their columns have changed.
         session.forget_statements();
         let inputs =
             (&sources, names.as_ref().map_or(Extent::Changed(baseline.as_deref()), Extent::Named));
@@ -384,8 +405,11 @@ impl Follower {
             && outcome.has_changed
         {
             session.forget_dropped_columns().await?;
+
+            // Otherwise the new types would look like somebody else's migration, and cause a copy.
             forget_layouts_of(&session.sql, &outcome.widened).await?;
         }
+
         let mut schema = server.schema.lock();
         schema.migrated =
             if outcome.is_ok() { Arc::clone(describer.catalog()) } else { Arc::default() };
@@ -421,6 +445,8 @@ impl Follower {
         tokio::join!(builds, self.keep_sequences_ahead(readings));
     }
 
+    /// Advances the replica's sequences whenever they are reported as changed, at most once per
+    /// `SEQUENCES_ADVANCE_EVERY`.
     async fn keep_sequences_ahead(&self, readings: &Readings) {
         loop {
             self.sequences_changed.notified().await;

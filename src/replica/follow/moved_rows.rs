@@ -1,8 +1,11 @@
-//! Says whether rows must wait for their definitions, because those [move
-//! rows](untorn_schema::moved_rows) too.
+//! Decides whether rows must wait for their migration.
 //!
-//! That helps only if the event triggers hold readers before the transaction. Otherwise its rows
-//! are visible before a reading shows the change.
+//! A migration can usually be postponed. But some migrations [move
+//! rows](untorn_schema::moved_rows): they change which rows a table shows. Committing the
+//! transaction's other changes first would show readers only a part of it.
+//!
+//! Waiting helps only if the event triggers have held readers before the transaction. With polling
+//! alone, its rows are visible before a reading shows the change.
 
 use super::{Follower, Schemas};
 use crate::sessions::all_servers::Sessions;
@@ -38,23 +41,23 @@ impl Follower {
         if !self.may_wait_for_migration() {
             return Ok(false);
         }
-        // The servers migrate together, so one stands for all. This leaves the failed one as the
-        // current session.
+        // The servers migrate together, so the first stands for all. `iter_mut` does not change the
+        // current session, so the caller's error is still attributed to the server that failed.
         let Some(session) = session.iter_mut().next() else { return Ok(false) };
         let replica = self.first().describer().describe(&mut session.sql).await?;
         Ok(self.moved_rows(&mut session.sql, &replica, schemas).await?.alters_table)
     }
 
-    /// Whether a hold must not end without a migration. It asks no source, because one may be the
-    /// cause.
+    /// Whether a hold must not end without a migration. No source is queried, because an
+    /// unavailable source may be what delays the migration.
     pub(super) async fn has_moved_rows(&self) -> Result<bool, Problem> {
         if !self.may_wait_for_migration() {
             return Ok(false);
         }
         let latest = self.notes.lock().latest();
         let schemas = Schemas::read(latest.unwrap_or_else(|| self.state.lock().sources.clone()));
-        // The watcher must not read the tables while their check is under way, so this has a
-        // session of its own.
+        // Use a separate session, because the catalog watcher must not read the tables while they
+        // are being checked.
         let describe = async {
             let mut sql = self.first().target.sql_with(&[("lock_timeout", "300ms")]).await?;
             sql.text("BEGIN ISOLATION LEVEL REPEATABLE READ").await?;

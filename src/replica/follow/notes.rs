@@ -1,5 +1,6 @@
-//! The definitions that have arrived in the streams, and the transactions of the replica that they
-//! belong to.
+//! Tracks the notes: the definitions that the sources' event triggers write into the streams
+//! (rule "notes"). This file decides which transaction of the replica migrates to which
+//! definitions.
 //!
 //! A stream announces a schema change before it reports the transaction, and the transaction leader
 //! then keeps the decisions that follow together. Once that transaction is decided, the sources'
@@ -74,11 +75,12 @@ impl From<Names> for Option<BTreeSet<String>> {
 pub(crate) struct Noted {
     /// A position of the log at which those transactions are decided.
     pub(super) position: LogPosition,
-    /// Where the next change was announced.
+    /// The log position at which the next change was announced, or `None` if there has been none.
     pub(super) until: Option<LogPosition>,
     pub(super) catalogs: SourceCatalogs,
-    /// The WAL position of each of them.
+    /// The WAL position that each source's stream had reached.
     pub(super) reached: SourcePositions,
+    /// The objects that have changed since the previous due schemas.
     pub(super) names: Names,
     /// What the publications contained then.
     pub(super) published: Arc<Published>,
@@ -100,13 +102,15 @@ impl Noted {
     }
 }
 
-/// What a server has announced that is not due yet.
+/// The kind of change that a server has announced, and that is not due yet. Each variant includes
+/// those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub(super) enum Pending {
     #[default]
     Nothing,
+    /// Only changes that the notes describe completely.
     Definitions,
-    /// Also a change that the transaction leader must find in the publication.
+    /// A change for which the transaction leader must also read the publication.
     Tables,
 }
 
@@ -122,7 +126,7 @@ pub(super) struct Server {
 pub(super) struct Notes {
     /// The state of each source server, by its name.
     pub(super) servers: BTreeMap<String, Server>,
-    /// What has changed since the last of `due`.
+    /// The objects that have changed since the newest entry of `due`.
     pub(super) names: Names,
     /// What the publications contained when pending definitions were announced. A later process may
     /// not be able to read them.
@@ -131,15 +135,17 @@ pub(super) struct Notes {
     has_announced: bool,
     /// The schemas that wait for the replica, keyed by ascending numbers that are never reused.
     pub(super) due: BTreeMap<u64, Noted>,
+    /// The last key that was used in `due`.
     pub(super) last_number: u64,
     /// The readings of the catalogs for which holds have ended, oldest first. They serve if the
     /// sources have changed again, or cannot be read, by the time that the replica applies the
     /// rows.
     read: Vec<Noted>,
-    /// Whether no change has been announced since the last such reading began.
+    /// Whether no change has been announced since the last call of `begin_reading`.
     is_reading_current: bool,
-    /// How often a stream has begun to open, and how often that has succeeded.
+    /// How often a stream has begun to open, or a server's schema has been forgotten.
     pub(super) restarts: u64,
+    /// How often a stream has been opened successfully.
     openings: u64,
 }
 
@@ -223,7 +229,8 @@ impl Notes {
         }
     }
 
-    /// Returns schemas that include every change that has been announced.
+    /// Returns schemas that include every announced change, or `None` if a server's schema is
+    /// unknown.
     pub(super) fn latest(&self) -> Option<SourceCatalogs> {
         let latest =
             |(name, server): (&String, &Server)| Some((name.clone(), server.timeline.latest()?));
@@ -245,15 +252,16 @@ impl Notes {
         !self.servers.values().all(|server| server.timeline.has_notes())
     }
 
-    /// Records that the replica has been changed according to the catalogs.
+    /// Records that a migration has used the readings of the catalogs, which may be ahead of the
+    /// notes.
     pub(super) fn mark_readings_used(&mut self) {
         for server in self.servers.values_mut() {
             server.timeline.mark_used();
         }
     }
 
-    /// Whether migrating to these schemas could undo what the replica has taken from the catalogs.
-    /// If so, their changes are left to the next ones.
+    /// Returns whether migrating to `noted` could undo a change that the replica has already taken
+    /// from a newer reading. If so, the changed objects are carried over to the next due schemas.
     pub(super) fn postpone_if_overtaken(&mut self, noted: &Noted) -> bool {
         let mut overtaken = Names::empty();
         for (name, Server { timeline, .. }) in &self.servers {
@@ -316,6 +324,8 @@ impl Notes {
     }
 
     /// Makes the current schemas due, if they are known and their transactions are decided.
+    /// `copying` has the quoted names of the tables that are being copied. `published` is `None` if
+    /// the publications have not been read.
     pub(super) fn make_due(
         &mut self,
         DecidedRows { position, reached, .. }: &DecidedRows,
@@ -332,21 +342,28 @@ impl Notes {
             let Some(catalog) = timeline.catalog() else { return Readiness::Unknown };
             catalogs.insert(name.clone(), catalog);
         }
+
+        // The publications that an earlier process has stored are valid only until the next
+        // announcement.
         let inherited = if self.has_announced { None } else { self.published.clone() };
         // A backlog may arrive before the first reading of the publication.
         let Some(published) = published.or(inherited) else { return Readiness::Undecided };
-        // Otherwise a new table would be missing for a while.
+        // Wait for the copies of the changed tables. Otherwise a new table would be missing for a
+        // while.
         if self.names.includes_any(copying) {
             return Readiness::Copying;
         }
+
         self.advance(reached);
         let mut names = std::mem::replace(&mut self.names, Names::empty());
         if self.due.len() >= NOTED_SCHEMAS_MAX
             && let Some((_, last)) = self.due.pop_last()
         {
-            // The replica is far behind, and will not stop at each of them.
+            // The replica is far behind, so the newest entry is merged into this one to bound the
+            // queue.
             names.add(last.names);
         }
+
         let reached = reached.clone();
         let noted = Noted { position: *position, until: None, catalogs, reached, names, published };
         self.last_number += 1;
@@ -354,6 +371,7 @@ impl Notes {
         Readiness::Due
     }
 
+    /// Marks the start of a reading that may later be passed to `keep_reading`.
     pub(super) fn begin_reading(&mut self) {
         self.is_reading_current = true;
     }
@@ -366,9 +384,12 @@ impl Notes {
         catalogs: SourceCatalogs,
         published: Arc<Published>,
     ) {
+        // The reading is known to match the rows only if every change is announced, and none was
+        // announced since the reading began.
         if !self.is_reading_current || self.relies_on_polling() {
             return;
         }
+
         let read_at =
             |(name, server): (&String, &Server)| Some((name.clone(), server.timeline.read_at()?));
         let reached = self.servers.iter().filter_map(read_at).collect();
@@ -384,15 +405,16 @@ impl Notes {
         });
     }
 
-    /// Like [`Self::due_between`], for those readings.
+    /// Like [`Self::due_between`], for the readings that `keep_reading` has kept.
     pub(super) fn read_between(&mut self, from: LogPosition, to: LogPosition) -> Option<Noted> {
         self.read.retain(|read| read.position > from);
         let last = self.read.iter().rfind(|read| read.position <= to)?;
         last.is_valid_at(to).then(|| last.clone())
     }
 
-    /// Returns the schemas for the transaction that advances the replica from one position to
-    /// another.
+    /// Returns the schemas for the transaction that advances the replica from `from` to `to`, and
+    /// forgets those that the replica has passed. Returns `None` if none are due, or if another
+    /// change was announced by `to`.
     pub(super) fn due_between(&mut self, from: LogPosition, to: LogPosition) -> Option<Noted> {
         self.due.retain(|_, due| due.position > from);
         let reached = || self.due.values().filter(|due| due.position <= to);

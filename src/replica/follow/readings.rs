@@ -1,4 +1,8 @@
 //! Reads the catalogs of the sources and of the replica.
+//!
+//! The result of such a query is a *reading*. The sources' readings share one *version*, a counter
+//! that increases whenever any of them changes. Callers compare versions to find out whether a
+//! source has migrated in the meantime.
 
 use super::Follower;
 use crate::limits::{OBSERVATION_AGE_MAX, SCHEMA_READ_TIMEOUT};
@@ -22,15 +26,17 @@ impl Follower {
     pub(super) async fn poll_sources(&self, freshness: Freshness) -> Result<u64, Problem> {
         let known_version = self.state.lock().version;
         let mut version = self.read_catalogs(freshness).await;
-        // The last polls are seconds apart. A change that has just been made on all servers would
-        // seem to be missing on some, and the replica would lose it.
+        // If anything has changed, read all sources again. Their last polls may be seconds apart,
+        // so a change that was just made on all of them could seem to be missing on some.
         if freshness == Freshness::LastPoll
             && let Ok(found) = version
             && (found != known_version || self.has_new_roles().await)
         {
             version = self.read_catalogs(Freshness::Now).await;
         }
-        // A new policy or privilege may rely on a new membership.
+
+        // Follow the roles even if a source has failed, and before any migration: a new policy or
+        // privilege may rely on a new membership.
         let followed = self.follow_roles().await;
         let version = version?;
         followed?;
@@ -76,10 +82,11 @@ impl Follower {
             })
         }))
         .await;
+
         for (watch, result) in watches.iter().zip(&results) {
             let mut notes = self.notes.lock();
-            // A stream that was opened meanwhile may have passed a transaction that this has not
-            // seen.
+            // If a stream was reopened during the reading, it may have passed a transaction that
+            // the reading has not seen.
             let is_early = notes.restarts != restarts;
             if matches!(result, Ok(Ok(_)))
                 && let Some(reading) = &watch.reading()
@@ -100,6 +107,8 @@ impl Follower {
             server.views.observe(&watches);
         }
 
+        // A source that failed keeps its previous reading. An unchanged schema comes back as the
+        // same `Arc`.
         let mut error = None;
         for (Watch { target, .. }, result) in watches.iter().zip(results) {
             match result.unwrap_or_else(|_| Err(Failure::connection("timed out"))) {
@@ -141,8 +150,9 @@ impl Follower {
             if let Some(failure) = failure {
                 return Err(server.problem(failure));
             }
-            // Only the watcher reads in one snapshot, so its description replaces the migrations'
-            // own.
+
+            // A new description from the watcher replaces the one that migrations have kept,
+            // because only the watcher reads the catalog in a single snapshot.
             let mut schema = server.schema.lock();
             if !Arc::ptr_eq(&schema.watched, describer.catalog()) {
                 schema.watched = Arc::clone(describer.catalog());

@@ -62,7 +62,9 @@ impl Follower {
         self.state.lock().rejection = failure;
     }
 
-    /// Replaces the advice to drop a provisional index, which a source's rows would create again.
+    /// Corrects the remedy of an error that advises dropping a provisional index. If the sources
+    /// have different keys, dropping the index would not help, because the next rows would create
+    /// it again.
     pub(crate) fn advise_on_keys(&self, error: &mut TabletError) {
         let problem = match error {
             TabletError::Refused(problem) => problem,
@@ -90,11 +92,15 @@ impl Follower {
     fn is_out_of_bounds(&self) -> bool {
         let state = self.state.lock();
         let routine = state.rejection.as_ref().map(|failure| &*failure.origin.routine);
+
+        // PostgreSQL uses the same SQLSTATE for CHECK constraints, so only the name of the
+        // reporting function identifies this error.
         routine == Some("ExecPartitionCheckEmitError")
     }
 
-    /// Lets the transaction that ends a hold run a rejection's remedy itself, unless that has been
-    /// tried already.
+    /// Records a problem's SQL remedy as a concession, which the transaction that ends the hold
+    /// runs on its next attempt. Returns `NoRemedy` outside a hold, or if the remedy has been tried
+    /// already.
     fn relax_in_next_attempt(&self, server: &ServerState, problem: &Problem) -> Adaptation {
         let Some(table) = &problem.table else { return Adaptation::NoRemedy };
         let Some(sql) = &problem.sql else { return Adaptation::NoRemedy };
@@ -163,6 +169,8 @@ fn suspected_columns(
                 | SqlState::UNDEFINED_SCHEMA
         )
     );
+
+    // PostgreSQL reserves the OIDs below 10,000 for built-in objects.
     let built_in: Vec<Type> = (0..10_000).filter_map(Type::from_oid).collect();
     let all = || versions.iter().flat_map(|schema| &schema.columns);
     let suspects_changed_type = problem.kind == Kind::ColumnType || is_invalid;
@@ -175,6 +183,8 @@ fn suspected_columns(
         let element = type_name.trim_start_matches('_');
         let has_changed_type =
             || all().any(|other| other.name == *name && other.type_name != *type_name);
+
+        // The `reg*` types, such as `regclass`, reject the name of an object that does not exist.
         let explains_error = (lacks_object && is_built_in && element.starts_with("reg"))
             || (has_wrong_size && SIZED_TYPES.contains(&element))
             || (is_too_precise && TIME_TYPES.contains(&element))
@@ -233,7 +243,8 @@ impl RejectionAdapter {
         Ok(Adaptation::NoRemedy)
     }
 
-    /// Changes the schema so that rejected rows may fit.
+    /// Tries the remedies in the order that the module's documentation lists, until one of them
+    /// makes another attempt worthwhile.
     pub(crate) async fn migrate_for_rejected(
         &self,
         server: &mut ServerState,
@@ -259,11 +270,14 @@ impl RejectionAdapter {
 
         server.adaptations += 1;
         if self.adapt_for_alterations(server, &problem).await?.should_retry() {
-            // Each further failure gives up on one table, so they need no limit.
+            // Restart the count. These retries need no limit, because each further failure has one
+            // more table copied instead of altered.
             server.adaptations = 1;
             return Ok(Adaptation::Retry);
         }
 
+        // Try the noted schemas first, because they belong to these rows. The sources' current
+        // schemas may be newer.
         let mut stages = vec![Stage::Rejected];
         if has_safe_remedy(&problem) {
             stages.extend(problem.sql.clone().map(Stage::Remedy));
@@ -279,6 +293,7 @@ impl RejectionAdapter {
         if self.adapt(follower, server, &sources, &stages, &problem).await?.should_retry() {
             return Ok(Adaptation::Retry);
         }
+
         if self.copy_for_former_label(server, &problem).await.should_retry() {
             return Ok(Adaptation::Retry);
         }
@@ -314,7 +329,8 @@ impl RejectionAdapter {
         let as_text = follower.state.lock().concessions.text_columns(table);
         let Some(columns) = suspected.into_iter().find(|columns| !columns.is_subset(&as_text))
         else {
-            // The rejected transaction may itself have created the definition that is in the way.
+            // No further column is suspected. The rejected transaction may itself have created the
+            // key or constraint that is in the way, when it migrated the table for a copy.
             if has_safe_remedy(problem) {
                 let is_new = follower.state.lock().concessions.expect_older_copy(table);
                 if is_new {
@@ -359,8 +375,9 @@ impl RejectionAdapter {
             && alterations.iter().any(|(_, one)| is_own(one) && renames_label(one))
     }
 
-    /// Asks for a copy of a table whose rows have a label that no source has, if that may be a
-    /// former name. A transaction that was open during a rename may send one at any later time.
+    /// Requests a copy of a table that has rejected an enum label, if the label may have been
+    /// renamed. A source transaction that was open during the rename can send the former name at
+    /// any later time.
     async fn copy_for_former_label(
         &self,
         server: &mut ServerState,
@@ -370,6 +387,7 @@ impl RejectionAdapter {
         if !has_renames || !server.progress.started || !self.is_label_rejected() {
             return Adaptation::NoRemedy;
         }
+
         let schemas = self.staging.known_schemas().await.unwrap_or_default();
         let Some(schema) = schemas.iter().find(|known| problem.table.as_ref() == Some(&known.name))
         else {
@@ -403,8 +421,10 @@ impl RejectionAdapter {
         if alterations.is_empty() && !has_migration {
             return Ok(Adaptation::NoRemedy);
         }
+
         if server.adaptations == 1 && !self.rejects_renamed_label(span, problem) {
-            // A new enum label cannot be used by the transaction that adds it.
+            // On the first failure, create the types and enum labels in a separate transaction.
+            // PostgreSQL does not let a transaction use a label that it has added.
             let sources = follower.schemas_for(&[]).await;
             self.migrator.migrate(follower, server, &sources, &Stage::Prerequisites).await?;
             return Ok(Adaptation::Retry);

@@ -1,4 +1,8 @@
 //! Finds the tables whose keys change within a span, and the order of their keys.
+//!
+//! A span is the range of log positions that one transaction of the replica applies. `keys` uses
+//! the result to apply the writes one key at a time, and `unaltered` to find the tables that need a
+//! copy instead.
 
 use crate::rows::selection::Versions;
 use crate::state::history::Span;
@@ -11,7 +15,7 @@ use untorn_store::staging::Staging;
 /// A table whose key changes.
 pub(super) struct Rekeyed {
     pub(super) name: String,
-    /// The entry of its last change.
+    /// The log position of the table's last change of key.
     pub(super) position: LogPosition,
     /// Its keys in the order of their use, each with the versions that are written. The last is the
     /// new one.
@@ -34,8 +38,8 @@ pub(super) enum KeyOrderError {
 }
 
 impl Rekeyed {
-    /// Inserts the keys before the new one, given the versions of the table's writes in their
-    /// order.
+    /// Adds the keys that were used before the new key. `written` has the schema versions of the
+    /// table's writes in order, with `None` for a truncation.
     pub(super) fn add_earlier_keys(
         &mut self,
         table: TableId,
@@ -53,7 +57,8 @@ impl Rekeyed {
         }
         keys.append(&mut self.keys);
 
-        // Neighbors with the same columns are one key.
+        // Merge consecutive entries with the same columns. A key that returns after another key is
+        // an error, because applying all its writes together would reorder them.
         for key in keys {
             match self.keys.iter().position(|known| known.columns == key.columns) {
                 None => self.keys.push(key),

@@ -11,7 +11,7 @@ use untorn_core::problem::Problem;
 use untorn_pg_client::Failure;
 use untorn_schema::roles::{self, RoleState, Roles};
 
-/// The last reading of each server's roles.
+/// The last reading of each server's roles, or `None` for a server that has not been read.
 #[derive(Clone, PartialEq, Default)]
 pub(super) struct RoleReadings {
     pub(super) sources: Vec<Option<Arc<Roles>>>,
@@ -43,7 +43,8 @@ impl Follower {
             return Ok(());
         }
 
-        // A server that is down must not keep a membership alive on the others.
+        // Continue after an error, so that a server that is down does not delay a revocation on the
+        // others.
         let mut result = Ok(());
         for server in &self.servers {
             match Box::pin(server.change_roles(sources)).await {
@@ -53,6 +54,7 @@ impl Follower {
             }
         }
 
+        // After an error the readings do not count as followed, so the next poll tries again.
         result?;
         *followed = Some((readings, Instant::now()));
         Ok(())

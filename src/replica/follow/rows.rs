@@ -1,5 +1,8 @@
 //! The migrations that give tables their definitions before their copies and first rows are
 //! written.
+//!
+//! They run in the transaction that writes the copies, for the first cut and for later copies
+//! alike. Readers therefore see a table's new definition and its new rows together.
 
 use super::{Follower, Schemas};
 use crate::error::ReplicaError;
@@ -21,10 +24,13 @@ use untorn_store::staging::Staging;
 
 /// The copies that a transaction is about to write.
 pub(crate) enum Copies<'a> {
+    /// The first copies of these tables. Their indexes are built after the rows are written.
     First(&'a BTreeSet<TableId>),
     /// The first copies, of which the large ones have their indexes already.
     Replacements(&'a BTreeSet<TableId>),
+    /// The copies that end a rebuild. The tables may still have their old rows.
     Rebuild(&'a BTreeSet<TableId>),
+    /// Later copies, with the copied streams of each table.
     Parts(&'a BTreeMap<TableId, Vec<Option<SourceTabletId>>>),
 }
 
@@ -45,12 +51,14 @@ impl Copies<'_> {
 }
 
 impl Follower {
-    /// Returns the sources' schemas. Rows do not wait long for one that is locked or unreachable.
+    /// Reads the sources' schemas. If a source stays locked or unreachable, returns the last known
+    /// schemas instead, so that rows do not wait long.
     pub(super) async fn recent_sources(&self) -> Schemas {
         let started_at = Instant::now();
         while self.read_sources().await.is_err() {
             if started_at.elapsed() >= SCHEMA_READ_TIMEOUT / 10 {
-                // The last reading would undo what the notes have changed since.
+                // Prefer the notes. Migrating to the last reading would undo what they have changed
+                // since.
                 let latest = self.notes.lock().latest();
                 return Schemas::read(latest.unwrap_or_else(|| self.state.lock().sources.clone()));
             }
@@ -103,6 +111,10 @@ impl CopyMigrations {
         copies: Copies<'_>,
     ) -> Result<(), ReplicaError> {
         let Some(follower) = &self.follower else { return Ok(()) };
+
+        // The migration needs to know which rows must survive it. `tables` gets the columns of each
+        // copy, and `writers` the streams that have rows in each table. The copies alone replace
+        // all rows of the tables in `replaced`. `discarded` also counts hidden parts as gone.
         let mut tables = BTreeMap::new();
         let mut writers = BTreeMap::new();
         let mut replaced = Vec::new();
@@ -131,6 +143,9 @@ impl CopyMigrations {
                 let copy = tables
                     .entry(quoted(&name))
                     .or_insert(CopiedTable { versions: Vec::new(), streams });
+
+                // With no versions listed, the copy matches no definition, so the table does not
+                // get the constraints that have rejected it.
                 if follower.state.lock().concessions.has_older_copy(&name) {
                     continue;
                 }
@@ -159,8 +174,12 @@ impl CopyMigrations {
         Ok(())
     }
 
-    /// Accepts the rewrites of the tables whose rows a span has replaced, at the end of its
-    /// transaction. The migration for a table's parent, or the final one, may have caused them.
+    /// Forgets the stored layouts of the tables that a span has copied and that a migration has
+    /// rewritten. Otherwise the rewrite would look like somebody else's change, and cause another
+    /// copy.
+    ///
+    /// Call this at the end of the transaction, because the final migration or the migration of a
+    /// parent table may also rewrite a table.
     pub(crate) async fn accept_rewrites(
         &self,
         session: &mut Sessions,
@@ -185,8 +204,8 @@ impl CopyMigrations {
         Ok(())
     }
 
-    /// Creates the tables that get their first rows within a span, in the open transaction.
-    /// Otherwise each would take a migration of its own.
+    /// Creates all tables that get their first rows within a span, with one migration in the open
+    /// transaction. Otherwise each table would need a migration of its own.
     pub(crate) async fn create_new_tables(
         &self,
         session: &mut Sessions,
@@ -202,13 +221,15 @@ impl CopyMigrations {
             }
             let has_rows = !session.first().all_writers_of(table).await?.is_empty();
             match (switch.base, has_rows) {
-                // A new name may be this table's, whose earlier rows have to be written first.
+                // A table with rows is hidden in this span. A new table may take its name, so
+                // nothing can be created until its earlier rows are written.
                 (None, true) => return Ok(()),
                 (Some(_), false) => parts.entry(table).or_default().push(Some(stream)),
                 (None, false) | (Some(_), true) => {}
             }
         }
 
+        // A single table gains nothing, and is created with its copy.
         if parts.len() > 1 {
             self.migrate_for_copies(session, Copies::Parts(&parts)).await?;
         }

@@ -1,5 +1,5 @@
-//! What the follower knows about one of the replica's servers. Each has all of the sources'
-//! objects.
+//! The follower's state for one of the replica's servers. Even if the rows are sharded, every
+//! server gets all objects of the sources' schemas.
 
 use super::builds::Builds;
 use super::gaps::FoundGaps;
@@ -23,8 +23,10 @@ pub(crate) struct FollowedServer {
     /// No other lock is taken while this one is held.
     pub(super) schema: Mutex<ServerSchema>,
     pub(super) builds: Builds,
+    /// Tracks the locks that the background builds wait for.
     pub(super) build_locks: LockWait,
     pub(super) views: Views,
+    /// What would keep an application from working here. `None` until the first check.
     pub(super) gaps: Mutex<Option<FoundGaps>>,
 }
 
@@ -37,17 +39,20 @@ pub(super) struct ServerSchema {
     pub(super) watched: Arc<Catalog>,
     /// The description with which the last migration ended. It is empty after one that failed.
     pub(super) migrated: Arc<Catalog>,
+    /// The last state in which a migration found nothing to do. Later migrations compare only what
+    /// has changed since.
     pub(super) baseline: Option<Arc<Baseline>>,
     pub(super) roles: Arc<RoleState>,
     /// Whether `roles` is the result of a comparison.
     pub(super) has_roles: bool,
     pub(super) warning: Option<String>,
-    /// What the last comparison has found, apart from the harmless.
+    /// The differences from the sources, except harmless ones. `None` until the first comparison.
     pub(super) differences: Option<Arc<[Difference]>>,
     /// Whether the last migration was refused, so that all changes wait for an operator.
     pub(super) is_refused: bool,
     /// What is wrong with the columns whose values a source does not send, by table and column.
     pub(super) generated: BTreeMap<String, BTreeMap<String, String>>,
+    /// Whether `generated` has changed since `Follower::take_generated_changed` was called.
     pub(super) has_generated_changed: bool,
 }
 
@@ -75,6 +80,7 @@ impl FollowedServer {
         self.schema.lock().describer = Some(describer);
     }
 
+    /// Returns a describer that continues from the newest description of this server.
     pub(crate) fn describer(&self) -> Describer {
         self.schema.lock().describer.clone().unwrap_or_else(Describer::of_replica)
     }

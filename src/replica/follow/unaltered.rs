@@ -1,5 +1,9 @@
-//! Decides which changes of a table cannot be made in place. The replica stays where it is until a
-//! copy of such a table has arrived.
+//! Tracks the schema changes that the transaction leader has logged as alterations, but that the
+//! replica cannot make in place.
+//!
+//! Some are found in advance by the checks in this file. Others are reported through `copy_instead`
+//! after an attempt has failed. `LostCopyCheck` passes the tables on to the leader, and the replica
+//! stays at its position until their copies have arrived.
 
 use super::labels::renames_label;
 use super::rekeyed::{Rekeyed, rekeyed_tables};
@@ -45,6 +49,8 @@ impl UnalteredTables {
         self.check_changed_keys(span);
         self.limit_upserts(span);
         self.check_distribution(span);
+
+        // Forget the changes that the server has already passed.
         let mut unaltered = self.positions.lock();
         unaltered.retain(|_, position| *position > span.0);
         // A copy from before the change does not help.
@@ -72,8 +78,8 @@ impl UnalteredTables {
         }
     }
 
-    /// Asks for copies of the tables whose rows would get other values in the distribution column,
-    /// and stay where they are.
+    /// Requests copies of the tables whose alterations change the values of the distribution
+    /// column. Altering them in place would leave rows on the wrong servers.
     fn check_distribution(&self, span: Span) {
         let Some(Distribution { column, .. }) = self.servers.distribution() else { return };
         for (position, Alteration { table, steps, bindings }) in
@@ -100,8 +106,9 @@ impl UnalteredTables {
         }
     }
 
-    /// Asks for another copy of the tables whose key changes after a copy within the same span.
-    /// Their writes cannot be applied ahead of that.
+    /// Requests another copy of each table whose key changes after a copy within the same span.
+    /// `keys` applies the writes under the earlier key first, which would put them ahead of the
+    /// copy.
     fn check_changed_keys(&self, span: Span) {
         let tables = rekeyed_tables(&*self.staging, span);
         if tables.is_empty() {
@@ -119,11 +126,14 @@ impl UnalteredTables {
         }
     }
 
-    /// Asks for copies of the tables whose rows within a span cannot all be translated.
+    /// Requests copies of the tables in which a renamed enum label cannot be translated for all
+    /// rows of the span.
     fn check_renamed_labels(&self, (from, to): Span) {
         let alterations = self.staging.alterations(from, to);
         for (position, alteration) in alterations.iter().filter(|(_, one)| renames_label(one)) {
             let table = alteration.table;
+
+            // A copy after the rename already has the new label.
             if self.history.replaced_tables((*position, to)).contains(&table) {
                 continue;
             }
@@ -147,7 +157,8 @@ impl UnalteredTables {
         }
     }
 
-    /// Asks for copies from all servers of the tables that one transaction cannot compare as well.
+    /// Limits how many tables one transaction replaces by key, because each takes several entries
+    /// in the server's lock table. The remaining tables are copied from all source servers instead.
     fn limit_upserts(&self, (from, to): (LogPosition, LogPosition)) {
         let mut upserts = self.staging.alterations(from, to);
         upserts.retain(|(_, one)| one.steps.iter().any(|step| matches!(step, Step::Upsert { .. })));

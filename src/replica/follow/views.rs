@@ -1,7 +1,11 @@
 //! Refreshes the materialized views that a source has refreshed, in a session of its own.
 //!
 //! No stream carries their rows, so they are computed from the replica's tables. Rows and
-//! migrations continue meanwhile, and one that needs a lock of the refresh cancels it.
+//! migrations continue meanwhile, and cancel a refresh that blocks them.
+//!
+//! A view's *version* at a source is the XID that last wrote its `pg_class` row, which every
+//! refresh does. `untorn.refreshed_views` records the versions for which the replica's view was
+//! last refreshed. A *round* refreshes all views whose versions differ.
 
 use super::FollowedServer;
 use super::Follower;
@@ -33,22 +37,24 @@ const RECORD: &str = "
     ON CONFLICT (relation) DO UPDATE SET version = excluded.version";
 
 /// Finds a user's table that the open transaction has written to. A function in a view's query may
-/// write. The source has sent those rows already.
+/// write rows, which must not be committed, because the source has already sent them.
 const WRITTEN_TABLE: &str = "
     SELECT c.oid::regclass FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class c ON c.oid = relation
     WHERE pid = pg_catalog.pg_backend_pid() AND mode = 'RowExclusiveLock' AND c.oid >= 16384
         AND relkind IN ('r', 'p', 'f') AND relpersistence <> 't'";
 
-/// Each view's versions at the sources at which it is populated.
+/// Maps each view's quoted name to its versions, one for each source at which it is populated.
 type Wanted = BTreeMap<String, Vec<i64>>;
 
 /// Why the views are refreshed.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Occasion {
+    /// The replica is following its sources.
     Replication,
     /// The replica has been promoted, and its views have been refreshed until then.
     Promotion,
-    /// It has been promoted, and somebody else refreshes its views.
+    /// The replica has been promoted, and untorn does not refresh its views. Only unpopulated views
+    /// are filled.
     FirstUse,
 }
 
@@ -65,7 +71,8 @@ pub(super) struct Views {
 struct State {
     /// The versions of each source's views, by the source's name.
     sources: BTreeMap<String, Arc<ViewVersions>>,
-    /// What the last complete round began with. Another would find nothing to do.
+    /// The versions and the replica's schema with which the last complete round began. While they
+    /// are unchanged, no round is needed.
     done: Option<(Wanted, Arc<Catalog>)>,
     failures: BTreeMap<String, FailedRefresh>,
     /// The backend of the current round.
@@ -79,14 +86,17 @@ struct FailedRefresh {
     message: String,
 }
 
+/// A materialized view that needs a refresh.
 struct View {
     oid: u32,
     name: String,
     version: Vec<i64>,
+    /// Whether the view is populated and has a unique index, as a concurrent refresh requires.
     has_key: bool,
 }
 
 impl Views {
+    /// Records the versions from the sources' last readings.
     pub(super) fn observe(&self, watches: &[Watch]) {
         let read = watches
             .iter()
@@ -162,6 +172,7 @@ impl Follower {
 }
 
 impl FollowedServer {
+    /// Runs a round on this server, unless nothing has changed and no retry is due.
     async fn follow_views(&self, wanted: Wanted, caught_up: impl Future<Output = ()>) {
         let replica = Arc::clone(self.describer().catalog());
         {
@@ -178,6 +189,7 @@ impl FollowedServer {
             }
         }
 
+        // Wait for the rows from which the sources have computed their views.
         caught_up.await;
         let result = tokio::select! {
             result = self.refresh_round(Some(&wanted), Occasion::Replication) => result,
@@ -191,8 +203,8 @@ impl FollowedServer {
         }
     }
 
-    /// Refreshes the outdated views in a new session, and records those that fail. Without
-    /// `wanted`, it populates every view that cannot be read.
+    /// Refreshes the outdated views in a new session, and records the failures. If `wanted` is
+    /// `None`, the sources' versions are unknown, and only unpopulated views are refreshed.
     async fn refresh_round(
         &self,
         wanted: Option<&Wanted>,
@@ -200,18 +212,20 @@ impl FollowedServer {
     ) -> Result<(), Failure> {
         let _turn = self.views.turn.lock().await;
         let lock_timeout = BRIEF_LOCK_TIMEOUT_MS.to_string();
-        // Otherwise a refresh would continue after its session is closed.
+        // The connection check makes the server stop a refresh when its session is closed.
         let settings =
             [("client_connection_check_interval", "100ms"), ("lock_timeout", &lock_timeout)];
         let mut sql = self.target.sql_with(&settings).await?;
         self.views.state.lock().process = Some(sql.backend_pid());
+
+        // Stop following the sources once the server has been promoted.
         let is_replica = format!("SELECT true FROM untorn.progress WHERE format = {FORMAT}");
         if occasion == Occasion::Replication && sql.text(&is_replica).await?.is_none() {
             return Ok(());
         }
 
-        // A query's result may depend on these, so they have the values that the database's users
-        // get.
+        // A view's rows may depend on these settings, so restore the values that the database's
+        // users get.
         let defaults = "RESET timezone; RESET datestyle; RESET intervalstyle; RESET lc_monetary";
         sql.text(&format!("{DETECT_DEADLOCKS_FIRST}; {defaults}; {CREATE}")).await?;
         let mut pending = outdated_views(&mut sql, wanted, occasion).await?;
@@ -227,8 +241,11 @@ impl FollowedServer {
                 && failed.at.elapsed() < VIEW_RETRY_AFTER
         });
         pending.retain(|view| !failures.contains_key(&view.name));
+
         let mut result = Ok(());
         for (view, failure) in refresh_all(&mut sql, pending).await? {
+            // These errors are temporary. They fail the round, so that it is repeated, but are not
+            // reported for the view.
             if failure.is_lock_conflict() || failure.is_undefined_table() {
                 result = Err(failure);
                 continue;

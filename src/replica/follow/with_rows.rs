@@ -1,6 +1,12 @@
-//! The migration that runs in the transaction that ends a hold, so that readers get a source's new
-//! definitions and its rows in one step. If it cannot, the rows are committed without it, and
-//! access is restricted until it can. They wait for it only if it moves rows itself (`moved_rows`).
+//! Runs a migration in the transaction that ends a hold, so that readers get a source's new
+//! definitions and its rows in one step.
+//!
+//! The caller gets the definitions from `due_migration`, writes the rows, calls
+//! `migrate_with_rows`, commits, and calls `end_migration`.
+//!
+//! If the migration fails, the rows are committed without it, and access is restricted until it
+//! succeeds. The rows wait only for a migration that itself moves rows (see `moved_rows`), or that
+//! only some servers accept.
 
 use super::notes::Noted;
 use super::{Follower, Origin, Schemas};
@@ -21,6 +27,7 @@ use untorn_schema::{Published, Stage};
 pub(crate) struct Due {
     pub(super) position: LogPosition,
     pub(super) version: u64,
+    /// The published tables of each source at that version.
     pub(super) tables: Vec<Arc<[TableDefinition]>>,
 }
 
@@ -34,8 +41,8 @@ pub(crate) enum Definitions {
 }
 
 impl Follower {
-    /// Returns the schemas that belong to the rows at hand, if they change all of
-    /// these tables. Otherwise it reads the catalogs.
+    /// Returns the schemas that belong to the rows being applied, provided that they cover all of
+    /// the quoted `tables`. Otherwise reads the sources' catalogs.
     pub(super) async fn schemas_for(&self, tables: &[&String]) -> Schemas {
         let noted = self.state.lock().noted.clone();
         let has_all = |Schemas { catalogs, names, .. }: &Schemas| {
@@ -93,8 +100,9 @@ impl Follower {
                 }
                 Err(failure) => failure,
             };
-            // This lets the readers that have queued go first, unless they wait for an earlier
-            // lock of this transaction.
+            // The rollback releases the migration's locks, so that queued readers can go first.
+            // Locks from before the savepoint remain, so there is no retry while those block
+            // anybody.
             session.run_on_all("ROLLBACK TO migrated").await?;
             attempts += 1;
             if !failure.is_lock_conflict()
@@ -125,7 +133,8 @@ impl Follower {
         self.guard.lock().commit();
     }
 
-    /// Returns the migration that belongs to the rows of a span.
+    /// Returns the definitions that belong to the rows of a span, or `None` if none are known to
+    /// match. They are also kept in `State::noted`, for the other migrations of this transaction.
     pub(crate) async fn due_migration(&self, (from, to): Span) -> Option<Definitions> {
         let noted = self.notes.lock().due_between(from, to);
         self.state.lock().noted = noted.as_ref().map(Noted::schemas);
@@ -133,10 +142,12 @@ impl Follower {
             return Some(Definitions::Stream(noted));
         }
 
+        // The notes do not cover this span, so fall back on a reading of the catalogs.
         let kept = self.notes.lock().read_between(from, to);
         let due = self.state.lock().due.clone().filter(|due| due.position <= to);
         if let Some(due) = due {
-            // If the version is unchanged, none of those rows is newer than it.
+            // If the sources are still at this version, no row of the span was written under a
+            // newer schema.
             let is_read = self.read_sources().await.is_ok();
             let mut state = self.state.lock();
             if is_read && state.version == due.version {
@@ -161,14 +172,20 @@ impl Follower {
     ) -> Result<(), ReplicaError> {
         let Some((mut schemas, published)) = definitions.and_then(|due| self.take_schemas(due))
         else {
+            // Rows from before the hold precede the schema change, so only their copies need a
+            // check.
             if may_end_hold {
                 return self.guard_rows(session).await;
             }
             return self.guard_copies(session).await;
         };
+
         session.run_on_all("SAVEPOINT migrated").await?;
         {
             let mut state = self.state.lock();
+
+            // The migration must also undo the concessions, even in tables that the sources have
+            // not changed.
             if let Some(names) = &mut schemas.names {
                 names.extend(state.concessions.tables().map(|table| quoted(table)));
             }

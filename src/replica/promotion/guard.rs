@@ -1,5 +1,9 @@
-//! `replica.reject_writes`: a statement trigger that keeps applications from writing before the
-//! promotion. Like every ordinary trigger, it does not fire for untorn.
+//! Implements `replica.reject_writes`: a statement trigger on each table keeps applications from
+//! writing before the promotion. It does not fire for untorn, whose sessions set
+//! `session_replication_role` to `replica`.
+//!
+//! All triggers call `untorn.guard()`. Writes are allowed again by replacing that function's body,
+//! because dropping the triggers would have to wait for every reader.
 
 use super::begin_before_promotion;
 use crate::error::sql_state;
@@ -10,12 +14,15 @@ use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_pg_client::{Failure, Sql, literal, quote};
 
+/// The body of `untorn.guard()` while writes are rejected.
 const REJECT: &str = "BEGIN RAISE read_only_sql_transaction USING
     MESSAGE = pg_catalog.format('table %I is a replica', TG_TABLE_NAME),
     HINT = 'Write to its source, or run untorn promote.'; END";
+/// The body of `untorn.guard()` while writes are accepted.
 const ACCEPT: &str = "BEGIN RETURN NULL; END";
 
-/// Those of these tables and their partition trees that lack the trigger. It locks none of them.
+/// Selects the tables that lack the trigger, among the tables $1 and their partition trees. It
+/// locks none of them.
 const UNGUARDED: &str = include_str!("unguarded_tables.sql");
 
 /// What the triggers do with an application's writes.
@@ -25,8 +32,8 @@ pub(super) enum Writes {
     Accepted,
 }
 
-/// Returns the statement that makes the triggers reject or accept writes, unless they do already.
-/// Dropping them would have to wait for every reader.
+/// Returns the statement that makes the triggers reject or accept writes, or `None` if they already
+/// do.
 pub(super) async fn switch_sql(sql: &mut Sql, writes: Writes) -> Result<Option<String>, Failure> {
     let body = match writes {
         Writes::Rejected => REJECT,
@@ -34,6 +41,8 @@ pub(super) async fn switch_sql(sql: &mut Sql, writes: Writes) -> Result<Option<S
     };
     let query =
         "SELECT prosrc FROM pg_catalog.pg_proc WHERE oid = pg_catalog.to_regproc('untorn.guard')";
+
+    // If the function does not exist, there are no triggers, and writes are accepted.
     let differs = sql.text(query).await?.as_deref().unwrap_or(ACCEPT) != body;
     let create = "CREATE OR REPLACE FUNCTION untorn.guard() RETURNS trigger LANGUAGE plpgsql";
     Ok(differs.then(|| format!("{create} AS {}", literal(body))))
@@ -51,6 +60,7 @@ impl CatalogWatch {
         if denied.is_empty() {
             return Ok(());
         }
+
         let grant =
             format!("GRANT TRIGGER ON {} TO {};", denied.join(", "), quote(self.target.user()));
         Err(self
@@ -97,6 +107,9 @@ pub(super) async fn create_triggers(sql: &mut Sql, tables: &[u32]) -> Result<Vec
         )
         };
         let statements: Vec<String> = chunk.iter().map(create).collect();
+
+        // The statements are pipelined, but each has its own transaction. So a denied table does
+        // not affect the others, and only one table is locked at a time.
         let results = join_all(statements.iter().map(|statement| sql.shared_text(statement))).await;
         for (table, result) in chunk.iter().zip(results) {
             match result {

@@ -17,6 +17,7 @@ pub(crate) const EXTENSION: &str = "\"pg_cron\"";
 /// The jobs that would connect to their own server, and not find their role or database there.
 const BROKEN: &str = include_str!("broken_jobs.sql");
 
+/// Returns a row if the sources' jobs are stored in `untorn.cron_job`.
 const IS_SUSPENDED: &str =
     "SELECT true FROM pg_catalog.pg_tables WHERE (schemaname, tablename) = ('untorn', 'cron_job')";
 
@@ -61,7 +62,8 @@ pub(crate) async fn suspend(sql: &mut Sql, has_rows: bool) -> Result<(), Failure
     Ok(())
 }
 
-/// Suspends the jobs that an earlier version has written to `cron.job`.
+/// Suspends the jobs that were replicated directly into `cron.job`, as older versions of untorn
+/// did.
 pub(crate) async fn suspend_replicated(sql: &mut Sql) -> Result<(), Failure> {
     let is_replicated = "SELECT FROM untorn.relations WHERE name = $1";
     if sql.query(is_replicated, &[&quoted(TABLE)]).await?.is_empty() {

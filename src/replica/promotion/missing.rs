@@ -1,5 +1,9 @@
-//! Fills `untorn.missing` with the changes that were received and not applied: those that a hold
-//! has queued, and those of the transactions that the leader still tracks.
+//! Fills `untorn.missing` during a promotion, so that an operator can inspect and repeat the
+//! changes that the replica lacks.
+//!
+//! These changes were received but not applied. They come from the decisions that a hold has
+//! queued, and from the transactions that the leader still tracks. Each write becomes one row, with
+//! its values as JSON and as an SQL statement.
 
 use super::statement::{Change, in_replay_order};
 use crate::error::ReplicaError;
@@ -28,6 +32,7 @@ pub(super) struct Missing<'a> {
     pub(super) staging: &'a dyn Staging,
     /// The position up to which the replica has applied the log.
     pub(super) after: LogPosition,
+    /// The transactions that the transaction leader still tracks, whether decided or not.
     pub(super) transactions: Vec<Transaction>,
     pub(super) sources: Sources,
 }
@@ -40,7 +45,9 @@ struct Names {
 }
 
 impl Missing<'_> {
-    /// Returns the next missing transactions, in the form of decisions, and advances `after`.
+    /// Returns the next batch of missing transactions, or `None` at the end. They take the form of
+    /// decisions, because the staging store reads writes by decision. `after` is the caller's
+    /// cursor, which becomes `None` with the last batch.
     async fn next(
         &self,
         after: &mut Option<LogPosition>,
@@ -65,6 +72,8 @@ impl Missing<'_> {
             };
             Decided { position: queued.next(), work }
         };
+
+        // Transactions that were decided up to `queued` are applied, or were in an earlier batch.
         let tracked = self
             .transactions
             .iter()
@@ -104,6 +113,7 @@ impl Missing<'_> {
                 .map(|tracked| (tracked.id, tracked.source.to_string()))
                 .collect(),
         });
+
         sql.text("DELETE FROM untorn.missing").await?;
         let mut copy = sql.copy_in(COPY).await?;
         let mut after = Some(self.after);
@@ -148,6 +158,7 @@ impl Names {
                     .find(|branch| branch.stream == *stream)
                     .map(|branch| lsn(branch.opened.term)),
             ];
+
             for write in in_replay_order(writes) {
                 let versions = self.schemas.range((write.table, 0)..=(write.table, u32::MAX));
                 let unreadable = || {

@@ -1,9 +1,11 @@
-//! Promotes the servers. One transaction on each fences every untorn out and moves the
-//! [`sequences`]. The first server's also stores the [`missing`] transactions and the report. It
-//! commits last, so an interrupted promotion is simply repeated.
+//! Promotes the replica's servers, so that the application can use them as its primary.
 //!
-//! It uses sessions of its own, because it must also work if the server belongs to a transaction
-//! log that is lost.
+//! One transaction on each server ends replication for every untorn process, and moves the
+//! [`sequences`]. The first server's transaction also stores the [`missing`] transactions and the
+//! report. It commits last, so an interrupted promotion can simply be repeated.
+//!
+//! A promotion opens its own sessions instead of taking the servers over, because it must also work
+//! if their transaction log is lost.
 
 mod guard;
 pub(crate) mod jobs;
@@ -62,8 +64,10 @@ struct Session<'a> {
 #[derive(PartialEq)]
 struct Progress {
     log_id: String,
-    /// `None` before the first cut, also that of a rebuild.
+    /// The applied log position. `None` until the initial copy, or the copy of a rebuild, is
+    /// visible.
     position: Option<LogPosition>,
+    /// The applied WAL position of each source, as text, by the source's name.
     streams: BTreeMap<String, String>,
 }
 
@@ -109,6 +113,9 @@ impl<'a> Session<'a> {
             let stored = missing.store(&mut self.sql).await;
             self.check(stored)?;
         }
+
+        // The list contains row values, which row security may hide at the source. For a table that
+        // the replica lacks, that is unknown, so the values are hidden to be safe.
         let has_unknown_table = self.text(MISSES_UNKNOWN_TABLE).await?.is_some();
         let hidden = dump_roles::hide_values(&mut self.sql, has_unknown_table).await;
         self.check(hidden)?;
@@ -147,9 +154,10 @@ async fn lock_progress(sql: &mut Sql) -> Result<Progress, ReplicaError> {
     })
 }
 
-/// Starts a transaction that blocks a promotion, but not replication. Returns whether the server
-/// has not been promoted.
+/// Starts a transaction that blocks a promotion, but not replication. Returns `false` if the server
+/// has already been promoted. The transaction is open in both cases.
 pub(crate) async fn begin_before_promotion(sql: &mut Sql) -> Result<bool, Failure> {
+    // FOR KEY SHARE conflicts with the promotion's FOR UPDATE, but not with an ordinary UPDATE.
     let lock =
         format!("BEGIN; SELECT true FROM untorn.progress WHERE format = {FORMAT} FOR KEY SHARE");
     Ok(sql.text(&lock).await?.is_some())
@@ -169,11 +177,15 @@ async fn open_for_writes(sql: &mut Sql) -> Result<Vec<String>, Failure> {
 /// Removes what only a replica needs, in the open transaction. Returns warnings about what is left.
 async fn hand_over(sql: &mut Sql, request: PromoteRequest) -> Result<Vec<String>, Failure> {
     let mut warnings = Vec::new();
+
+    // A switchover opens the server later, once the slot for the way back exists
+    // (rule "one primary").
     if !request.is_switchover {
         warnings = open_for_writes(sql).await?;
     }
     warnings.extend(undo_lock_out(sql).await?);
-    // A switchover updates the missing transactions once the application can write again.
+    // The application is waiting during a switchover, so this is left to the later request that
+    // updates the missing transactions.
     if !(request.is_switchover && request.action() == PromoteAction::WithoutLoss) {
         warnings.extend(dump_roles::update(sql).await?);
     }
@@ -181,6 +193,7 @@ async fn hand_over(sql: &mut Sql, request: PromoteRequest) -> Result<Vec<String>
     Ok(warnings)
 }
 
+/// Replaces the stored report, and the list of how far each source was received.
 async fn store_report(sql: &mut Sql, report: &Report) -> Result<(), Failure> {
     sql.text("DELETE FROM untorn.promotion; DELETE FROM untorn.missing_sources").await?;
     for source in &report.sources {
@@ -227,8 +240,8 @@ impl Promoter {
         }
     }
 
-    /// Returns a session for each server, of which there is at least one, and their common
-    /// progress.
+    /// Opens a transaction on each server, and locks its progress row. Returns the sessions, of
+    /// which there is at least one, and the progress, which must be equal on all servers.
     async fn lock_servers(&self) -> Result<(Vec<Session<'_>>, Progress), Problem> {
         let mut sessions = Vec::new();
         let mut common = None;
@@ -247,13 +260,17 @@ impl Promoter {
         Ok((sessions, common.ok_or("the replica has no server")?))
     }
 
-    /// Returns the servers' position, if everything after it is still staged here.
+    /// Returns the position after which the missing transactions can be listed, which is the
+    /// servers' position. Returns `None` if this staging store does not have everything after it.
     async fn listed_after(
         &self,
         first: &mut Session<'_>,
         progress: &Progress,
     ) -> Result<Option<LogPosition>, Problem> {
         let binding = first.check(self.staging.binding().await)?;
+
+        // The servers belong to another transaction log. If its untorn is still connected, that
+        // process knows what is missing, and should do the promotion.
         if binding.is_none_or(|binding| binding.log_id != progress.log_id) {
             let Some(pid) = first.text(OWNER_BACKEND).await? else { return Ok(None) };
             let message = format!(
@@ -262,10 +279,13 @@ impl Promoter {
             );
             return Err(first.target.label().problem(Kind::ReplicaForeign, message));
         }
+
         let rebuild_at = first.check(self.staging.hold_state().await)?.rebuild_at;
         if progress.position.is_none() && rebuild_at == LogPosition(0) {
             return Err("the initial copy has not finished, so the replica has no rows".into());
         }
+
+        // The staged records up to these positions may already be deleted.
         let applied = first.check(self.staging.applied_at_server().await)?;
         Ok(progress.position.filter(|position| *position >= applied.max(rebuild_at)))
     }
@@ -286,10 +306,13 @@ impl Promotable for Promoter {
         source: &str,
         values: &[SequenceValue],
     ) -> Result<(), Problem> {
+        // There is nothing to store, but the time of the reading still limits the sequences'
+        // margins.
         if values.is_empty() {
             self.sequence_readings.note(source);
             return Ok(());
         }
+
         for catalog in self.catalogs.lock().await.iter_mut() {
             let mut sql =
                 catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
@@ -320,11 +343,14 @@ impl Promotable for Promoter {
     async fn finish(&self, report: &mut Report) -> Result<(), Problem> {
         for (index, target) in self.servers.targets().enumerate() {
             let mut session = Session::open(target).await?;
-            // An interrupted switchover has left it closed.
+            // An interrupted switchover may have left the server closed to writes.
             session.text("BEGIN").await?;
             let warnings = open_for_writes(&mut session.sql).await;
             report.warnings.extend(session.check(warnings)?);
             session.text("COMMIT").await?;
+
+            // Give the objects the owners and triggers that a primary needs. Steps that fail or
+            // need an administrator go into the report.
             let Some(follower) = &self.follower else { continue };
             let server = &follower.servers[index];
             match follower.promotion_steps(server, &mut session.sql).await {
@@ -342,6 +368,7 @@ impl Promotable for Promoter {
                     ));
                 }
             }
+
             let occasion =
                 if self.options.refreshes_views { Occasion::Promotion } else { Occasion::FirstUse };
             report.warnings.extend(follower.finish_views(server, occasion).await);
@@ -392,6 +419,9 @@ impl Promotable for Promoter {
         received: BoxFuture<'_, Result<Received, Problem>>,
     ) -> Result<Report, Problem> {
         let action = request.action();
+
+        // Stop applying first, so that the position cannot change while the missing transactions
+        // are listed. An early return closes the sessions, which rolls their transactions back.
         let mut server = self.connection.lock().await;
         let (mut sessions, progress) = self.lock_servers().await?;
         let first = &mut sessions[0];
@@ -425,6 +455,8 @@ impl Promotable for Promoter {
             }
         } else {
             report.risks.push(UNLISTED.to_owned());
+
+            // Without the staged records, only what the servers have applied is known.
             for source in &mut report.sources {
                 let applied = progress.streams.get(&source.name).and_then(|at| parse_lsn(at));
                 source.complete_through = applied.unwrap_or(0);
@@ -448,9 +480,13 @@ impl Promotable for Promoter {
         let first = &mut sessions[0];
         let stored = store_report(&mut first.sql, &report).await;
         first.check(stored)?;
-        // The next announcement finds out whether the commits took effect.
+
+        // Forget the cached state before the commits, whose responses may be lost. The next
+        // announcement of an owner reads the outcome from the servers.
         *server = ServerState::default();
         self.large_transactions.clear();
+
+        // No owner can exceed this epoch, so none can write again (rule "fencing").
         let fence = format!(
             "UPDATE untorn.progress SET format = {PROMOTED_FORMAT}, epoch = {}; COMMIT",
             i64::MAX
@@ -460,7 +496,9 @@ impl Promotable for Promoter {
         for session in sessions.iter_mut().rev() {
             session.text(&fence).await?;
         }
-        // The transaction of a view's refresh would delay the slot of the way back.
+
+        // Creating the slot for the way back waits for running transactions, such as the refresh of
+        // a view.
         if let Some(follower) = &self.follower
             && request.is_switchover
         {

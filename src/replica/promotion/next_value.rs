@@ -1,9 +1,14 @@
-//! Decides where a sequence continues.
+//! Computes the value after which a sequence continues on the replica. `sequences` supplies the
+//! inputs and applies the result.
 //!
 //! For example, the sources' sequences were last seen at 3 and 7. If no transaction was lost, the
 //! replica's continues after 7. Otherwise the sources may have used more values, so it skips a
 //! margin. An estimated margin grows with the sequence's highest known rate, but takes at most a
 //! quarter of the values that are left.
+//!
+//! The calculations use *mirrored* values: those of a descending sequence are negated, so that
+//! higher always means later. They are `i128`, so that they cannot overflow near the limits of
+//! `bigint`.
 
 use crate::limits::{SEQUENCE_JUMP_MAX, SEQUENCE_MARGIN_MIN, SEQUENCE_RATE_FACTOR};
 
@@ -24,6 +29,8 @@ pub(super) struct Sequence {
     pub(super) used: Vec<i64>,
     /// Its last value at the replica.
     pub(super) current: Option<i64>,
+    /// Whether it may be set back behind `current`. That is safe if `current` is only an earlier
+    /// margin, and no row has used those values.
     pub(super) may_go_back: bool,
     /// Whether it keeps its own series of values, such as the odd numbers.
     pub(super) is_shard: bool,
@@ -32,11 +39,11 @@ pub(super) struct Sequence {
 /// How far the sources may have come since their values were read.
 #[derive(Clone, Copy)]
 pub(super) enum Margin {
+    /// The sources' last values are known exactly.
     None,
-    /// `growth` is that distance at the highest known rate.
-    Estimated {
-        growth: f64,
-    },
+    /// `growth` is how far the sequence would have advanced at its highest known rate.
+    Estimated { growth: f64 },
+    /// The operator has chosen the margin.
     Given(u64),
 }
 
@@ -45,17 +52,20 @@ pub(super) struct Continuation {
     /// The next value follows this one.
     pub(super) after: i64,
     pub(super) margin: u64,
+    /// Whether a limit has made the margin smaller than the given or estimated one.
     pub(super) is_margin_short: bool,
 }
 
 impl Sequence {
-    /// Whether it could have returned the value, or the next one. Any other belongs to another
-    /// server's range, and cannot collide.
+    /// Whether `value` or its successor is within this sequence's range. The successor covers an
+    /// unused sequence, which stands before its start. Any other value belongs to another server's
+    /// range, and cannot collide.
     fn has(&self, value: i64) -> bool {
         let range = self.min..=self.max;
         range.contains(&value) || range.contains(&value.saturating_add(self.step))
     }
 
+    /// Whether the sources' values are known, and all are within this sequence's range.
     pub(super) fn has_all_used_values(&self) -> bool {
         !self.used.is_empty() && self.used.iter().all(|value| self.has(*value))
     }
@@ -103,8 +113,8 @@ impl Sequence {
         known.windows(2).max_by_key(|pair| pair[1] - pair[0]).map(|pair| pair[0])
     }
 
-    /// Returns the lowest and highest value of its columns that it may have returned. Applications
-    /// put placeholders far beyond those.
+    /// Returns the lowest and highest column value that may have come from this sequence.
+    /// Applications store placeholders far beyond that range, which must not move the sequence.
     pub(super) fn plausible_range(&self, growth: f64) -> [i64; 2] {
         let reach = ((growth * SEQUENCE_RATE_FACTOR) as i128).max(SEQUENCE_JUMP_MAX);
         let last = self
@@ -120,15 +130,21 @@ impl Sequence {
     /// Decides where the sequence continues. Returns `None` if it needs no change.
     pub(super) fn continuation(&self, margin: Margin) -> Option<Continuation> {
         let step = self.mirror(self.step);
+
+        // A sequence without known values needs no change, unless lost transactions may have used
+        // it.
         let used = match margin {
             Margin::None => self.furthest()?,
             _ => self.furthest().unwrap_or_else(|| self.mirror(self.start)),
         };
         let [first, last] = self.ends();
         let limit = self.limit();
+
+        // A cycle helps only if the columns can store every value up to its end.
         let wraps = self.cycles && limit == last;
         let room = if wraps { last - first } else { (limit - used).max(0) };
 
+        // `needed` is the margin that is asked for, and `distance` the margin that is taken.
         let (needed, distance) = match margin {
             Margin::None => (0, 0),
             Margin::Given(given) => (given.into(), i128::from(given).min((room - step).max(0))),
@@ -155,6 +171,8 @@ impl Sequence {
         }
 
         let margin = (after - used) as u64;
+
+        // PostgreSQL restarts a cycle at its first value, however far the last step overshoots.
         if wraps && after > last {
             after = first + (after - last - 1) / step * step;
         }

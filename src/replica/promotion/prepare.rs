@@ -9,7 +9,9 @@ use untorn_api::promotion::{PromoteAction, PromoteRequest, Report};
 use untorn_core::problem::Problem;
 
 impl Promoter {
-    /// Completes the report. If the promotion goes ahead, moves the sequences and returns true.
+    /// Adds the warnings and the planned sequence values to `report`. If the promotion goes ahead,
+    /// moves the sequences and returns `true`. Returns `false` for a mere check, or if a loss was
+    /// not accepted.
     pub(super) async fn prepare(
         &self,
         sessions: &mut [Session<'_>],
@@ -36,6 +38,7 @@ impl Promoter {
             }
         }
 
+        // Plan all servers before changing any, because their sequences must not collide.
         let mut plans = Vec::new();
         for session in &mut *sessions {
             if !is_urgent {
@@ -65,6 +68,7 @@ impl Promoter {
             }
         }
 
+        // Any remaining collision stops the promotion, unless the operator accepts losses.
         let mut all = Vec::from_iter(plans.iter().flatten());
         all.sort_by_key(|planned| (&planned.sequence.name, planned.sequence.value));
         let shared = colliding_names(&all, plans.len());

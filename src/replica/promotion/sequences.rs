@@ -23,6 +23,7 @@ use untorn_api::tablet::TabletError;
 use untorn_core::problem::Kind;
 use untorn_pg_client::{Failure, Sql, Target, quote};
 
+/// Stores one source's sequence values in `untorn.sequences`.
 const RECORD: &str = include_str!("record_sequences.sql");
 
 /// The sequences that a source has too, or that fill a column of a replicated table. The parameters
@@ -34,6 +35,7 @@ const SEQUENCES: &str = include_str!("sequences.sql");
 pub(crate) struct Readings(Mutex<BTreeMap<String, Instant>>);
 
 impl Readings {
+    /// Records that a source's sequences have just been read.
     pub(super) fn note(&self, source: &str) {
         self.0.lock().insert(source.to_owned(), Instant::now());
     }
@@ -71,12 +73,13 @@ pub(super) struct Planned {
     step: i64,
     /// Whether a column of a table that is replicated to this server uses it.
     fills_column: bool,
+    /// Whether the value is set even if the replica's sequence is already further ahead.
     may_go_back: bool,
     /// Whether a limit has reduced the margin below what was asked for or estimated.
     is_margin_short: bool,
-    /// Whether `step` is not the sequence's own yet.
+    /// Whether the sequence must be altered to get `step`.
     has_new_step: bool,
-    /// See [`series`].
+    /// The number of interleaved series at the sources. See [`series`].
     source_series: i64,
 }
 
@@ -97,13 +100,17 @@ fn greatest_common_divisor(one: u64, other: u64) -> u64 {
     if other == 0 { one } else { greatest_common_divisor(other, one % other) }
 }
 
-/// Returns into how many equal parts the sources have divided a step, given their last values.
+/// Returns how many evenly interleaved series the sources use, given their last values, or 1 if
+/// there is no such pattern. For example, the values 7 and 10 with step 2 are two series: the odd
+/// and the even numbers.
 fn series(values: &[i64], step: i64) -> i64 {
     let remainders = |divisor: i64| {
         BTreeSet::from_iter(values.iter().map(|value| value.wrapping_rem_euclid(divisor))).len()
             as i64
     };
     let count = remainders(step);
+
+    // The series are evenly spaced if all values have the same remainder modulo `step / count`.
     if count > 1 && step % count == 0 && remainders(step / count) == 1 { count } else { 1 }
 }
 
@@ -142,15 +149,18 @@ pub(super) fn interleave(plans: &mut [Vec<Planned>]) -> Option<String> {
 /// sequence is too close to its end.
 fn interleave_one(all: &mut [&mut Planned]) -> Option<()> {
     let count = all.len() as i64;
-    // An interrupted promotion may have changed it on some servers already.
+    // Take the smallest step, because an interrupted promotion may already have increased it on
+    // some servers.
     let step = all.iter().map(|planned| planned.step).min_by_key(|step| step.unsigned_abs())?;
-    // An application may use all values up to the next one that any server returns, as Hibernate
-    // does.
+
+    // Keep the distance that neighboring values had at the sources. An application may use all
+    // values up to the next one that any server returns, as Hibernate does.
     let distance = step / all.first()?.source_series;
     let new_step = distance.checked_mul(count)?;
     let values = all.iter().map(|planned| planned.sequence.value);
 
-    // A sequence that was never used has the value before its first, which may be out of bounds.
+    // Start one step further, because an unused sequence stands before its first value, which may
+    // be out of bounds.
     let furthest = if step > 0 { values.max()? } else { values.min()? };
     let first = furthest.checked_add(step)?;
     let last = first.checked_add(new_step.checked_mul(2)?)?;
@@ -167,7 +177,7 @@ fn interleave_one(all: &mut [&mut Planned]) -> Option<()> {
     Some(())
 }
 
-/// Why the sequences are set.
+/// The circumstances of the promotion for which the sequences are planned.
 pub(super) struct Promotion<'a> {
     /// Receives the warnings.
     pub(super) report: &'a mut Report,
@@ -181,7 +191,8 @@ pub(super) struct Promotion<'a> {
     pub(super) is_urgent: bool,
 }
 
-/// Returns the value of a sequence's columns that it would have returned last.
+/// Returns the furthest plausible value in each column that a sequence fills. `row` is a row of
+/// `SEQUENCES`.
 async fn last_in_tables(
     sql: &mut Sql,
     row: &Row,
@@ -199,7 +210,8 @@ async fn last_in_tables(
     Ok(found)
 }
 
-/// Returns the rows of [`SEQUENCES`], if the role may set all of them.
+/// Returns the rows of [`SEQUENCES`]. If the role may not set all of these sequences, fails with
+/// the GRANT statements that it needs.
 async fn read(
     sql: &mut Sql,
     target: &Target,
@@ -210,6 +222,7 @@ async fn read(
         sql.query(SEQUENCES, &[&sources, &ages, &SEQUENCES_ADVANCE_EVERY.as_secs_f64()]).await?;
     // Privilege functions return NULL for an object that was dropped after the query's snapshot.
     rows.retain(|row| row.get::<_, Option<bool>>("is_allowed").is_some());
+
     let role = quote(target.user());
     let grant = |row: &Row| {
         let schema: &str = row.get("schema");
@@ -283,13 +296,18 @@ pub(super) async fn plan(
         let is_current = |name: &&str| report.sources.iter().any(|source| source.name == *name);
         let has_removed_source = !row.get::<_, Vec<&str>>("sources").iter().all(is_current);
         let is_exact = is_known && report.is_lossless() && (is_planned || !has_removed_source);
+
         // A shard, or a table that only the replica has, may have taken values that no source
         // knows.
         let may_go_back = is_known && !is_shard && !row.get::<_, bool>("is_shared");
         let mut sequence = Sequence { may_go_back, is_shard, ..sequence_of(&row) };
+
+        // The values in the tables count whenever the sources' readings may not cover them.
+        // Otherwise they serve only for a warning.
         let needs_stored =
             !is_exact || is_shard || has_removed_source || !sequence.has_all_used_values();
-        // In a cycle, a higher value may be an older one.
+        // The tables say nothing about a sequence that cycles, in which a higher value may be an
+        // older one. An urgent promotion also skips the queries that only serve the warning.
         let stored = if (sequence.cycles && is_known) || (is_urgent && !needs_stored) {
             Vec::new()
         } else {
@@ -298,15 +316,19 @@ pub(super) async fn plan(
         if needs_stored {
             sequence.used.extend(&stored);
         }
+
         let margin = match margin {
             _ if is_exact => Margin::None,
             Some(given) => Margin::Given(given),
             None => Margin::Estimated { growth: row.get("growth") },
         };
         let Some(planned) = planned(&row, &sequence, margin) else { continue };
+
         if !is_known {
             unknown.push(planned.sequence.name.clone());
         }
+
+        // Comparing with the sign of the step also covers descending sequences.
         let is_ahead = |stored: &i64| stored.cmp(&planned.sequence.value) == sequence.step.cmp(&0);
         if stored.iter().any(is_ahead) {
             behind.push(planned.sequence.name.clone());
@@ -316,6 +338,7 @@ pub(super) async fn plan(
         }
         plan.push(planned);
     }
+
     add_warning(
         report,
         &behind,
@@ -345,10 +368,10 @@ fn add_warning(report: &mut Report, names: &[String], what: &str, remedy: &str) 
     }
 }
 
-/// Does the work of [`plan`] and [`set`] in a fifth of their time, if no transaction is missing and
-/// the case is simple. Returns whether it has.
+/// Does the work of [`plan`] and [`set`] with one statement, in a fifth of their time. Call it only
+/// if no transaction is missing. Returns `false` if the case is not simple enough.
 pub(super) async fn set_exactly(sql: &mut Sql) -> Result<bool, Failure> {
-    // Statistics that are missing would lead to a join that takes quadratic time.
+    // Without statistics, the planner would choose a nested loop that takes quadratic time.
     let query = format!(
         "SET LOCAL enable_nestloop = off; {}; SET LOCAL enable_nestloop TO DEFAULT",
         include_str!("exact_sequences.sql")
@@ -364,6 +387,7 @@ pub(crate) async fn keep_ahead(target: &Target, readings: &Readings) -> Result<(
         planned(row, &sequence_of(row), Margin::Estimated { growth: row.get("growth") })
     };
     let plan: Vec<_> = read(&mut sql, target, readings).await?.iter().filter_map(ahead).collect();
+
     if begin_before_promotion(&mut sql).await? {
         set(&mut sql, &plan).await?;
     }
@@ -383,6 +407,7 @@ pub(super) async fn set(sql: &mut Sql, plan: &[Planned]) -> Result<(), Failure> 
     if !alter.is_empty() {
         sql.text(&alter.join("; ")).await?;
     }
+
     let names: Vec<_> = plan.iter().map(|planned| &planned.sequence.name).collect();
     let values: Vec<_> = plan.iter().map(|planned| planned.sequence.value).collect();
     let may_go_back: Vec<_> = plan.iter().map(|planned| planned.may_go_back).collect();

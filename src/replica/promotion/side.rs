@@ -1,7 +1,11 @@
-//! One database of an installation with a prepared way back, which can be a primary or a replica.
+//! The operations that `untorn switchover` and `untorn rejoin` run on one database.
 //!
-//! Every change may be repeated. untorn's writing role makes them, partly through the functions in
-//! `side.sql`.
+//! With a prepared *way back*, replication can run in either direction, so each database is a
+//! *side* that can be the primary or the replica.
+//!
+//! Every operation may be repeated, so that an interrupted command can be run again. All run as
+//! untorn's writing role. Those that need more privileges call the functions that an administrator
+//! has installed from `side.sql`.
 
 use super::way_back::forget_sql;
 use super::{guard, jobs, open_for_writes, problem_at, steps};
@@ -34,7 +38,7 @@ pub fn is_installed_sql(publication: &str) -> String {
     )
 }
 
-/// Another session's transaction that has written.
+/// Finds an open transaction of another role that has written.
 const WRITER: &str = "
     SELECT 'process ' || pid FROM pg_catalog.pg_stat_activity
     WHERE datname = pg_catalog.current_database()
@@ -50,8 +54,9 @@ const PREPARED: &str = "
         pg_catalog.format('ROLLBACK PREPARED %1$L; -- or COMMIT PREPARED %1$L;', gid), E'\\n')
     FROM pg_catalog.pg_prepared_xacts WHERE database = pg_catalog.current_database()";
 
-/// Returns what an administrator runs. The publication and the reader are those for this database
-/// as a primary. No name may need quotes.
+/// Returns the SQL with which an administrator prepares this database. `publication` and the role
+/// `reader` are used while it is the primary. The names are inserted as they are, so none may need
+/// quotes.
 #[must_use]
 pub fn install_sql(writer: &str, publication: &str, reader: &str) -> String {
     include_str!("side.sql")
@@ -62,14 +67,16 @@ pub fn install_sql(writer: &str, publication: &str, reader: &str) -> String {
         .replace(":application", SWITCHOVER_NAME)
 }
 
-/// The row of `untorn.direction`. Every database has it, and the greatest one counts.
+/// The row of `untorn.direction`. Every database has one. They may differ after an interruption, in
+/// which case the greatest counts, so the order of the fields matters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Direction {
-    /// After an even number, the rows flow as the configuration says.
+    /// How often the direction has been reversed. If the number is even, rows flow as the
+    /// configuration says.
     pub reversals: u32,
-    /// Whether the command that has last reversed it has nothing left to do.
+    /// Whether the command that last reversed the direction has finished.
     pub is_finished: bool,
-    /// Whether the replica's rows may have differed from the primary's then.
+    /// Whether the replica's rows may have differed from the primary's at the last reversal.
     pub needs_rebuild: bool,
 }
 
@@ -99,6 +106,7 @@ pub struct Side {
     pub target: Target,
     sql: Sql,
     describer: Describer,
+    /// The catalog's fingerprints at the last call of `has_catalog_changed`.
     fingerprints: Fingerprints,
 }
 
@@ -135,13 +143,15 @@ impl Side {
     /// Ends the open transaction according to the result of its work.
     async fn end<T>(&mut self, result: Result<T, Failure>) -> Result<T, Problem> {
         let ended = self.text(if result.is_ok() { "COMMIT" } else { "ROLLBACK" }).await;
+
+        // The work's error takes precedence over an error of the rollback.
         let value = self.check(result)?;
         ended?;
         Ok(value)
     }
 
-    /// Keeps a second command out for as long as the session lasts. A killed one's session needs a
-    /// moment to end.
+    /// Takes an advisory lock that keeps a second command out while this session lasts. It waits up
+    /// to the lock timeout, because a killed command's session needs a moment to end.
     pub async fn claim(&mut self) -> Result<(), Problem> {
         let lock = format!("SELECT pg_advisory_lock(hashtextextended('{SWITCHOVER_NAME}', 0))");
         match self.sql.text(&lock).await {
@@ -188,7 +198,8 @@ impl Side {
         Ok(true)
     }
 
-    /// Names the data that is in none of these tables.
+    /// Lists the data that replicating `tables` would leave behind: other tables that may have
+    /// rows, and large objects.
     pub async fn data_outside(
         &mut self,
         tables: &BTreeSet<String>,
@@ -242,6 +253,7 @@ impl Side {
         Ok(format == Some(PROMOTED_FORMAT.to_string()))
     }
 
+    /// Whether the guard triggers are set to reject writes.
     pub async fn rejects_writes(&mut self) -> Result<bool, Problem> {
         let switch = guard::switch_sql(&mut self.sql, guard::Writes::Rejected).await;
         Ok(self.check(switch)?.is_none())
@@ -294,12 +306,14 @@ impl Side {
         );
         let mut steps = Vec::new();
 
-        // The owner of another publication has chosen its tables.
+        // A publication that is not `FOR ALL TABLES` is left to its owner, who has chosen its
+        // tables.
         if self.text(&has_all).await?.is_none() {
             return Ok(steps);
         }
-        // A publication that is off needs no identities, and one that does not exist stands for all
-        // tables.
+
+        // Pass an empty name, which stands for all tables. The real publication is still switched
+        // off, and would seem to need no replica identities.
         let tables = self.check(identity::planned(&self.sql, "").await)?;
         for table in tables {
             let consequence =
@@ -353,6 +367,7 @@ impl Side {
     /// Makes these tables reject writes, and waits for the transactions that have already written.
     pub async fn guard(&mut self, tables: &BTreeSet<String>) -> Result<(), Problem> {
         self.close().await?;
+
         let names: Vec<String> = tables
             .iter()
             .filter(|table| *table != jobs::TABLE)
@@ -378,6 +393,8 @@ impl Side {
             return Err(problem.with_remedy("run `untorn init` again"));
         }
 
+        // The triggers stop only new statements. A transaction that has already written could still
+        // commit.
         let deadline = Instant::now() + WRITERS_WAIT_MAX;
         while let Some(writer) = self.text(WRITER).await? {
             if Instant::now() >= deadline {
@@ -391,8 +408,8 @@ impl Side {
         self.require_none_prepared().await
     }
 
-    /// Forgets an earlier time as the replica. Its next promotion will replace `untorn.missing`, so
-    /// a list that has rows is kept under a name with this number.
+    /// Removes the state from this database's earlier time as the replica. If `untorn.missing` has
+    /// rows, it is renamed to `missing_<number>`, because the next promotion would overwrite it.
     pub async fn reset(&mut self, number: u32) -> Result<(), Problem> {
         let keep = format!(
             "DO $$ BEGIN IF to_regclass('untorn.missing') IS NOT NULL THEN

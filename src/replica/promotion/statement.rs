@@ -1,4 +1,7 @@
 //! Describes a staged write as JSON, and as SQL that repeats it.
+//!
+//! A promotion stores both in `untorn.missing`, for the operator. untorn does not run these
+//! statements.
 
 use crate::rows::coalesce::{CellRef, decode_row};
 use crate::rows::selection::version_of;
@@ -55,6 +58,8 @@ pub(super) fn in_replay_order<'a, 'b>(
             && put.table == delete.table
             && put.key.0 != delete.key.0
     };
+
+    // Each chunk is either such a pair, which is swapped, or a single write.
     writes.chunk_by(changes_key).flat_map(|pair| pair.iter().rev())
 }
 
@@ -76,15 +81,19 @@ impl<'a> Change<'a> {
                 });
             }
             StoredOp::Delete => {
+                // A delete may not name its schema version. The newest version whose key fits is
+                // used then.
                 let named = version_of(write);
                 let (schema, key) = versions
                     .filter(|schema| named.is_none_or(|version| schema.version == version))
                     .find_map(|schema| Some((schema, key_values(schema, write.key)?)))?;
                 return Some(Self { schema, op, values: key.clone(), key });
             }
+            // If the update has changed the key, the row must be found under its former key.
             StoredOp::Fill { row, from } => (row, from.unwrap_or(write.key)),
             StoredOp::Put(row) | StoredOp::Insert(row) | StoredOp::Remove(row) => (row, write.key),
         };
+
         let row = decode_row(row.0).ok()?;
         let schema = versions.find(|schema| schema.version == row.version)?;
         let values = schema.columns.iter().zip(row.cells).filter_map(|(column, cell)| match cell {
@@ -100,6 +109,7 @@ impl<'a> Change<'a> {
         })
     }
 
+    /// Returns the value for the `operation` column of `untorn.missing`.
     pub(super) fn operation(&self) -> &'static str {
         match self.op {
             StoredOp::Put(_) if self.key.is_empty() => "INSERT",
@@ -128,13 +138,15 @@ impl<'a> Change<'a> {
         let insert =
             format!("INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE VALUES ({values})");
 
-        // An identity column cannot be updated, not even to its own value.
+        // Leave unchanged key columns out of SET. An identity column that is `GENERATED ALWAYS`
+        // cannot be updated, not even to its own value.
         let changed: Vec<_> =
             self.values.iter().filter(|value| !self.key.contains(value)).cloned().collect();
         let set = list(&changed, ", ", equal);
         let key = list(&self.key, " AND ", equal);
+
         match self.op {
-            // Rows that were staged by an older version do not say whether their key is new.
+            // A `Put` may not say whether its key is new, so it becomes an upsert.
             StoredOp::Put(_) if !key.is_empty() => {
                 let action =
                     if set.is_empty() { "NOTHING".to_owned() } else { format!("UPDATE SET {set}") };
@@ -150,7 +162,9 @@ impl<'a> Change<'a> {
             StoredOp::Fill { .. } => format!("UPDATE {table} SET {set} WHERE {key};"),
             StoredOp::Delete => format!("DELETE FROM {table} WHERE {key};"),
             StoredOp::Remove(_) => {
-                // Not every type has `=`. The CASE gives the literal the column's type.
+                // The table has no key, so delete one row that has all these values. They are
+                // compared as text, because not every type has `=`. The CASE gives the literal the
+                // column's type, so that both sides are printed alike.
                 let same = list(&self.values, " AND ", |name, value| {
                     format!(
                         "{name}::text IS NOT DISTINCT FROM (CASE WHEN false THEN {name} ELSE \
@@ -162,7 +176,8 @@ impl<'a> Change<'a> {
                      (SELECT tableoid, ctid FROM {table} WHERE {same} LIMIT 1);"
                 )
             }
-            // The table may also have other servers' rows, and newer ones.
+            // A TRUNCATE would also remove other servers' rows, and rows written since the
+            // promotion.
             StoredOp::Truncate => {
                 format!("-- the source truncated {:?}: delete its rows by hand", self.schema.name)
             }

@@ -8,8 +8,8 @@ use untorn_pg_client::settings::{ACT_AS_REPLICA, briefly};
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::failover::Step;
 
-/// Runs the steps that need no administrator. Returns the failed ones, followed by those that need
-/// one.
+/// Runs the steps that need no administrator. Returns the steps that remain: first those that
+/// failed, then those that need an administrator.
 pub async fn run_ordinary(sql: &mut Sql, steps: &[Step]) -> Result<Vec<RemainingStep>, Failure> {
     let select = |needs_administrator: bool| -> Vec<RemainingStep> {
         let selected = steps.iter().filter(|step| step.needs_administrator == needs_administrator);
@@ -27,18 +27,22 @@ pub async fn run(sql: &mut Sql, steps: &[RemainingStep]) -> Result<Vec<Remaining
         return Ok(failed);
     }
 
-    // The application's event triggers should not record these. A hosted service's administrator
-    // may be unable to prevent that.
+    // Keep the application's event triggers from firing for these steps. An error is ignored,
+    // because a hosted service's administrator may lack the privilege.
     sql.text(ACT_AS_REPLICA).await.ok();
     sql.adapt_to_citus().await?;
+
     let deadline = Instant::now() + STEPS_WAIT_MAX;
     for chunk in steps.chunks(STEPS_AT_ONCE) {
         let together: Vec<&str> = chunk.iter().map(|step| step.sql.as_str()).collect();
         if sql.text(&briefly(&together.join("\n"))).await.is_ok() {
             continue;
         }
+
         // The chunk was rolled back as a whole, so its steps are repeated one by one.
         for step in chunk {
+            // Each attempt waits only briefly for its locks, so that the application does not queue
+            // behind it.
             while let Err(failure) = sql.text(&briefly(&step.sql)).await {
                 // An error without a SQLSTATE concerns the connection, not the step.
                 if failure.code.is_empty() {

@@ -1,6 +1,10 @@
-//! What a switchover does on the servers, so that the former sources can become the replica without
-//! a copy. That is correct only if no row changes between the last applied commit and the first cut
-//! of the opposite direction. A [`Standstill`] proves it.
+//! The checks and changes with which a switchover sets up the *way back*: replication from the
+//! promoted replica to the former sources, without a copy.
+//!
+//! Skipping the copy is correct only if both sides have the same rows. The `require_` and `check_`
+//! functions refuse setups in which the sides could differ, or the way back would fail. A
+//! [`Standstill`] proves that no row changes between the last applied commit and the first cut of
+//! the opposite direction.
 
 use super::Session;
 use crate::error::sql_state;
@@ -19,7 +23,8 @@ use untorn_pg_client::{Target, literal, quote};
 use untorn_schema::failover::triggers_that_fire_twice;
 use untorn_schema::{History, SourceCatalogs, Watch};
 
-/// Returns a text that is equal for all addresses and users of a database.
+/// Returns a text that identifies a running database, regardless of the address and user with which
+/// it is reached.
 pub async fn database_id(target: &Target) -> Result<String, Problem> {
     let query = "SELECT (extract(epoch FROM pg_catalog.pg_postmaster_start_time()),
                          pg_catalog.current_setting('port'), pg_catalog.current_database())";
@@ -45,7 +50,7 @@ pub async fn is_promoted(target: &Target) -> Result<bool, Problem> {
     Ok(Session::open(target).await?.text(&query).await?.is_some())
 }
 
-/// Refuses a replica that may lack transactions on purpose.
+/// Refuses a replica on which an operator has skipped transactions.
 pub async fn require_none_skipped(target: &Target) -> Result<(), Problem> {
     match Session::open(target).await?.text("SELECT true FROM untorn.skipped LIMIT 1").await? {
         None => Ok(()),
@@ -57,7 +62,8 @@ pub async fn require_none_skipped(target: &Target) -> Result<(), Problem> {
     }
 }
 
-/// Refuses a publication under which both sides need not have the same rows.
+/// Refuses a publication that omits rows, columns or kinds of changes, because the replica may then
+/// differ from its source.
 pub async fn require_all_rows(target: &Target, publication: &str) -> Result<(), Problem> {
     let query = format!(
         "SELECT true FROM pg_catalog.pg_publication p WHERE pubname = {}
@@ -78,11 +84,11 @@ pub async fn require_all_rows(target: &Target, publication: &str) -> Result<(), 
     }
 }
 
-/// Checks that the existing rows are where the configuration would put them. Of a sharded table it
-/// reads the first rows in storage, and the lowest and highest key.
+/// Checks that the existing rows are on the servers where the configuration would put them. A
+/// sharded table is only sampled: its first rows in storage, and its lowest and highest key.
 ///
-/// `logins` can read the servers' tables. `is_exempt` takes the index of a server and the name of a
-/// table.
+/// `logins` has a login for each server that can read its tables. `is_exempt` takes a server's
+/// index and a table's name, and returns whether to skip that table there.
 pub async fn check_placement(
     servers: &Servers,
     logins: &[Target],
@@ -102,6 +108,7 @@ pub async fn check_placement(
             {
                 continue;
             }
+
             let query = match sharding.column(table) {
                 // The distribution column may have no index, so its extremes are not looked up.
                 Some(column) if servers.distribution().is_some() => format!(
@@ -116,8 +123,10 @@ pub async fn check_placement(
                          UNION ALL ({select} ORDER BY 1 DESC LIMIT 1)"
                     )
                 }
+                // The whole table belongs on another server, so any row here is misplaced.
                 _ => format!("SELECT 'any' FROM {name} LIMIT 1"),
             };
+
             let rows = session.sql.rows(&query).await;
             let mut keys = session.check(rows)?.into_iter().flatten().flatten();
             if let Some(key) = keys
@@ -149,6 +158,8 @@ pub async fn check_undistributed(
         sessions.push(Session::open(target).await?);
     }
 
+    // A table that is on every server even when treated as distributed is listed in
+    // `[[source.shared]]`. Only one server's rows count there, so it may differ.
     let is_shared =
         |table| servers.sharding_as(table, true).is_ok_and(|sharding| sharding.is_everywhere());
     for table in tables.iter().filter(|table| !distribution.applies_to(table) && !is_shared(table))
@@ -175,8 +186,8 @@ pub async fn check_undistributed(
     Ok(())
 }
 
-/// Returns the statement that makes a server forget its time as a replica, if its progress meets a
-/// condition.
+/// Returns the statement that removes a server's state as a replica, if its row in
+/// `untorn.progress` satisfies the SQL `condition`.
 pub(super) fn forget_sql(condition: &str) -> String {
     include_str!("forget.sql").replace(":condition", condition)
 }
@@ -233,10 +244,14 @@ pub async fn adopt_schema(
     Ok(())
 }
 
-/// A time in which no published row of a server changes. A temporary slot watches its first part,
-/// because locks would block the promotion.
+/// Proves that no published row of a server changes between `begin` and `end`.
+///
+/// Table locks would block the promotion, so at first a temporary replication slot only records any
+/// writes. `lock` then blocks writers, and checks that the slot has recorded none.
 pub struct Standstill<'a> {
+    /// Owns the temporary slot.
     reader: Session<'a>,
+    /// Holds the table locks.
     writer: Session<'a>,
 }
 
@@ -277,10 +292,13 @@ impl<'a> Standstill<'a> {
             self.writer.text("ROLLBACK").await?;
         }
 
-        // This flushes earlier asynchronous commits, which the slot would not see yet.
+        // A slot decodes only flushed WAL. Committing this message flushes any earlier asynchronous
+        // commits.
         self.reader.text("SELECT pg_catalog.pg_logical_emit_message(true, 'untorn', '')").await?;
-        // A Relation message, with the schema's name at byte 6, precedes a table's first change.
-        // The promotion itself writes to `cron.job`.
+
+        // A Relation message precedes each table's first change. It consists of `R`, a 4-byte OID,
+        // and then the names of the schema and the table. Ignore untorn's own tables and
+        // `cron.job`, to which the promotion itself writes.
         let changes = format!(
             r"SELECT true FROM pg_catalog.pg_logical_slot_peek_binary_changes({SLOT}, NULL, NULL,
                   'proto_version', '1', 'publication_names', {})
@@ -295,6 +313,7 @@ impl<'a> Standstill<'a> {
                 .label()
                 .problem(Kind::Other, "rows were written during the switchover"));
         }
+
         self.reader.text(&format!("SELECT pg_catalog.pg_drop_replication_slot({SLOT})")).await?;
         Ok(())
     }

@@ -1,5 +1,8 @@
-//! Tracks the decisions that the server has applied, which stay staged until they are durable
-//! there.
+//! Tracks the decisions that the replica's server has applied, until their staged records can be
+//! deleted. That deletion is called the cleanup.
+//!
+//! A server that commits asynchronously may lose its last transactions in a crash. Their records
+//! therefore stay in the staging store until the server has flushed its WAL past their commits.
 
 use super::group_size::group_end;
 use std::collections::{BTreeSet, VecDeque};
@@ -12,6 +15,7 @@ const UNFLUSHED_MAX: usize = 64;
 /// Decisions that the server has applied and that are still staged.
 #[derive(Default, Debug)]
 pub(crate) struct AppliedDecisions {
+    /// The decisions in log order.
     applied: Vec<Decided>,
     durable: DurableProgress,
     /// The progress that becomes durable once the server's WAL is flushed up to the given position.
@@ -36,7 +40,7 @@ impl AppliedDecisions {
         self.applied.extend_from_slice(&applied[new..]);
     }
 
-    /// Returns a stream's branches among these decisions that opened at or before `upto`.
+    /// Returns the branches of `stream` in these decisions that opened at or before `upto`.
     pub(crate) fn branches_through(
         &self,
         stream: SourceTabletId,
@@ -84,6 +88,9 @@ impl AppliedDecisions {
             self.applied.partition_point(|decided| decided.position <= self.durable.through);
         let end = group_end(&self.applied[..durable], 0, limit);
         let taken: Vec<Decided> = self.applied.drain(..end).collect();
+
+        // If the limit has left durable decisions behind, the cleanup reaches only the last
+        // decision taken.
         let through = match taken.last() {
             Some(last) if end < durable => last.position,
             _ => self.durable.through,

@@ -1,5 +1,9 @@
-//! The owner's connection to the servers. Opening its sessions takes the servers over, and finds
-//! out what they have committed or lost since the last ones.
+//! The owner's connection to the replica's servers. The owner is the untorn process that currently
+//! applies decisions; it announces itself with its epoch before it sends any.
+//!
+//! A caller locks the `ServerState`, takes the sessions out of it, and puts them back if they are
+//! still usable. Otherwise the next caller opens new sessions. That takes the servers over again,
+//! and finds out what they have committed or lost in the meantime.
 
 use super::ServerState;
 use super::followed_schema::FollowedSchema;
@@ -31,6 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// see.
 pub(crate) struct Connection {
     server: tokio::sync::Mutex<ServerState>,
+    /// Records the outcome of commits that span several servers. `None` until the owner sets it.
     commit_log: Mutex<Option<Arc<dyn JointCommitLog>>>,
     locks: LockWait,
     /// A lower bound of the position that readers of the server see. It is updated after every call
@@ -78,7 +83,7 @@ impl Connection {
         self.server.try_lock()
     }
 
-    /// Returns what tracks the waits of the owner's sessions for locks on the servers.
+    /// Returns the tracker of the locks that the owner's sessions wait for.
     pub(crate) fn lock_wait(&self) -> &LockWait {
         &self.locks
     }
@@ -134,8 +139,9 @@ impl Connection {
         commit_log.map(Some).ok_or_else(not_set)
     }
 
-    /// Takes the sessions out of `server`, opening them if necessary. That way a canceled caller
-    /// cannot leave a busy session behind.
+    /// Takes the sessions out of `server`, opening them if necessary. The caller puts them back
+    /// when it is done. A canceled caller drops them instead, so that no session is reused in the
+    /// middle of a statement.
     pub(crate) async fn take_sessions(
         &self,
         server: &mut ServerState,
@@ -144,6 +150,8 @@ impl Connection {
             Some(sessions) => sessions,
             None => Box::pin(self.open_sessions(server)).await?,
         };
+
+        // These sessions both write rows and run migrations, so the longer timeout applies.
         let migration_timeout =
             self.follower.as_ref().map_or(0, |follower| follower.lock_timeout_ms());
         let timeout = self.locks.timeout_ms().max(migration_timeout);
@@ -166,8 +174,9 @@ impl Connection {
         )
         .await;
 
-        // A rebuild that finds another untorn connected must not take over when that one
-        // disconnects.
+        // A rebuild gets one chance to take the servers by force. If it finds another untorn
+        // connected, the reset counts as used, so that it does not take over as soon as that
+        // process disconnects.
         let is_foreign = matches!(
             &opened,
             Err(TabletError::Refused(problem)) if problem.kind == Kind::ReplicaForeign
@@ -177,17 +186,22 @@ impl Connection {
         }
 
         let (mut session, progress) = opened?;
-        // Opening the sessions has terminated any early session, and the assistants.
+        // Opening the sessions has terminated the server's other writing sessions: the assistants,
+        // and the session that writes a large transaction early.
         server.assistants.close();
         self.large_transactions.clear();
         // The server may have lost commits that created tables.
         self.tables.clear_cache();
+
         if progress.position < server.progress.position {
             let lost = format!(
                 "the server is at transaction log position {}, but had reached {}: it lost \
                  committed transactions",
                 progress.position, server.progress.position
             );
+
+            // A synchronous commit counts as durable at once, so its staged records may be gone and
+            // cannot be applied again.
             if self.options.synchronous_commit {
                 return Err(TabletError::Refused(session.label().problem(Kind::ReplicaLost, lost)));
             }
@@ -199,6 +213,8 @@ impl Connection {
         }
 
         server.progress = progress;
+
+        // The previous sessions may have ended in a crash, which empties UNLOGGED tables.
         if progress.started {
             let result = self.incomplete.refresh_emptied(&*self.staging, &mut session).await?;
             result.map_err(|failure| session.tablet_error(&failure))?;
@@ -234,6 +250,7 @@ impl Connection {
             tokio::time::sleep(POLL_INTERVAL).await;
             let mut server = self.server.lock().await;
             server.assistants.close_if_unused();
+
             if let Some(mut session) = server.session.take() {
                 is_lost = !session.are_alive();
                 if !is_lost {

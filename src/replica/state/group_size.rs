@@ -1,4 +1,7 @@
 //! Chooses how many decisions become one server transaction.
+//!
+//! Such a set of decisions is called a group. The number of rows in a decision is unknown until its
+//! staged records are read, so the size of the next group is estimated from the previous groups.
 
 use crate::limits::{REPLICA_GROUP_DECISIONS, REPLICA_GROUP_ROWS};
 use untorn_core::coordinator::Decided;
@@ -11,6 +14,9 @@ pub(crate) fn group_end(work: &[Decided], from: usize, limit: usize) -> usize {
         Some(first_excluded) => {
             let boundary =
                 work.partition_point(|decided| decided.position < first_excluded.position);
+
+            // End before the position that straddles the limit. If the group would then be empty,
+            // include that position entirely.
             if boundary > from {
                 boundary
             } else {
@@ -20,12 +26,16 @@ pub(crate) fn group_end(work: &[Decided], from: usize, limit: usize) -> usize {
     }
 }
 
-/// Estimates from past groups how many rows a decision changes. In a large group many decisions
-/// share one commit, and a row that several of them write is written once. But the server cannot
-/// prune dead rows until the transaction ends: if it changes much of a table, pages fill up, rows
-/// move to other pages, and every index must be updated too.
+/// Estimates from past groups how many rows a decision changes, to aim at `REPLICA_GROUP_ROWS` rows
+/// per group.
+///
+/// Large groups are efficient: many decisions share one commit, and a row that several of them
+/// change is written once. But the server cannot prune dead rows until the transaction ends. If a
+/// group changes much of a table, pages fill up, rows move to other pages, and every index must be
+/// updated too.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GroupSize {
+    /// A moving average. Infinity stands for `UNLIMITED`.
     rows_per_decision: f64,
 }
 
@@ -57,6 +67,7 @@ impl GroupSize {
 
     /// Returns the end of the group that starts at `from`.
     pub(crate) fn end(self, work: &[Decided], from: usize) -> usize {
+        // The lower bound avoids dividing by zero after groups that changed no rows.
         let limit = REPLICA_GROUP_ROWS as f64 / self.rows_per_decision.max(1e-3);
         let limit = (limit as usize).clamp(1, REPLICA_GROUP_DECISIONS);
         // A small remainder does not get a transaction of its own.

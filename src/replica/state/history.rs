@@ -1,7 +1,8 @@
 //! Queries over the switches and alterations that the staging store has recorded.
 //!
-//! A switch makes a stream's part of a table visible, if it has the base of a copy, or else hides
-//! it. An alteration changes a table without a copy.
+//! A *part* is a table's rows from one stream. A *switch* either makes a copy of a part visible, or
+//! hides the part. In the first case the switch has a *base*, the time that identifies the copy. An
+//! *alteration* changes a table without a copy.
 
 use super::sources::KnownSources;
 use super::table_parts::PartSwitch;
@@ -12,7 +13,8 @@ use untorn_core::mvcc::SwitchAt;
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
 use untorn_store::staging::Staging;
 
-/// The positions after which, and up to which, one transaction applies decisions.
+/// The log positions `(from, to)` that one server transaction applies. `from` is exclusive, and
+/// `to` is inclusive.
 pub(crate) type Span = (LogPosition, LogPosition);
 
 /// Answers which copies and alterations the tables have within a span of the transaction log.
@@ -26,8 +28,9 @@ impl TableHistory {
         Self { staging: Arc::clone(staging), sources: Arc::clone(sources) }
     }
 
-    /// Returns the copies after a position that have only keys. Those that the server has durably
-    /// may be missing.
+    /// Returns the copies after `after` that contain only keys (rule "only keys"), each with the
+    /// position of its switch. Copies that are already durable on the server may be missing from
+    /// the result.
     pub(crate) fn key_copies(
         &self,
         after: LogPosition,
@@ -61,6 +64,7 @@ impl TableHistory {
     /// Returns the tables that keep none of their rows through a span, because each part of a live
     /// stream is copied again or hidden.
     pub(crate) fn replaced_tables(&self, (from, to): Span) -> BTreeSet<TableId> {
+        // A part's switches come oldest first, so its last switch up to `to` decides.
         let mut keeps_rows = BTreeMap::new();
         for (table, stream, switch) in self.row_switches(from) {
             if switch.position <= to {
@@ -68,6 +72,7 @@ impl TableHistory {
                 keeps_rows.insert((table, stream), is_earlier_copy);
             }
         }
+
         let live = &self.sources.current().live;
         let mut tables: BTreeSet<TableId> = keeps_rows.keys().map(|(table, _)| *table).collect();
         for ((table, stream), keeps) in keeps_rows {
@@ -109,7 +114,8 @@ impl TableHistory {
         steps.any(|step| matches!(step, Step::RenameLabel { .. }))
     }
 
-    /// Whether the transaction leader has asked to write this copy by its keys.
+    /// Whether the transaction leader has asked that this copy replace only the rows that have its
+    /// keys. See `copies::upsert`.
     pub(crate) fn is_upsert(&self, part: PartSwitch) -> bool {
         let before = LogPosition(part.position.0.saturating_sub(1));
         let alterations = self.staging.alterations(before, part.position);

@@ -14,7 +14,7 @@ use untorn_core::record::{TableId, TableSchema};
 use untorn_pg_client::Failure;
 use untorn_store::staging::Staging;
 
-/// The tables that differ from their sources for a known reason, by that reason.
+/// The tables that differ from their sources, with one field for each known reason.
 #[derive(Default)]
 pub(crate) struct IncompleteTables {
     /// The table parts that are hidden, so that writes to them are not applied.
@@ -100,7 +100,8 @@ impl IncompleteTables {
         self.emptied.borrow().clone()
     }
 
-    /// Queries which tables a crash has emptied. The inner error is the server's.
+    /// Queries which tables a crash has emptied. The outer error comes from the staging store, and
+    /// the inner error from a server.
     pub(crate) async fn refresh_emptied(
         &self,
         staging: &dyn Staging,

@@ -3,6 +3,10 @@
 //! A source sends a large transaction in chunks before it ends. `apply::large_transactions` writes
 //! those chunks in a separate, early session, so that little is left to do once the transaction is
 //! decided.
+//!
+//! A transaction is known by its stream, connection and XID until it ends at the source. Then a
+//! branch *adopts* its chunks, which lets a decision refer to them. Early writing is only an
+//! optimization, and can be abandoned at any time, because the chunks stay staged.
 
 use crate::error::ReplicaError;
 use crate::limits::REPLICA_GROUP_ROWS;
@@ -47,8 +51,8 @@ pub(crate) struct LargeTransaction {
 }
 
 impl LargeTransaction {
-    /// Whether it writes more than an ordinary group. Writing a smaller one takes less time than
-    /// opening a session.
+    /// Whether the transaction has more writes than an ordinary group. A smaller transaction takes
+    /// less time to write than a session takes to open.
     pub(crate) fn is_large(&self) -> bool {
         self.writes > REPLICA_GROUP_ROWS
     }
@@ -90,8 +94,9 @@ pub(crate) struct WrittenPrefix {
 }
 
 impl WrittenPrefix {
-    /// Fails if other streams write to these tables too. Their earlier transactions were written
-    /// after this one, so they must not touch the same rows.
+    /// Fails if other streams also write to the tables that were written early. Their transactions
+    /// precede this transaction in the log but are written after it, so a row that both change
+    /// would get the older value.
     pub(crate) async fn refuse_shared(&self, session: &mut Sessions) -> Result<(), ReplicaError> {
         for table in &self.tables {
             if session.first().all_writers_of(*table).await?.len() > 1 {
@@ -127,8 +132,9 @@ impl LargeTransactions {
         self.pending.lock()
     }
 
-    /// Records a staged chunk. A later chunk is tracked only if the transaction's earlier chunks
-    /// were.
+    /// Records a staged chunk. Chunks are numbered from 1, and a later chunk is tracked only if the
+    /// earlier ones were. `follows` is the stream position that must be applied before the chunk;
+    /// without it, the chunk is ignored.
     pub(crate) fn on_chunk_staged(
         &self,
         streamed: StreamedTransaction,
@@ -139,8 +145,8 @@ impl LargeTransactions {
         let Some(follows) = follows else { return };
         let mut pending = self.pending();
         if number == 1 {
-            // Chunks from the stream's other connections that no branch adopted have been
-            // discarded.
+            // After a reconnection, the chunks from the stream's earlier connections are discarded
+            // unless a branch has adopted them.
             let (stream, connection, _) = streamed;
             pending.retain(|&(other_stream, other_connection, _), large| {
                 other_stream != stream || other_connection == connection || large.branch.is_some()
@@ -212,7 +218,9 @@ impl LargeTransactions {
         }
     }
 
-    /// Returns the transaction to start or continue writing.
+    /// Returns the transaction to start or continue writing, or `None` if there is nothing to write
+    /// now. `after` is the transaction that the early session has open, with the chunks written so
+    /// far.
     pub(crate) fn next(
         &self,
         after: Option<(StreamedTransaction, WrittenChunks)>,
@@ -221,10 +229,11 @@ impl LargeTransactions {
         if let Some((streamed, written)) = after
             && let Some(state) = pending.get(&streamed)
         {
-            // Only one at a time: the early session already contains this one's writes.
+            // There is only one early session, so other transactions wait until this one has ended.
             let has_more = !state.is_due && state.newest > written.through;
             return has_more.then_some((streamed, *state));
         }
+
         let is_candidate = |(_, state): &(&StreamedTransaction, &LargeTransaction)| {
             !state.is_due && state.is_large()
         };
@@ -268,6 +277,9 @@ impl LargeTransactions {
         else {
             return end;
         };
+
+        // Decisions with the same position must commit together. End the group before that
+        // position, or after it if the group starts there.
         let position = work[from + index].position;
         let start = work.partition_point(|decided| decided.position < position);
         if start > from {

@@ -40,10 +40,13 @@ pub(crate) type Cleanup = BoxFuture<'static, Result<Applied, TabletError>>;
 /// The known state of the server. Only one call at a time has access to it.
 #[derive(Default)]
 pub struct ServerState {
+    /// The process that applies decisions. `None` until it has announced itself.
     pub(crate) owner: Option<Owner>,
     /// `None` until the first session is opened, and after a session is lost.
     pub(crate) session: Option<Sessions>,
+    /// The additional sessions that write groups in parallel.
     pub(crate) assistants: Assistants,
+    /// The last known contents of `untorn.progress`.
     pub(crate) progress: ProgressRow,
     pub(crate) group_size: GroupSize,
     /// The log position up to which decisions have been received and applied: on the server or,
@@ -60,8 +63,8 @@ pub struct ServerState {
     pub(crate) needs_sync: bool,
     /// Whether a copy is in progress.
     pub(crate) is_copying: bool,
-    /// The position at which the server received, perhaps not durably, copies whose rows may still
-    /// be staged.
+    /// The position at which copies were written to the server, while their rows may still be
+    /// staged. The server's commit may not be durable yet.
     pub(crate) copies_applied_at: Option<LogPosition>,
     /// The transaction that the server refuses.
     pub(crate) refused: Option<RefusedTransaction>,
@@ -74,13 +77,15 @@ pub struct ServerState {
     pub(crate) hold: HoldState,
     /// While held decisions are applied: the position at which their transaction commits.
     pub(crate) releasing_to: LogPosition,
-    /// The copies that the transaction of the held decisions omits, together with the changes on
-    /// top of them.
+    /// The copies, by table and position, that are skipped when the held decisions are applied. The
+    /// changes that follow such a copy are skipped too.
     pub(crate) transient: BTreeSet<(TableId, LogPosition)>,
-    /// The tables whose copies that transaction has written before everything else.
+    /// The tables whose copies were written at the start of the transaction that applies the held
+    /// decisions. See `copies::ahead`.
     pub(crate) copied_ahead: BTreeSet<TableId>,
-    /// Whether an attempt has failed after such copies. The next ones take the alterations' locks
-    /// first, because a reader could otherwise make them write the copies again and again.
+    /// Whether an attempt has failed after writing copies ahead. Later attempts then alter the
+    /// tables first. Otherwise a reader that blocks an alteration would cause the copies to be
+    /// written again and again.
     pub(crate) alters_first: bool,
 }
 
@@ -91,7 +96,8 @@ pub(crate) struct Skip {
     pub(crate) transaction: TransactionId,
 }
 
-/// Replaces the commits of these transactions with discards, and returns those that it has found.
+/// Replaces the commits of the transactions in `to_skip` with discards. Returns the skips that
+/// occur in `work`.
 pub(crate) fn discard_skipped(
     to_skip: &BTreeSet<TransactionId>,
     work: &mut [Decided],
@@ -146,7 +152,7 @@ impl ServerState {
         }
     }
 
-    /// Fails unless `owner` is the epoch that has announced itself last.
+    /// Fails unless `owner` is the epoch that has announced itself last (rule "fencing").
     pub(crate) fn check_epoch(&self, owner: Epoch) -> Result<(), TabletError> {
         let epoch = self.owner()?.epoch;
         match owner {
@@ -158,6 +164,8 @@ impl ServerState {
 
     /// The position up to which readers of the server see everything.
     pub(crate) fn visible_position(&self) -> LogPosition {
+        // Readers see nothing before the first cut. During a hold, decisions are received but only
+        // queued.
         if !self.progress.started {
             LogPosition::default()
         } else if self.is_held() {

@@ -1,11 +1,14 @@
-//! Streams' parts of tables, and the log positions at which their visibility changes.
+//! Table parts, and the log positions at which their visibility changes.
+//!
+//! A part is the rows of a table that come from one stream. It becomes visible when its copy is
+//! complete. While it is hidden, the stream's writes to the table are not applied.
 
 use std::collections::BTreeSet;
 use untorn_core::coordinator::{Decided, TableSwitch, Work};
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
 use untorn_store::staging::Staging;
 
-/// Streams' parts of tables.
+/// A set of parts, each identified by its table and its stream.
 pub(crate) type TableParts = BTreeSet<(TableId, SourceTabletId)>;
 
 /// A change in the visibility of a table part at a log position.

@@ -20,14 +20,15 @@ use untorn_core::record::{Cell, Key, LogPosition, Row};
 use untorn_pg_client::{Failure, Sql, literal};
 use untorn_store::staging::{CopyId, Staging, placeholder};
 
-/// The keys whose copied rows are outdated, and those rows' locations once they are needed. One
-/// table serves the whole transaction, to save locks.
+/// Creates or empties the list of keys whose copied rows are outdated. `locate` fills in `at`, the
+/// row's location in the copy table. All copies of a transaction share this table, to save locks.
 const CHANGED_KEYS: &str = "
     CREATE UNLOGGED TABLE IF NOT EXISTS untorn.changed_keys (key bytea, at tid);
     DROP INDEX IF EXISTS untorn.changed_keys_key;
     TRUNCATE untorn.changed_keys";
 
-/// The rows that are read back.
+/// Creates or empties the numbered list of rows that untorn reads back from a copy table. It takes
+/// the place of a cursor.
 const LISTED_ROWS: &str = "
     CREATE UNLOGGED TABLE IF NOT EXISTS untorn.listed_rows
         (number int8 PRIMARY KEY, at text, size int8);
@@ -40,7 +41,7 @@ const TYPES: &str = "
     WHERE attrelid = $1::text::regclass AND attnum > 0 AND attname <> 'ctid'
     ORDER BY attnum";
 
-/// The rows that one statement looks up.
+/// The maximum number of rows that one statement looks up.
 pub(super) const LOOKUP_ROWS: usize = 4096;
 
 const ADD_CHANGED_KEYS: &str =
@@ -50,7 +51,7 @@ const ADD_CHANGED_KEYS: &str =
 #[derive(Clone, Copy)]
 pub(crate) enum Rows {
     All,
-    /// Those whose keys the table has.
+    /// Only the rows whose keys already exist in the destination table.
     Existing,
 }
 
@@ -58,8 +59,12 @@ pub(crate) enum Rows {
 pub(crate) struct CopyTable {
     pub(crate) id: CopyId,
     pub(crate) info: Arc<TableInfo>,
+    /// The relation or subquery from which the rows are read.
     name: String,
+    /// The SQL types of the columns `c0`, `c1` and so on.
     types: Vec<String>,
+    /// Whether `untorn.changed_keys` has been filled for this copy. If not, that table may be
+    /// missing, or belong to another copy.
     pub(crate) has_changed_keys: bool,
     are_keys_located: bool,
     /// The progress of reading the rows back, once they are listed.
@@ -82,7 +87,10 @@ struct Reading {
     fetched: usize,
 }
 
-/// Runs a statement that reads whole tables, which have no statistics.
+/// Runs a statement that reads whole tables, with sequential scans and hash joins.
+///
+/// untorn's sessions normally disable sequential scans. The working tables also have no statistics,
+/// so the planner could otherwise choose a nested loop.
 pub(crate) async fn scan(sql: &mut Sql, statement: &str) -> Result<(), Failure> {
     let prefer_scans = "SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off; \
         SET LOCAL enable_mergejoin = off";
@@ -92,7 +100,8 @@ pub(crate) async fn scan(sql: &mut Sql, statement: &str) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Returns how many of these sizes make a page.
+/// Returns how many leading rows of these sizes make a page. The last row may exceed the limit, so
+/// that even a huge row gets a page.
 pub(super) fn page_len(sizes: impl Iterator<Item = usize>) -> usize {
     let mut count = 0;
     let mut total = 0;
@@ -123,10 +132,14 @@ impl CopyTable {
         let name = table_name(id);
         let types =
             sql.query(TYPES, &[&name]).await?.iter().map(|row| row.get("type_name")).collect();
+
         let mut keys = staging.changed_keys(id, position, None).await?;
         let mut has_changed_keys = false;
         while !keys.is_empty() {
             let mut changed = Vec::from_iter(keys.iter().map(Vec::as_slice));
+
+            // Without a key, only removals make copied rows outdated. They are identified by a hash
+            // of the row's content.
             if info.key.is_empty() {
                 changed = changed.into_iter().filter_map(placeholder::removed_content).collect();
             }
@@ -172,13 +185,15 @@ impl CopyTable {
         self.name = format!("({query})");
     }
 
-    /// A column as the stream would send it. A cast to text may differ from the type's output
-    /// function.
+    /// Returns the SQL for a column's text as the stream would send it. `concat` uses the type's
+    /// output function, from which a cast to text may differ. The CASE preserves NULL, which
+    /// `concat` would turn into an empty string.
     fn text(&self, index: usize) -> String {
         format!("(CASE pg_catalog.num_nulls(c{index}) WHEN 0 THEN pg_catalog.concat(c{index}) END)")
     }
 
-    /// A row's key in the encoding of [`Key`].
+    /// Returns the SQL for a row's key in the encoding of [`Key`], or for its location if the table
+    /// has no key.
     fn key(&self) -> String {
         if self.info.key.is_empty() {
             return keyless::LOCATION.to_owned();
@@ -227,7 +242,7 @@ impl CopyTable {
         Ok(())
     }
 
-    /// Returns the condition that the table has a row's key.
+    /// Returns the SQL condition that a copied row's key exists in the destination table.
     fn has_existing_key(&self) -> String {
         let info = &self.info;
         let own = Vec::from_iter(info.key.iter().map(|&index| self.value(index))).join(", ");
@@ -235,8 +250,8 @@ impl CopyTable {
         format!("({own}) IN (SELECT {stored} FROM {} AS stored)", info.relation_expr)
     }
 
-    /// A column as the table needs it. A value that the server would change silently causes an
-    /// error.
+    /// Returns the SQL that converts a column to its type in the destination table. A value that
+    /// the server would silently truncate or round causes an error instead.
     fn value(&self, index: usize) -> String {
         let text = self.text(index);
         let wanted = &self.info.columns[index].type_name;
@@ -271,11 +286,15 @@ impl CopyTable {
         let columns = &self.info.columns;
         let mut names = self.each_column(", ", |index| columns[index].name.clone());
         let mut values = self.each_column(", ", |index| self.value(index));
+
+        // Columns that were added after the copy get the value that the source gave its existing
+        // rows.
         let copied = self.types.len();
         for (column, fill) in columns.iter().skip(copied).zip(self.info.fills_after(copied)) {
             names += &format!(", {}", column.name);
             values += &format!(", {}::{}", literal(fill), column.type_name);
         }
+
         session.set_source(&self.info, self.id.stream).await?;
         let insert = format!(
             "INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE SELECT {values} FROM {}",
@@ -301,7 +320,8 @@ impl CopyTable {
             if matches!(wanted, Rows::Existing) {
                 rows += &format!(" AND {}", self.has_existing_key());
             }
-            // COPY FREEZE does not run while a cursor is open.
+            // List the rows in a table instead of opening a cursor. The caller may write them with
+            // COPY FREEZE, which fails while a cursor is open.
             let list = format!(
                 "{LISTED_ROWS}; INSERT INTO untorn.listed_rows SELECT row_number() OVER (), * \
                  FROM ({rows}) AS r"
@@ -322,6 +342,7 @@ impl CopyTable {
         if unread.is_empty() {
             return Ok(None);
         }
+
         let count = page_len(unread.iter().map(|location| location.size));
         let locations = unread.drain(..count).map(|location| location.ctid).collect();
         let CopyId { stream, base: time, .. } = self.id;

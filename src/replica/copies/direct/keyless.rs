@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use untorn_core::record::Column;
 
-/// What stands for the key of the row `t`.
+/// The SQL for the physical location of the row `t`, which serves as its key.
 pub(crate) const LOCATION: &str = "pg_catalog.tidsend(t.ctid)";
 
 /// Returns the SQL for a text as it is hashed: its length, and then its bytes.
@@ -19,6 +19,8 @@ fn constant(text: &str) -> String {
 /// Returns the expression for [`untorn_core::record::Key::of_content`]. The values are `v0`, `v1`
 /// and so on.
 fn content(stream: &str, columns: &[Column]) -> String {
+    // The hash covers the stream's name, and then each column's name and value in the order of the
+    // names. A NULL contributes nothing.
     let sorted: BTreeMap<&str, usize> =
         columns.iter().map(|column| &*column.name).zip(0..).collect();
     let mut hashed = constant(stream);
@@ -38,8 +40,9 @@ fn content(stream: &str, columns: &[Column]) -> String {
     format!("'\\x0002'::bytea || pg_catalog.textsend({hex}) || '\\x0001'::bytea")
 }
 
-/// Returns the statement that replaces each content in `untorn.changed_keys` with the location of a
-/// row that has it. `values` selects the columns' texts from `table`.
+/// Returns the statement that replaces each content hash in `untorn.changed_keys` with the location
+/// of a matching row. A hash that occurs n times selects n of the identical rows. `values` selects
+/// the columns' texts from `table`.
 pub(super) fn locate_sql(table: &str, values: &str, stream: &str, columns: &[Column]) -> String {
     format!(
         "WITH taken AS (DELETE FROM untorn.changed_keys RETURNING key),

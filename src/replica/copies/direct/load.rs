@@ -1,4 +1,12 @@
 //! Creates, fills and drops copy tables.
+//!
+//! A copy table is a hidden UNLOGGED table that receives a large table's rows straight from the
+//! source's `COPY`. The applier asks `accepts` whether a table qualifies, calls `begin`, and sends
+//! pages of rows to the returned writer.
+//!
+//! There are three ways to copy a table. From fastest to slowest, they use a replacement (see
+//! `copies::replacement`), a copy table, or the staging store. After a lasting failure, the table's
+//! next copy uses the next way.
 
 use super::lost::LostCopyCheck;
 use super::pool::{IdleSessions, Pool};
@@ -41,11 +49,13 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The sessions that load direct copies, and what earlier loads have shown.
 pub(crate) struct Loader {
-    /// In the order of the replica's servers.
+    /// One pool for each of the replica's servers, in their order.
     pools: Vec<Pool>,
-    /// The tables whose rows the server has rejected. Staging them leads to a better error, or
-    /// none.
+    /// The tables whose direct copies have failed. They are staged from now on, which either
+    /// succeeds or gives a better error.
     rejected: Mutex<BTreeSet<String>>,
+    /// Whether the periodic cleanup has to look for copy tables. It starts as `true`, because an
+    /// earlier process may have left some.
     may_have_tables: AtomicBool,
     loads: Loads,
     /// The copies that count as lost although they exist.
@@ -119,6 +129,8 @@ pub(crate) struct DirectCopier {
     servers: Arc<Servers>,
     options: ReplicaOptions,
     loader: Arc<Loader>,
+    /// The position up to which copies are durable on the servers, so that their copy tables can be
+    /// dropped.
     durable_copies: watch::Receiver<LogPosition>,
     connection: Arc<Connection>,
     lost_copies: Arc<LostCopyCheck>,
@@ -149,6 +161,8 @@ impl DirectCopier {
     /// next call.
     async fn clean_up_copy_tables(&self) {
         let loader = &self.loader;
+
+        // Clear the flag first, so that a copy which begins during the cleanup sets it again.
         if loader.may_have_tables.swap(false, Relaxed) {
             let result = self.drop_copy_tables().await;
             let are_all_dropped = result.is_ok_and(|remaining| remaining.count == 0);
@@ -168,6 +182,8 @@ impl DirectCopier {
         Ok(all)
     }
 
+    /// Drops one server's unneeded copy tables and replacements. Only the owner may do so, except
+    /// on a promoted server, which needs none of them.
     async fn drop_copy_tables_at(&self, pool: &Pool) -> Result<RemainingTables, ReplicaError> {
         let mut lease = pool.lease().await?;
         // The tables are listed before ownership is checked, so that a newer owner's tables are not
@@ -181,6 +197,7 @@ impl DirectCopier {
         let is_owned = found.first().is_some_and(|row| row.get("is_owned"));
         let format: i32 = found.first().map_or(0, |row| row.get("format"));
         let through = *self.durable_copies.borrow();
+
         if !is_owned && format != PROMOTED_FORMAT {
             return Ok(RemainingTables { count: rows.len(), is_owned: false });
         }
@@ -201,6 +218,8 @@ impl DirectCopier {
                     continue;
                 }
             }
+
+            // A view stands for a copy within a replacement. Replacements are counted below.
             if is_view {
                 kept.push(copy);
             } else {
@@ -243,7 +262,8 @@ impl DirectCopies for DirectCopier {
                 let doublings = (remaining.count / COPY_TABLES_PER_DOUBLING).min(63);
                 return bytes >> doublings >= least;
             }
-            // The server may be in the middle of a takeover, which ends before the lock is free.
+            // This process may still be taking the servers over. The takeover holds the
+            // connection's lock, so wait for that lock and try once more.
             drop(self.connection.lock().await);
         }
         false
@@ -251,11 +271,12 @@ impl DirectCopies for DirectCopier {
 
     async fn begin(&self, copy: CopyBatch, format: RawFormat) -> Result<Box<dyn RawWriter + '_>> {
         let loader = &self.loader;
-        // The transaction that makes the copy visible reports a table that cannot be placed.
+        // Ignore a sharding error here. The transaction that makes the copy visible reports it.
         let sharding = self.servers.sharding(&copy.schema).unwrap_or_default();
         let router = Router::new(sharding, &copy.schema, &format);
 
-        // From now on, the copy table counts as needed.
+        // Register the copy before its table exists, so that a concurrent cleanup does not drop the
+        // table.
         self.staging.copy_rows(copy.clone()).await?;
         let id = CopyId { table: copy.schema.table, stream: copy.stream, base: copy.base };
         let name = table_name(id);
@@ -272,6 +293,8 @@ impl DirectCopies for DirectCopier {
             name,
             is_binary: format.is_binary,
         };
+
+        // Load into a replacement if possible, and otherwise create a copy table on each server.
         let schema = &writer.copy.schema;
         let may_replace = loader.only_server().is_some()
             && !loader.has_given_up_replacing()
@@ -297,6 +320,8 @@ impl DirectCopies for DirectCopier {
                 Ok(load)
             };
             let created = created.await;
+
+            // The table may exist even after an error, if only the response was lost.
             loader.may_have_tables.store(true, Relaxed);
             writer.load = created.map_err(|failure| writer.error(pool, &failure))?;
         }
@@ -326,8 +351,10 @@ fn create_table_sql(name: &str, format: &RawFormat) -> String {
 struct Writer<'a> {
     staging: &'a dyn Staging,
     loader: &'a Loader,
+    /// Keeps the pools' idle sessions open while this copy runs.
     _idle: Vec<Arc<IdleSessions>>,
     router: Router,
+    /// The number of pages received so far.
     pages: AtomicUsize,
     /// How many rows each server has accepted.
     written: Vec<AtomicU64>,
@@ -354,7 +381,11 @@ impl Writer<'_> {
         let header: &[u8] = if self.is_binary { BINARY_HEADER } else { &[] };
         let copy = format!("COPY {destination} FROM STDIN (FORMAT {format})");
         let data = [Bytes::from_static(header), rows];
+
         let mut result = lease.sql.copy_and_commit(&begin, &copy, data.clone()).await;
+
+        // The source sends NULL for a column that was dropped during the copy. Remove the
+        // replacement's NOT NULL constraints, and send the page again.
         if let Err(failure) = &result
             && let Some(load) = &self.load
             && sql_state(failure) == SqlState::NOT_NULL_VIOLATION
@@ -396,8 +427,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Converts a failure of the load. If it would recur, the table's next copy avoids this way of
-    /// loading.
+    /// Converts a failure of the load into an error. If the failure is likely to recur, the table's
+    /// next copy uses a slower way of loading.
     fn error(&self, pool: &Pool, failure: &Failure) -> TabletError {
         let Loader { rejected, unreplaced, .. } = self.loader;
         let table = &self.copy.schema.name;
@@ -448,6 +479,9 @@ impl RawWriter for Writer<'_> {
         for (server, pool) in self.loader.pools.iter().enumerate() {
             self.finish_at(server, pool).await.map_err(|failure| self.error(pool, &failure))?;
         }
+
+        // The placeholder row tells readers of the staged copy to look in the copy table. An empty
+        // copy needs none.
         let placeholder = (placeholder::key(self.copy.stream), placeholder::row(&self.copy.schema));
         let rows = if rows > 0 { vec![placeholder] } else { Vec::new() };
         self.staging.copy_rows(CopyBatch { last: true, rows, ..self.copy.clone() }).await

@@ -1,4 +1,9 @@
-//! A direct copy as a whole: its copy tables on all of the replica's servers.
+//! Reads a finished direct copy, which has one copy table on each of the replica's servers.
+//!
+//! The copy's *unchanged* rows are those that its stream has not written since the snapshot. They
+//! come from the copy tables, and all others from the staging store. A staged update may omit a
+//! large value that did not change. It then has a *reference* to the copied row, which
+//! `take_filled` resolves.
 
 use super::copy_table::{CopyTable, LOOKUP_ROWS, Rows, page_len};
 use super::receipt::{Receipt, layout};
@@ -20,14 +25,14 @@ pub(crate) struct LoadedCopy {
     pub(crate) info: Arc<TableInfo>,
     /// The copy tables that have rows, by the indexes of their servers.
     pub(crate) tables: BTreeMap<usize, CopyTable>,
-    /// How many of those it takes to have each row once.
+    /// How many of the first `tables` must be read to get each row once. It is 1 if every server
+    /// has the same rows.
     distinct: usize,
     /// Whether each server can insert its rows by itself. Otherwise they must be read back.
     pub(crate) is_in_place: bool,
 }
 
-/// Returns the keys of the copied rows from which a staged row takes values that its update has
-/// omitted.
+/// Returns the keys of the copied rows that a staged row refers to for its omitted values.
 fn references(found: &VersionedRow) -> impl Iterator<Item = &[u8]> {
     found
         .row
@@ -47,6 +52,8 @@ impl LoadedCopy {
         position: LogPosition,
         info: Arc<TableInfo>,
     ) -> Result<Self, ReplicaError> {
+        // If two sources may put one key on different servers, the rows must pass through untorn,
+        // which checks their keys on the other servers.
         let may_hide_overlap = info.may_hide_overlap() && !info.key.is_empty();
         let mut copy =
             Self { id, info, tables: BTreeMap::new(), distinct: 0, is_in_place: !may_hide_overlap };
@@ -60,6 +67,8 @@ impl LoadedCopy {
                     continue;
                 }
                 is_duplicate = receipt.is_duplicate;
+
+                // A migration during the copy may have changed where the rows belong.
                 copy.is_in_place &= receipt.layout == Some(layout(&copy.info.sharding));
             }
             let table = CopyTable::open(
@@ -87,8 +96,9 @@ impl LoadedCopy {
         Ok(())
     }
 
-    /// Returns whether the copy of a table without a key has every row that its stream has removed
-    /// since.
+    /// For a table without a key, finds the copied rows that the stream has removed since the
+    /// snapshot. Returns `false` if any is missing from the copy. For a table with a key, does
+    /// nothing and returns `true`.
     pub(super) async fn locate_removed(
         &self,
         sessions: &mut Sessions,
@@ -99,6 +109,9 @@ impl LoadedCopy {
         for (&server, table) in &self.tables {
             if self.info.key.is_empty() && table.has_changed_keys {
                 let sql = &mut sessions.at(server).sql;
+
+                // Every server starts with the full list of removals, and keeps those that it
+                // finds.
                 removed = CopyTable::count_changed(sql).await?;
                 table.locate_removed(sql, stream).await?;
                 located.push(CopyTable::count_changed(sql).await?);
@@ -165,6 +178,8 @@ impl LoadedCopy {
         if let Some(copy) = copy {
             let placeholder = placeholder::key(copy.id.stream);
             rows.retain(|row| row.key != placeholder);
+
+            // Find the referenced rows, without fetching their values yet.
             let first = &rows[..rows.len().min(LOOKUP_ROWS)];
             let mut found = HashMap::new();
             for (&server, table) in copy.tables.iter_mut().take(copy.distinct) {
@@ -173,6 +188,8 @@ impl LoadedCopy {
                     found.insert(key, (server, location));
                 }
             }
+
+            // The values may be large, so take only as many rows as have about a page of them.
             let referenced_by = |row| references(row).filter_map(|key| found.get(key));
             let sizes = first.iter().map(|row| referenced_by(row).map(|(_, at)| at.size).sum());
             count = page_len(sizes);

@@ -1,4 +1,9 @@
-//! Finds the copy tables that a crash or failover has emptied.
+//! Finds the direct copies that must be repeated.
+//!
+//! Copy tables are UNLOGGED, so a crash or failover of the server empties them. They are checked
+//! before the transaction that would make them visible. If one is lost, the replica stays at its
+//! position, and the transaction leader is asked for a new copy. The tables that could not be
+//! altered in place are requested in the same way.
 
 use super::receipt::Receipt;
 use super::{Loader, table_name};
@@ -17,6 +22,7 @@ use untorn_core::record::{LogPosition, TableId};
 use untorn_pg_client::{Failure, Sql};
 use untorn_store::staging::Staging;
 
+/// Whether a table exists and has a row.
 async fn has_rows(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
     if sql.text(&format!("SELECT pg_catalog.to_regclass('{table}')")).await?.is_none() {
         return Ok(false);
@@ -72,8 +78,8 @@ impl LostCopyCheck {
         }
     }
 
-    /// Checks the copies that the server needs to advance from one position to another. The
-    /// result holds for as long as the session lasts.
+    /// Checks the copies that the server needs to advance from `from` to `to`. The result stays
+    /// valid while the session lasts, because a crash would end the session too.
     pub(crate) async fn check_copy_tables(
         &self,
         session: &mut Sessions,
@@ -82,7 +88,10 @@ impl LostCopyCheck {
     ) -> Result<CopyCheck> {
         let mut switches = self.staging.switches();
         switches.retain(|(.., switch)| from < switch.position && switch.position <= to);
-        // A later copy of only the keys replaces no copy of rows.
+
+        // Find each part's last switch, because a lost copy does not matter if a later switch
+        // replaces it. A copy of only the keys does not replace rows, so the last switch with rows
+        // counts too.
         let key_copies = self.history.key_copies(from);
         let mut last_switches = BTreeMap::new();
         let mut last_row_switches = BTreeMap::new();
@@ -122,10 +131,12 @@ impl LostCopyCheck {
                 Some((_, alteration)) => &alteration.bindings.name,
                 None => &schemas.iter().find(|schema| schema.table == *table)?.name,
             };
-            // The leader takes any later copy of a part for the one that is needed.
+            // The leader would regard any later copy as the requested one. Report the position of
+            // the last copy of keys, so that such a copy does not count.
             let later = key_copies.iter().filter(|(of, ..)| of == table).map(|(.., at)| *at);
             Some((name.clone(), later.fold(*position, Ord::max)))
         });
+
         self.lost.send_replace(LostCopies::from_iter(lost));
         if !needed.is_empty() {
             return Ok(CopyCheck::AwaitsCopies);
@@ -136,6 +147,8 @@ impl LostCopyCheck {
     /// Returns the tables whose rows or direct copies the server has lost.
     pub(crate) fn emptied_tables(&self) -> Vec<String> {
         let mut tables: Vec<_> = self.incomplete.emptied().into_values().collect();
+
+        // `lost` also lists the tables that could not be altered, which have lost nothing.
         let unaltered: Vec<LogPosition> = self.unaltered.positions();
         let lost = self.lost.borrow();
         let lost = lost.iter().filter(|(_, position)| !unaltered.contains(position));

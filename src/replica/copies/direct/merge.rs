@@ -1,8 +1,9 @@
 //! Writes a table from its copy tables and the staged changes.
 //!
-//! The server first tries to move the rows by itself, then all but those whose keys another source
-//! server has. If it still rejects any, they are read back and written like staged rows, which
-//! resolves overlapping keys or finds the cause.
+//! There are up to three attempts, each slower than the one before. First, the server *moves* all
+//! rows with `INSERT ... SELECT`. Next, it moves only the rows whose keys no other source has
+//! written. If it still rejects any, all rows are read back and written like staged rows, which
+//! resolves overlapping keys or identifies the cause.
 
 use super::LoadedCopy;
 use super::copy_table::Rows;
@@ -22,13 +23,15 @@ use untorn_store::staging::{CopyId, placeholder};
 
 /// A stream's part of a table.
 pub(crate) struct Part {
+    /// `None` stands for all streams together.
     pub(crate) stream: Option<SourceTabletId>,
-    /// Its direct copy, and the schema version of that.
+    /// The part's direct copy with its schema version, or `None` if all its rows are staged.
     pub(crate) direct: Option<(CopyId, u32)>,
 }
 
-/// Drops indexes, unless the table is in use. Returns the statements that build them again, which
-/// is several times faster than maintaining them.
+/// Drops a table's indexes, and returns the statements that build them again. Building an index
+/// afterward is several times faster than maintaining it. If the table cannot be locked quickly,
+/// the indexes stay, and the result is empty.
 async fn drop_indexes(sql: &mut Sql, info: &TableInfo) -> Result<String, Failure> {
     let rows = sql.query(include_str!("indexes.sql"), &[&info.quoted]).await?;
     if rows.is_empty() {
@@ -38,6 +41,7 @@ async fn drop_indexes(sql: &mut Sql, info: &TableInfo) -> Result<String, Failure
         |column: &str| rows.iter().map(|row| row.get(column)).collect::<Vec<&str>>().join("; ");
     let drop = statements("drop_statement");
     let create = statements("create_statement");
+
     let timeout = sql.text("SAVEPOINT indexes; SHOW lock_timeout").await?.unwrap_or_default();
     let drop = format!(
         "SET LOCAL lock_timeout = '100ms'; {drop}; SET LOCAL lock_timeout = '{timeout}'; RELEASE \
@@ -51,7 +55,8 @@ async fn drop_indexes(sql: &mut Sql, info: &TableInfo) -> Result<String, Failure
 }
 
 impl CopyWriter {
-    /// Returns the part of one stream, or those of all. Without direct copies, all count as one.
+    /// Returns the part of the stream `only`, or the parts of all streams. If none has a direct
+    /// copy, they are returned as a single part.
     pub(crate) async fn parts(
         &self,
         transfer: &Transfer,
@@ -73,6 +78,7 @@ impl CopyWriter {
             });
             parts.push(Part { stream: Some(stream), direct });
         }
+
         let has_direct = parts.iter().any(|part| part.direct.is_some());
         Ok(if has_direct { parts } else { vec![Part { stream: only, direct: None }] })
     }
@@ -87,9 +93,11 @@ impl CopyWriter {
         let Some((id, version)) = part.direct else { return Ok(None) };
         let info = self.tables.info(session, id.table, version, transfer.policy).await?;
         let copy = LoadedCopy::open(session, &*self.staging, id, transfer.position, info).await?;
+
         let server = self.sources.current().names.get(&id.stream).cloned().unwrap_or_default();
         if !copy.locate_removed(session, &server).await? {
-            // A migration may have changed the hashes of its rows.
+            // Removed rows are found by their hashes, which a migration may have changed. Only a
+            // new copy can repair that.
             self.loader.discard(id, &copy.info.schema.name);
             let message = format!(
                 "the copy of table {} lacks a row that {server} has since changed, and is repeated",
@@ -114,6 +122,7 @@ impl CopyWriter {
         let Some((_, version)) = parts.iter().find_map(|part| part.direct) else {
             return self.transfer_staged(session, &transfer, only, None).await;
         };
+
         let info = self.tables.info(session, transfer.table, version, transfer.policy).await?;
         if only.is_none() {
             for &server in info.sharding.servers() {
@@ -121,7 +130,7 @@ impl CopyWriter {
             }
         }
 
-        // Rules act on INSERT, but not on COPY.
+        // Moving uses INSERT, which unlike COPY is subject to rules, and cannot freeze rows.
         let may_move = !info.is_order_sensitive && !session.first().freezes;
         let has_readers = only.is_some() || transfer.policy.replaces_rows();
         let unread = (!has_readers && !info.has_citus).then_some(&*info);
@@ -186,8 +195,8 @@ impl CopyWriter {
         Ok(false)
     }
 
-    /// Has the servers insert the rows of their copy tables, and adds the staged rows. `unread` is
-    /// the table if nobody reads it yet, so that it may be locked.
+    /// Lets the servers insert the rows of their copy tables, and adds the staged rows. `unread` is
+    /// `Some` if the table has no readers yet, so that its indexes may be dropped meanwhile.
     async fn move_rows(
         &self,
         session: &mut Sessions,
@@ -216,6 +225,7 @@ impl CopyWriter {
             self.transfer_staged(session, transfer, part.stream, copy).await?;
         }
 
+        // Build the dropped indexes again, on all servers at once.
         let builds = Vec::from_iter(
             session
                 .iter_mut()
@@ -227,8 +237,8 @@ impl CopyWriter {
         Ok(())
     }
 
-    /// Writes the unchanged rows of one direct copy. Only those that may belong on another server,
-    /// or whose keys the table has, are read back.
+    /// Writes the unchanged rows of one direct copy. Rows are read back only if they may belong on
+    /// another server, or if their keys already exist in the table.
     async fn move_copy(
         &self,
         session: &mut Sessions,
@@ -240,6 +250,7 @@ impl CopyWriter {
             replica.note_writers(&copy.info, &BTreeSet::from([copy.id.stream])).await?;
             replica.filled.insert(copy.id.table);
         }
+
         if !copy.is_in_place {
             while let Some(rows) = copy.next_page(session, Rows::All).await? {
                 self.transfer_page(session, transfer, &rows, &mut false).await?;
@@ -247,6 +258,7 @@ impl CopyWriter {
             return Ok(());
         }
 
+        // Rows with existing keys become versions of those keys, and are left out of the INSERT.
         if transfer.put_mode == PutMode::Replace
             && session.current_session().may_share_keys(&copy.info)
         {

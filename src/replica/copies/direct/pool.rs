@@ -1,4 +1,7 @@
 //! The sessions that load copy tables on one server.
+//!
+//! Each page of a copy is written in its own transaction, so all running copies can share these
+//! sessions. They are separate from the session that applies decisions.
 
 use crate::limits::COPY_SESSIONS_MAX;
 use crate::sessions::take_over::{LOCK_TIMEOUT, settings};
@@ -13,12 +16,13 @@ pub(crate) type IdleSessions = Mutex<Vec<Sql>>;
 pub(crate) struct Pool {
     pub(super) target: Target,
     permits: Semaphore,
-    /// The idle sessions. The writers own them, so that they close with the last copy.
+    /// The idle sessions. Only the handles from `keep_sessions` own the list, so the sessions close
+    /// when the last copy ends.
     idle: Mutex<Weak<IdleSessions>>,
 }
 
-/// A session that was taken from the pool. Dropping it closes the session, which may be in the
-/// middle of a statement.
+/// A session that was taken from the pool. It is reused only if it is passed to `Pool::release`.
+/// Dropping it closes the session, because it may be in the middle of a statement.
 pub(super) struct Lease<'a> {
     pub(super) sql: Sql,
     _permit: Option<SemaphorePermit<'a>>,
@@ -36,7 +40,8 @@ impl Pool {
         if let Some(sql) = idle.and_then(Sql::if_alive) {
             return Ok(Lease { sql, _permit });
         }
-        // Otherwise an index build would continue after untorn is killed.
+
+        // With this setting, the server stops an index build if untorn is killed.
         let mut sql = self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
         sql.text(&settings(LOCK_TIMEOUT, false)).await?;
         sql.adapt_to_citus().await?;

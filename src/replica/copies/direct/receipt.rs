@@ -1,6 +1,9 @@
-//! With several servers, an empty copy table may be complete, and a migration may change where its
-//! rows belong. So the end of the load leaves a receipt on every server, as the copy table's
-//! comment.
+//! Receipts, which record what a direct copy has written to each of several servers.
+//!
+//! An empty copy table may have lost its rows in a crash, or its server may simply have received
+//! none. A migration may also change where the rows belong after they were loaded. The receipt lets
+//! a later reader detect both cases. It is stored as the copy table's comment, which survives a
+//! crash.
 
 use crate::servers::sharding::Sharding;
 use serde::{Deserialize, Serialize};
@@ -13,7 +16,8 @@ pub(super) struct Receipt {
     pub(super) rows: u64,
     /// Whether the first server has the same rows.
     pub(super) is_duplicate: bool,
-    /// The [`layout`] by which the rows were divided, if any.
+    /// The [`layout`] by which the rows were divided, or `None` if whole pages were handed out
+    /// regardless of their contents.
     pub(super) layout: Option<String>,
 }
 
@@ -23,6 +27,8 @@ pub(super) fn layout(sharding: &Sharding) -> String {
 }
 
 impl Receipt {
+    /// Returns the statements that store this receipt. They commit synchronously, unlike the rest
+    /// of the load.
     pub(super) fn save_sql(&self, table: &str) -> Result<String, Failure> {
         let text = serde_json::to_string(self).map_err(Failure::connection)?;
         Ok(format!(

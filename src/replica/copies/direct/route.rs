@@ -1,4 +1,7 @@
-//! Divides the raw rows of a direct copy among the replica's servers. It is pure.
+//! Divides the rows of a direct copy among the replica's servers.
+//!
+//! The rows arrive as pages of raw `COPY` data, in text or binary format. Only the sharding column
+//! is decoded, and each row is passed on unchanged. This file does no I/O.
 
 use crate::servers::sharding::Sharding;
 use bytes::{Buf, Bytes, BytesMut};
@@ -49,13 +52,10 @@ impl BinaryType {
 enum Rule {
     /// Each of the table's servers gets all rows.
     Whole,
-    Text {
-        column: usize,
-    },
-    Binary {
-        column: usize,
-        kind: BinaryType,
-    },
+    /// By the value of the column with this index, in COPY's text format.
+    Text { column: usize },
+    /// By the value of the column with this index, in COPY's binary format.
+    Binary { column: usize, kind: BinaryType },
     /// The servers get whole pages in turn, and the rows are placed when the copy becomes visible.
     Pages,
 }
@@ -80,7 +80,9 @@ impl Router {
             },
             None => Rule::Pages,
         };
-        // Without a key, a removed row is found by its content, so equal rows must stay together.
+
+        // Without a key, a removed row is found by its content, so equal rows must be on the same
+        // server. Handing out pages would separate them, so one server gets the whole copy.
         if matches!(rule, Rule::Pages) && schema.columns.iter().all(|column| !column.key) {
             return Self { sharding: Sharding::default(), rule: Rule::Whole };
         }
@@ -93,17 +95,22 @@ impl Router {
     }
 
     /// Returns the rows for each of the table's servers, or `None` if the page is malformed.
+    /// `number` counts the pages of the copy.
     pub(super) fn split(&self, page: Bytes, number: usize) -> Option<Vec<Bytes>> {
         let count = self.sharding.servers().len();
         let mut parts = vec![BytesMut::new(); count];
         let mut add = |row: &[u8], text: Option<&[u8]>| {
+            // A row whose sharding column is NULL goes to the first shard.
             let shard = text.map_or(0, |text| self.sharding.shard_of_value(text));
             parts[shard].extend_from_slice(row);
         };
+
         match self.rule {
             Rule::Whole => return Some(vec![page; count]),
             Rule::Pages => parts[number % count] = page.into(),
             Rule::Text { column } => {
+                // COPY escapes the newlines and tabs within values, so these bytes are always
+                // separators.
                 for row in page.split_inclusive(|byte| *byte == b'\n') {
                     let field =
                         row.strip_suffix(b"\n")?.split(|byte| *byte == b'\t').nth(column)?;

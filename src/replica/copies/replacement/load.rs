@@ -1,4 +1,9 @@
 //! Creates, fills and drops replacements.
+//!
+//! A replacement is a hidden table that receives a table's first copy, and takes the empty table's
+//! place at the first cut. The copies of all sources share it, and a *tag* column says which copy
+//! has loaded each row. `direct::load` calls this file, and uses an ordinary copy table if no
+//! replacement is possible.
 
 use super::obstacles::{check_empty, check_server, check_table, obstacle};
 use super::{Replacement, TAG, as_copy_table, tag};
@@ -28,13 +33,14 @@ pub(super) const WRITTEN_COLUMNS: &str = "SELECT attrelid, attname::text
     WHERE attrelid = pg_catalog.to_regclass($1)
       AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
 
-/// The replacements to which this process has written. Each [`Load`] has a clone of the value.
+/// The replacements to which this process has written. Each [`Load`] holds a clone of its
+/// replacement's `Arc`, so the reference count tells whether a load is running.
 #[derive(Default)]
 pub(crate) struct Loads(Mutex<BTreeMap<Replacement, Arc<()>>>);
 
 impl Loads {
-    /// Drops the replacements among these relations that have neither one of the `needed` copies
-    /// nor a running one. Returns how many remain.
+    /// Drops the replacements among `relations` that contain no `needed` copy and have no running
+    /// load. Returns how many remain.
     pub(crate) async fn drop_unused(
         &self,
         sql: &Sql,
@@ -47,7 +53,8 @@ impl Loads {
         for replacement in relations.iter().filter_map(|name| Replacement::parse(name, "rows")) {
             let is_used = running.contains_key(&replacement)
                 || needed.iter().any(|copy| copy.table == replacement.0);
-            // This fails if a copy has just finished, because its view depends on the table.
+            // A copy may have finished since `needed` was listed. Its view depends on the table, so
+            // the DROP then fails, as it should.
             let drop = format!("SET LOCAL lock_timeout = '50ms'; {}", replacement.drop_sql());
             if is_used || sql.shared_text(&drop).await.is_err() {
                 remaining += 1;
@@ -61,7 +68,9 @@ impl Loads {
 pub(crate) struct Load {
     copy: CopyId,
     columns: Vec<String>,
+    /// The number of pages sent so far, which `finish` compares with the number committed.
     pages: AtomicU64,
+    /// Keeps `Loads::drop_unused` from dropping the replacement.
     _running: Arc<()>,
 }
 
@@ -76,12 +85,14 @@ impl Load {
         self.pages.fetch_add(1, Relaxed);
         let tag = tag(self.copy);
         let pages = Replacement(self.copy.table).pages();
+
+        // The tag column's default reads this setting, so the source's rows need no change.
         format!("SET LOCAL untorn.copy = {tag}; INSERT INTO {pages} VALUES ({tag})")
     }
 
-    /// Returns the statement that lets every column be NULL. A source sends that for one that is
-    /// dropped during the copy. The constraints are there until then, because adding them later
-    /// would scan the table.
+    /// Returns the statement that drops all NOT NULL constraints. A source sends NULL for a column
+    /// that is dropped during the copy. The constraints are kept unless that happens, because
+    /// adding them later would scan the table.
     pub(crate) fn allow_nulls(&self) -> String {
         let actions = Vec::from_iter(
             self.columns.iter().map(|column| format!("ALTER {column} DROP NOT NULL")),
@@ -103,6 +114,7 @@ impl Load {
             sql.shared_text("ROLLBACK").await?;
             return Ok(false);
         }
+
         let name = table_name(self.copy);
         let query = as_copy_table(&replacement.rows(), &self.columns, self.copy);
         sql.shared_text(&format!("CREATE VIEW {name} WITH (security_invoker) AS {query}; COMMIT"))
@@ -115,7 +127,7 @@ pub(super) fn has_enum(column: &ColumnType) -> bool {
     column.scalars.iter().any(|scalar| scalar.name == "enum")
 }
 
-/// Decides whether a first copy can be loaded into a replacement, and creates that.
+/// Decides whether a first copy can be loaded into a replacement, and creates the replacement.
 pub(crate) struct ReplacementLoader {
     staging: Arc<dyn Staging>,
     options: ReplicaOptions,
@@ -159,6 +171,9 @@ impl ReplacementLoader {
         }
 
         let replacement = Replacement(copy.table);
+
+        // The lock keeps other copies from creating the same replacement, and the cleanup from
+        // dropping it before this load is registered.
         let mut running = loads.0.lock().await;
         sql.shared_text("BEGIN; SET LOCAL search_path = ''; SET LOCAL enable_seqscan = on").await?;
         if let Err(failure) = self.open_replacement(sql, replacement, schema, types).await {
@@ -193,6 +208,7 @@ impl ReplacementLoader {
         if types.values().any(has_enum) && self.history.will_rename_labels() {
             return Err(obstacle("an enum label was renamed"));
         }
+
         // Types such as `regclass` store OIDs, and the first cut changes some.
         let mut scalars = types.values().flat_map(|column| &column.scalars);
         if scalars.any(|scalar| scalar.name.starts_with("reg")) {
@@ -205,8 +221,8 @@ impl ReplacementLoader {
             create(sql, replacement, &quoted(&schema.name)).await?;
         }
 
-        // The table has its definition from `untorn init`, and a type that is outdated could round
-        // values.
+        // The replacement has the table's definition from `untorn init`, which may be outdated. Its
+        // types must match the source's exactly, or values could be rounded.
         let written = sql.query_cached(WRITTEN_COLUMNS, &[&replacement.rows()]).await?;
         let oid = written.first().map_or(0, |row| row.get("attrelid"));
         let own = read_column_types(sql, &[oid]).await?.remove(&oid).unwrap_or_default();
@@ -227,6 +243,7 @@ impl ReplacementLoader {
 async fn create(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), Failure> {
     check_empty(sql, &[table.to_owned()]).await?;
     check_table(sql, table).await?;
+
     let options = format!(
         "SELECT string_agg(', ' || option, '') FROM pg_class, unnest(reloptions) AS option
          WHERE oid = {}::regclass AND option ~ '^(fillfactor|toast_tuple_target)=[0-9]+$'",

@@ -39,10 +39,12 @@ use untorn_store::staging::{CopyId, Staging};
 /// A replacement's last column, which says which copy has loaded a row. It is NULL in a staged row.
 const TAG: &str = "untorn_copy";
 
-/// Returns the value of [`TAG`]. If two copies of a table get the same, the later one finds too
-/// many pages and fails.
+/// Returns a copy's value of [`TAG`], a 31-bit hash of its stream and base. If two copies of a
+/// table collide, the later copy counts too many pages and fails.
 fn tag(copy: CopyId) -> i32 {
     let mixed = copy.base.to_u64() ^ u64::from(copy.stream.0).rotate_right(24);
+
+    // Fibonacci hashing: multiply by 2^64 divided by the golden ratio, and keep the high bits.
     (mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as i32
 }
 
@@ -55,7 +57,7 @@ impl Replacement {
         format!("copy_{}_{suffix}", self.0.0)
     }
 
-    /// Returns the replacement whose relation with this suffix has the name.
+    /// Parses a relation name of the form `copy_<table ID>_<suffix>`.
     fn parse(name: &str, suffix: &str) -> Option<Self> {
         let (table, found) = name.strip_prefix("copy_")?.split_once('_')?;
         (found == suffix).then_some(Self(TableId(table.parse().ok()?)))
@@ -66,8 +68,8 @@ impl Replacement {
         format!("untorn.{}", self.name("rows"))
     }
 
-    /// The table with a row for each committed page, so that a copy can be checked without reading
-    /// all others.
+    /// The table with one row for each committed page. It lets a copy be checked for completeness
+    /// without scanning the rows of all copies.
     fn pages(self) -> String {
         format!("untorn.{}", self.name("pages"))
     }
@@ -78,7 +80,8 @@ impl Replacement {
         format!("untorn.{}", self.name("closed"))
     }
 
-    /// The copied rows that preparing has taken out.
+    /// The table of the copied rows that `prepare` has removed, because their streams have changed
+    /// them.
     fn outdated(self) -> String {
         format!("untorn.{}", self.name("outdated"))
     }

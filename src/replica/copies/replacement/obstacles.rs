@@ -1,8 +1,13 @@
-//! Finds what keeps a table from being replaced. An obstacle is an error with its own SQLSTATE.
+//! Checks whether an empty table can be exchanged for the hidden table that has its first copy.
+//!
+//! An *obstacle* is a reason why it cannot. It is returned as an error, but does not stop
+//! replication: the callers log it, and insert the rows into the existing table instead.
 
 use crate::limits::LOCKS_PER_REPLACEMENT;
 use untorn_pg_client::{Failure, Sql};
 
+/// Returns the error for an obstacle. Its made-up SQLSTATE lets callers treat it like a refusal by
+/// the server, rather than a lost connection.
 pub(super) fn obstacle(cause: impl Into<String>) -> Failure {
     Failure::new("UN200", cause.into())
 }
@@ -21,11 +26,11 @@ pub(super) async fn check_server(sql: &Sql, standby_readers: bool) -> Result<(),
     }
 }
 
-/// Checks that dropping a quoted table loses nothing. Returns the statements that lock the views on
-/// it.
+/// Checks that untorn can recreate every object that depends on the quoted `table`, so that
+/// dropping it loses nothing. Returns the statements that lock the views on the table.
 pub(super) async fn check_table(sql: &Sql, table: &str) -> Result<Vec<String>, Failure> {
     let rows = sql.query_cached(include_str!("dependents.sql"), &[&table]).await?;
-    // The oldest is the cause, and the others belong to it.
+    // Report the oldest such object, to which the others belong.
     if let Some(row) = rows.iter().rfind(|row| !row.get::<_, bool>("is_described")) {
         let name: &str = row.try_get("name")?;
         return Err(obstacle(format!("untorn could not create {name} again")));

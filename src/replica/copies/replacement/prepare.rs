@@ -1,4 +1,6 @@
-//! Brings a replacement to the position of the first cut, in a way that can be undone.
+//! Brings a replacement to the position of the first cut, in a way that can be undone. A
+//! replacement is the hidden table into which a first copy was loaded; each row has the *tag* of
+//! its copy.
 //!
 //! The copied rows that the streams have changed since are moved to a table of outdated rows, and
 //! the staged rows are added without a tag. To undo that, the untagged rows are deleted and the
@@ -27,7 +29,9 @@ pub(crate) struct Prepared {
     pub(crate) info: Arc<TableInfo>,
     /// The streams whose rows it has.
     pub(super) writers: BTreeSet<SourceTabletId>,
+    /// The statements that build the table's indexes on the replacement.
     pub(super) create_indexes: Vec<String>,
+    /// The statements that lock the views on the table.
     pub(super) lock_views: Vec<String>,
 }
 
@@ -44,10 +48,11 @@ pub(super) struct FoundReplacement {
     pub(super) bytes: u64,
 }
 
-/// What the server has of the direct copies.
+/// The replacements and copy tables that exist on the server.
 #[derive(Default)]
 pub(super) struct Inventory {
     pub(super) replacements: Vec<FoundReplacement>,
+    /// The replacements that an earlier attempt has left prepared.
     prepared: Vec<Replacement>,
     /// The copies that are in a replacement.
     views: Vec<CopyId>,
@@ -88,7 +93,8 @@ impl Inventory {
     }
 }
 
-/// Gives a prepared replacement its copied rows again.
+/// Undoes `prepare`, so that a replacement has exactly its copied rows again. The statements are
+/// sent together, and so run in one transaction.
 pub(super) async fn undo(sql: &Sql, replacement: Replacement) -> Result<(), Failure> {
     let rows = replacement.rows();
     let outdated = replacement.outdated();
@@ -122,8 +128,8 @@ fn drop_indexes_sql(table: &str) -> String {
 }
 
 impl ReplacementPublisher {
-    /// Undoes an unfinished attempt, so that the views show the copies. Must precede any use of
-    /// them.
+    /// Undoes an unfinished attempt, so that each copy's view shows the copied rows again. Call
+    /// this before reading any of those views.
     pub(crate) async fn reset(&self, sql: &Sql) -> Result<(), Failure> {
         if self.loader.only_server().is_none() {
             return Ok(());
@@ -132,6 +138,9 @@ impl ReplacementPublisher {
         for replacement in inventory.prepared {
             undo(sql, replacement).await?;
         }
+
+        // A replacement stores enum values by OID, so renaming a label could change what its rows
+        // mean.
         if self.history.will_rename_labels() {
             for FoundReplacement { replacement, oid, .. } in inventory.replacements {
                 let tables = read_column_types(sql, &[oid]).await?;
@@ -163,6 +172,7 @@ impl ReplacementPublisher {
                 return Err(obstacle(cause).into());
             }
         };
+
         let info = self.tables.info(session, table, schema.version, transfer.policy).await?;
         let parts = self.copy_writer.parts(transfer, None).await?;
         let copies = Vec::from_iter(parts.iter().filter_map(|part| Some(part.direct?.0)));
@@ -173,6 +183,9 @@ impl ReplacementPublisher {
             .query_cached(include_str!("indexes.sql"), &[&info.quoted, &replacement.name("rows")])
             .await?;
         close(sql, replacement, &copies).await?;
+
+        // Remove the copied rows that have changed. Without a key, they are found by their content
+        // instead, for one copy at a time in the loop below.
         if !info.key.is_empty() {
             self.take_out_changed_rows(sql, &info, &copies, transfer.position).await?;
         }
@@ -190,10 +203,13 @@ impl ReplacementPublisher {
                     )
                     .await?;
                 }
+
                 // A change that omits a large value finds it among the rows that were taken out.
                 let query = as_copy_table(&replacement.outdated(), &columns, copy.id);
                 copy.read_from(&query);
             }
+
+            // Add the staged rows. Their tag is NULL, which is how `undo` finds them.
             let mut next = Some(transfer.request(None));
             while let Some(request) = next {
                 let mut page = self.staging.read_copied(request, part.stream).await?;
@@ -213,7 +229,8 @@ impl ReplacementPublisher {
         Ok(Prepared { info, writers, create_indexes, lock_views })
     }
 
-    /// Moves the rows whose keys their streams have written since. One scan serves all copies.
+    /// Moves the rows that their streams have changed since the copy to the table of outdated rows.
+    /// The keys of all copies are collected first, so that one scan is enough.
     async fn take_out_changed_rows(
         &self,
         sql: &mut Sql,
@@ -248,7 +265,8 @@ impl ReplacementPublisher {
     }
 }
 
-/// Moves the rows `t` that satisfy a join to the outdated ones.
+/// Moves rows of the replacement to the table of outdated rows. `join` is a FROM item with a WHERE
+/// clause, in which the replacement has the alias `t`.
 async fn take_out(sql: &mut Sql, replacement: Replacement, join: &str) -> Result<(), Failure> {
     let rows = replacement.rows();
     let outdated = replacement.outdated();
@@ -259,12 +277,14 @@ async fn take_out(sql: &mut Sql, replacement: Replacement, join: &str) -> Result
     scan(sql, &statement).await
 }
 
-/// Ends all loading, and leaves only these copies. Others were interrupted, or their source has
-/// truncated the table.
+/// Ends all loading into a replacement, and deletes the rows of all copies except `copies`. Those
+/// other copies were interrupted, or their source has truncated the table.
 async fn close(sql: &mut Sql, replacement: Replacement, copies: &[CopyId]) -> Result<(), Failure> {
     let rows = replacement.rows();
     let closed = replacement.closed();
     let outdated = replacement.outdated();
+
+    // Every page inserts into the table of pages, so renaming it makes further pages fail.
     let rename =
         format!("ALTER TABLE {} RENAME TO {}", replacement.pages(), replacement.name("closed"));
     sql.text(&format!("{rename}; {}", drop_indexes_sql(&rows))).await?;
@@ -284,6 +304,8 @@ async fn close(sql: &mut Sql, replacement: Replacement, copies: &[CopyId]) -> Re
         statements += &format!("DROP VIEW {};", table_name(copy));
     }
     let tags = Vec::from_iter(copies.iter().map(|&copy| tag(copy).to_string())).join(", ");
+
+    // The EXISTS on the small table of pages avoids scanning the rows if there are no other copies.
     statements += &format!(
         "DELETE FROM {rows} WHERE {TAG} NOT IN ({tags})
              AND EXISTS (SELECT FROM {closed} WHERE {TAG} NOT IN ({tags}));

@@ -1,4 +1,10 @@
-//! The first cut that puts replacements in the place of their tables.
+//! Makes the first cut by putting replacements in the place of their empty tables
+//! (rule "written once"). A replacement is the hidden table into which a first copy was loaded.
+//!
+//! Renaming a table takes effect for every snapshot, so even an older snapshot must see the whole
+//! cut. This file therefore waits until all snapshots see the replacements' rows, and writes the
+//! other tables with `COPY FREEZE`. If anything prevents that, the caller makes an ordinary first
+//! cut.
 
 use super::obstacles::{check_empty, check_server, check_table, obstacle};
 use super::prepare::{FoundReplacement, Inventory, undo};
@@ -30,7 +36,8 @@ use untorn_schema::Swap;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A session whose snapshot may not see the transaction $1. Autovacuum has no user.
+/// Finds a session whose snapshot may not see transaction $1. The condition on `usesysid` excludes
+/// autovacuum.
 const OLDER_SNAPSHOT: &str = "SELECT pid FROM pg_catalog.pg_stat_activity
     WHERE datname = pg_catalog.current_database() AND pid <> pg_catalog.pg_backend_pid()
       AND usesysid IS NOT NULL
@@ -58,7 +65,7 @@ const DUMP: &str = "SELECT pid FROM pg_catalog.pg_stat_activity
 /// What one transaction makes visible.
 struct Contents {
     prepared: Vec<Prepared>,
-    /// The names of the other tables that have rows.
+    /// The other tables that have rows, with their names. They are written with `COPY FREEZE`.
     frozen: BTreeMap<TableId, String>,
 }
 
@@ -73,7 +80,8 @@ impl Contents {
     }
 }
 
-/// Returns why the ordinary first cut is needed, or the error if that would fail too.
+/// Converts a refusal or an obstacle into the reason for falling back on the ordinary first cut.
+/// Other errors, such as a lost connection, are passed on, because that cut would fail too.
 fn cause_of(error: ReplicaError) -> Result<String, ReplicaError> {
     match error {
         ReplicaError::Server(error) if !error.failure.code.is_empty() => Ok(error.failure.message),
@@ -115,6 +123,8 @@ impl ReplacementPublisher {
         let result = self.prepare_and_publish(session, cut, &inventory, pool, follower).await;
         self.tables.clear_cache();
         let Err(error) = result else { return Ok(true) };
+
+        // Return the replacements to their loaded state, for the ordinary first cut.
         let cause = cause_of(error)?;
         session.roll_back().await?;
         info!(parent: None, cause, "the first copy is written twice");
@@ -122,7 +132,7 @@ impl ReplacementPublisher {
         self.reset(sql).await?;
         loader.give_up_replacing();
         for &FoundReplacement { replacement, .. } in &inventory.replacements {
-            // Otherwise each copy's view would read the rows of all.
+            // Without an index on the tag, each copy's view would scan the rows of all copies.
             if inventory.copies_in(replacement).count() > 2 {
                 let name = replacement.name("tags");
                 sql.shared_text(&format!(
@@ -149,8 +159,12 @@ impl ReplacementPublisher {
             return Err(obstacle("replica.source_column is set").into());
         }
         check_server(&session.first().sql, self.options.standby_readers).await?;
+
         let prepared = self.prepare_all(session, cut, inventory).await?;
         let sql = &mut session.first().sql;
+
+        // This new XID follows every commit to the replacements, so a snapshot that sees it sees
+        // all their rows.
         let prepared_before =
             sql.text("SELECT pg_catalog.pg_current_xact_id()::xid").await?.unwrap_or_default();
         let prepared = build_indexes(pool, sql, prepared).await?;
@@ -159,8 +173,8 @@ impl ReplacementPublisher {
         let sizes =
             inventory.replacements.iter().filter(|found| replaced.contains(&found.replacement));
         let bytes: u64 = sizes.map(|found| found.bytes).sum();
-        // COPY FREEZE needs the other tables' rows to pass through untorn, which is much slower
-        // than INSERT.
+        // Replacing pays only if it covers three quarters of the loaded data. The other tables'
+        // rows must pass through untorn for COPY FREEZE, which is much slower than INSERT.
         if prepared.is_empty() || bytes < inventory.bytes / 4 * 3 {
             return Err(obstacle("many of its rows are in tables that cannot be replaced").into());
         }
@@ -170,6 +184,7 @@ impl ReplacementPublisher {
         let patience = Duration::from_secs(bytes / READERS_WAIT_BYTES_PER_SECOND);
         let deadline = Instant::now() + patience.clamp(READERS_WAIT_MIN, READERS_WAIT_MAX);
         wait_for_snapshots(sql, &prepared_before, deadline).await?;
+
         let mut attempt = 0;
         loop {
             self.tables.clear_cache();
@@ -255,7 +270,8 @@ impl ReplacementPublisher {
         let visible = visible_tables(&*self.staging);
         self.cut_writer.migrate_for_cut(session, cut, Copies::Replacements(&visible)).await?;
 
-        // A lookup may create or alter a table, which must precede what follows.
+        // Look up all tables now, at their current version (0). A lookup may create or alter a
+        // table, which must happen before the swap and the truncation.
         let mut wanted = Vec::from_iter(contents.frozen.keys().map(|&table| (table, 0)));
         wanted.extend(contents.prepared.iter().map(|one| (one.info.schema.table, 0)));
         self.tables.look_up(session, &wanted, cut.policy).await?;
@@ -263,6 +279,7 @@ impl ReplacementPublisher {
             check_freezable(info)?;
         }
 
+        // Repeat the check, because the server may have changed while the indexes were built.
         let replica = session.first();
         check_server(&replica.sql, self.options.standby_readers).await?;
         let mut describer = follower.first().describer();
@@ -273,6 +290,8 @@ impl ReplacementPublisher {
             replica.relations.remove(&one.info.schema.table);
             replica.note_writers(&one.info, &one.writers).await?;
         }
+
+        // Write the remaining tables with COPY FREEZE.
         replica.freezes = true;
         self.cut_writer.write_tables(session, cut, &contents.prepared).await?;
 
@@ -280,6 +299,7 @@ impl ReplacementPublisher {
         Box::pin(swap.finish(&mut replica.sql, &mut describer)).await?;
         replica.forget_statements();
         forget_layouts(&replica.sql, &contents.names()).await?;
+
         // An older snapshot would find a rewritten table empty.
         if files_of(&replica.sql, contents).await? != files {
             return Err(obstacle("a column's type had to change for the rows").into());
@@ -288,6 +308,7 @@ impl ReplacementPublisher {
         // A transaction otherwise keeps seeing its first reading of `pg_stat_activity`.
         replica.sql.text("SELECT pg_catalog.pg_stat_clear_snapshot()").await?;
         if replica.sql.text(DUMP).await?.is_some() {
+            // Report this as a lock conflict, so that the caller retries until its deadline.
             return Err(
                 Failure::new(SqlState::LOCK_NOT_AVAILABLE.code(), "pg_dump is running").into()
             );
@@ -295,7 +316,8 @@ impl ReplacementPublisher {
 
         follower.first().keep_describer(describer);
         self.cut_writer.commit_cut(session, cut).await?;
-        // The sequence of an identity column is new.
+        // The swap has created new sequences for the identity columns, which must be advanced
+        // again.
         follower.sequences_changed.notify_one();
         info!(
             parent: None,
@@ -327,7 +349,7 @@ async fn build_indexes(
         results.into_iter().filter_map(|(index, result)| Some((index, result.err()?))),
     );
 
-    // Removing from the back keeps the other indexes valid.
+    // Remove from the back, so that the remaining positions in `prepared` stay valid.
     for (index, failure) in failures.into_iter().rev() {
         let failed = prepared.remove(index);
         undo(sql, failed.replacement()).await?;
@@ -362,8 +384,9 @@ async fn wait_for_snapshots(
     Ok(())
 }
 
-/// Takes the locks before any work, and views before their tables as a reader does. The order in
-/// which readers lock the tables is unknown, so it changes with each attempt.
+/// Locks all tables of the cut, and the views on the replaced ones. Views come first, as they do
+/// for a reader. The order in which readers lock the tables is unknown, so each attempt starts with
+/// another table.
 async fn lock(sql: &Sql, contents: &Contents, attempt: u32) -> Result<(), Failure> {
     let mut tables = sql.query_cached(WITH_ANCESTORS, &[&contents.quoted_names()]).await?;
     if !tables.is_empty() {
@@ -390,7 +413,7 @@ async fn swap_in(
         let table = &one.info.quoted;
         let replacement = one.replacement();
         let rows = replacement.rows();
-        // The views depend on the column.
+        // CASCADE also drops the copies' views, which depend on the tag column.
         let statements = format!(
             "LOCK ONLY {table}; DROP TABLE {}, {};
              ALTER TABLE {rows} DROP {TAG} CASCADE, DISABLE ROW LEVEL SECURITY,
@@ -399,6 +422,8 @@ async fn swap_in(
             replacement.outdated()
         );
         sql.text(&statements).await?;
+
+        // The table may have gained rows or dependent objects since it was last checked.
         check_empty(sql, std::slice::from_ref(table)).await?;
         check_table(sql, table).await?;
         guards.extend(
@@ -416,6 +441,8 @@ async fn swap_in(
 /// transaction has truncated.
 async fn truncate(sql: &Sql, contents: &Contents) -> Result<(), Failure> {
     let names = Vec::from_iter(contents.frozen.values().map(|name| quoted(name)));
+
+    // TRUNCATE must include the tables that reference these, so those have to be empty too.
     let rows = sql.query_cached(include_str!("referencing.sql"), &[&names]).await?;
     if rows.is_empty() {
         return Ok(());

@@ -1,8 +1,8 @@
-//! Keeps the description of the replica's schema, so that a start need not describe an unchanged
-//! one.
+//! Saves the description of the replica's schema in the staging store, so that a restart need not
+//! describe an unchanged schema again.
 //!
-//! It is used only if the catalog still has the same fingerprints, so it does not matter who has
-//! kept it.
+//! The description is only a cache. It is used only if the catalog still has the same fingerprints,
+//! so it does not matter which process has saved it.
 
 use super::format::{ALL, Format, decode, encode};
 use crate::follow::Follower;
@@ -22,19 +22,23 @@ const HEADER_ID: u64 = u64::MAX;
 #[derive(Serialize, Deserialize)]
 struct Header {
     format: Format,
-    /// What this role owns is described as having no owner.
+    /// untorn's role at the replica. The description depends on it, because this role's objects are
+    /// described as having no owner.
     role: String,
+    /// The combined fingerprint of the catalog that was described.
     total: i64,
 }
 
-/// What the store contains.
+/// The description that the staging store contains.
 #[derive(Default)]
 pub(in crate::follow) struct StoredDescription {
     catalog: Arc<Catalog>,
+    /// The catalog's combined fingerprint, or `None` if nothing is stored.
     total: Option<i64>,
 }
 
 impl StoredDescription {
+    /// Returns `None` if the records are missing or damaged, or belong to another format or role.
     fn decode(records: &BTreeMap<u64, Bytes>, role: &str) -> Option<Self> {
         let header: Header = decode(records.get(&HEADER_ID)?)?;
         if header.format != Format::current() || header.role != role {
@@ -49,8 +53,8 @@ impl StoredDescription {
 }
 
 impl Follower {
-    /// Offers the stored description to the replica's watcher at first, and later stores what that
-    /// has found.
+    /// Offers the stored description to the first server's catalog watcher, and saves the watcher's
+    /// description if it differs.
     pub(crate) async fn sync_description(
         &self,
         staging: &dyn Staging,
@@ -58,11 +62,13 @@ impl Follower {
     ) -> Result<(), TabletError> {
         let role = self.first().target.user();
         let mut slot = self.description.lock().await;
-        // A call that is canceled leaves nothing, so the next one loads the records again.
+        // The value is taken out of its slot. If this call fails or is canceled, the store's
+        // contents are unknown, and the next call loads them again.
         let mut stored = match slot.take() {
             Some(stored) => stored,
             None => load_description(staging, role).await?,
         };
+
         let mut described = None;
         if let Some(schema) =
             catalogs.lock().await.first_mut().and_then(|watch| watch.schema.as_mut())
@@ -76,6 +82,7 @@ impl Follower {
         if let Some((catalog, total)) = described
             && stored.total != Some(total)
         {
+            // Write only the units that have changed.
             let mut changes = RecordChanges::default();
             for (oid, unit) in catalog.changes_since(&stored.catalog) {
                 changes.set(ALL, RecordKind::ReplicaUnit, oid.into(), unit.as_ref().map(encode));

@@ -31,8 +31,8 @@ impl Format {
     }
 }
 
-/// The root record, which is written together with any other. It refers to catalogs and
-/// publications by their versions.
+/// The root record, which is saved in the same batch as the records that it describes. It refers to
+/// catalogs and publications by their version numbers; see `versions`.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Header {
     #[serde(flatten)]
@@ -43,16 +43,20 @@ pub(super) struct Header {
     pub(super) roles: Option<RoleState>,
     pub(super) servers: BTreeMap<String, StoredServer>,
     pub(super) names: Names,
+    /// The version of `Notes::published`.
     pub(super) published: Option<u64>,
     pub(super) published_tables: Extent,
+    /// The number of `StoredDue` records, which reveals a missing one.
     pub(super) due_count: usize,
 }
 
 /// The stored form of a source server's timeline.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct StoredServer {
+    /// The timeline, with version numbers in place of its catalogs.
     pub(super) past: Past<u64>,
     pub(super) pending: Pending,
+    /// Which records the server's catalogs consist of.
     pub(super) units: Extent,
 }
 
@@ -67,8 +71,9 @@ pub(super) struct StoredDue {
     pub(super) published: u64,
 }
 
+/// Serializes a record as its checksum followed by its JSON.
 pub(super) fn encode(record: &impl Serialize) -> Vec<u8> {
-    // None of these types can fail, and an empty record would count as damaged.
+    // Serializing these types cannot fail. If it did, the empty record would be read as damaged.
     let json = serde_json::to_vec(record).unwrap_or_default();
     [&Sha256::digest(&json)[..CHECKSUM_BYTES], &json].concat()
 }

@@ -1,4 +1,7 @@
 //! Restores the notes of the previous process, unless there is any doubt about them.
+//!
+//! The records are restored together or not at all. Without them, the follower learns the sources'
+//! schemas from their catalogs again.
 
 use super::format::{ALL, Format, Header, StoredDue, decode};
 use super::versions::Versions;
@@ -32,7 +35,7 @@ type RecordMap = BTreeMap<u64, Bytes>;
 
 /// The undecoded records of the notes.
 pub(super) struct Records {
-    /// The last owner of the staging store, unless that is new.
+    /// The epoch of the staging store's last owner, or `None` if the store is new.
     pub(super) owner: Option<Epoch>,
     header: RecordMap,
     due: RecordMap,
@@ -85,10 +88,14 @@ impl Records {
     /// Checks and decodes the records. `writer` is untorn's role at the replica.
     pub(super) fn restore(&self, writer: &str) -> Result<Restored, RestoreError> {
         let record = self.header.get(&HEADER_ID).ok_or(RestoreError::Absent)?;
+
+        // Check the format first, because the rest of another version's header may not parse.
         if decode::<Format>(record).ok_or(RestoreError::Damaged)? != Format::current() {
             return Err(RestoreError::OtherFormat);
         }
         let mut header: Header = decode(record).ok_or(RestoreError::Damaged)?;
+
+        // A later owner that did not update the header has consumed notes without storing them.
         if self.owner > Some(header.owner) {
             return Err(RestoreError::Outdated);
         }
@@ -112,16 +119,19 @@ impl Records {
             let stored: StoredDue = decode(record)?;
             contents.due.insert(*number, stored.until);
             notes.last_number = *number;
-            // A removed server's catalogs are gone, and an added one's objects would be dropped.
+            // Skip schemas that were stored for another set of source servers. A removed server's
+            // catalogs are gone, and a migration would drop the objects of an added server.
             if stored.catalogs.keys().eq(self.units.keys()) {
                 due.insert(*number, stored);
             }
         }
 
+        // If the set of servers has changed, `names` keeps its default, so everything is compared.
         if header.servers.keys().eq(self.units.keys()) {
             notes.names = header.names;
         }
 
+        // Load the versions of each server's catalog that its timeline or the due schemas refer to.
         let mut catalogs = BTreeMap::new();
         for (name, records) in &self.units {
             let stored = header.servers.remove(name).unwrap_or_default();
@@ -143,6 +153,7 @@ impl Records {
         contents.published = versions;
         notes.published = header.published.and_then(|version| publications.get(&version).cloned());
 
+        // Replace the version numbers in the due schemas with the loaded values.
         let catalog = |(name, version): (String, u64)| {
             let catalog = catalogs.get(&name)?.get(&version).cloned()?;
             Some((name, catalog))

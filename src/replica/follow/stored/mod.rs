@@ -1,10 +1,12 @@
 //! Keeps the [`Notes`] in the staging store, so that a source's definitions are as durable as its
 //! rows.
 //!
-//! Each save is one atomic batch with what has changed since the last, and none if nothing has. The
-//! records are valid only if every owner of the store since has kept them. An outdated copy of the
-//! store is rejected as a whole, because a schema change advances its stream's watermark like a
-//! row.
+//! A source does not send an acknowledged note again, so notes must survive a restart. Each save
+//! writes one atomic batch with the changes since the previous save.
+//!
+//! The records are valid only if every later owner of the store has kept them up to date. An
+//! outdated copy of the whole store needs no check here: a schema change advances its stream's
+//! watermark as a row does, so such a store is rejected anyway.
 
 pub(super) mod description;
 mod format;
@@ -39,17 +41,19 @@ type Write = BoxFuture<'static, Result<(), TabletError>>;
 pub(super) struct Stored {
     contents: Contents,
     owner: Epoch,
+    /// Returns the future that saves a batch in the staging store.
     write: Box<dyn Fn(RecordChanges) -> Write + Send>,
     /// All writes so far, in order. If a caller is canceled, the next one completes them.
     written: Shared<Write>,
 }
 
-/// What the store contains.
+/// What the staging store contains once all writes have finished. A save compares the notes with
+/// this to find its changes.
 struct Contents {
     header: Vec<u8>,
     catalogs: BTreeMap<String, Versions<Catalog>>,
     published: Versions<Published>,
-    /// The only part of each of the due schemas that can change.
+    /// The stored `until` of each entry of `Notes::due`. No other field of an entry can change.
     due: BTreeMap<u64, Option<LogPosition>>,
 }
 
@@ -65,13 +69,15 @@ impl Contents {
         self.catalogs.entry(server.to_owned()).or_insert_with(|| Versions::new(server))
     }
 
-    /// Returns the changes that store these notes, and counts them as made.
+    /// Returns the changes that bring the store up to date with `notes`. The caller must write
+    /// them, because `self` already reflects them.
     fn update(&mut self, notes: &Notes, owner: Epoch, roles: Option<RoleState>) -> RecordChanges {
         let mut changes = RecordChanges::default();
         for (number, _) in self.due.extract_if(.., |number, _| !notes.due.contains_key(number)) {
             changes.set(ALL, RecordKind::DueSchemas, number, None);
         }
 
+        // Every version that is still needed must be added before `finish`, which deletes the rest.
         for (number, noted) in &notes.due {
             self.add_due(*number, noted, &mut changes);
         }
@@ -139,6 +145,8 @@ impl Follower {
             };
             let changes = contents.update(&self.notes.lock(), *owner, roles);
             if !changes.is_empty() {
+                // Each batch builds on the previous one, so the writes are chained while the lock
+                // is held.
                 let earlier = written.clone();
                 let next = write(changes);
                 *written = async move {
@@ -148,6 +156,8 @@ impl Follower {
                 .boxed()
                 .shared();
             }
+
+            // Wait even if nothing has changed, because an earlier save may still be unfinished.
             written.clone()
         };
         written.await
@@ -176,6 +186,7 @@ impl Follower {
                 contents
             }
             Err(error) => {
+                // A new store has no notes, which is not worth a message.
                 if records.owner.is_some() {
                     let cause = error.to_string();
                     info!(parent: None, cause, "starting without stored definitions");
@@ -184,6 +195,7 @@ impl Follower {
                 Contents::default()
             }
         };
+
         let staging = Arc::clone(staging);
         let write = Box::new(move |changes| {
             let staging = Arc::clone(&staging);
@@ -194,8 +206,10 @@ impl Follower {
     }
 }
 
-/// Loads the notes, and records who keeps them. Call it before the staging store learns of that
-/// owner.
+/// Loads the notes, and records `owner` in their header.
+///
+/// Call this before the staging store learns of the new owner. Otherwise the store's epoch would be
+/// ahead of the header's, and the notes would be discarded as outdated.
 pub(crate) async fn take_over_notes(
     staging: &Arc<dyn Staging>,
     follower: Option<&Follower>,

@@ -22,8 +22,10 @@ pub(super) trait Map: Clone + Default {
     type Key: Clone + Ord + Serialize + DeserializeOwned;
     type Value: Serialize + DeserializeOwned;
 
+    /// Returns the entries that differ from `old`, with `None` for a removed entry.
     fn changes_since(&self, old: &Self) -> Vec<(Self::Key, Option<Self::Value>)>;
 
+    /// Sets an entry, or removes it if `value` is `None`.
     fn set(&mut self, key: Self::Key, value: Option<Self::Value>);
 }
 
@@ -61,14 +63,16 @@ impl Map for Published {
     }
 }
 
-/// Which records there are.
+/// The number of a map's records, and the next record ID. The header stores these, so that a
+/// missing record is detected.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Extent {
     count: usize,
     next_id: u64,
 }
 
-/// Maps with their versions, by address. A map cannot change while it is shared.
+/// Maps with their version numbers, keyed by the address of their `Arc`. Holding the `Arc` ensures
+/// that the map does not change, and that its address is not reused.
 type Shared<T> = BTreeMap<usize, (Arc<T>, u64)>;
 
 /// Maps by version.
@@ -79,12 +83,13 @@ pub(super) struct Versions<T: Map> {
     server: String,
     newest: Arc<T>,
     next_id: u64,
-    /// The record of each entry of the newest version.
+    /// The ID of the record for each entry of the newest version.
     live: BTreeMap<T::Key, u64>,
-    /// The other records, each with the first version that does not need it. Oldest first.
+    /// The superseded records, oldest first, as `(first version that does not need it, record ID)`.
     replaced: VecDeque<(u64, u64)>,
-    /// The maps that were needed at the last [`Self::finish`], and those since.
+    /// The maps that were needed at the last [`Self::finish`].
     stored: Shared<T>,
+    /// The maps that have been added since the last `finish`.
     needed: Shared<T>,
 }
 
@@ -111,6 +116,9 @@ impl<T: Map> Versions<T> {
     ) -> Option<(Self, Loaded<T>)> {
         let mut versions = Self::new(server);
         let mut loaded = Loaded::new();
+
+        // Always replay to the end, because the next map is stored as its differences from the
+        // newest version.
         wanted.insert(extent.next_id);
         for version in wanted {
             for (id, record) in records.range(versions.next_id..version) {
@@ -130,7 +138,8 @@ impl<T: Map> Versions<T> {
         is_complete.then_some((versions, loaded))
     }
 
-    /// Returns a map's version, and adds the records that it needs.
+    /// Marks a map as needed in the current save, and returns its version. If the map is not stored
+    /// yet, its records are added to `changes`.
     pub(super) fn add(&mut self, map: &Arc<T>, changes: &mut RecordChanges) -> u64 {
         let address = Arc::as_ptr(map).addr();
         let version = match self.needed.get(&address).or(self.stored.get(&address)) {
@@ -165,6 +174,8 @@ impl<T: Map> Versions<T> {
         self.next_id
     }
 
+    /// Notes that record `id` sets or removes `key`. It supersedes the key's previous record from
+    /// version `id + 1` on.
     fn track(&mut self, id: u64, key: &T::Key, has_value: bool) {
         if let Some(old) = self.live.remove(key) {
             self.replaced.push_back((id + 1, old));

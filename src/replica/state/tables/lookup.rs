@@ -1,4 +1,8 @@
 //! Looks up tables on the servers, and combines the result with what is staged about them.
+//!
+//! The result is a `TableInfo`, which tells the code that writes rows how to write one schema
+//! version of a table. A lookup runs in the caller's transaction, and may create or alter the table
+//! if its `LookupPolicy` allows that.
 
 use super::ReplicaTables;
 use crate::error::ReplicaError;
@@ -30,13 +34,16 @@ impl ReplicaTables {
             .schemas_where(Box::new(move |table| ids.binary_search(&table).is_ok()))
             .await?;
         let create_types = self.create_types.lock().clone();
+
         let emptying = if self.sources.current().has_column && !policy.replaces_rows() {
             Emptying::Forbidden
         } else {
             Emptying::Allowed
         };
         let policy = LookupPolicy { emptying, ..policy };
+
         for &(table, version) in tables {
+            // Choose the schema version.
             let versions = schemas.iter().filter(|other| other.table == table);
             let stream_keys = self.stream_keys(&versions.clone().collect::<Vec<_>>()).await?;
             let Some(schema) = choose_schema(versions.clone(), version, &stream_keys, policy)
@@ -47,6 +54,8 @@ impl ReplicaTables {
                 );
                 return Err(TabletError::Poisoned(message).into());
             };
+
+            // Collect what is needed to create the table, and to decide which servers store it.
             let partition = self.partitions.lock().get(&schema.name).cloned();
             let exact = self.follower.as_ref().map(|follower| follower.column_types(schema));
             let lineage = Lineage::new(schema, &schemas, &create_types)
@@ -56,8 +65,10 @@ impl ReplicaTables {
             let sharding = self.servers.sharding_as(schema, is_distributed)?;
             let mut result =
                 session.look_up_table(schema, sharding.clone(), version, policy, &lineage).await;
-            // The lookup comes first, because it may create the table. An error that has aborted
-            // the transaction takes precedence over the one that it causes here.
+
+            // Relax the table after the lookup, which may have created it, and look it up again if
+            // it has changed. If the lookup has aborted the transaction, relaxing fails too, and
+            // the lookup's error is the one to report.
             if let Some(follower) = &self.follower {
                 match follower.relax(session, &schema.name).await {
                     Ok(true) => {
@@ -68,12 +79,15 @@ impl ReplicaTables {
                     Err(failure) => result = result.and(Err(failure.into())),
                 }
             }
+
             let mut found = result?;
             if !found.ancestors.is_empty() {
                 found
                     .check_not_partition_of(self.visible_schemas(policy).await?.iter())
                     .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
             }
+
+            // Complete the server's description with what is known about the sources.
             found.stream_keys = stream_keys;
             self.add_source_details(&mut found, table, policy);
             found.compare_with(versions);
@@ -113,7 +127,8 @@ impl ReplicaTables {
             }
         }
 
-        // Versions that were kept while the schema followed must not become outdated.
+        // A table that already has versions of shared keys keeps maintaining them, even if
+        // `replica.follow_schema` has since been turned off.
         let wants_versions = self.follower.is_some() || session.has_shared_keys(table).await?;
         let supports_versions = info.sources.is_none()
             && !info.has_citus
@@ -123,8 +138,8 @@ impl ReplicaTables {
         Ok(())
     }
 
-    /// Whether a table is spread by the distribution column. One that is on every server stays
-    /// there until all its rows are written again.
+    /// Whether a table's rows are spread over the servers by the distribution column. A table that
+    /// is stored on every server stays that way until all its rows are written again.
     async fn is_distributed(
         &self,
         session: &mut Sessions,
@@ -136,6 +151,7 @@ impl ReplicaTables {
         if let Some(cached) = newest(&self.cache(), table) {
             return Ok(!cached.sharding.is_everywhere());
         }
+
         let first = session.first();
         let keeps_rows = !policy.is_full_copy() || first.filled.contains(&table);
         let rule = first.shard_rule(table).await?;
@@ -143,7 +159,8 @@ impl ReplicaTables {
             return Ok(false);
         }
 
-        // The table may have lost the column since it was placed.
+        // The table may have lost the distribution column since it was placed. So if its rows are
+        // being replaced, only the schema versions of the new copies count.
         let copied = if keeps_rows || rule.is_none() {
             Vec::new()
         } else {
@@ -163,6 +180,7 @@ impl ReplicaTables {
                 bases.insert(stream, switch.base);
             }
         }
+
         let mut versions = Vec::new();
         for (stream, base) in bases {
             if let Some(base) = base {
@@ -175,8 +193,8 @@ impl ReplicaTables {
     /// Returns all schema versions of the visible tables.
     async fn visible_schemas(&self, policy: LookupPolicy) -> Result<Vec<TableSchema>, TabletError> {
         let mut visible = visible_tables(&*self.staging);
-        // After the first cut, a table that appears later may have the name that a partitioned
-        // table has now.
+        // After the first cut, ignore the tables that the server has not received yet. Such a table
+        // may take a name that still belongs to a partitioned table.
         if policy.missing.follows && !self.copied_bases.lock().is_empty() {
             let bases = self.copied_bases.lock();
             visible.retain(|other| {
@@ -187,9 +205,9 @@ impl ReplicaTables {
         self.staging.schemas_where(Box::new(move |table| visible.contains(&table))).await
     }
 
-    /// Returns the key that each stream uses, or nothing if all versions have the same key. See
-    /// [`TableInfo::stream_keys`]. A stream's key is that of its copy, unless the bindings have
-    /// another.
+    /// Returns the key that each stream uses, or an empty map if all versions have the same key. A
+    /// stream uses the key of its copy, unless the bindings record a later change of key. See
+    /// [`TableInfo::stream_keys`].
     async fn stream_keys(
         &self,
         versions: &[&TableSchema],
@@ -248,7 +266,8 @@ impl ReplicaTables {
     }
 }
 
-/// Returns the one of a table's `versions` that a lookup of the `requested` version refers to.
+/// Picks the schema for the `requested` version from a table's `versions`, and resolves
+/// `CURRENT_VERSION` to an actual version.
 fn choose_schema<'a>(
     versions: impl Iterator<Item = &'a TableSchema>,
     requested: u32,

@@ -30,7 +30,8 @@ pub(crate) struct ReplicaTables {
     partitions: Mutex<BTreeMap<String, Partition>>,
     /// The base of the copy that the server has of each table part.
     copied_bases: Mutex<BTreeMap<(TableId, SourceTabletId), HybridTime>>,
-    /// The writes that runs consist of. It is all of them, except while a key is changed.
+    /// Selects which staged writes are read and applied. All are selected, except while
+    /// `follow::keys` changes a table's key.
     selection: Mutex<Arc<Selection>>,
 
     staging: Arc<dyn Staging>,
@@ -105,7 +106,8 @@ impl ReplicaTables {
         }
     }
 
-    /// Restricts the writes that runs consist of.
+    /// Restricts which staged writes are applied. The cache is cleared, because the selection
+    /// determines which key a table uses.
     pub(crate) fn select(&self, selection: Selection) {
         *self.selection.lock() = Arc::new(selection);
         self.clear_cache();
@@ -130,7 +132,7 @@ impl ReplicaTables {
         }
     }
 
-    /// Returns the writes that runs consist of.
+    /// Returns which staged writes are currently applied.
     pub(crate) fn selection(&self) -> Arc<Selection> {
         Arc::clone(&self.selection.lock())
     }

@@ -1,4 +1,9 @@
 //! Keeps the hidden parts and the bindings of tables in step with the server's position.
+//!
+//! The staging store also knows of copies and renames that the server has not reached, but rows
+//! must be written according to the server's own state. A part is a table's rows from one stream;
+//! writes to a hidden part are skipped. Bindings map the names that the sources use to the
+//! replica's tables and columns.
 
 use super::ReplicaTables;
 use crate::state::ServerState;
@@ -22,6 +27,9 @@ impl ReplicaTables {
         let sources = self.sources.current();
         let mut replaced = TableParts::new();
         let key_copies = self.history.key_copies(LogPosition(0));
+
+        // Replay each part's switches, oldest first. A switch with a base makes a copy visible, and
+        // a switch without one hides the part.
         for (table, stream, switch) in self.staging.switches() {
             let is_passed = switch.position <= server.progress.position;
             match switch.base {
@@ -32,6 +40,7 @@ impl ReplicaTables {
                     }
                     bases.insert((table, stream), base);
                 }
+                // This copy is skipped, so the writes that follow it must be skipped too.
                 Some(_) if server.transient.contains(&(table, switch.position)) => {
                     hidden.insert((table, stream));
                 }
@@ -42,10 +51,11 @@ impl ReplicaTables {
                 None if is_passed => {
                     hidden.insert((table, stream));
                 }
-                // The same server transaction replaces the part, and its old table may reject the
-                // writes.
+                // The transaction that ends the hold will replace this part with a copy. The
+                // earlier writes are skipped, because the table's old definition may reject them.
                 Some(_) if switch.position <= server.releasing_to => {
-                    // If the server has rejoined, that includes the parts of its former streams.
+                    // A source server that has rejoined has a new stream. Its copy also replaces
+                    // the parts of its former streams.
                     let name = sources.names.get(&stream);
                     let former = sources.names.range(..stream).filter(|(_, of)| Some(*of) == name);
                     replaced.extend(former.map(|(former, _)| (table, *former)));
@@ -68,7 +78,8 @@ impl ReplicaTables {
         self.incomplete.set_hidden(hidden, || self.large_transactions.clear());
     }
 
-    /// Makes the bindings those of the position that the server has, or is about to commit.
+    /// Sets the bindings to their state at `position`, which the server has reached or is about to
+    /// commit.
     pub(crate) fn refresh_bindings(&self, position: LogPosition) {
         let before = self.staging.bindings();
         self.staging.bind_through(position);
