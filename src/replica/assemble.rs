@@ -146,6 +146,8 @@ impl PostgresReplica {
     }
 }
 
+/// Creates a catalog watch for each server. Only a replica that follows the sources' schemas needs
+/// a description of its whole schema, in addition to that of its tables.
 fn catalog_watches(shared: &Shared) -> CatalogWatches {
     let mut watches = Vec::new();
     for target in shared.servers.targets() {

@@ -1,12 +1,11 @@
 //! Lets the application's owners run `pg_dump`, which fails unless they can read untorn's own
 //! tables too.
 //!
-//! Some of those contain replicated values. So only an owner who can read every row of every other
-//! table gets the privilege, and loses it when that changes. Nobody else could dump the database
-//! anyway.
+//! Some of untorn's tables contain replicated values. So an owner may read them only for as long as
+//! that owner can read every row of every other table. Nobody else could dump the database anyway.
 //!
-//! Once the database uses row security, so do those tables. `pg_dump` then needs
-//! `--exclude-schema=untorn`.
+//! Once any table in the database uses row security, it is enabled on untorn's tables with values
+//! too. `pg_dump` then needs `--exclude-schema=untorn`.
 
 use untorn_pg_client::{Failure, Sql, row_security};
 
@@ -23,7 +22,8 @@ const USES_ROW_SECURITY: &str = "
     SELECT true FROM pg_catalog.pg_class
     WHERE relrowsecurity AND relnamespace <> pg_catalog.to_regnamespace('untorn') LIMIT 1";
 
-/// Hides the values in untorn's tables if any table hides rows, or if `is_unsure` of that.
+/// Enables row security on the tables in `WITH_VALUES` if any user table has it. The caller sets
+/// `is_unsure` to enable it regardless of what the catalog shows.
 pub(crate) async fn hide_values(sql: &mut Sql, is_unsure: bool) -> Result<(), Failure> {
     if is_unsure || sql.text(USES_ROW_SECURITY).await?.is_some() {
         sql.text(&row_security::enable_sql(&WITH_VALUES)).await?;

@@ -1,4 +1,8 @@
 //! Errors of a replica server: their classification and their remedies.
+//!
+//! The SQLSTATE puts each error into one of three classes. A *transient* error is retried. A
+//! missing privilege is reported with the SQL that grants it. Anything else is a *refusal*: the
+//! data is assumed to be at fault, and `apply::find_refused` searches for the row.
 
 use crate::tables::info::TableInfo;
 use crate::tables::types::TypedValues;
@@ -87,6 +91,7 @@ pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem
 /// same SQLSTATE, so they are told apart by the routine of PostgreSQL that reports them.
 fn privilege_sql(failure: &Failure, role: &str) -> String {
     match failure.origin.routine.as_str() {
+        // These routines enforce row security.
         "check_enable_rls" | "ExecWithCheckOptions" => {
             format!("ALTER ROLE {} BYPASSRLS;", quote(role))
         }
@@ -132,6 +137,7 @@ pub fn grants(role: &str) -> String {
 #[derive(Debug, Clone)]
 pub struct StatementError {
     pub failure: Failure,
+    /// The SQL text, or a short label such as `COMMIT`. Empty if the statement is not known.
     pub statement: String,
 }
 
@@ -148,6 +154,7 @@ pub(crate) struct RefusedCopy {
 /// unknown and the session is unusable.
 #[derive(Debug)]
 pub(crate) enum ReplicaError {
+    /// An error that already has its final form, such as one from the staging store.
     Tablet(TabletError),
     /// The server rejected a statement.
     Server(StatementError),

@@ -214,6 +214,8 @@ impl TabletLeader for PostgresReplica {
     }
 
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored, TabletError> {
+        // A branch adopts the chunks that were staged while its transaction was in progress. The
+        // early writer needs that link to recognize the transaction's decision.
         let adopted = adoptions(&batch);
         let stored = self.staging.write_provisional(batch).await?;
         self.large_transactions.on_adopted(adopted);
@@ -285,6 +287,7 @@ impl TabletLeader for PostgresReplica {
 
     async fn run_background_work(&self) {
         let early = async {
+            // Large transactions are written early only if there is a single server.
             if self.servers.targets().count() == 1 {
                 self.early.write_large_transactions().await;
             }
@@ -320,6 +323,7 @@ impl TabletLeader for PostgresReplica {
     }
 
     fn concurrency(&self) -> usize {
+        // Groups can overlap in several sessions only if there is a single server.
         if self.servers.targets().count() == 1 { self.options.sessions } else { 1 }
     }
 
@@ -328,6 +332,7 @@ impl TabletLeader for PostgresReplica {
     }
 
     fn is_readable(&self) -> bool {
+        // The visible position stays at zero until the first cut has committed.
         self.connection.visible() > LogPosition::default()
     }
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 use untorn_api::limits::APPLY_BATCH_DECISIONS;
 
-/// Maximum transactions that are grouped into one transaction on a PostgreSQL replica (more if one
-/// log entry decides more): all that it is sent at once.
+/// Limit on the number of source transactions in one transaction on the replica. A group may exceed
+/// it to avoid splitting a log entry, or to include a small remainder of its batch.
 pub const REPLICA_GROUP_DECISIONS: usize = 2 * APPLY_BATCH_DECISIONS;
 
 /// Target number of rows changed by one transaction on a PostgreSQL replica, estimated from the
@@ -16,11 +16,12 @@ pub const REPLICA_GROUP_ROWS: usize = 1 << 13;
 /// one transaction, so each group makes the next slower.
 pub const HELD_GROUP_DECISIONS: usize = 1 << 14;
 
-/// Rows from which a table is compared with its new copy, so that only the differences are written.
+/// Minimum number of rows for which a table is compared with its new copy, so that only the
+/// differences are written.
 pub const COMPARED_ROWS_MIN: usize = 1000;
 
-/// Tables that one transaction compares. Each takes several entries in the server's lock table,
-/// which has 6,400 by default. Further tables are rewritten.
+/// Maximum number of tables that one transaction compares with their copies. Each takes several
+/// entries in the server's lock table, which has 6,400 by default. Further tables are rewritten.
 pub const COMPARED_TABLES_MAX: usize = 250;
 
 /// Bytes of writes that are prepared for a PostgreSQL replica at once. Two such runs are in memory,
@@ -39,7 +40,8 @@ pub const SEQUENCE_JUMP_MAX: i128 = 1 << 30;
 /// How much faster than ever before a source may have used a sequence since it was last read.
 pub const SEQUENCE_RATE_FACTOR: f64 = 10.0;
 
-/// The least time between two advances of the sequences of a schema that follows.
+/// Minimum interval between two advances of the replica's sequences, if the replica follows the
+/// sources' schemas.
 pub const SEQUENCES_ADVANCE_EVERY: Duration = Duration::from_secs(5);
 
 /// How long reading a source's schema may take.
@@ -64,8 +66,8 @@ pub const SCHEMA_ADAPTATIONS_MAX: u32 = 100;
 /// Rows of each table and server that a switchover compares with the sharding rule.
 pub const PLACEMENT_SAMPLE_ROWS: usize = 10_000;
 
-/// Default of `replica.direct_copy_from`. A smaller table is staged in less time than it takes to
-/// create one.
+/// Default of `replica.direct_copy_from`. Staging a smaller table takes less time than creating a
+/// table to receive its direct copy.
 pub const DIRECT_COPY_FROM_BYTES: u64 = 1 << 20;
 
 /// The size from which tables are copied directly doubles with every this many copy tables, because
@@ -75,9 +77,9 @@ pub const COPY_TABLES_PER_DOUBLING: usize = 40;
 /// Sessions that load copy tables, for all sources together.
 pub const COPY_SESSIONS_MAX: usize = 8;
 
-/// How long a transaction that writes rows waits for a lock. It gives up before the default
-/// `deadlock_timeout` could make a user who begins to wait for it meanwhile the victim of a
-/// deadlock.
+/// How long a transaction that writes rows waits for a lock. This is less than the default
+/// `deadlock_timeout` of one second, so untorn gives up before a user's session that has begun to
+/// wait for untorn can become the victim of a deadlock.
 pub const WRITE_LOCK_TIMEOUT_MS: u64 = 800;
 
 /// Interval at which an attempt to get a lock is observed. Even the shortest attempt is observed
@@ -90,7 +92,8 @@ pub const LOCK_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time after which an attempt is repeated although its blockers are still there.
 pub const LOCK_RETRY_ANYWAY: Duration = Duration::from_secs(60);
 
-/// Work that is not attempted for this long no longer waits. It exceeds every retry delay.
+/// A lock conflict is forgotten if its work has not been retried for this long. This exceeds every
+/// retry delay.
 pub const LOCK_CONFLICT_EXPIRES: Duration = Duration::from_secs(30);
 
 /// How often a migration tries to get its locks before its rows become visible without it.
@@ -127,16 +130,16 @@ pub const STEPS_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a former primary's open transactions may keep it from becoming the replica.
 pub const WRITERS_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// How long new values of the sources' sequences wait before the replica's are advanced. A
-/// promotion that has read them would otherwise have to wait for that.
+/// Delay between reading new values of the sources' sequences and advancing the replica's. Without
+/// it, a promotion that has just read the values would have to wait for the advance.
 pub const SEQUENCES_ADVANCE_DELAY: Duration = Duration::from_secs(1);
 
 /// How many triggers that reject writes are created in one round trip. `join_all` polls up to 30
 /// futures together, as a session requires.
 pub const GUARDS_PIPELINED: usize = 25;
 
-/// For how long the last poll of a source's publication also serves as a poll of its schema. That
-/// one is repeated every two seconds while the stream is open.
+/// For how long the last poll of a source's publication also serves as a poll of its schema. The
+/// publication is polled every two seconds while the stream is open.
 pub const OBSERVATION_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// An estimate of the locks that putting one copy in its table's place takes, beyond one for each
@@ -161,8 +164,8 @@ pub const READERS_WAIT_MAX: Duration = Duration::from_secs(600);
 pub const APPLY_SESSIONS: usize = 4;
 pub const APPLY_SESSIONS_MAX: usize = 8;
 
-/// How often overlapping begins within one batch. The first group may only have had to look up its
-/// tables, but each further attempt would read groups in vain.
+/// Maximum attempts to overlap the groups of one batch. The first attempt may end merely because a
+/// table was not cached yet. Further attempts after the second would read groups in vain.
 pub const OVERLAP_ATTEMPTS_MAX: u32 = 2;
 
 /// How long groups are applied one by one after overlapping them has failed.
@@ -171,7 +174,7 @@ pub const ASSISTANTS_PAUSE: Duration = Duration::from_secs(5);
 /// How long the additional sessions stay open after a backlog.
 pub const ASSISTANTS_IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// The staged records of fewer applied decisions are left to the next sync, which comes within a
-/// second. A lone commit would otherwise wake the store's writer once more, and cause another entry
-/// in the transaction log.
+/// Minimum number of applied decisions for which a batch starts a cleanup of staged records. Fewer
+/// are left to the next sync, which comes within a second. A lone commit would otherwise wake the
+/// store's writer once more, and cause another entry in the transaction log.
 pub const CLEANUP_DECISIONS_MIN: usize = 16;

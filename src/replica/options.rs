@@ -21,7 +21,8 @@ pub struct ReplicaOptions {
     pub sessions: usize,
     /// Whether anybody may read on a physical standby of the server.
     pub standby_readers: bool,
-    /// How long readers may block replication before they are canceled.
+    /// How long readers may block replication before they are canceled. With `None`, they never
+    /// are.
     pub cancel_readers_after: Option<Duration>,
 }
 

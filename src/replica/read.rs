@@ -1,5 +1,8 @@
 //! Reads a table as it is currently visible on the servers: one transaction with one snapshot per
 //! server, streamed.
+//!
+//! This implements `TabletLeader::snapshot`. Servers cannot share a snapshot, so each snapshot also
+//! reads the position in `untorn.progress`. If the positions differ, all are taken again.
 
 use super::error::tablet_error;
 use super::sessions::citus;
@@ -37,9 +40,11 @@ struct ServerSnapshot {
     role: String,
     schema: TableSchema,
     position: LogPosition,
+    /// The query for the rows. It starts with the first call of `next`.
     select: String,
-    /// The stream of rows, once it has started. `partial` is an incomplete line from it.
+    /// The stream of rows, once the query has started.
     copy: Option<Pin<Box<CopyOutStream>>>,
+    /// An incomplete last line of the data received so far.
     partial: BytesMut,
     is_finished: bool,
 }
@@ -55,7 +60,8 @@ impl SnapshotReader {
         Self { servers: Arc::clone(&shared.servers), connection: Arc::clone(connection) }
     }
 
-    /// Takes a snapshot of a table once the server has reached a log position.
+    /// Takes a snapshot of a table once the server has reached the log position `at`. If `keys` is
+    /// given, the snapshot has only the rows with those keys.
     pub(crate) async fn snapshot(
         &self,
         schema: TableSchema,
@@ -66,6 +72,7 @@ impl SnapshotReader {
         // Only the servers know whether a table has been distributed yet.
         let sharding = self.servers.sharding_as(&schema, true)?;
 
+        // Open a session on each server that may have rows of the table.
         let mut per_server = Vec::new();
         let mut lock_session = None;
         // The checksum query is set if every server should have all rows.
@@ -108,12 +115,16 @@ impl SnapshotReader {
                 partial: BytesMut::new(),
                 is_finished: false,
             });
+
+            // If every server has all rows, one server is enough to look up individual keys.
             if checksum.is_some() && keys.is_some() {
                 break;
             }
         }
 
         let recorded = self.begin_consistently(&mut per_server, &schema.name).await?;
+        // A table that is on every server must yield each row once. Return the first server's rows,
+        // after checking that the other servers agree.
         if per_server.len() > 1
             && let Some(query) = checksum
         {
@@ -151,7 +162,8 @@ impl SnapshotReader {
         Err(TabletError::Indeterminate(message.into()))
     }
 
-    /// Begins the snapshots, repeatedly until all have the same position, and returns that.
+    /// Begins the snapshots, and retries until all show the same log position. Returns that
+    /// position.
     async fn begin_consistently(
         &self,
         snapshots: &mut [ServerSnapshot],

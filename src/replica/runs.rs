@@ -31,6 +31,7 @@ use untorn_store::staging::{Cursor, StagedWrites, Staging};
 pub(crate) struct PreparedRun {
     pub(crate) changes: Changes,
     pub(crate) next: Cursor,
+    /// The state to pass on when the next run of the same group is prepared.
     pub(crate) writers: KeyWriters,
 }
 
@@ -61,6 +62,8 @@ pub(crate) type UncachedTables = Vec<(TableId, u32)>;
 
 /// Converts staged writes to changes; see [`NetEffect::from_writes`] and
 /// [`Changes::from_net_effect`].
+///
+/// The inner error lists the tables that must be looked up before the caller tries again.
 pub(crate) fn build_run(
     staged: &[StagedWrites<'_>],
     cache: &TableCache,
@@ -105,7 +108,10 @@ impl RunReader {
         }
     }
 
-    /// Reads and prepares the run at a cursor.
+    /// Reads and prepares the run that starts at `at`, using only cached table information.
+    ///
+    /// `end` is the index in `work` of the first decision after the group. `writers` comes from the
+    /// group's previous run. `only` selects a range of the run's keys, to search for a refused row.
     pub(crate) async fn build_run(
         &self,
         work: &Arc<[Decided]>,
@@ -126,6 +132,7 @@ impl RunReader {
         let selection = self.tables.selection();
         let build_run = move |staged: &mut [StagedWrites<'_>]| {
             for item in staged.iter_mut() {
+                // The selection needs the schema versions of deletes, so it must come first.
                 selection.apply(item);
                 item.forget_delete_versions();
             }
@@ -165,7 +172,9 @@ impl RunReader {
         }
     }
 
-    /// Prepares the first run of the next group, if there is one.
+    /// Prepares the first run of the next group, which consists of the decisions `from..end`.
+    /// Returns `None` if `end` is `None` because no group follows, or if the run cannot be prepared
+    /// yet.
     pub(crate) async fn prefetch(
         &self,
         work: &Arc<[Decided]>,

@@ -18,6 +18,7 @@ pub(crate) struct Shared {
     pub(crate) servers: Arc<Servers>,
     pub(crate) options: ReplicaOptions,
     pub(crate) sources: Arc<KnownSources>,
+    /// `None` unless the replica follows the sources' schemas.
     pub(crate) follower: Option<Arc<Follower>>,
     pub(crate) incomplete: Arc<IncompleteTables>,
     pub(crate) large_transactions: Arc<LargeTransactions>,

@@ -1,5 +1,8 @@
 //! The entry points for applying decisions: an owner's announcement, its batches, and its requests
 //! to skip a transaction or to rebuild the replica.
+//!
+//! The *owner* is the process that currently leads the transaction log, identified by its epoch. It
+//! announces itself before it sends decisions, which fences out earlier owners.
 
 use super::batch::BatchApplier;
 use crate::checks::skip::mark_to_skip;
@@ -84,6 +87,9 @@ impl Applier {
         self.staging.mark_staging().await?;
         let mut server = self.connection.lock().await;
         let owner = Owner { log_id: log_id.to_owned(), tablet, epoch: owner, resets: false };
+
+        // A new owner starts without sessions or cached state. The same owner may also announce
+        // itself again, and then keeps them.
         if server.owner.as_ref() != Some(&owner) {
             drop_unused_records(&*self.staging, self.follower.as_deref()).await?;
             *server = ServerState { owner: Some(owner.clone()), ..ServerState::default() };
@@ -100,11 +106,13 @@ impl Applier {
         }
         self.check_nothing_lost(server.progress.position).await?;
 
+        // The caller resumes from the staging store's position, so the state in memory is reset to
+        // match.
         server.awaiting_cleanup.clear();
         // The response to a commit that changed the visible table parts may have been lost.
         self.tables.refresh_hidden_parts(&server);
         server.copies_applied_at = Some(server.progress.position);
-        // The result of a cleanup that is still pending is older than this.
+        // A pending cleanup would overwrite `cleaned_up` with an older position.
         server.cleanup = None;
         server.cleaned_up = announced.applied;
         server.received = announced.received;
@@ -162,7 +170,8 @@ impl Applier {
             .attempt(Worker::Owner, pin!(self.apply_or_adapt(&mut server, batch)))
             .await;
         if locks::conflict(&applied).is_some() {
-            // The lock may be that of a build, or of an early session.
+            // untorn may be blocking itself, with a background build or with a large transaction
+            // that is written early. Both give way.
             if let Some(follower) = &self.follower {
                 follower.cancel_blocking_build(self.connection.lock_wait());
             }
@@ -177,6 +186,8 @@ impl Applier {
         server.refused = None;
         server.adaptations = 0;
         self.connection.set_visible(server.visible_position());
+
+        // Synchronous commits are durable already, so their staged records may be deleted.
         if server.progress.started && self.options.synchronous_commit {
             server.note_durable();
         }
@@ -192,7 +203,8 @@ impl Applier {
         mark_to_skip(&*self.staging, &mut server, transaction).await
     }
 
-    /// Records a rebuild, and forgets the server's state if that has yet to be reset.
+    /// Records a rebuild. If the server has not been reset for it yet, this also discards all that
+    /// is known about the server.
     pub(crate) async fn begin_rebuild(&self, position: LogPosition) -> Result<(), TabletError> {
         let mut server = self.connection.lock().await;
         if self.staging.record_rebuild(position).await?.needs_reset {

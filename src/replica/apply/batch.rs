@@ -1,5 +1,9 @@
 //! Applies a batch of decisions to the server in groups, while deleting the staged records that are
 //! already durable there.
+//!
+//! A batch takes one of three paths. Before the first cut, which makes the initial copy visible, it
+//! is applied in the staging store. While readers are held at a consistent point, or tables must be
+//! altered, it goes through a queue on disk. Otherwise it is written to the server at once.
 
 use super::before_first_cut::InitialApplier;
 use super::cleanup::Cleaner;
@@ -108,6 +112,7 @@ impl BatchApplier {
         mut work: Vec<Decided>,
         through: LogPosition,
     ) -> Result<(), TabletError> {
+        // Part switches, which show or hide one stream's rows of a table, are passed separately.
         let mut parts = part_switches(&work);
         work.retain(|decided| !matches!(decided.work, Work::TableSwitch { .. }));
         self.remove_applied(server, &mut work, &mut parts);
@@ -148,6 +153,7 @@ impl BatchApplier {
         session: &mut Sessions,
         batch: DecisionBatch<'_>,
     ) -> Result<Result<(), ReplicaError>, TabletError> {
+        // Continue an unfinished cleanup, or start one if enough decisions have accumulated.
         let mut cleanup = match server.cleanup.take() {
             Some(cleanup) => cleanup,
             None if server.awaiting_cleanup.len() < CLEANUP_DECISIONS_MIN => {
@@ -155,6 +161,9 @@ impl BatchApplier {
             }
             None => self.cleaner.start_cleanup(server)?,
         };
+
+        // The decisions do not wait for the cleanup. If they finish first, the cleanup is kept for
+        // the next call.
         let (done, cleaned_up) = {
             let mut groups = pin!(self.groups.apply_groups(server, session, batch));
             tokio::select! {

@@ -1,5 +1,8 @@
 //! Decisions that arrive before the first cut are applied in the staging store. `copies::first_cut`
 //! explains why.
+//!
+//! The *first cut* is the server transaction that makes the initial copy visible, together with all
+//! decisions so far. It is attempted with each batch that has a safe point.
 
 use super::failed::FailureHandler;
 use super::source_progress::source_progress;
@@ -94,6 +97,8 @@ impl InitialApplier {
         });
         let newest = commit_times.max();
         self.large_transactions.on_applied(&batch.work);
+
+        // No reader has to be held back yet, but a hold postpones the first cut.
         if batch.work.iter().any(|decided| matches!(decided.work, Work::Hold(_))) {
             server.hold = self.staging.note_holds(&batch.work).await?;
         }
@@ -106,6 +111,9 @@ impl InitialApplier {
             let remainder = ApplyBatch { follows: received, safe: None, ..batch };
             server.cleaned_up = self.staging.apply(remainder).await?.applied;
         }
+
+        // The cut must be consistent. That requires a safe point, no hold, and no visible table
+        // part that is being copied again, because such a part lacks recent writes.
         let Some(safe) = safe else { return Ok(()) };
         let to = self.staging.received();
         if server.hold.is_held
@@ -118,6 +126,9 @@ impl InitialApplier {
         let mut session = self.connection.take_sessions(server).await?;
         let reset = Box::pin(self.replacements.reset(&session.first().sql)).await;
         reset.map_err(|failure| session.tablet_error(&failure))?;
+
+        // Direct copies are stored on the server, which may have lost them. In that case, the cut
+        // waits until they have been repeated.
         let copies = self.lost_copies.check_copy_tables(&mut session, LogPosition(0), to).await?;
         if matches!(copies, CopyCheck::AwaitsCopies) {
             server.session = Some(session);
@@ -144,6 +155,7 @@ impl InitialApplier {
             });
         }
 
+        // The cut has committed. From now on, decisions are applied on the server.
         let overlaps =
             self.incomplete.refresh_overlaps(&mut session, &self.sources.current()).await;
         overlaps.map_err(|failure| session.tablet_error(&failure))?;
@@ -166,6 +178,8 @@ impl InitialApplier {
         source_progress: String,
     ) -> Result<(), ReplicaError> {
         let cut = FirstCut::new(server, to, source_progress, self.options.missing)?;
+        // Prefer to put the loaded replacement tables in place, which avoids writing their rows
+        // twice (rule "written once"). A rebuild writes into the existing tables.
         if !cut.is_rebuild() {
             let is_published = Box::pin(self.replacements.try_to_publish(session, &cut)).await?;
             if is_published {

@@ -70,6 +70,7 @@ impl Cleaner {
         let mut durable = self.durable_copies.subscribe();
         let mut done = BTreeSet::new();
         loop {
+            // Find the tables with a copy that has become durable since the last round.
             let through = *durable.borrow_and_update();
             let mut due_tables = BTreeSet::new();
             for (table, stream, switch) in self.staging.switches() {
@@ -83,6 +84,8 @@ impl Cleaner {
                 drop_copied_rows(&*self.staging, table, through).await;
             }
             drop_held_decisions(&*self.staging, through).await;
+
+            // Wait until more copies are durable.
             loop {
                 tokio::select! {
                     changed = durable.changed() => match changed {
@@ -98,6 +101,7 @@ impl Cleaner {
     /// Records that copied rows are durable on the server. Normally that happens along with the
     /// server's next work; this handles an idle server.
     async fn record_durable_copies(&self) {
+        // The lock must be released before `sync_and_clean_up` takes it again.
         {
             let mut server = self.connection.lock().await;
             let is_recorded =
@@ -118,6 +122,8 @@ impl Cleaner {
     pub(super) fn start_cleanup(&self, server: &mut ServerState) -> Result<Cleanup, TabletError> {
         let (work, DurableProgress { through, progress }) =
             server.awaiting_cleanup.next_to_clean_up(CLEANUP_BATCH_DECISIONS);
+
+        // If this cleanup covers the latest copies, it also wakes `drop_durable_copies`.
         let durable_copies = server
             .copies_applied_at
             .take_if(|since| *since <= progress)
@@ -126,8 +132,8 @@ impl Cleaner {
         let owner = server.owner()?.epoch;
         Ok(Box::pin(async move {
             let cleaned_up = staging.delete_applied(owner, through, progress, work).await?;
-            // Only after the server's position is recorded: from then on, a server that loses these
-            // rows is refused.
+            // The staged copies may be deleted only after the server's position has been recorded
+            // above. From then on, a server that loses these rows is detected and refused.
             if let Some(durable_copies) = durable_copies {
                 durable_copies.send_replace(progress);
             }

@@ -44,6 +44,9 @@ impl FailureHandler {
 
     /// Converts the failure of a group to a tablet error, and rolls back any open server
     /// transaction.
+    ///
+    /// `work` has the decisions that may have caused the failure. The sessions are returned to
+    /// `server` only if the rollback succeeds. Otherwise the next call opens new ones.
     pub(super) async fn handle(
         &self,
         server: &mut ServerState,
@@ -73,14 +76,18 @@ impl FailureHandler {
             follower.note_rejection(server_failure.clone());
         }
 
+        // The rollback may undo DDL, or outdated table information may have caused the failure.
         self.tables.clear_cache();
         if session.roll_back().await.is_err() {
             return error;
         }
+
+        // Now that the session accepts queries again, look for the cause and a remedy.
         let result = match (error, server_failure, refused_copy) {
             (_, Some(failure), _) if !is_refusal(&failure) => {
                 self.describe_server_error(&mut session, &failure).await
             }
+            // Copied rows belong to no transaction, so there is nothing to search for or skip.
             (TabletError::Refused(problem), Some(failure), Some((info, values))) => {
                 let message = format!(
                     "a copy of table {} cannot be made visible: {}",
@@ -102,13 +109,15 @@ impl FailureHandler {
             {
                 TabletError::Refused(problem)
             }
-            // This includes runs that could not even be prepared: a row that one of their
-            // transactions needs may have been deleted.
+            // Search for the transaction and the row. This also applies if a run could not be
+            // prepared, because one of its transactions needs a row that has been deleted.
             (error @ TabletError::Refused(_), ..) => {
                 Box::pin(self.refusals.find_refused_write(server, &mut session, work, error)).await
             }
             (error, ..) => error,
         };
+
+        // The search leaves its transaction open.
         if session.roll_back().await.is_ok() {
             server.session = Some(session);
         }

@@ -1,5 +1,9 @@
 //! Finds the row that a server refuses. The failed decisions are bisected, and then the keys of the
 //! refused transaction. Each attempt runs under a savepoint, and none is committed.
+//!
+//! A statement writes the merged rows of many transactions, so the server's error identifies
+//! neither. `FailureHandler` starts the search. Afterward, the decisions before the refused one are
+//! committed, so that the replica stops as late as possible.
 
 use super::cleanup::Cleaner;
 use super::group::{Group, GroupCommit, GroupWriter};
@@ -57,6 +61,8 @@ struct RefusedRow {
 }
 
 impl RefusedRow {
+    /// Describes the refusal for the operator, with a fix or the command that skips the
+    /// transaction.
     fn problem(&self, transaction: TransactionId) -> Problem {
         let Self { key, refusal: StatementError { failure, statement }, advice, .. } = self;
         let id = transaction.to_string();
@@ -79,6 +85,7 @@ impl RefusedRow {
             format!("{summary} (SQLSTATE {}), in the statement {statement}", failure.code);
         let problem = Problem::from(Details { message, ..details });
         match (&advice.remedy, &advice.sql) {
+            // If there is SQL that fixes the cause, skipping is not offered as the command to run.
             (Some(remedy), Some(_)) => {
                 problem.with_remedy(format!("`{skip}` would discard the transaction, but {remedy}"))
             }
@@ -140,15 +147,20 @@ impl RefusalFinder {
         };
         let Some(FirstRefused { index, refused, missing_from }) = found else { return batch_error };
 
-        // Decisions at earlier positions must not be blocked by it. If they fail, the retry reports
-        // that.
+        // Apply the decisions at earlier log positions. Those at the same position must become
+        // visible together with the refused one. An error is ignored here, because the retry
+        // reports it.
         let before = work.partition_point(|decided| {
             work.get(index).is_some_and(|at| decided.position < at.position)
         });
         let _ = self.apply_before(server, session, work, from..before).await;
+
+        // A missing row is reported separately, because a new copy of the table can supply it.
         if let Some((table, stream)) = missing_from {
             return TabletError::MissingRow { stream, table, key: refused.key };
         }
+
+        // Remember the transaction, in case an operator asks to skip it.
         server.refused = Some(RefusedTransaction { index, work: Arc::clone(work) });
         TabletError::RefusedWrite(Box::new(refused))
     }
@@ -171,6 +183,8 @@ impl RefusalFinder {
             next_end: None,
             written: None,
         };
+
+        // Discard what the search has written. It has not advanced the progress row.
         session.roll_back().await?;
         let done = self
             .groups
@@ -196,6 +210,7 @@ impl RefusalFinder {
         work: &Arc<[Decided]>,
         from: usize,
     ) -> Result<Option<FirstRefused>, ReplicaError> {
+        // When a hold ends, its transaction is already open.
         if !session.first().is_nested() {
             session.run_on_all("BEGIN").await?;
         }
@@ -216,6 +231,7 @@ impl RefusalFinder {
                     count *= 2;
                     continue;
                 }
+                // One of several decisions is at fault, so try again with fewer.
                 Ok(Some(_)) | Err(ReplicaError::Tablet(TabletError::Refused(_))) if count > 1 => {
                     None
                 }
@@ -231,6 +247,8 @@ impl RefusalFinder {
                 count = count.div_ceil(4);
                 continue;
             };
+
+            // A single transaction is refused. Narrow the cause down to one row, if possible.
             let found = self.find_key(session, work, index, &run).await?;
             let advice = session.label().problem(Kind::RowRefused, "");
             let row = found.unwrap_or(RefusedRow {
@@ -365,6 +383,7 @@ impl Sessions {
         &mut self,
         changes: Changes,
     ) -> Result<Option<StatementError>, ReplicaError> {
+        // `Replace` avoids false conflicts from unique values that move between rows.
         let refused = match self.apply_changes(changes, PutMode::Replace).await {
             Ok(()) => {
                 let checked = self.run_on_all("SET CONSTRAINTS ALL IMMEDIATE").await;

@@ -1,6 +1,9 @@
 //! Applies decisions to the server: a group of complete source transactions becomes one server
 //! transaction.
 //!
+//! A *part switch* shows or hides one stream's rows of a table, as when a copy is complete. A group
+//! never extends past one.
+//!
 //! A group is sent in runs of bounded size. While the server executes one run, the next is read and
 //! prepared on the storage thread. In outline, a group of the log positions 11 to 20 becomes:
 //!
@@ -132,6 +135,8 @@ impl GroupWriter {
             }
         }
 
+        // The progress row is updated first. If the owner has been replaced, or the group has
+        // already been applied, no row is written (rule "fencing").
         if !session.begin(&advance).await? {
             session.roll_back().await?;
             return Err(ReplicaError::ProgressMoved);
@@ -141,6 +146,8 @@ impl GroupWriter {
         }
 
         let applied = self.write_runs(session, group, run, put_mode).await?;
+        // The early rows were written ahead of other streams' transactions. Check that those
+        // streams do not write to the same tables.
         if let Some(written) = written
             && (written.follows_other_streams || self.sources.current().has_column)
         {
@@ -176,6 +183,9 @@ impl GroupWriter {
             let PreparedRun { changes, next, writers } = run;
             rows += changes.row_count();
             let is_last_run = next.decision >= end;
+
+            // While the server executes a run, the next one is prepared. After the last run, that
+            // is the first run of the next group.
             if is_last_run {
                 let (changed, next_run) = tokio::join!(
                     session.apply_changes(changes, put_mode),
@@ -204,6 +214,8 @@ impl GroupWriter {
     }
 
     /// Retries a group that failed with a uniqueness conflict, this time deleting its keys first.
+    ///
+    /// `result` is the outcome of the first attempt. Any other outcome is returned unchanged.
     pub(super) async fn retry_with_replace(
         &self,
         session: &mut Sessions,
@@ -236,6 +248,8 @@ impl GroupWriter {
         let mut prefetch: Option<Prefetch> = None;
         let mut overlap_attempts = 0;
         loop {
+            // Apply as many groups as possible in several sessions at once. The first group that
+            // cannot overlap is applied on its own below.
             if overlap_attempts < OVERLAP_ATTEMPTS_MAX
                 && self.overlap.may_overlap(server, session, &batch, from)
             {
@@ -261,6 +275,7 @@ impl GroupWriter {
             server.group_size.learn(end - from, applied.rows);
             let have_tables_changed = self.note_group(server, session, &next).await?;
 
+            // The prefetched run was built from the table information before this group.
             let first_run = if have_tables_changed { None } else { applied.next_run };
             prefetch = next.group.next_end.map(|end| Prefetch { end, first_run });
             from = end;
@@ -319,6 +334,8 @@ impl GroupWriter {
             // terminates it.
             Err(ReplicaError::Server(_)) => Err(ReplicaError::ProgressMoved),
             done => {
+                // The early session may have changed untorn's tables, which the owner's session
+                // caches.
                 session.first().clear_caches();
                 done
             }
@@ -336,6 +353,9 @@ impl GroupWriter {
         server.progress = ProgressRow { started: true, position: to };
         server.needs_sync = !self.options.synchronous_commit;
         let mut has_changed = false;
+
+        // The set of visible table parts has changed. Early writes relied on the old set, and
+        // cached tables may be marked as awaiting a copy that has now arrived.
         if !switches.is_empty() {
             self.tables.refresh_hidden_parts(server);
             self.large_transactions.clear();
@@ -354,7 +374,7 @@ impl GroupWriter {
 
         server.remove_recorded_skips(to);
         self.cleaner.note_applied(server, group.decisions());
-        // If this fails, the next session reads them.
+        // If this fails, the next session reads the key overlaps.
         self.incomplete.refresh_overlaps(session, &self.sources.current()).await?;
         Ok(has_changed)
     }
@@ -402,6 +422,7 @@ impl<'a> DecisionBatch<'a> {
         };
         let (switches, later) = parts.split_at(switch_count);
 
+        // The last group also covers the log entries that follow the batch's last decision.
         let is_last_group = end == work.len() && later.is_empty();
         let to = if is_last_group {
             through
@@ -450,7 +471,9 @@ impl<'a> DecisionBatch<'a> {
 /// Decisions that become one server transaction.
 #[derive(Clone, Copy)]
 pub(crate) struct Group<'a> {
+    /// All decisions of the batch. `at` and `end` delimit the group within them.
     pub(crate) work: &'a Arc<[Decided]>,
+    /// The first write that remains to be sent.
     pub(crate) at: Cursor,
     /// The index of the first decision after the group.
     pub(crate) end: usize,
@@ -472,8 +495,9 @@ struct NextGroup<'a> {
     group: Group<'a>,
     /// The position that the group advances the server to.
     to: LogPosition,
-    /// The part switches that take effect with the group. `later` has the remaining ones.
+    /// The part switches that take effect with the group.
     switches: &'a [PartSwitch],
+    /// The part switches that remain for later groups.
     later: &'a [PartSwitch],
 }
 
@@ -491,6 +515,8 @@ pub(crate) struct GroupCommit {
 }
 
 impl GroupCommit {
+    /// Describes a commit that advances the server to `to`. It omits the switches of tables whose
+    /// copies the open transaction has already written.
     pub(crate) fn new(
         server: &ServerState,
         to: LogPosition,

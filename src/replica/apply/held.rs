@@ -1,5 +1,6 @@
-//! Holds: decisions are queued in the staging store, and the server stays at its last consistent
-//! point. When the hold ends, all of them are applied in one server transaction.
+//! A hold keeps readers at the last consistent point, for example while a visible table is copied
+//! again (rule "hold"). Meanwhile, decisions are queued in the staging store. When the hold ends,
+//! all of them are applied in one server transaction.
 //!
 //! That transaction is open only while the queue is applied, not during the whole hold, so it
 //! blocks neither VACUUM nor a migration for long. Its groups are ordinary ones, with savepoints in
@@ -77,7 +78,8 @@ impl HeldApplier {
         self.connection.sync_server(server).await?;
         self.large_transactions.clear();
         let work: Arc<[Decided]> = work.into();
-        // Otherwise the rows that can be applied precede the hold, and whatever has caused it.
+        // If a hold only begins in this batch, the rows that can be applied now precede both the
+        // hold and its cause.
         let may_end_hold = server.is_held()
             || work.iter().any(|decided| matches!(decided.work, Work::Hold(HoldChange::End)));
         server.hold =
@@ -87,6 +89,9 @@ impl HeldApplier {
             let from = server.progress.position;
             let known = self.migrator.known_tables(server);
             let released = self.release(server, to, may_end_hold).await;
+
+            // The cache is outdated even after a failure, because it may describe DDL that was
+            // rolled back.
             self.tables.clear_cache();
             self.tables.refresh_hidden_parts(server);
             released?;
@@ -108,7 +113,8 @@ impl HeldApplier {
         Ok(())
     }
 
-    /// Applies the queue up to `to` in one transaction.
+    /// Applies the queue up to `to` in one transaction. Does nothing while a lost copy has yet to
+    /// be repeated.
     async fn release(
         &self,
         server: &mut ServerState,
@@ -123,7 +129,8 @@ impl HeldApplier {
             return Ok(());
         };
 
-        // The groups record their progress here, because none of it counts before the commit.
+        // The groups record their progress in a scratch state, because none of it counts before the
+        // commit.
         let mut trial = ServerState {
             owner: server.owner.clone(),
             progress: server.progress,
@@ -145,6 +152,8 @@ impl HeldApplier {
         {
             // Dropping the session with `trial` rolls back the earlier groups.
             let error = self.failures.handle(&mut trial, session, &attempted, error).await;
+
+            // Keep only what a skip or the next attempt needs to know.
             server.refused = trial.refused;
             server.alters_first |= !trial.copied_ahead.is_empty();
             return Err(error);
@@ -167,9 +176,11 @@ impl HeldApplier {
         let mut switches = self.history.row_switches(from);
         switches.retain(|(.., switch)| switch.position <= to);
         let mut transient = BTreeSet::new();
+
+        // The switches are grouped by table, and within a table by stream.
         for of_table in switches.chunk_by(|(one, ..), (next, ..)| one == next) {
             let parts = of_table.chunk_by(|(_, one, _), (_, next, _)| one == next);
-            // This is the position of the earliest switch that is the last one of its part.
+            // Take the last switch of each part. A copy that precedes all of those is superseded.
             let settled_at =
                 parts.filter_map(|part| part.last()).map(|(.., switch)| switch.position).min();
             let Some(settled_at) = settled_at else { continue };

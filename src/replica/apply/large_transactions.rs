@@ -98,6 +98,9 @@ impl EarlyWriter {
                 }
                 continue;
             }
+
+            // There is nothing to write. An open early transaction still holds locks, so keep
+            // checking whether another session waits for them.
             tokio::select! {
                 () = self.large_transactions.wake.notified() => {}
                 () = tokio::time::sleep(BLOCKING_POLL_INTERVAL), if open.is_some() => {
@@ -117,8 +120,9 @@ impl EarlyWriter {
         let (stream, ..) = streamed;
         while self.large_transactions.is_pending(streamed) {
             let mut check = pin!(self.owner_once_applied(stream, follows));
-            // The task that applies decisions may be blocked by the early transaction while this
-            // code waits for that task.
+            // The check needs the server's state, which is locked while decisions are applied. That
+            // work may in turn wait for the early transaction's rows. Giving way breaks the
+            // deadlock.
             let found = loop {
                 tokio::select! {
                     biased;
@@ -161,10 +165,12 @@ impl EarlyWriter {
         let is_due =
             self.large_transactions.pending().get(&open.streamed).map(|pending| pending.is_due);
         let keep = match is_due {
-            // The task that applies it is about to take the session.
+            // The transaction is decided, and the task that applies it is about to take the
+            // session.
             Some(true) => true,
             Some(false) if open.last_write.elapsed() > IDLE_MAX => false,
             Some(false) => matches!(open.session.first().is_blocking_others().await, Ok(false)),
+            // The transaction has been applied or abandoned.
             None => false,
         };
         if keep {
@@ -198,6 +204,7 @@ impl EarlyWriter {
         };
         match written.await {
             Ok(open) => *slot = Some(open),
+            // The session has been dropped, which rolls its transaction back.
             Err(why) => self.large_transactions.abandon(streamed, &why),
         }
     }
@@ -231,6 +238,7 @@ impl EarlyWriter {
         newest: u64,
     ) -> Result<(), AbandonReason> {
         let mut ready = None;
+        // Check before each run whether the transaction should still be written early.
         while written.through < newest && self.large_transactions.start_writing(*streamed) {
             let (changes, written_after) = match ready.take() {
                 Some(run) => run,
@@ -327,6 +335,9 @@ impl EarlyWriter {
     ) -> Option<EarlyWrites> {
         let EarlyTransaction { index, streamed, branch } =
             self.large_transactions.find_early(work)?;
+
+        // Mark the transaction as due before waiting for the session, so that the background task
+        // stops writing and releases it.
         self.large_transactions
             .pending()
             .entry(streamed)
@@ -338,6 +349,9 @@ impl EarlyWriter {
         self.large_transactions.wake.notify_one();
         let EarlySession { written, mut session, tables, .. } =
             open.filter(|open| open.streamed == streamed)?;
+
+        // The early rows are valid only if this is the transaction's only branch, and the branch
+        // begins with exactly the chunks that were written.
         let is_alone =
             matches!(&work[index].work, Work::Commit { branches, .. } if branches[..] == [branch]);
         if is_alone

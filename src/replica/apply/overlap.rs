@@ -1,9 +1,9 @@
 //! Applies consecutive groups of a backlog in several sessions.
 //!
-//! PostgreSQL cannot commit two sessions atomically, so each group stays one transaction, and they
-//! commit in order. Each session at once writes the rows that no earlier open group has. When its
-//! predecessor has committed, it writes the others, advances the progress row and commits. A reader
-//! thus sees the same states as with one session.
+//! PostgreSQL cannot commit two sessions atomically, so each group stays one transaction, and the
+//! groups commit in order (rule "in turn"). Each session immediately writes the rows whose keys no
+//! earlier open group has. When its predecessor has committed, it writes the remaining rows,
+//! advances the progress row and commits. A reader thus sees the same states as with one session.
 //!
 //! For example, if one group writes the keys `a` and `b`, and the next one `b` and `c`:
 //!
@@ -12,8 +12,9 @@
 //! session 2:  BEGIN, write c, wait ........ write b, COMMIT
 //! ```
 //!
-//! Only ordinary groups overlap. After an error, the later ones are rolled back, and the caller
-//! continues one by one.
+//! Only *ordinary* groups overlap: those that can be written without looking at the result of any
+//! statement. The additional sessions are called *assistants*. After an error, the later groups are
+//! rolled back, and the caller continues one by one.
 
 use super::cleanup::Cleaner;
 use super::group::DecisionBatch;
@@ -43,7 +44,9 @@ use untorn_pg_client::Failure;
 
 /// A group whose changes are all in memory.
 struct ReadGroup {
+    /// The indexes of the group's decisions in the batch.
     decisions: Range<usize>,
+    /// The position that the group advances the server to.
     to: LogPosition,
     changes: Changes,
 }
@@ -140,10 +143,13 @@ impl OverlapWriter {
         }
         let mut groups = self.read_groups(batch, from, server.group_size).await;
         while let Some(end) = groups.last().map(|last| last.decisions.end) {
+            // Read the next round of groups while the server writes this one.
             let next = self.read_groups(batch, end, server.group_size);
             let (reached, next) =
                 tokio::join!(self.commit_groups(server, session, batch, groups), next);
             from = reached?.unwrap_or(from);
+
+            // The groups that were read ahead are usable only if the whole round has committed.
             groups = if from == end && !server.assistants.are_paused() { next } else { Vec::new() };
         }
         Ok(from)
@@ -196,9 +202,14 @@ impl OverlapWriter {
         let Some(target) = self.servers.targets().next() else {
             return Ok(None);
         };
+
+        // The owner's session writes the first group. If too few assistants can be opened, the
+        // `zip` below leaves the last groups to the caller.
         let mut assistants =
             server.assistants.take(ordinary - 1, target, self.options.synchronous_commit).await;
 
+        // Chain the groups: each expects the progress row as its predecessor leaves it, and learns
+        // of that commit through a channel.
         let owner = server.owner()?;
         let mut progress = server.progress;
         let mut keys = WrittenKeys::default();
@@ -225,15 +236,19 @@ impl OverlapWriter {
             ));
         }
 
+        // Run all groups, and record those that committed before the first failure.
         let mut reached = None;
         let results = join_all(writes).await;
         for (result, SentGroup { decisions, progress, rows }) in results.into_iter().zip(sent) {
             if !matches!(result, Ok(true)) {
                 server.assistants.pause();
                 return match result {
+                    // The group has certainly not committed. The caller repeats it on its own.
                     Err(failure) if is_refusal(&failure) || failure.is_lock_conflict() => {
                         Ok(reached)
                     }
+                    // The first group ran in the owner's session, so the usual error handling
+                    // applies.
                     Err(failure) if reached.is_none() => Err(failure.into()),
                     // Only the progress row can tell whether the assistant has committed
                     // (rule "known outcome").

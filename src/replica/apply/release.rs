@@ -1,5 +1,8 @@
 //! The transaction that ends a hold. It alters the tables, applies the queued decisions in groups
 //! that end at savepoints, and migrates the rest of the schema before it commits.
+//!
+//! `held` decides when to run it. The *span* is the range of log positions that it applies. The
+//! *trial* is a scratch copy of the server's state, which counts only once the transaction commits.
 
 use super::group::{DecisionBatch, GroupWriter};
 use crate::copies::AheadCopies;
@@ -65,6 +68,8 @@ impl ReleaseWriter {
 
     /// Applies the queue up to `trial.releasing_to` in one transaction, and commits it.
     /// After an error, `attempted` has the decisions that may have caused it.
+    ///
+    /// `omitted` identifies lost copies, by table and position, that must not be made visible.
     pub(super) async fn write(
         &self,
         trial: &mut ServerState,
@@ -164,6 +169,9 @@ impl ReleaseWriter {
                 *attempted = batch.attempted(trial.progress.position);
                 return Err(error);
             }
+
+            // `held` schedules the cleanup of these decisions, so the trial need not accumulate
+            // them.
             trial.awaiting_cleanup.clear();
         }
         Ok(())
@@ -180,8 +188,8 @@ impl ReleaseWriter {
         // This follows the decisions, which include a server's last changes to a dropped part.
         Box::pin(self.dropped_parts.delete_dropped_parts(session, span)).await?;
 
-        // The migration forgets whether a table of the same name is another one, so the dropped
-        // tables are identified before it.
+        // After the migration, a dropped table cannot be told from a new one with the same name. So
+        // the dropped tables are identified first.
         let dropped = Box::pin(self.dropped_parts.dropped_tables(session, span)).await?;
         if let Some(follower) = &self.follower {
             Box::pin(follower.migrate_with_rows(session, due, may_end_hold)).await?;

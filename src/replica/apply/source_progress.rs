@@ -30,6 +30,9 @@ pub(super) async fn reset_left_streams(
             continue;
         };
         let Owner { log_id, epoch, .. } = server.owner()?;
+
+        // The condition on `position` keeps a resent decision from resetting the stream again after
+        // the server has moved past it.
         let reset = format!(
             "SET LOCAL synchronous_commit = on;
              UPDATE untorn.progress
@@ -54,6 +57,7 @@ pub(super) fn source_progress(sources: &Sources, work: &[Decided]) -> String {
         let commits = work.iter().filter(|decided| matches!(decided.work, Work::Commit { .. }));
         for branch in commits.flat_map(|decided| decided.work.branches()) {
             let end = ends.entry(branch.stream).or_default();
+            // For a PostgreSQL source, `term` is the end LSN of the commit or PREPARE record.
             *end = (*end).max(branch.opened.term);
         }
     }

@@ -16,7 +16,8 @@ use untorn_schema::{Outline, Runner};
 /// All pairs of a partitioned table on any source and one of its partitions.
 pub(super) type Partitions<'a> = BTreeSet<(&'a str, &'a str)>;
 
-/// Collects the layouts that differ from the stored ones.
+/// Adds the layouts that differ from the stored ones to `catalog.changed_layouts`. `checks_digits`
+/// says whether values that a column would round are rejected before they are written.
 pub(super) fn note_layouts(
     catalog: &mut CatalogWatch,
     tables: &[ExpectedTable<'_>],
@@ -33,6 +34,8 @@ pub(super) fn note_layouts(
     for (TableDefinition { name, .. }, layout) in layouts {
         let before = stored_layouts.get(name);
         let were_checked = before.is_some_and(|before| before.are_digits_checked);
+
+        // The check vouches for all rows only if it began before any column could round a value.
         let are_digits_checked = checks_digits && (were_checked || !rounding.contains(name));
         if before.is_none_or(|before| before.layout != *layout)
             || were_checked != are_digits_checked
@@ -43,7 +46,7 @@ pub(super) fn note_layouts(
     }
 }
 
-/// Whether the check of digits rejects every value of a source's type that a column would change.
+/// Whether `rows::digits` rejects every value of the type `source` that `column` would round.
 fn is_checked(column: &ColumnType, source: &ColumnType) -> bool {
     let [own] = &column.scalars[..] else { return false };
     let [sent] = &source.scalars[..] else { return false };
@@ -58,6 +61,8 @@ pub(super) fn recopy_reason(
     now: &Layout,
 ) -> Option<&'static str> {
     let before = &stored.layout;
+    // A copy helps only once the column's type has changed. Until then it would be rounded again,
+    // and `rounding_problem` reports the column.
     let may_have_rounded = |ColumnDefinition { column, exact, .. }: &ColumnDefinition| {
         before.types.get(&column.name).is_some_and(|former| {
             let was_checked = stored.are_digits_checked && is_checked(former, exact);
@@ -187,6 +192,7 @@ pub(super) fn attached_problem(
     partitions: &Partitions<'_>,
 ) -> Option<Problem> {
     let parent = replica_table.parent.as_deref()?;
+    // The pairs are sorted by parent, so this finds the parent's first partition, if it has any.
     let is_at_source =
         partitions.range((parent, "")..).next().is_some_and(|(found, _)| *found == parent);
     if !is_at_source || partitions.contains(&(parent, table)) {

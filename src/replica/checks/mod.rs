@@ -1,8 +1,9 @@
 //! Checks for what a server would refuse, before replication starts ([`check`]).
 //! `apply::find_refused` diagnoses a refusal after it has happened.
 //!
-//! [`skip`] lets an operator skip a refused transaction. `rows::narrow_columns` and
-//! [`onward_publication`] diagnose two specific causes.
+//! `schema` keeps comparing the tables with the sources' while replication runs, and `remedy` finds
+//! the SQL that fixes a refusal. [`skip`] lets an operator skip a refused transaction.
+//! `rows::narrow_columns` and [`onward_publication`] diagnose two specific causes.
 
 pub mod check;
 mod citus;

@@ -1,4 +1,7 @@
 //! Cascading replication: a publication on the replica may forbid the changes that untorn applies.
+//!
+//! PostgreSQL rejects UPDATE and DELETE on a published table that lacks a suitable replica
+//! identity. `check` finds that in advance, and `remedy` suggests a fix.
 
 use crate::error::sql_state;
 use tokio_postgres::error::SqlState;

@@ -40,6 +40,8 @@ pub(crate) async fn advise(
             .with_remedy("a publication on this server requires a replica identity")
             .with_sql(fix));
     }
+
+    // If the error names a constraint of a table, the usual remedy is to drop it.
     if !origin.constraint.is_empty()
         && let Some(constrained) = failure.table()
         && let Some(row) = sql.query(CONSTRAINT, &[&constrained, &origin.constraint]).await?.first()
@@ -52,6 +54,7 @@ pub(crate) async fn advise(
                 "a trigger or rule on this server may have changed the row's key, or moved it to \
                  another table",
             ),
+            // untorn needs the index on the source's key, so it must not be dropped.
             SqlState::UNIQUE_VIOLATION if columns == key && !key.is_empty() => problem.with_remedy(
                 "another source server has a row with the same key, or had one before it was \
                  removed: delete one of the two at its source, or the old one on the replica",
@@ -82,6 +85,7 @@ async fn advise_by_state(
     let table = &info.quoted;
     let origin = &failure.origin;
     Ok(match sql_state(failure) {
+        // An error that names a data type comes from a domain's constraint.
         SqlState::NOT_NULL_VIOLATION | SqlState::CHECK_VIOLATION if !origin.datatype.is_empty() => {
             let what = match &*origin.constraint {
                 "" => "NOT NULL".to_owned(),
@@ -106,6 +110,8 @@ async fn advise_by_state(
             );
             problem.with_remedy("the source has no value for that column").with_sql(fix)
         }
+        // PostgreSQL reports a row outside the partition bounds as a check violation without a
+        // constraint name. The table may be the partitioned one, as here, or a partition, as below.
         SqlState::CHECK_VIOLATION if info.partitioned && origin.constraint.is_empty() => {
             let partition = quoted(&format!("{}_default", info.schema.name));
             let fix = format!("CREATE TABLE {partition} PARTITION OF {table} DEFAULT;");
@@ -136,6 +142,7 @@ async fn advise_by_state(
         _ if failure.code == DISTRIBUTED_WITHOUT_KEY => {
             problem.with_sql(format!("SELECT undistribute_table({});", literal(table)))
         }
+        // untorn raises this itself if a change needs a row that the replica lacks.
         SqlState::NO_DATA => problem.with_remedy("restore the row"),
         _ => problem,
     })
@@ -162,12 +169,13 @@ async fn advise_on_types(
         .with_sql(fixes.join("\n")))
 }
 
-/// Whether a table belongs to an extension, and all its rows were written when that was created.
+/// Whether a table belongs to an extension, and has only the rows that CREATE EXTENSION wrote.
 pub(crate) async fn has_only_extension_rows(
     sql: &mut Sql,
     quoted: &str,
     relation: &str,
 ) -> Result<bool, Failure> {
+    // Such rows have the same `xmin` as the table's dependency on the extension.
     let query = format!(
         "SELECT FROM pg_catalog.pg_depend d
          WHERE classid = 'pg_catalog.pg_class'::regclass AND objid = $1::text::regclass
@@ -197,6 +205,8 @@ pub(crate) async fn not_empty(
         "table {quoted} already contains rows, but must be empty for the initial copy, unless \
          you rebuild the replica in place (untorn recopy --all)"
     );
+
+    // The user may have mixed up source and replica, and the fix would then delete production data.
     if is_source(sql, quoted).await? {
         let message = format!(
             "table {quoted} already contains rows, and this server is a source for another replica"

@@ -1,5 +1,10 @@
 //! Checks that the servers' tables have the sources' current columns and preserve their values,
 //! even while nothing is being written.
+//!
+//! `SchemaCheck` implements `ReplicaSchema`. Its `refresh` reads what has changed in each server's
+//! catalog, and its `compare` says for each table whether it matches, has a problem, or needs a new
+//! copy. A *leftover* is a table, or one server's rows of it, that the source has dropped but the
+//! replica still has.
 
 use super::layouts::{
     Partitions, attached_problem, detached_problem, note_layouts, recopy_reason, rounding_problem,
@@ -59,6 +64,7 @@ pub(crate) struct SchemaCheck {
     tables: Arc<ReplicaTables>,
     catalogs: Arc<CatalogWatches>,
     connection: Arc<Connection>,
+    /// `None` unless the replica follows the sources' schemas.
     catch_up: Option<CatchUp>,
 }
 
@@ -93,6 +99,8 @@ impl SchemaCheck {
         let definition = table.definition;
         let server = catalog.target.label();
         let replica_table = catalog.tables.get(&definition.name);
+
+        // Usually the cached catalog gives the answer without a query.
         if let Some(replica_table) = replica_table {
             let before = catalog.stored_layouts.get(&definition.name);
             if let Some(cause) =
@@ -116,6 +124,8 @@ impl SchemaCheck {
             }
         }
 
+        // The table or a column is missing. If the table has not been copied yet, its copy may
+        // still create what it needs.
         if !table.is_copied {
             return Ok(SchemaComparison::Unknown);
         }
@@ -140,6 +150,8 @@ impl SchemaCheck {
         let add_columns = self.options.missing.add_columns && self.follower.is_none();
         let missing = MissingPolicy { add_columns, ..self.options.missing };
         let policy = LookupPolicy { old_rows: OldRows::Kept, ..LookupPolicy::for_changes(missing) };
+
+        // The lookup may run DDL, which untorn must not do on a promoted server.
         if catalog
             .has_rows(&format!("SELECT FROM untorn.progress WHERE format = {PROMOTED_FORMAT}"))
             .await?
@@ -215,6 +227,8 @@ impl ReplicaSchema for SchemaCheck {
             note_layouts(catalog, tables, self.follower.is_some());
         }
 
+        // With a distribution column, read the rule by which each table's rows were placed. The
+        // table may have gained or lost that column since.
         let mut rules = BTreeMap::new();
         if self.servers.distribution().is_some()
             && tables.iter().any(|table| table.is_copied)
@@ -260,6 +274,7 @@ impl ReplicaSchema for SchemaCheck {
             {
                 match self.compare_at(&mut catalogs[server], table, &schema, &partitions).await? {
                     SchemaComparison::Same => {}
+                    // The need for a copy takes precedence over any other result.
                     _ if matches!(result, SchemaComparison::NeedsCopy(_)) => {}
                     other => result = other,
                 }
@@ -273,9 +288,11 @@ impl ReplicaSchema for SchemaCheck {
             results.push(result);
         }
 
+        // Finally, make the copied tables reject other clients' writes, if that is configured.
         let copied: Vec<_> = tables
             .iter()
-            // The sources' jobs are stored elsewhere, and the replica may have its own.
+            // The sources' pg_cron jobs are stored in another table, and the replica may have jobs
+            // of its own.
             .filter(|table| {
                 table.is_copied && table.definition.name != crate::promotion::jobs::TABLE
             })
@@ -301,13 +318,16 @@ impl ReplicaSchema for SchemaCheck {
             return Ok(None);
         };
         let name = quoted(table);
+
+        // An empty table is no leftover if some source still defines it.
         if self.follower.as_ref().is_some_and(|follower| follower.is_at_any_source(&name))
             && !catalog.has_rows(&format!("SELECT FROM ONLY {name} LIMIT 1")).await?
         {
             return Ok(None);
         }
 
-        // An object that belongs to the table also has another kind of dependency on it.
+        // Find out whether DROP needs CASCADE. The table's own objects, such as its constraints, do
+        // not count. They have another kind of dependency on it, in addition to the normal one.
         let dependents =
             format!(
             "SELECT FROM pg_catalog.pg_depend d WHERE refclassid = 'pg_catalog.pg_class'::regclass
@@ -339,6 +359,7 @@ impl ReplicaSchema for SchemaCheck {
             format!("FROM untorn.displaced_rows WHERE table_name = {name} AND source = {server}");
         for catalog in self.catalogs.lock().await.iter_mut() {
             let found = catalog.tables.get(table);
+            // Only the source column can tell which rows came from this server.
             if !found.is_some_and(|found| found.layout.types.contains_key(COLUMN)) {
                 continue;
             }

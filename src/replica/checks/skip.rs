@@ -1,4 +1,7 @@
 //! Skips a refused transaction, and finds the later transactions that wrote the same rows.
+//!
+//! This serves `untorn skip`. The transaction is only marked here, and the next attempt to apply
+//! its batch discards it. The search for later transactions covers only that batch.
 
 use crate::limits::REPLICA_RUN_BYTES;
 use crate::state::{RefusedTransaction, ServerState};
@@ -53,6 +56,8 @@ async fn written_rows(
 ) -> Result<Vec<Row>, TabletError> {
     let mut rows = Vec::new();
     let mut at = Cursor::at(index);
+
+    // A large transaction takes several reads.
     while at.decision == index {
         let written = |staged: &[untorn_store::staging::StagedWrites<'_>]| {
             let writes = staged.iter().flat_map(|staged| &staged.writes);

@@ -1,9 +1,10 @@
 //! Waiting for a lock without making readers queue (rule "give way").
 //!
-//! Readers queue behind a request for an exclusive lock, and wait for those that its transaction
-//! already has. So a transaction that runs DDL waits only briefly, and is rolled back if that is
-//! not enough. The server's error does not say who was in the way, so a second session watches the
-//! next attempt. After that, untorn requests nothing until those transactions have ended.
+//! While a transaction waits for an exclusive lock, new readers queue behind it. They also wait for
+//! the locks that it already holds. So a transaction that runs DDL waits only briefly, and is
+//! rolled back if that is not enough. The server's error does not say who was in the way, so a
+//! second session, the *observer*, watches the next attempt. After that, untorn requests nothing
+//! until those transactions, the *blockers*, have ended.
 //!
 //! Short queries that always overlap would stop replication for good. So the timeout doubles
 //! whenever a somewhat longer wait would have been enough.
@@ -53,8 +54,9 @@ pub(crate) fn conflict<T>(result: &Result<T, TabletError>) -> Option<&Problem> {
 /// The session that does the work.
 #[derive(Clone, Copy)]
 pub(crate) enum Worker {
-    /// The one that `untorn.progress` names.
+    /// The owner's session, whose process ID is in `untorn.progress`.
     Owner,
+    /// The backend with this process ID.
     Process(i32),
 }
 
@@ -69,15 +71,17 @@ pub(crate) struct LockWait {
 /// What is known about the lock that the last attempts have failed on.
 #[derive(Clone)]
 struct Conflict {
+    /// When the first attempt failed.
     since: Instant,
     problem: Problem,
-    /// For each server, whom the last attempt waited for.
+    /// For each server, the transactions that the last attempt waited for.
     blockers: Vec<Vec<Blocker>>,
     /// The lock timeout of the next attempt.
     timeout_ms: u64,
     /// Until then, an attempt fails without asking the servers.
     check_at: Instant,
-    /// When to try although they are still there, because the work may no longer need that lock.
+    /// When to try again even if the blockers remain, because the work may no longer need their
+    /// lock.
     retry_at: Instant,
 }
 
@@ -108,6 +112,7 @@ impl LockWait {
         *self.conflict.lock() = None;
     }
 
+    /// Returns the known conflict, unless it has expired.
     fn current(&self) -> Option<Conflict> {
         self.conflict
             .lock()
@@ -123,6 +128,8 @@ impl LockWait {
         work: Pin<&mut impl Future<Output = Result<T, TabletError>>>,
     ) -> Result<T, TabletError> {
         let Some(mut known) = self.current() else {
+            // No conflict is known, so the work runs without an observer. If it fails on a lock,
+            // the next attempt may follow at once, and finds the blockers.
             let result = work.await;
             *self.conflict.lock() = conflict(&result).map(|problem| Conflict {
                 since: Instant::now(),
@@ -163,6 +170,8 @@ impl LockWait {
             );
         }
 
+        // Fail without requesting the lock while the known blockers remain, unless a retry is due
+        // anyway or they can be canceled during the attempt.
         for observer in &mut observers {
             observer.cancel_autovacuum().await;
             let released = observer.require_released().await;
@@ -175,6 +184,7 @@ impl LockWait {
         let started_at = Instant::now();
         let watch = async {
             join_all(observers.iter_mut().map(|observer| observer.watch(worker, cancels))).await;
+            // An observer returns only after an error, which must not cancel the work.
             std::future::pending().await
         };
         let result = tokio::select! {
@@ -182,10 +192,12 @@ impl LockWait {
             never = watch => never,
         };
         if conflict(&result).is_some() {
-            // An attempt may have kept other tables locked for as long as it ran.
+            // An attempt may have kept other tables locked for as long as it ran. The factor limits
+            // such attempts to about 5% of the time.
             known.retry_at = Instant::now() + LOCK_RETRY_ANYWAY.max(started_at.elapsed() * 20);
-            // The timeout doubles only if the blockers end within the longest one. If they do not,
-            // waiting longer would not have helped, and `until_released` returns an error.
+            // The timeout doubles only if the blockers end within the maximum timeout. Otherwise
+            // waiting longer would not have helped: `until_released` fails, and the timeout is
+            // brief again.
             let waited = std::mem::replace(&mut known.timeout_ms, BRIEF_LOCK_TIMEOUT_MS);
             let deadline = Instant::now() + Duration::from_millis(WRITE_LOCK_TIMEOUT_MS - waited);
             for observer in &mut observers {
@@ -203,6 +215,8 @@ impl GiveWay for LockWait {
         let server = self.targets.first().map(Target::label).unwrap_or_default();
         loop {
             sql.text(&format!("SET lock_timeout = {}", self.timeout_ms())).await?;
+            // Only a lock conflict is an error for `attempt`. Other failures pass through inside
+            // `Ok`.
             let work = async {
                 match sql.text(statement).await {
                     Err(failure) if failure.is_lock_conflict() => {

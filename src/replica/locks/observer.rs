@@ -1,4 +1,7 @@
 //! A session that finds, describes and cancels the transactions that another session waits for.
+//!
+//! The waiting session is the *worker*, and the transactions are its *blockers*. `LockWait` opens
+//! an observer on each server when it retries work that has failed on a lock.
 
 use super::Worker;
 use crate::error::tablet_error;
@@ -24,13 +27,17 @@ pub(super) struct Blocker {
     transaction: String,
     /// `None` for a prepared transaction.
     pub(super) process: Option<i32>,
+    /// The OID of the locked relation, or `None` for another kind of lock.
     relation: Option<u32>,
+    /// Whether its locks on that object are only ACCESS SHARE or ROW SHARE.
     is_reader: bool,
 }
 
+/// Observes one attempt on one server.
 pub(super) struct Observer<'a> {
     target: &'a Target,
     sql: Sql,
+    /// The known blockers. `LockWait` keeps them from one attempt to the next.
     blockers: &'a mut Vec<Blocker>,
     cancel_after: Option<Duration>,
     /// Whether the functions of [`super::install_sql`] exist.
@@ -52,21 +59,25 @@ impl<'a> Observer<'a> {
             WHERE has_function_privilege(to_regproc('untorn.cancel_blocker'), 'EXECUTE')
             AND has_function_privilege(to_regproc('untorn.activity'), 'EXECUTE')";
         let has_functions = sql.text(query).await?.is_some();
-        // The attempt may be over before a new session has loaded its caches.
+        // Run the query once in advance. Otherwise the attempt may be over before this new session
+        // has loaded its caches.
         sql.query_cached(BLOCKERS, &[&0_i32]).await?;
         Ok(Self { target, sql, blockers, cancel_after, has_functions, refusal: None })
     }
 
+    /// Whether all blockers are readers that can be canceled. A prepared transaction cannot be.
     pub(super) fn has_only_readers(&self) -> bool {
         self.blockers.iter().all(|blocker| blocker.is_reader && blocker.process.is_some())
     }
 
     /// Makes any autovacuum among the blockers stop, by requesting its lock.
     ///
-    /// An autovacuum gives way only to a session that has waited for `deadlock_timeout`. This one
-    /// can wait that long, because no query queues behind its request.
+    /// An autovacuum gives way only to a session that has waited for `deadlock_timeout`. The
+    /// observer can wait that long, because the lock that it requests blocks neither reads nor
+    /// writes.
     pub(super) async fn cancel_autovacuum(&mut self) {
         let sql = &mut self.sql;
+        // An autovacuum worker is recognized by having no user.
         let query = "SELECT $2::oid::regclass::text AS table_name
                      FROM pg_stat_get_activity(coalesce($1, 0)) WHERE usesysid IS NULL";
         for Blocker { process, relation, .. } in
@@ -83,7 +94,8 @@ impl<'a> Observer<'a> {
         }
     }
 
-    /// Records whom the worker waits for. Returns only after an error, which must not end the work.
+    /// Keeps recording the worker's blockers, and cancels readers if `cancels` is set. Returns only
+    /// after an error.
     pub(super) async fn watch(&mut self, worker: Worker, cancels: bool) {
         let worker = match worker {
             Worker::Owner => None,
@@ -92,6 +104,7 @@ impl<'a> Observer<'a> {
         let mut canceled = BTreeSet::new();
         self.blockers.clear();
         while let Ok(rows) = self.sql.query_cached(BLOCKERS, &[&worker]).await {
+            // Keep the last blockers once the worker stops waiting, so that they can be reported.
             if !rows.is_empty() {
                 let blocker = |row: &tokio_postgres::Row| Blocker {
                     transaction: row.get("virtualtransaction"),
@@ -109,8 +122,8 @@ impl<'a> Observer<'a> {
         }
     }
 
-    /// Cancels the blockers' queries. A transaction that is idle or survives that loses its
-    /// connection at the next call.
+    /// Cancels the blockers' queries, and adds their transactions to `canceled`. A blocker that is
+    /// already in that set was idle or has survived the cancellation, so its backend is terminated.
     async fn cancel_readers(&mut self, canceled: &mut BTreeSet<String>) -> Result<(), Failure> {
         let cancel = if self.has_functions {
             "SELECT untorn.cancel_blocker($1, $2)"
@@ -132,7 +145,7 @@ impl<'a> Observer<'a> {
         Ok(())
     }
 
-    /// Like [`Self::require_released`], but gives them until the deadline.
+    /// Like [`Self::require_released`], but waits for the blockers until the deadline.
     pub(super) async fn until_released(&mut self, deadline: Instant) -> Result<(), TabletError> {
         loop {
             match self.require_released().await {
@@ -182,7 +195,8 @@ impl<'a> Observer<'a> {
             (None, None) => "; replica.cancel_readers_after limits such waits".to_owned(),
         };
 
-        // It is not the problem's SQL, which scripts may run without asking.
+        // The statement goes into the remedy's text, because scripts may run a problem's SQL
+        // without asking.
         let remedy = format!(
             "wait for its transaction, or end it with {}{alternative}",
             text(oldest, "end_statement")

@@ -11,7 +11,10 @@ use untorn_api::tablet::TabletError;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Array {
     element_type: Type,
+    /// Space for the header, of which only the NULL flag is maintained, followed by the values.
+    /// Each value is a 32-bit length and that many bytes. A length of -1 means NULL.
     bytes: Vec<u8>,
+    /// The number of values.
     length: u32,
 }
 
@@ -91,7 +94,7 @@ impl Array {
         self.bytes[NULL_FLAG_OFFSET] == 1
     }
 
-    /// Returns one value. This takes linear time, so it is for occasional use.
+    /// Returns one value, or `None` if it is NULL or out of range. This takes linear time.
     #[must_use]
     pub fn get(&self, index: usize) -> Option<&[u8]> {
         self.cells().nth(index).flatten()
@@ -111,14 +114,18 @@ impl ToSql for Array {
             return Ok(IsNull::No);
         }
 
+        // An empty array has no dimensions, and so neither a length nor a lower bound.
         let dimensions = u32::from(self.length > 0);
         // Reserve space for the following data too, so that the buffer of a large message does not
         // double in size.
         out.reserve(self.bytes.len() + self.bytes.len() / 16 + HEADER_BYTES);
         out.put_u32(dimensions);
+
+        // These four bytes are the NULL flag.
         out.put_slice(&self.bytes[4..8]);
         out.put_u32(self.element_type.oid());
         if dimensions > 0 {
+            // The only dimension has this length, and the lower bound 1.
             out.put_u32(self.length);
             out.put_u32(1);
             out.put_slice(&self.bytes[HEADER_BYTES..]);

@@ -58,6 +58,8 @@ pub fn write(ty: &Type, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
         Type::INT2 => out.put_i16(text.parse().ok()?),
         Type::INT4 => out.put_i32(text.parse().ok()?),
         Type::INT8 => out.put_i64(text.parse().ok()?),
+        // Rust parses an out-of-range number as infinity or zero, whereas the server rejects it. So
+        // only normal numbers and literal zeros are converted.
         Type::FLOAT4 => out
             .put_f32(text.parse().ok().filter(|number: &f32| number.is_normal() || is_zero(text))?),
         Type::FLOAT8 => out
@@ -109,6 +111,7 @@ fn hex(mut digits: impl Iterator<Item = u8>, out: &mut Vec<u8>) -> Option<()> {
 /// Encodes a `numeric`: `-12345.67` becomes the base-10000 digits `1 2345.6700`, with the weight of
 /// the first digit and the display scale.
 fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
+    // 0x4000 is PostgreSQL's `NUMERIC_NEG`.
     let (sign, text) = text.strip_prefix('-').map_or((0, text), |text| (0x4000, text));
     let (integer, decimals) = text.split_once('.').unwrap_or((text, ""));
     let integer = integer.trim_start_matches('0');
@@ -122,6 +125,8 @@ fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
 
     let integer_digits = integer.len().div_ceil(NUMERIC_DIGITS);
     let digits = integer_digits + decimals.len().div_ceil(NUMERIC_DIGITS);
+
+    // The header has the number of digits, the weight, the sign and the display scale.
     out.put_i16(i16::try_from(digits).ok()?);
     out.put_i16(i16::try_from(integer_digits).ok()? - 1);
     out.put_u16(sign);

@@ -48,6 +48,7 @@ fn escape(mut text: &[u8], out: &mut Vec<u8>) {
 /// they are scanned in blocks.
 fn plain_prefix_len(text: &[u8]) -> usize {
     let is_special = |byte: &u8| matches!(byte, b'\\' | b'\n' | b'\r' | b'\t');
+    // Unlike `any`, the fold has no early exit, which lets the compiler vectorize it.
     let blocks = text
         .chunks(64)
         .take_while(|block| !block.iter().fold(false, |any, byte| any | is_special(byte)));

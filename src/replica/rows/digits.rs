@@ -1,4 +1,5 @@
-//! Rejects values that a column would silently round or pad, if the schema follows.
+//! Rejects values that a column would silently round or pad. This applies only if the replica
+//! follows the sources' schemas.
 //!
 //! A source can allow more digits after the decimal point without a rewrite, and its rows may
 //! arrive before that definition. The rejection makes the follower widen the column first, so the
@@ -26,6 +27,7 @@ impl Digits {
         match (name, suffix) {
             ("numeric", "") => modifiers.split_once(',')?.1.parse().ok().map(Self::Scale),
             ("interval", "") | ("time" | "timestamp", " with time zone" | " without time zone") => {
+                // Six digits are PostgreSQL's maximum, so such a column never rounds.
                 modifiers.parse().ok().filter(|digits| *digits < 6).map(Self::Precision)
             }
             _ => None,
@@ -50,6 +52,8 @@ impl Digits {
         }
     }
 
+    /// Returns the error for a value that the column would change. It has the SQLSTATE of an
+    /// overflow, so that it is handled like any other column that is too narrow.
     pub(crate) fn rejection(self, column: &str, sql_type: &str) -> Failure {
         let state = match self {
             Self::Scale(_) => SqlState::NUMERIC_VALUE_OUT_OF_RANGE,

@@ -1,4 +1,8 @@
 //! Finds the rows of a group that can be written before earlier groups have committed.
+//!
+//! `apply::overlap` passes consecutive groups to `WrittenKeys::divide`, in log order. A row is
+//! *independent* if no earlier group writes its key. If a table's rows can conflict in other ways,
+//! as through a second unique index, all of them wait for the earlier groups.
 
 use super::changes::{ColumnarRows, TableChanges};
 use crate::tables::info::TableInfo;
@@ -14,14 +18,16 @@ pub(crate) struct WrittenKeys {
     state: RandomState,
     /// The tables with rows whose keys were not recorded.
     unrecorded: HashSet<TableId>,
+    /// Whether any group has been divided yet.
     has_groups: bool,
 }
 
 /// A group's changes, which consist only of deletes, puts and patches.
 #[derive(Default)]
 pub(crate) struct Divided {
+    /// The changes that can be written at once.
     pub(crate) independent: Vec<TableChanges>,
-    /// What has to follow the earlier groups.
+    /// The changes that must wait until the earlier groups have committed.
     pub(crate) dependent: Vec<TableChanges>,
 }
 
@@ -52,6 +58,8 @@ impl WrittenKeys {
                 side.push(table);
                 continue;
             }
+
+            // Move the rows with known keys out of `table`. What remains there is independent.
             divided.dependent.push(TableChanges {
                 server: table.server,
                 info: Arc::clone(&table.info),

@@ -1,5 +1,9 @@
 //! Gives the enum labels in a run of writes their current names. That precedes coalescing, because
 //! a label may be part of a key.
+//!
+//! After `ALTER TYPE ... RENAME VALUE`, staged rows may still have a label's former name. Staged
+//! writes borrow their bytes, so `Relabeled::of` builds and owns the translated bytes, and
+//! `Relabeled::apply` returns a run that borrows from both.
 
 use super::coalesce::{CellRef, RunError, corrupt, decode_row, decode_version};
 use crate::state::table_parts::TableParts;
@@ -14,9 +18,10 @@ use untorn_store::staging::StagedWrites;
 
 /// The new bytes of one write.
 struct Translated {
-    /// The index of its item in the run, and its own index within that.
+    /// The index of a `StagedWrites` in the run, and the index of the write within it.
     at: (usize, usize),
     key: Key,
+    /// The encoded row. Empty for a delete or a truncation.
     row: Vec<u8>,
     /// The key that unchanged cells are filled from.
     from: Option<Key>,
@@ -46,8 +51,7 @@ fn row_of<'a>(op: &StoredOp<'a>) -> Option<&'a [u8]> {
     }
 }
 
-/// Rules out most writes without decoding them. Quotes and backslashes are escaped in nested
-/// values.
+/// Rules out most writes by searching their bytes, without decoding them.
 fn may_have_former_name(write: &StoredWrite<'_>, labels: &Labels) -> bool {
     let from = match write.op {
         StoredOp::Fill { from: Some(from), .. } => from.0,
@@ -55,12 +59,15 @@ fn may_have_former_name(write: &StoredWrite<'_>, labels: &Labels) -> bool {
     };
     let texts = [write.key.0, row_of(&write.op).unwrap_or_default(), from];
     labels.translated().any(|name| {
+        // Arrays and composite values escape quotes and backslashes, so only the part of the name
+        // before the first such character is certain to appear.
         let plain = name.split(['"', '\\']).next().unwrap_or_default().as_bytes();
         texts.iter().any(|text| memmem::find(text, plain).is_some())
     })
 }
 
-/// Whether a write that may have a former name has one. If its row cannot be read yet, it counts.
+/// Whether a write contains a label's former name. Also returns `true` if its row is corrupt or its
+/// schema version is not cached, so that `translate_write` reports that.
 fn has_former_name(
     write: &StoredWrite<'_>,
     newest: &TableInfo,
@@ -107,6 +114,7 @@ fn translate_key(info: &TableInfo, labels: &Labels, key: &[u8]) -> Key {
     Key::from_columns(texts.iter().map(Vec::as_slice))
 }
 
+/// Translates a write's keys and row. `at` is the write's place in the run.
 fn translate_write(
     at: (usize, usize),
     write: &StoredWrite<'_>,
@@ -156,6 +164,8 @@ impl Relabeled {
         if cache.values().all(|info| info.labels.is_none()) {
             return Ok(None);
         }
+
+        // First find the table parts in which any write has a former name.
         let mut parts = BTreeSet::new();
         for StagedWrites { stream, writes, .. } in staged {
             for write in writes {
@@ -172,8 +182,8 @@ impl Relabeled {
             return Ok(None);
         }
 
-        // Rows without a key are matched by a hash, which all of the part's writes must compute
-        // alike.
+        // Then translate all writes of those parts, even those without a former name. Rows without
+        // a key are matched by a hash, which must be computed in the same way for all of them.
         let mut all = Vec::new();
         for (item, StagedWrites { stream, writes, .. }) in staged.iter().enumerate() {
             for (index, write) in writes.iter().enumerate() {
@@ -187,7 +197,7 @@ impl Relabeled {
         Ok(Some(Self(all)))
     }
 
-    /// Returns the run that this was made of, with the translated writes.
+    /// Returns `staged` with the translated writes. It must be the run that was passed to `of`.
     pub fn apply<'a>(&'a self, staged: &[StagedWrites<'a>]) -> Vec<StagedWrites<'a>> {
         let copy = |item: &StagedWrites<'a>| StagedWrites { writes: item.writes.clone(), ..*item };
         let mut run: Vec<StagedWrites<'a>> = staged.iter().map(copy).collect();

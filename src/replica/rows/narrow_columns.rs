@@ -1,5 +1,8 @@
 //! Finds replica columns that are too narrow for the source's values. The server reports that a
 //! value is too long or out of range, but not in which column.
+//!
+//! Some values cause no error, because the server silently trims or rounds them. `check_values`
+//! rejects those before they are sent.
 
 use crate::rows::array::Array;
 use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
@@ -30,10 +33,12 @@ pub(crate) fn widening_sql(changes: &Changes) -> String {
 pub(crate) enum SilentLimit {
     /// A `varchar(n)` loses its excess spaces.
     Length(usize),
+    /// A number or a time is rounded.
     Digits(Digits),
 }
 
 impl SilentLimit {
+    /// Returns the limit of the column at `index`, if it has one.
     pub(crate) fn of(info: &TableInfo, index: usize) -> Option<Self> {
         match info.exact_types.get(index)?.strip_prefix("character varying(") {
             Some(length) => length.strip_suffix(')')?.parse().ok().map(Self::Length),
@@ -61,6 +66,7 @@ impl SilentLimit {
 /// Whether a value is too long for `varchar(limit)` and ends with a space. PostgreSQL cuts excess
 /// spaces off without an error.
 fn loses_spaces(text: &[u8], limit: usize) -> bool {
+    // The limit counts characters. The length in bytes rules out most values more cheaply.
     text.len() > limit
         && text.ends_with(b" ")
         && String::from_utf8_lossy(text).chars().count() > limit
@@ -80,12 +86,14 @@ pub(crate) fn check_rows(rows: &ColumnarRows) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns an ALTER TABLE for each column that cannot store one of these rows' values.
 fn widening_statements(rows: &ColumnarRows) -> impl Iterator<Item = String> {
     let widen_column = |(index, texts): (usize, &Array)| {
         let info = &rows.info;
         let exact = rows.info.exact_types.get(index)?;
         let digits = Digits::of_column(info, index);
         let wider = texts.cells().flatten().find_map(|text| match digits {
+            // `type_name` is the same type without its precision and scale.
             Some(digits) if !digits.preserves(text) => Some(&*info.columns[index].type_name),
             _ => wider_type(exact, std::str::from_utf8(text).ok()?),
         })?;
@@ -99,6 +107,7 @@ fn widening_statements(rows: &ColumnarRows) -> impl Iterator<Item = String> {
 
 /// Returns a wider type if the type `exact` cannot store this value.
 fn wider_type(exact: &str, text: &str) -> Option<&'static str> {
+    // Split a type such as `numeric(5,2)` into its name and its modifiers.
     let (name, precision) =
         exact.strip_suffix(')').and_then(|exact| exact.split_once('(')).unwrap_or((exact, ""));
     let mut numbers = precision.split(',').map(|number| number.parse::<i64>().ok());
@@ -114,6 +123,7 @@ fn wider_type(exact: &str, text: &str) -> Option<&'static str> {
         "integer" if is_beyond(i32::MIN.into(), i32::MAX.into()) => Some("bigint"),
         "bigint" if is_beyond(i64::MIN, i64::MAX) => Some("numeric"),
         "numeric" => {
+            // Precision minus scale is the number of digits allowed before the decimal point.
             let integer = text.trim_start_matches('-').split('.').next()?.trim_start_matches('0');
             (integer.len() as i64 > first? - second.unwrap_or_default()).then_some("numeric")
         }

@@ -1,4 +1,7 @@
 //! Selects writes by their schema versions, so that those with different keys are applied apart.
+//!
+//! When a table's key changes, `follow::keys` first applies `Only` the writes under the earlier
+//! key. The rest of the transaction then applies all `Except` those (rule "one key at a time").
 
 use super::coalesce::decode_version;
 use parking_lot::Mutex;

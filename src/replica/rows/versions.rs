@@ -11,6 +11,7 @@ use untorn_core::record::SourceTabletId;
 /// A column's value as text, or NULL.
 pub type Value = Option<String>;
 
+/// One source server's row for a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Version {
     /// `None` for the anonymous version.
@@ -40,11 +41,12 @@ pub struct Write {
 pub struct Versions(pub Vec<Version>);
 
 impl Versions {
+    /// Returns the values of the row that the table shows, or `None` if no version is left.
     pub fn visible(&self) -> Option<&[Value]> {
         self.0.last().map(|version| &version.values[..])
     }
 
-    /// Returns the index of the version that a write replaces.
+    /// Returns the index of the version that a write replaces, or `None` if it replaces none.
     fn replaced_by(&self, origin: Origin) -> Option<usize> {
         let index_of = |stream| self.0.iter().position(|version| version.stream == stream);
         if let Some(own) = index_of(Some(origin.stream)) {
@@ -64,6 +66,7 @@ impl Versions {
     #[must_use]
     pub fn apply(&mut self, Write { origin, action, values }: Write) -> bool {
         let old = self.replaced_by(origin).map(|index| self.0.remove(index));
+        // Columns that were not sent come from the replaced version, or else from the visible one.
         let base = old.as_ref().map(|old| &old.values[..]).or_else(|| self.visible());
         match (action, base) {
             (Action::Delete, _) => return true,

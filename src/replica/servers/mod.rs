@@ -1,4 +1,7 @@
 //! The servers of a replica, and the placement of tables on them.
+//!
+//! `Placement` is the configuration. For each table it yields a `Sharding`, which says on which
+//! server each row belongs. A server is identified by its index in the configured list.
 
 mod partition_hash;
 pub mod sharding;
@@ -23,6 +26,7 @@ pub enum ServerTables {
 pub struct Sharded {
     /// `schema.table`, or `schema.*`.
     pub tables: Vec<String>,
+    /// The indexes of the servers in `Placement::servers`.
     pub servers: Vec<usize>,
     /// For each server but the first, the lowest value of the first key column. Empty means
     /// sharding by hash.
@@ -30,8 +34,8 @@ pub struct Sharded {
     pub hash: HashKind,
 }
 
-/// One rule for all tables: those with a column are spread over all servers, and the others are on
-/// every server.
+/// One rule for all tables: those that have `column` are spread over all servers by its hash, and
+/// the others are stored in full on every server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Distribution {
     pub column: String,
@@ -55,6 +59,7 @@ pub struct Placement {
     pub sharded: Vec<Sharded>,
     /// The tables that every server has in full. Each part of a name may have one `*`.
     pub shared: Vec<String>,
+    /// If set, this takes precedence over the servers' table lists and over `sharded`.
     pub distribution: Option<Distribution>,
 }
 
@@ -93,8 +98,8 @@ impl Placement {
         )
     }
 
-    /// `is_distributed` matters only with a [`Distribution`]. It must be the same for all versions
-    /// of a table.
+    /// Like `sharding_of`, but the caller says whether the table is distributed. That matters only
+    /// with a [`Distribution`], and must be the same for all versions of a table.
     fn sharding_as(
         &self,
         schema: &TableSchema,
@@ -118,6 +123,7 @@ impl Placement {
             );
         }
 
+        // An entry with the table's own name takes precedence over `schema.*`.
         let wildcard = split_table_name(table).map(|(schema, _)| table_name(&schema, "*"));
         for name in std::iter::once(table).chain(&wildcard) {
             let lists_table = |(_, tables): &(String, ServerTables)| match tables {
@@ -145,6 +151,7 @@ impl Placement {
         })
     }
 
+    /// Applies the entry at `index` in `self.sharded` to a table.
     fn sharded(&self, index: usize, schema: &TableSchema) -> Result<Sharding, PlacementError> {
         let Sharded { servers, from_keys, hash, .. } = &self.sharded[index];
         let name =
@@ -186,8 +193,8 @@ impl Servers {
         self.placement.distribution.as_ref()
     }
 
-    /// Like [`Self::sharding`], whether or not this version of the table has the distribution
-    /// column.
+    /// Like [`Self::sharding`], but `is_distributed` overrides whether this version of the table
+    /// has the distribution column.
     pub(crate) fn sharding_as(
         &self,
         schema: &TableSchema,

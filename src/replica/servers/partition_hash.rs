@@ -1,10 +1,12 @@
 //! The hash of PostgreSQL's `PARTITION BY HASH` on one column, as little-endian servers compute it:
 //! Bob Jenkins's lookup3, with PostgreSQL's seeds.
 
+/// PostgreSQL's `HASH_PARTITION_SEED`, as its high and low words.
 const SEED: [u32; 3] = [0x7A5B_2236, 0x7996_DCFD, 0];
 /// Added when the hashes of a partition key's columns are combined.
 const COMBINED: u64 = 0x49A0_F4DD_15E5_A8E3;
 
+/// The kinds of columns whose hash this module can compute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum HashedType {
     Integer,
@@ -29,7 +31,8 @@ impl HashedType {
             Self::Text => lookup3(text),
             Self::Integer => {
                 let value: i64 = String::from_utf8_lossy(text).parse().unwrap_or_default();
-                // All integer types hash equal values alike.
+                // Like `hashint8`, fold the high half into the low one, so that equal values have
+                // the same hash in all integer types.
                 let high = if value < 0 { !value } else { value } >> 32;
                 lookup3(&((value ^ high) as u32).to_le_bytes())
             }

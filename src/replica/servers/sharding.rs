@@ -30,19 +30,22 @@ pub struct ShardingError {
 /// How rows are sharded in the absence of ranges.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HashKind {
+    /// The first 32 bits of the SHA-256 of the value's text, modulo the number of servers.
     Sha256,
     /// A server's index is the remainder of a hash partition.
     Postgres,
-    /// It is the remainder of the integer itself.
+    /// The integer itself, modulo the number of servers.
     Modulo,
 }
 
 /// The distribution of one table's rows over the servers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sharding {
+    /// The indexes of the table's servers among all servers. A *shard* is an index into this list.
     servers: Vec<usize>,
     by: ShardRule,
     column: ShardColumn,
+    /// The rule in words. `None` for a table that is on one server.
     rule: Option<String>,
 }
 
@@ -58,6 +61,7 @@ enum ShardColumn {
 /// The [`Sharding::rule`] of a table that every server has in full.
 pub(crate) const EVERYWHERE: &str = "as a whole to every server";
 
+/// How a column's value selects a shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum ShardRule {
     /// The table is on one server.
@@ -82,6 +86,7 @@ impl HashKind {
         }
     }
 
+    /// Returns the rule that hashes this column, or an error if the hash does not support its type.
     fn rule_for(self, table: &str, column: &Column) -> Result<ShardRule, ShardingError> {
         let Column { name, type_name, .. } = column;
         let remedy = match (self, HashedType::named(type_name)) {
@@ -214,7 +219,8 @@ impl Sharding {
         shard..shard + 1
     }
 
-    /// Returns those that get a row. `text` returns its value in the column with an index.
+    /// Returns the indexes in `servers` that get a row. `text` returns the row's value in the
+    /// column with a given index, or `None` for NULL.
     pub fn shards_of_row<'a>(
         &self,
         key: &[u8],
@@ -244,6 +250,8 @@ impl Sharding {
             .position(|column| column.name == name);
         let by = match index {
             Some(index) => hash.rule_for(&schema.name, &schema.columns[index])?,
+            // This version lacks the column. Its rows count as NULL there, so the rule is never
+            // used.
             None => ShardRule::Hash,
         };
         Ok(Self {
@@ -280,6 +288,7 @@ impl Sharding {
             range_rule(name, column, from_keys)?
         };
 
+        // The servers store this text to detect a changed rule, so its wording must stay the same.
         let names: Vec<&str> = servers.iter().map(|(_, name)| *name).collect();
         let rule = if is_hashed {
             format!("by {} over {}", hash.description(), names.join(", "))
@@ -320,7 +329,9 @@ impl Sharding {
             return 0;
         }
         let ShardColumn::InKey(index) = self.column else { return 0 };
-        // Text never contains a zero byte. One, and the byte after it, terminate each column.
+        // In an encoded key, each column ends with a zero byte and one more byte. Text never
+        // contains a zero byte, so each part but the first begins with the rest of the previous
+        // terminator.
         let part = key.split(|byte| *byte == 0).nth(index).unwrap_or_default();
         let text = if index == 0 { part } else { part.get(1..).unwrap_or_default() };
         self.shard_of_value(text)

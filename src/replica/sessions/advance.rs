@@ -1,4 +1,7 @@
 //! The update of `untorn.progress` with which every group of decisions begins.
+//!
+//! It commits together with the group's rows, and succeeds only if the row still has the expected
+//! owner and position. So no group is applied twice, or by an owner that has been replaced.
 
 use super::take_over::{Owner, ProgressRow, to_bigint};
 use tokio_postgres::types::ToSql;
@@ -9,8 +12,11 @@ use untorn_pg_client::literal;
 pub(crate) struct Advance {
     log_id: String,
     epoch: i64,
+    /// The expected value of `started`, which is false until the first cut.
     has_started: bool,
+    /// The position that the server must be at.
     from: i64,
+    /// The position that the server advances to.
     to: i64,
     /// A JSON object with the WAL position of each source server that has a commit in the group.
     sources: String,

@@ -1,4 +1,8 @@
 //! One owner's sessions, one per server, and their joint commit.
+//!
+//! `Sessions` lets the rest of the crate treat the replica's servers as one. With a single server,
+//! a commit is a plain COMMIT. With several, it is a two-phase *joint commit*, whose outcome is
+//! recorded in the transaction log; see `joint_commit`.
 
 use super::advance::Advance;
 use super::joint_commit::gid;
@@ -25,7 +29,8 @@ pub struct Sessions {
     commit_log: Option<Arc<dyn JointCommitLog>>,
     /// The current or most recent joint commit.
     joint_commit: Option<JointCommitId>,
-    /// Whether servers may have prepared parts of it, which only reopening the sessions resolves.
+    /// Whether parts of `joint_commit` may still be prepared. If so after an error, the sessions
+    /// must be reopened to resolve them.
     has_prepared_parts: bool,
 }
 
@@ -59,6 +64,7 @@ impl Sessions {
             }
         }
 
+        // All joint commits have been resolved, so the servers must be at the same position.
         let mut all: Vec<ReplicaSession> = Vec::new();
         let mut common: Option<ProgressRow> = None;
         for (session, progress) in opened.into_iter().collect::<Result<Vec<_>, _>>()? {
@@ -82,7 +88,8 @@ impl Sessions {
 
         let progress =
             common.ok_or_else(|| TabletError::Refused("the replica has no server".into()))?;
-        // The number of a decided joint commit is never reused.
+        // Continue this epoch's numbering. If a decided ID were reused, recovery would commit an
+        // undecided transaction.
         let joint_commit =
             leftovers.and_then(|leftovers| leftovers.last).filter(|last| last.epoch == owner.epoch);
 
@@ -144,7 +151,7 @@ impl Sessions {
         Ok(false)
     }
 
-    /// Whether another session on any server waits for a lock of these.
+    /// Whether any of these sessions holds a lock that another session waits for.
     pub(crate) async fn is_blocking_others(&mut self) -> Result<bool, Failure> {
         let results =
             join_all(self.all.iter_mut().map(|session| session.is_blocking_others())).await;
@@ -234,6 +241,8 @@ impl Sessions {
         if self.first().is_nested() {
             return Ok(self.end_nested_group().await?);
         }
+
+        // Only a replica with several servers has a commit log.
         let Some(commit_log) = self.commit_log.clone() else {
             return Ok(self.first().commit().await?);
         };
@@ -333,6 +342,7 @@ impl Sessions {
 }
 
 impl ReplicaSession {
+    /// Checks deferred constraints, and prepares this server's part of a joint commit.
     async fn prepare_transaction(&mut self, id: JointCommitId) -> Result<(), Failure> {
         self.sql.text("SET CONSTRAINTS ALL IMMEDIATE").await?;
         let prepare = format!("PREPARE TRANSACTION {}", literal(&gid(&self.gid_prefix, id)));

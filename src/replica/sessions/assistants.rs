@@ -1,5 +1,6 @@
-//! The sessions that write a backlog beside the owner's. Each commits only together with the
-//! progress row, and a new owner terminates them (rule "fencing").
+//! The additional sessions in which `apply::overlap` writes a backlog, beside the owner's session.
+//! Each of their transactions updates the progress row, and a new owner terminates them
+//! (rule "fencing").
 
 use super::session::ReplicaSession;
 use crate::limits::{ASSISTANTS_IDLE_MAX, ASSISTANTS_PAUSE};
@@ -26,7 +27,8 @@ impl Assistants {
         self.failed_at = Some(Instant::now());
     }
 
-    /// Returns at least this many sessions, unless the server refuses some.
+    /// Takes all idle sessions, and opens more until there are `count`. Returns fewer if the server
+    /// refuses connections. `durable` selects synchronous commits.
     pub(crate) async fn take(
         &mut self,
         count: usize,

@@ -8,7 +8,8 @@
 use tokio_postgres::error::SqlState;
 use untorn_pg_client::{Failure, Sql};
 
-/// Citus holds a transaction's locks until its workers have acknowledged the commit.
+/// Commits under the advisory lock. Citus holds a transaction's locks until its workers have
+/// acknowledged the commit. The lock's first key is "unto" in ASCII.
 const COMMIT: &str =
     "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_catalog.pg_advisory_xact_lock(1970173039, 2); COMMIT";
 const BLOCK_COMMITS: &str = "SELECT pg_catalog.pg_advisory_lock_shared(1970173039, 2)";
@@ -31,8 +32,8 @@ const UNFINISHED: &str = "
 
 /// The state of a session on a Citus coordinator.
 pub struct CitusSession {
-    /// The session's warning count when it was last verified that no worker has a prepared part
-    /// left. Citus only warns if a worker misses a commit.
+    /// Citus only warns if a worker misses a commit, so the workers are checked again after each
+    /// warning. This is the session's warning count at the last successful check.
     verified_warnings: Option<u64>,
 }
 

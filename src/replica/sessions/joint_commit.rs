@@ -28,7 +28,8 @@ pub enum PreparedOutcome {
     Newer,
 }
 
-/// Determines the outcome of a prepared part that this owner finds.
+/// Determines the outcome of a prepared part that the owner with the epoch `owner` finds. `last` is
+/// the last joint commit that the log has decided.
 #[must_use]
 pub fn outcome(
     prepared: JointCommitId,

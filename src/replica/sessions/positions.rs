@@ -1,5 +1,8 @@
 //! The sessions that write the positions which `untorn.wait_for` reads. Applying rows never waits
 //! for them.
+//!
+//! A client calls that function to wait until its own writes are visible on the replica. The single
+//! row of `untorn.positions` says up to which WAL position each source server is visible.
 
 use super::take_over::{Owner, to_bigint};
 use async_trait::async_trait;
@@ -26,8 +29,11 @@ pub(crate) struct PositionSessions {
 }
 
 impl PositionSessions {
-    /// `applied` is awaited after the sessions are open, so a crash that loses commits either
-    /// closes them or is detected by it.
+    /// Opens a session on each server. `applied` yields the owner and the position that it has
+    /// applied, or `None` during a takeover.
+    ///
+    /// `applied` is awaited after the sessions are open. A crash that loses commits therefore
+    /// either closes the sessions, or makes the ownership query fail.
     pub(crate) async fn open(
         targets: Vec<&Target>,
         applied: impl Future<Output = Option<(Owner, LogPosition)>>,
@@ -87,6 +93,8 @@ impl PositionTable for PositionSessions {
     async fn write(&mut self, positions: &SourcePositions) -> Result<(), PositionTableError> {
         let servers = positions.iter().map(|(name, at)| (name.clone(), lsn(*at)));
         let servers = literal(&serde_json::Value::from_iter(servers).to_string());
+
+        // One statement checks the ownership, and updates the row or inserts it if it is missing.
         let write = format!(
             "WITH owned AS ({}),
                   updated AS (UPDATE untorn.positions SET servers = {servers}

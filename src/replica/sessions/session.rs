@@ -1,4 +1,12 @@
 //! The session that writes to the server.
+//!
+//! `ReplicaSession` wraps a connection with its prepared statements and caches of untorn's own
+//! tables. This file opens it and controls its transactions. The methods that write rows are in
+//! `statements`.
+//!
+//! The *owner's* session takes the server over. An *early* session writes a large transaction
+//! before it is decided, and an *assistant* writes a group of a backlog. A table's *writers* are
+//! the streams that have rows in it, as recorded in `untorn.writers`.
 
 use super::advance::Advance;
 use super::citus::CitusSession;
@@ -45,6 +53,7 @@ pub struct ReplicaSession {
     role: String,
     /// The prefix of the gids of this session's prepared transactions.
     pub(crate) gid_prefix: String,
+    /// The prepared statements, by their SQL text.
     statements: HashMap<String, Statement>,
     /// How often deleting a few rows has scanned a table without a key.
     pub(crate) scans: HashMap<TableId, u32>,
@@ -69,6 +78,7 @@ pub struct ReplicaSession {
     pub(crate) relations: BTreeSet<TableId>,
     /// When the active triggers and rules were last checked, and their hash.
     triggers_checked: Option<(Instant, i64)>,
+    /// `None` unless this is the owner's session on a Citus coordinator.
     citus: Option<CitusSession>,
     /// The tables for which [`Self::may_be_new`] has guessed wrong.
     pub(crate) updated_tables: BTreeSet<TableId>,
@@ -84,6 +94,9 @@ impl ReplicaSession {
     /// Opens a session as this owner: terminates the backends of previous owners and of this
     /// owner's lost sessions, takes over the progress row, and returns the server's progress. All
     /// earlier commits are durable afterward.
+    ///
+    /// `durable` selects synchronous commits. `leftovers` is set if the replica has several
+    /// servers.
     ///
     /// # Errors
     /// The server is unreachable, denies a privilege, belongs to another log, or has seen a higher
@@ -107,6 +120,8 @@ impl ReplicaSession {
                 format!("{label}: another owner took the server over first").into(),
             ),
         })?;
+
+        // The takeover has used a synchronous commit and a longer lock timeout.
         let synchronous = if durable { "on" } else { "off" };
         let settings = format!(
             "SET synchronous_commit = {synchronous}; SET lock_timeout = {WRITE_LOCK_TIMEOUT_MS}"
@@ -152,6 +167,9 @@ impl ReplicaSession {
         let rows = self.query(include_str!("triggers_hash.sql"), &[]).await?;
         let hash = rows.first().map_or(0, |row| row.get("hash"));
         let before = self.triggers_checked.replace((Instant::now(), hash));
+
+        // The first check counts as a change, because tables may have been cached before this
+        // session.
         Ok(before.is_none_or(|(_, before)| before != hash))
     }
 
@@ -220,6 +238,8 @@ impl ReplicaSession {
     pub(crate) async fn begin(&mut self, advance: &Advance) -> Result<bool, Failure> {
         self.filled.clear();
         let begin = match self.mode {
+            // The transaction is already open. Meanwhile, the owner's session may have changed the
+            // tables that this one has cached.
             TransactionMode::Early => {
                 self.mode = TransactionMode::PerGroup;
                 self.clear_caches();
@@ -288,6 +308,8 @@ impl ReplicaSession {
             "SELECT (pg_catalog.pg_current_wal_flush_lsn() - '0/0'::pg_lsn)::int8 AS flushed,
                     (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::int8 AS written";
         let rows = self.query(query, &[]).await?;
+
+        // Without a result, return positions by which nothing counts as durable.
         let Some(row) = rows.first() else { return Ok((0, u64::MAX)) };
         Ok((from_bigint(row.get("flushed")), from_bigint(row.get("written"))))
     }
@@ -305,8 +327,8 @@ impl ReplicaSession {
 
     /// Drops the cached statements, except those of pipelines.
     ///
-    /// A prepared statement fails once the types of its columns have changed. Those of a pipeline
-    /// state all their types, and the server plans them again by itself.
+    /// A prepared statement fails once the types of its columns have changed. A pipeline's
+    /// statements specify all their types, so the server can plan them again by itself.
     pub(crate) fn forget_statements(&mut self) {
         self.statements.retain(|sql, _| sql.starts_with(pipeline::PREFIX));
     }
@@ -423,7 +445,8 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// The number of streams that write to a table, according to the cache.
+    /// The number of streams that write to a table, according to the cache. This is 0 until a
+    /// method such as `has_writers` has loaded the cache.
     #[must_use]
     pub fn writer_count(&self, table: TableId) -> usize {
         let all = (table, SourceTabletId(0))..=(table, SourceTabletId(u32::MAX));
@@ -456,6 +479,7 @@ impl ReplicaSession {
         self.sql.query(&statement, parameters).await
     }
 
+    /// Returns the cached statement with this text, preparing it if necessary.
     pub(crate) async fn prepared(&mut self, sql: &str) -> Result<Statement, Failure> {
         if let Some(statement) = self.statements.get(sql) {
             return Ok(statement.clone());

@@ -89,7 +89,8 @@ CREATE TABLE IF NOT EXISTS untorn.skipped (
 
 /// The format version of `untorn.progress`.
 pub const FORMAT: i32 = 1;
-/// The format of a promoted server, which versions that know nothing of promotion refuse too.
+/// The format that marks a promoted server. Even a version of untorn that knows nothing of
+/// promotion refuses such a server, because the format is newer than its own.
 pub const PROMOTED_FORMAT: i32 = 2;
 
 /// How long to wait for a lock on untorn's own tables, or during a promotion.
@@ -132,6 +133,8 @@ pub struct Leftovers {
 
 /// Takes the server over from its previous owner, and returns its progress.
 ///
+/// With several servers, `leftovers` has the log's last decision and this server's gid prefix.
+///
 /// # Errors
 /// A server error, or the reason why this owner cannot have the server.
 /// [`ReplicaError::ProgressMoved`] if another owner took it over first.
@@ -141,12 +144,17 @@ pub(crate) async fn take_over(
     label: &Server,
     leftovers: Option<(Leftovers, &str)>,
 ) -> Result<ProgressRow, ReplicaError> {
+    // The takeover commits synchronously. That also flushes the previous owner's asynchronous
+    // commits, so the position that is returned is durable.
     sql.text(&settings(LOCK_TIMEOUT, true)).await?;
     create_tables(sql).await?;
     let Some(row) = progress_row(sql, owner).await? else {
         let empty = format!("{label}: untorn.progress is empty although a row was just inserted");
         return Err(TabletError::Refused(empty.into()).into());
     };
+
+    // This precedes the termination of any session, so that a fenced owner cannot disturb its
+    // successor.
     check_owner(sql, owner, label, &row).await?;
 
     // The position is certain only once no commit of the previous owner can be in flight.
@@ -171,6 +179,9 @@ pub(crate) async fn take_over(
     if owner.resets {
         reset(sql, owner, &row).await?;
     }
+
+    // Raise the epoch, and record this backend so that the next owner can terminate it. The
+    // condition fails if a newer owner has taken over since the check above.
     let taken = "UPDATE untorn.progress SET epoch = $1, backend = pg_catalog.pg_backend_pid(),
             backend_start = (SELECT backend_start FROM pg_catalog.pg_stat_activity
                              WHERE pid = pg_catalog.pg_backend_pid())
@@ -179,7 +190,8 @@ pub(crate) async fn take_over(
     let row = taken.first().ok_or(ReplicaError::ProgressMoved)?;
     crate::promotion::jobs::suspend_replicated(sql).await?;
     match create_wait_for(sql).await {
-        // Replication works without the function.
+        // Replication works without the function. A lost connection, which has no SQLSTATE, is
+        // still an error.
         Err(Failure { code, message, .. }) if !code.is_empty() => {
             tracing::warn!(
                 server = %label,
@@ -271,6 +283,7 @@ async fn check_owner(
 
     if log_id != owner.log_id || tablet != i64::from(owner.tablet.0) {
         let connected = sql.text(OWNER_BACKEND).await?;
+        // A rebuild may take the server from another log, but not from an untorn that is connected.
         if owner.resets && connected.is_none() {
             return Ok(());
         }
@@ -312,8 +325,8 @@ pub(crate) fn no_prepared_transactions(server: &Server) -> Problem {
 
 /// Binds the server to this owner's log, as it is before the first cut. The replicated rows stay.
 async fn reset(sql: &mut Sql, owner: &Owner, progress: &Row) -> Result<(), Failure> {
-    // A prepared transaction keeps the progress row locked. This log's own are resolved as it
-    // decided.
+    // A prepared transaction keeps the progress row locked, so those of another log are rolled
+    // back. This log's own have already been resolved by `resolve_prepared`.
     let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts
                     WHERE database = current_database() AND gid LIKE 'untorn %'";
     let previous_log: &str = progress.get("log_id");
@@ -393,6 +406,8 @@ async fn terminate_backend(
     backend: i32,
     started: SystemTime,
 ) -> Result<bool, Failure> {
+    // The start time guards against a reused process ID. `pg_terminate_backend` only sends a
+    // signal, so the query is repeated until the backend is gone.
     let terminate = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
                  WHERE pid = $1 AND backend_start = $2 AND pid <> pg_catalog.pg_backend_pid()";
     let deadline = tokio::time::Instant::now() + TERMINATE_TIMEOUT;
@@ -405,11 +420,14 @@ async fn terminate_backend(
     Ok(true)
 }
 
-/// The settings of every writing session. With `row_security` off, the server refuses a statement
-/// from which a policy would silently hide rows. Plans are cached, possibly while a table is small,
-/// and must still use an index, so sequential scans are disabled. That inflates the cost of the
-/// unavoidable ones, for which the server would then start parallel workers, however small the
-/// table.
+/// Returns the SQL that configures a writing session.
+///
+/// With `row_security` off, the server refuses a statement from which a policy would silently hide
+/// rows.
+///
+/// Sequential scans are disabled, because a plan that was cached while its table was small must
+/// still use an index later. That inflates the estimated cost of unavoidable scans, so parallel
+/// workers are disabled too. The server would otherwise start them however small the table.
 pub(crate) fn settings(lock_timeout: &str, durable: bool) -> String {
     let synchronous = if durable { "on" } else { "off" };
     format!(

@@ -4,6 +4,9 @@
 //! Rows whose key has changed are completed first, while their old rows still exist. Each table
 //! then gets its deletes, its *puts* (complete rows) and its *patches* (rows with unchanged cells
 //! that the source did not send), in that order.
+//!
+//! An *early* transaction writes a large source transaction before it is decided. Where that is
+//! unsafe, it fails with `not_locked`, and the rows are written again after the decision.
 
 use super::source_column::Scope;
 use super::sql::{delete, existing_keys, insert, insert_empty, parameters, select, update, upsert};
@@ -55,6 +58,8 @@ impl Sessions {
             .map(|(session, tables)| session.change_tables(tables, put_mode));
         let results = join_all(work).await;
         self.first_error(results)?;
+
+        // Tables whose triggers or rules observe each change come last.
         self.change_in_order(changes.row_by_row, put_mode).await
     }
 
@@ -68,9 +73,12 @@ impl Sessions {
             for mut row in std::mem::take(&mut table.moved) {
                 let key = row.old_key();
                 let from = self.server_with_key(&row, &key, table.server).await?;
+                // Every server has been given this row, and only the one with the old row keeps it.
                 if from != table.server && row.is_unplaced() {
                     continue;
                 }
+                // Several source servers may have the old key. The cells must come from the row of
+                // the server that made the change, which need not be the visible one.
                 if let Some(stream) = table.source() {
                     let keys = ColumnarRows::from_keys(&row.info, [key].iter(), Origin::default());
                     self.at(from).claim(&row.info, stream, keys.iter().collect()).await?;
@@ -84,7 +92,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Returns the server that has a moved row under its old key, or should have it.
+    /// Returns the server that has a moved row under its old key, or should have it. If the key
+    /// does not determine the server, all are asked, beginning with `likely`.
     async fn server_with_key(
         &mut self,
         row: &MovedRow,
@@ -128,7 +137,8 @@ impl ReplicaSession {
         // A function in a CHECK constraint may read other tables, so those are written first.
         tables.sort_by_key(|table| table.info.has_check_functions);
         let same_table = |one: &TableChanges, next: &TableChanges| {
-            // The effects on a table without a key depend on each other.
+            // A keyless table's entries are applied one after another, because a later entry may
+            // remove rows that an earlier one adds.
             one.info.schema.table == next.info.schema.table && !one.info.key.is_empty()
         };
         for by_source in tables.chunk_by_mut(same_table) {
@@ -154,6 +164,8 @@ impl ReplicaSession {
         for table in &*by_source {
             self.write_rows(table, put_mode).await?;
         }
+
+        // With a source column, other servers' displaced rows can now take the keys that are free.
         for table in &*by_source {
             self.restore_after(table).await?;
         }
@@ -172,8 +184,9 @@ impl ReplicaSession {
         put_mode: PutMode,
     ) -> Result<(), StatementError> {
         if self.is_early() {
-            // Writers are recorded only at the end, because another session may need to insert the
-            // same row.
+            // Only load the cache of writers. An early transaction records itself at its end,
+            // because an uncommitted row in `untorn.writers` would block another session that
+            // inserts it too.
             self.has_writers(table.info.schema.table)
                 .await
                 .map_err(StatementError::at("untorn.writers"))?;
@@ -181,7 +194,8 @@ impl ReplicaSession {
             self.note_writers(&table.info, &table.streams).await?;
         }
 
-        // Process one schema version at a time, because versions have different columns.
+        // The moved rows are complete by now, and become puts. Each schema version needs its own
+        // statement, because versions have different columns.
         let versions =
             table.moved.chunk_by(|one, next| one.info.schema.version == next.info.schema.version);
         for moved in versions {
@@ -196,6 +210,7 @@ impl ReplicaSession {
             self.truncate(table).await?;
         }
 
+        // Handle the keys that several source servers have, before any of their rows is deleted.
         if let Some(key) = &table.overlap {
             self.note_overlap(&table.info, key).await?;
         }
@@ -213,6 +228,9 @@ impl ReplicaSession {
             let statement = delete(deletes);
             let found =
                 self.run(&statement, &parameters(deletes, deletes.column_indexes())).await?;
+
+            // A DELETE locks only the rows that it finds. An earlier transaction could still insert
+            // one of the other keys.
             if self.must_lock(&table.info) && found < deletes.count {
                 return Err(not_locked(statement));
             }
@@ -260,6 +278,8 @@ impl ReplicaSession {
         for patch in patches {
             let statement = update(patch);
             let found = self.run(&statement, &parameters(patch, patch.column_indexes())).await?;
+
+            // A patch lacks some values, so a missing row cannot be inserted instead.
             if found != patch.count && !patch.info.may_lack_rows() {
                 return Err(self.missing_row_error(patch, statement).await);
             }
@@ -306,6 +326,8 @@ impl ReplicaSession {
             return self.insert_rows(&rows.subset(&inserted), OnConflict::Fail).await;
         }
 
+        // An inserted key that already exists belongs to another server too. Such rows are recorded
+        // as versions, and the others are written as usual.
         match self.share_inserted_keys(rows).await? {
             Some(shared) => self.merge_rows(&rows.without(&shared)).await,
             None => self.merge_rows(rows).await,
@@ -331,13 +353,17 @@ impl ReplicaSession {
             insert(rows)
         };
         let found = self.run(&statement, &parameters(rows, rows.column_indexes())).await?;
+
+        // An upsert of a table with only key columns does nothing on a conflict, and so takes no
+        // lock.
         if self.must_lock(&rows.info) && found < rows.count {
             return Err(not_locked(statement));
         }
         Ok(())
     }
 
-    /// Records which streams write to a table.
+    /// Records which streams write to a table. With a new writer, it also records the table's
+    /// sharding rule, and whether a crash would empty it.
     pub(crate) async fn note_writers(
         &mut self,
         info: &TableInfo,
@@ -361,8 +387,9 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Deletes the rows of the source server that has truncated a table. TRUNCATE would also empty
-    /// it for readers with an older snapshot, and fails if a foreign key references it.
+    /// Applies a source server's TRUNCATE by deleting that server's rows. A real TRUNCATE would
+    /// also empty the table for readers with an older snapshot, and fails if a foreign key
+    /// references it.
     pub(crate) async fn truncate(&mut self, table: &TableChanges) -> Result<(), StatementError> {
         let info = &table.info;
         if let Some(stream) = table.source() {
@@ -371,6 +398,7 @@ impl ReplicaSession {
             return self.delete_scope(info, &own).await;
         }
 
+        // This loads the cache that `writer_count` reads.
         self.has_writers(info.schema.table).await.map_err(StatementError::at("untorn.writers"))?;
         if self.writer_count(info.schema.table) > 1 {
             let message = format!(

@@ -1,7 +1,9 @@
 //! Writes to tables whose triggers or rules fire on the replica: each source update is executed as
-//! an update and each insert as an insert, once and in order. Which rows exist is queried in
-//! advance, for as many changes as do not affect the result. Those changes are then pipelined to
-//! the server.
+//! an update and each insert as an insert, once and in order.
+//!
+//! A complete row becomes an UPDATE if its key exists, and an INSERT otherwise. To avoid a round
+//! trip per row, the changes are cut into batches in which no change affects that choice for a
+//! later one. The keys of a batch are looked up together, and its statements are then pipelined.
 
 use super::change::PutMode;
 use super::sql::{delete, existing_keys, insert, parameters, same_key, update};
@@ -80,6 +82,8 @@ impl Sessions {
 
         let mut rest = VecDeque::from(changes);
         while !rest.is_empty() {
+            // If rows record their source server, a batch must come from a single one, because the
+            // server's name is passed in a session variable.
             let count = if put_mode == PutMode::Replace {
                 1
             } else {
@@ -107,6 +111,7 @@ impl ReplicaSession {
         mut changes: Vec<TableChanges>,
         put_mode: PutMode,
     ) -> Result<(), StatementError> {
+        // First do everything that cannot be pipelined.
         for change in &mut changes {
             if change.truncated {
                 self.truncate(change).await?;
@@ -125,6 +130,8 @@ impl ReplicaSession {
             self.skip_delete_of_equal_key(change).await?;
         }
 
+        // Look up the keys. An inserted key that already exists belongs to another source server
+        // too.
         let keyed = keyed_puts(&changes);
         let exists = self.rows_exist(&keyed).await?;
         let mut shares_keys = false;
@@ -142,7 +149,8 @@ impl ReplicaSession {
             return self.execute_changes(&changes, exists, put_mode).await;
         }
 
-        // What a write to a shared key changes depends on the earlier ones.
+        // The effect of a write to a shared key depends on the earlier writes, so each change is
+        // resolved and executed on its own.
         for mut change in changes {
             self.resolve_shared_keys(&mut change, true).await?;
             self.skip_delete_of_equal_key(&mut change).await?;
@@ -215,6 +223,7 @@ impl ReplicaSession {
         let found = self.query(&statement, &as_parameters(&texts)).await;
         if !found.map_err(|failure| StatementError { failure, statement })?.is_empty() {
             change.deletes = None;
+            // The put will find the old row, which must not be taken for another server's.
             for origin in change.puts.iter_mut().flat_map(|rows| &mut rows.origins) {
                 origin.is_inserted = false;
             }
@@ -284,9 +293,12 @@ fn independent_prefix_len<'a>(changes: impl Iterator<Item = &'a TableChanges>) -
     for TableChanges { info, truncated, moved, deletes, removes, puts, patches, .. } in
         changes.take(PIPELINE_MAX)
     {
+        // These are executed ahead of the pipeline, so they need a batch of their own.
         if *truncated || !removes.is_empty() {
             return count.max(1);
         }
+
+        // Rows without a key are always inserted, and need no lookup.
         if info.key.is_empty() {
             count += 1;
             continue;
@@ -298,6 +310,9 @@ fn independent_prefix_len<'a>(changes: impl Iterator<Item = &'a TableChanges>) -
         if deletes.is_some() && !info.ambiguous_keys.is_empty() {
             ambiguous_deletes.insert(info.schema.table);
         }
+
+        // Puts and moved rows read the table before the batch runs. The result would be outdated if
+        // an earlier change in the batch touched the same key.
         let with_table = |key: Key| (info.schema.table, key);
         let from = moved.iter().map(MovedRow::old_key);
         let to = moved.iter().map(MovedRow::new_key);

@@ -19,7 +19,8 @@ use untorn_core::record::{Key, SourceTabletId};
 use untorn_pg_client::Failure;
 
 impl ReplicaSession {
-    /// Returns for each row whether a query like [`existing_keys`] returns its number.
+    /// Returns for each row whether `query` finds it. Like [`existing_keys`], the query must take
+    /// the key columns as parameters, and return the 1-based `number` of each row that it finds.
     pub(crate) async fn find_rows(
         &mut self,
         rows: &ColumnarRows,
@@ -43,6 +44,8 @@ impl ReplicaSession {
     ) -> Result<Vec<bool>, StatementError> {
         let mut mask = rows.inserted();
         if mask.contains(&true) {
+            // Look up only the inserted rows, and write the results back to their places in the
+            // mask.
             let subset = mask.contains(&false).then(|| rows.subset(&mask));
             let inserted = subset.as_ref().unwrap_or(rows);
             let exist = self.find_rows(inserted, &existing_keys(inserted)).await?;
@@ -61,7 +64,8 @@ impl ReplicaSession {
         rows: &ColumnarRows,
     ) -> Result<(), StatementError> {
         let info = &rows.info;
-        // Citus would send every key to every shard.
+        // An overlap needs two writers, and loses nothing if each server's row is kept. With Citus
+        // the check is too expensive, because every key would be sent to every shard.
         if self.writer_count(info.schema.table) < 2
             || info.has_citus
             || info.sources.is_some()
@@ -136,6 +140,8 @@ impl Sessions {
             }
         }
 
+        // Set the flags only after all servers have answered, so that a failed call is repeated in
+        // full.
         for session in self.iter_mut() {
             session.are_overlaps_known = true;
         }

@@ -21,8 +21,8 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use untorn_pg_client::Failure;
 
-/// Begins the transaction. If it is canceled, each later statement would commit on its own. They
-/// all check `untorn.in_group`, so that they fail instead.
+/// Begins the transaction. If this statement is canceled, each later one would commit on its own.
+/// They all check `untorn.in_group`, so that they fail instead.
 const BEGIN: &str = "BEGIN; SET LOCAL untorn.in_group = on";
 
 const COMMIT: &str = "SET CONSTRAINTS ALL IMMEDIATE; COMMIT";
@@ -42,10 +42,12 @@ struct Write<'a> {
 }
 
 impl<'a> Write<'a> {
+    /// Creates a statement that may affect any number of rows.
     fn new(sql: String, rows: &'a ColumnarRows) -> Self {
         Self { sql, parameters: parameters(rows, rows.column_indexes()), rows: 0 }
     }
 
+    /// Creates an UPDATE that must find all of its rows.
     fn update(rows: &'a ColumnarRows) -> Self {
         Self { rows: to_bigint(rows.count), ..Self::new(update(rows), rows) }
     }
@@ -62,8 +64,10 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Returns the statement with its check, which takes the row count as one more parameter. SQL
-    /// has no other way to raise an error than an invalid cast.
+    /// Returns the statement with its check, which takes the row count as one more parameter.
+    ///
+    /// Plain SQL cannot raise an error, so the check casts a message to an integer. HAVING produces
+    /// the row with that cast only if the check fails.
     fn checked_sql(&self) -> String {
         format!(
             "{PREFIX} ({} RETURNING 1)
@@ -98,6 +102,7 @@ fn is_plain(table: &TableChanges) -> bool {
 }
 
 impl ReplicaSession {
+    /// Whether enough rows are new, or guessed to be new, that COPY is faster than a pipeline.
     fn has_many_new_rows(&self, table: &TableChanges) -> bool {
         table.puts.iter().map(ColumnarRows::count_new).sum::<usize>() > INSERTED_ROWS_MAX
             || table.puts.iter().any(|rows| self.may_be_new(rows))
@@ -131,6 +136,8 @@ impl ReplicaSession {
 
         for TableChanges { info, streams, deletes, .. } in &changes.tables {
             let table = info.schema.table;
+            // A pipeline does not maintain untorn's own tables. So the table and its writers must
+            // be recorded already, and it must have no shared keys.
             if !self.relations.contains(&table)
                 || self.has_shared_keys(table).await.map_err(|error| error.failure)?
             {
@@ -154,8 +161,7 @@ impl ReplicaSession {
     /// Writes and commits a group. Returns `false` if the server has rejected the group, in which
     /// case nothing has changed.
     ///
-    /// # Errors
-    /// Any other failure. If it is one of the connection, the outcome is unknown.
+    /// Any other failure. If the connection has failed, the outcome is unknown.
     pub(crate) async fn commit_pipelined(
         &mut self,
         advance: &Advance,
@@ -180,6 +186,8 @@ impl ReplicaSession {
             if self.try_copy(rows).await.map_err(|error| error.failure)? {
                 continue;
             }
+
+            // Report a refusal, so that the group is repeated on the path that handles every case.
             if rows.are_new() {
                 let message = "the server rejected a new row";
                 return Err(Failure::new(SqlState::DATA_EXCEPTION.code(), message));
@@ -234,10 +242,14 @@ impl ReplicaSession {
         advance: Option<&Advance>,
         tables: &[TableChanges],
     ) -> Result<(), Failure> {
+        // Updated and inserted rows need different statements. They are split in advance, because
+        // the statements borrow them.
         let split = |table: &TableChanges| {
             Vec::from_iter(table.puts.iter().map(ColumnarRows::split_old_and_new))
         };
         let mut tables: Vec<_> = tables.iter().map(|table| (table, split(table))).collect();
+
+        // A function in a CHECK constraint may read other tables, so those are written first.
         tables.sort_by_key(|(table, _)| table.info.has_check_functions);
 
         let mut writes = Vec::new();

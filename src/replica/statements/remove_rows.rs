@@ -53,13 +53,16 @@ impl ReplicaSession {
         if !missing.contains(&true) || rows.info.awaits_copy {
             return Ok(());
         }
+
+        // Some rows were not found. They may predate an ALTER, so try again without the altered
+        // columns.
         let info = &rows.info;
         let is_altered = |index: &usize| info.added.contains(index) || info.retyped.contains(index);
         let unaltered: Vec<usize> =
             all_columns.iter().filter(|index| !is_altered(index)).copied().collect();
 
-        // An early transaction may have waited for the transaction that deleted the row, so it
-        // fails here and is applied again.
+        // An early transaction gets no second try. It may have waited for another transaction that
+        // deleted the row, so it fails below, and is applied again after its decision.
         if unaltered.len() < all_columns.len() && !self.is_early() {
             if !unaltered.is_empty() {
                 self.remove_by(&rows.subset(&missing), &unaltered).await?;
@@ -124,6 +127,8 @@ impl ReplicaSession {
     ) -> Result<(Vec<bool>, String), StatementError> {
         let info = &rows.info;
         let index = self.row_index(info).await.map_err(StatementError::at("pg_index"))?;
+
+        // The index is useless if its hash includes a column that is not compared.
         let index = index.filter(|index| index.is_within(columns));
         let statement = statement(rows, columns, index.as_ref());
         let parameters = parameters(rows, rows.column_indexes());
@@ -140,6 +145,9 @@ impl ReplicaSession {
             Ok(found)
         };
         let found = Box::pin(found).await.map_err(StatementError::at(&statement))?;
+
+        // The statement returns the 1-based number of each given row for which it has deleted a
+        // match.
         let mut missing = vec![true; rows.count as usize];
         for row in found {
             let number: i64 = row.get("number");
@@ -174,11 +182,16 @@ fn statement(rows: &ColumnarRows, columns: &[usize], row_index: Option<&RowIndex
     let given_column = |place| format!("c{place}");
     let stored_list = column_list(columns, stored_column);
     let given_list = column_list(columns, given_column);
+
+    // `=` never matches NULL, so it is used only for columns in which all given rows have a value.
     let is_compared = |index: &usize| {
         let has_null = rows.texts.get(*index).is_none_or(Array::has_null);
         COMPARABLE_TYPES.contains(&info.columns[*index].type_name.as_str()) && !has_null
     };
     let compared: Vec<usize> = columns.iter().copied().filter(is_compared).collect();
+
+    // Narrow the table down to candidates in the cheapest available way. The exact match is made
+    // afterward, on the rows' text.
     let candidates = if let Some(index) = row_index {
         format!(
             "{} = ANY (ARRAY(SELECT {} FROM gone))",
@@ -195,6 +208,8 @@ fn statement(rows: &ColumnarRows, columns: &[usize], row_index: Option<&RowIndex
         )
     };
     let mut conditions = candidates;
+
+    // An added column that is not compared must be NULL, or have one of the given values.
     for &index in info.added.iter().filter(|index| !columns.contains(index)) {
         let name = &info.columns[index].name;
         conditions += &format!(

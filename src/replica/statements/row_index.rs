@@ -1,8 +1,8 @@
 //! An index for finding the rows of a table without a key, by a hash of their values.
 //!
-//! Many such tables are small, are only inserted into, or have an index that serves. So a table
-//! gets this one only after deleting a few rows has scanned it several times. Building it blocks no
-//! reader. A migration may drop it, and a promotion does.
+//! Many such tables are small, are only inserted into, or already have a usable index. So a table
+//! gets this index only after deleting a few rows has scanned it several times. Building it blocks
+//! no reader. A migration may drop it, and a promotion always does.
 
 use crate::limits::{SCAN_ROWS_MIN, SCAN_ROWS_PER_DELETE, SCANS_BEFORE_INDEX};
 use crate::sessions::session::ReplicaSession;
@@ -61,6 +61,7 @@ impl RowIndex {
 }
 
 impl ReplicaSession {
+    /// Returns the table's row index, if it has one that this schema version can use.
     pub(super) async fn row_index(
         &mut self,
         info: &TableInfo,
@@ -68,8 +69,8 @@ impl ReplicaSession {
         Ok(RowIndex::of(info, &self.sql.query_cached(INDEXED, &[&info.quoted, &PREFIX]).await?))
     }
 
-    /// Allows or forbids sequential scans. Returns a counter of the rows that were read of the
-    /// table.
+    /// Allows or forbids sequential scans. Returns a running count of the rows read from the table,
+    /// so that the difference between two calls measures the statements between them.
     pub(super) async fn allow_scans(
         &mut self,
         info: &TableInfo,
@@ -79,8 +80,8 @@ impl ReplicaSession {
         Ok(rows.first().map_or(0, |row| row.get("rows_read")))
     }
 
-    /// Records how many rows were read to delete some without the index, and builds that if it pays
-    /// off.
+    /// Records that deleting `deleted` rows without the index has read `read` rows. Builds the
+    /// index after several such scans.
     pub(super) async fn note_search(
         &mut self,
         info: &TableInfo,
@@ -104,6 +105,8 @@ impl ReplicaSession {
         Ok(())
     }
 
+    /// Tries to create the index in the open transaction. If the server rejects it, the transaction
+    /// continues without it.
     async fn create_row_index(&mut self, info: &TableInfo) -> Result<(), Failure> {
         let table = &info.quoted;
         let names: Vec<&str> = info.schema.columns.iter().map(|column| &*column.name).collect();
@@ -117,6 +120,7 @@ impl ReplicaSession {
         match self.sql.attempt(&format!("CREATE INDEX {PREFIX}{oid} ON {table} (({hash}))")).await?
         {
             Ok(()) => info!(parent: None, table, "created an index for a table without a key"),
+            // This is tried again after the next few scans.
             Err(failure) if failure.is_lock_conflict() => {}
             Err(failure) => {
                 warn!(
@@ -126,6 +130,7 @@ impl ReplicaSession {
                     "could not index a table without a key, so its changes scan it; \
                      give it a primary key"
                 );
+                // The count stays above the threshold, so this session does not try again.
                 return Ok(());
             }
         }

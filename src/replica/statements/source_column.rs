@@ -6,8 +6,9 @@
 //! While a row moves, two servers have its key, and their streams arrive in any order. The table
 //! can store only one of the rows, so the other is *displaced* to `untorn.displaced_rows`. Before a
 //! server's changes are applied, it *claims* their keys: other servers' rows are displaced, and its
-//! own return. After a delete, a displaced row takes the free key. No order of the streams loses a
-//! row. A displaced row is a problem only while it differs from the table's.
+//! own displaced rows are *restored* to the table. After a delete, a displaced row takes the free
+//! key. No order of the streams loses a row. A displaced row is a problem only while it differs
+//! from the table's.
 
 use super::change::not_locked;
 use super::sql::{KeyJoin, key_condition, key_hash, key_join, key_of, parameters};
@@ -35,15 +36,18 @@ const EQUAL: &str = "''";
 /// Some of a table's rows.
 pub(crate) enum Scope {
     All,
-    /// Those of these servers. The empty name selects the rows that untorn did not write.
+    /// The rows of the servers with these names. The empty name selects the rows that untorn did
+    /// not write.
     Servers(Vec<String>),
 }
 
 impl Scope {
+    /// Selects the rows of one stream's server.
     pub(crate) fn of(info: &TableInfo, stream: SourceTabletId) -> Result<Self, StatementError> {
         Ok(Self::Servers(vec![server_name(info, stream)?.to_owned()]))
     }
 
+    /// Selects the rows of all servers that have not been removed.
     fn live(sources: &Sources) -> Self {
         Self::Servers(sources.live_names().map(str::to_owned).collect())
     }
@@ -75,6 +79,7 @@ impl Scope {
     }
 }
 
+/// Returns the name that the source column has in a stream's rows.
 pub(crate) fn server_name(
     info: &TableInfo,
     stream: SourceTabletId,
@@ -85,12 +90,13 @@ pub(crate) fn server_name(
     name.map(String::as_str).ok_or_else(unknown).map_err(StatementError::at(COLUMN))
 }
 
+/// Returns the expression for a column's value in the displaced row `d`.
 fn displaced_value(column: &str, type_name: &str) -> String {
     format!("(d.columns ->> {})::{type_name}", literal(column))
 }
 
-/// Returns the keys if they find their displaced rows. An equal key with another text has another
-/// hash.
+/// Returns `keys` if displaced rows can be found by their hashes. Returns `None` if equal keys may
+/// have different texts, and so different hashes. All displaced rows must then be examined.
 fn hashed(keys: &ColumnarRows) -> Option<&ColumnarRows> {
     keys.info.ambiguous_keys.is_empty().then_some(keys)
 }
@@ -152,6 +158,8 @@ impl ReplicaSession {
         );
         let lacks = problem(Kind::ColumnMissing, "lacks the column for replica.source_column")
             .with_sql(&alter);
+
+        // The servers of existing rows are unknown, so only a full copy can fill the new column.
         if !policy.is_full_copy() && self.has_writers(info.schema.table).await? {
             return refuse(lacks.with_recopy(&info.schema.name));
         }
@@ -163,7 +171,8 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Attributes the rows that are inserted next to a stream's server, if rows record that.
+    /// Sets the session variable from which inserted rows get their source server, until the end of
+    /// the transaction. Does nothing if the table has no source column.
     pub(crate) async fn set_source(
         &mut self,
         info: &TableInfo,
@@ -192,6 +201,8 @@ impl ReplicaSession {
             .all_writers_of(info.schema.table)
             .await
             .map_err(StatementError::at("untorn.writers"))?;
+
+        // No other server has rows in this table.
         if writers.iter().all(|writer| *writer == stream) {
             return Ok(());
         }
@@ -214,6 +225,8 @@ impl ReplicaSession {
         let table = &info.relation_expr;
         let keys = parameters(rows, info.key.iter().copied());
         let foreign = format!("{from} WHERE {condition} AND NOT {}", own.condition());
+
+        // Usually no other server has any of the keys, and one query settles that.
         if self.run(&format!("SELECT FROM {table} AS t, {foreign}"), &keys).await? == 0 {
             return Ok(());
         }
@@ -229,7 +242,8 @@ impl ReplicaSession {
         let key = key.join(", ");
         let pairs = pairs.join(", ");
 
-        // Not one statement, because a table with rules cannot be changed in a WITH query.
+        // Saving and deleting are separate statements, because a table with rules cannot be changed
+        // in a WITH query.
         let save = format!(
             "INSERT INTO untorn.displaced_rows
              SELECT {name}, {hash}, coalesce(t.{COLUMN}, ''), ROW({key})::text,
@@ -285,11 +299,16 @@ impl ReplicaSession {
         if let Some(keys) = keys {
             wanted += &format!(" AND {}", has_one_of(keys));
         }
+
+        // Columns that only the replica has, including the source column, are not compared.
         let mut stored = self.stored_columns(info).await?;
         stored.retain(|(name, _)| info.source_columns().any(|own| own == name));
         let is_equal = |(name, value): &(String, String)| {
             format!(" AND t.{}::text IS NOT DISTINCT FROM ({value})::text", quote(name))
         };
+
+        // Flip the mark only where it disagrees with the comparison, so that the row count shows
+        // whether anything has changed.
         let toggle = format!(
             "UPDATE untorn.displaced_rows AS d SET columns = CASE WHEN d.columns ? {EQUAL}
                  THEN d.columns - {EQUAL}
@@ -305,6 +324,7 @@ impl ReplicaSession {
         Ok(())
     }
 
+    /// Whether any displaced row `d` satisfies `condition`. A table without a key has none.
     async fn has_displaced(
         &mut self,
         info: &TableInfo,
@@ -343,6 +363,9 @@ impl ReplicaSession {
         let table = &info.quoted;
         let names = names.join(", ");
         let values = values.join(", ");
+
+        // Several servers may have displaced rows with one key. DISTINCT ON restores one of them,
+        // and only that server's record is deleted afterward.
         let insert = format!(
             "INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE
              SELECT DISTINCT ON (d.key_hash) {values} FROM untorn.displaced_rows AS d
@@ -372,6 +395,7 @@ impl ReplicaSession {
         Ok(rows.iter().map(|row| (row.get("name"), row.get("displaced_value"))).collect())
     }
 
+    /// Deletes the table's rows in `scope`.
     pub(crate) async fn delete_scope(
         &mut self,
         info: &TableInfo,
@@ -381,6 +405,7 @@ impl ReplicaSession {
         self.run(&delete, &[]).await.map(drop)
     }
 
+    /// Deletes the table's displaced rows in `scope`.
     pub(crate) async fn forget_displaced(
         &mut self,
         info: &TableInfo,

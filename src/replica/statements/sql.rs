@@ -73,6 +73,9 @@ pub(crate) fn unnested(rows: &ColumnarRows, indexes: impl Iterator<Item = usize>
     for index in indexes {
         let Some(array) = rows.parameter(index) else { continue };
         let number = arrays.len() + 1;
+
+        // The parameter has the type in which the array is encoded, which may be `text`. Each value
+        // is then cast to the column's type.
         let placeholder = format!("${number}::pg_catalog.{}", array.element_type().name());
         let type_name = &rows.info.columns[index].type_name;
         let value = if is_single_row {
@@ -103,7 +106,9 @@ pub(crate) fn key_condition(info: &TableInfo, columns: &[(usize, String)]) -> St
 
 /// The SQL fragments that find rows by their keys. The table's alias is `t`.
 pub(crate) struct KeyJoin {
+    /// The FROM item `u`, which has the given keys.
     pub(crate) from: String,
+    /// The condition that joins `t` with `u`.
     pub(crate) condition: String,
     /// The given key's values, as the table would store them.
     pub(crate) values: Vec<String>,
@@ -158,8 +163,8 @@ pub(crate) fn numbered(rows: &ColumnarRows, indexes: impl Iterator<Item = usize>
     format!("unnest({}) WITH ORDINALITY AS u({names}, number)", arrays.join(", "))
 }
 
-/// Builds a query that returns the numbers of the rows whose keys exist. It ends with its
-/// condition.
+/// Builds a query that returns the numbers of the rows whose keys exist. It ends with its WHERE
+/// clause, so that callers can append conditions.
 pub(crate) fn existing_keys(rows: &ColumnarRows) -> String {
     format!(
         "SELECT u.number FROM {} AS t, {} WHERE {}",
@@ -215,6 +220,9 @@ pub(crate) fn update(rows: &ColumnarRows) -> String {
     let unnested = unnested(rows, rows.column_indexes());
     let from = unnested.table_expression(info);
     let columns = &unnested.columns;
+
+    // Key columns are normally not assigned. The exception is a row-by-row update that may change
+    // only a key's text, as from `1.0` to `1.00`.
     let set: Vec<String> = columns
         .iter()
         .filter(|(index, _)| {

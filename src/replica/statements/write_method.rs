@@ -45,8 +45,8 @@ impl ReplicaSession {
         Ok(found == rows.count)
     }
 
-    /// Whether to guess that the rows are new. If the source does not mark its inserts, many rows
-    /// are taken for new until that has been wrong for their table.
+    /// Whether to guess that the rows are new. If the source does not mark its inserts, large sets
+    /// of rows are assumed to be new, until that guess has failed once for their table.
     pub(super) fn may_be_new(&self, rows: &ColumnarRows) -> bool {
         !rows.info.marks_inserts
             && rows.count >= GUESSED_ROWS_MIN
@@ -75,6 +75,8 @@ impl ReplicaSession {
             preamble += "SAVEPOINT copied;";
         }
 
+        // Binary COPY cannot cast, so it is used only if the columns still have the cached types.
+        // The check shares a round trip with the savepoint.
         let mut binary = binary_columns(rows);
         if binary.is_some() {
             preamble += &type_check_sql(&rows.info);
@@ -141,10 +143,12 @@ fn binary_columns(rows: &ColumnarRows) -> Option<Vec<&Array>> {
     rows.info.columns.iter().enumerate().map(value).collect()
 }
 
-/// Builds the SQL that checks that the columns still have their types, and locks the table so that
-/// they keep them until the transaction ends. In binary format, an eight-byte integer is
-/// indistinguishable from a timestamp. It takes the lock mode of a write: with a weaker lock first,
-/// an ALTER queued behind a CREATE INDEX could deadlock with this session.
+/// Builds the SQL that locks the table, and checks that its columns still have the cached types.
+/// The server cannot notice a mismatch itself: in binary format, an eight-byte integer looks like a
+/// timestamp.
+///
+/// The lock has the mode of a write. With a weaker lock first, an ALTER queued behind a CREATE
+/// INDEX could deadlock with this session.
 fn type_check_sql(info: &TableInfo) -> String {
     let has_type = |ColumnInfo { name, type_name }: &ColumnInfo| {
         format!("pg_typeof(h.{name}) = {}::regtype", literal(type_name))
@@ -152,6 +156,8 @@ fn type_check_sql(info: &TableInfo) -> String {
     let conditions: Vec<String> = info.columns.iter().map(has_type).collect();
     let table = &info.quoted;
     let conditions = conditions.join(" AND ");
+
+    // The outer join yields one row of typed NULLs without reading the table.
     format!(
         "LOCK TABLE ONLY {table} IN ROW EXCLUSIVE MODE;
          SELECT {conditions} FROM (SELECT) AS one LEFT JOIN ONLY {table} AS h ON false"

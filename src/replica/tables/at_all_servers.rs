@@ -1,4 +1,7 @@
 //! Looks up a table on all servers that store rows of it.
+//!
+//! `find` examines each server, and the results are merged into one `TableInfo`. The lookup fails
+//! if the configuration no longer places the table where its rows are.
 
 use super::find::{Lineage, TableLookupError, find};
 use super::info::TableInfo;
@@ -28,6 +31,8 @@ pub(crate) fn checksum_sql(relation: &str, schema: &TableSchema) -> String {
     let columns =
         Vec::from_iter(schema.columns.iter().map(|column| untorn_pg_client::quote(&column.name)))
             .join(", ");
+
+    // A sum of hashes does not depend on the order of the rows.
     format!(
         "SELECT pg_catalog.sum(pg_catalog.hashtextextended(ROW({columns})::text COLLATE \"C\", 0))
          FROM {relation}"
@@ -47,6 +52,8 @@ impl Sessions {
         lineage: &Lineage<'_>,
     ) -> Result<TableInfo, ReplicaError> {
         let has_distribution = self.has_distribution();
+        // Ask every server whether it already has rows of the table. If so, they must have been
+        // placed by the current rule, unless a full copy is about to distribute them again.
         for server in 0..self.count() {
             let replica = self.at(server);
             if replica.filled.contains(&schema.table) {
@@ -87,7 +94,8 @@ impl Sessions {
         }
         let mut found = self.look_up_on_servers(&sharding, schema, policy, lineage).await;
         if version == CURRENT_VERSION && matches!(found, Err(TableLookupError::Mismatch(_))) {
-            // The source may since have dropped the columns that the server lacks.
+            // The source may since have dropped the columns that the server lacks, so try again
+            // with only the key. If that fails too, the first error is reported.
             let columns = schema.columns.iter().filter(|column| column.key).cloned().collect();
             let key = TableSchema { version: 0, columns, ..schema.clone() };
             policy.missing.create_tables = false;
@@ -116,6 +124,7 @@ impl Sessions {
         let mut first: Option<(TableInfo, Server)> = None;
         for &server in sharding.servers() {
             let replica = self.at(server);
+            // The sources' pg_cron jobs must not run on the replica.
             if schema.name == jobs::TABLE {
                 let has_rows = policy.old_rows != OldRows::Absent || policy.missing.adopts_rows;
                 jobs::suspend(&mut replica.sql, has_rows).await?;

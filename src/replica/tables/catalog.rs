@@ -1,4 +1,6 @@
 //! A table as the server's catalog describes it.
+//!
+//! `read_table` only collects the facts. `find` and `create` compare them with the source's table.
 
 use super::names::relation_expr;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -7,11 +9,13 @@ use untorn_pg_client::{Failure, Sql};
 
 /// A column of the server's table.
 pub(crate) struct CatalogColumn {
+    /// The quoted, schema-qualified type, without a precision or length.
     pub(crate) type_name: String,
     /// The type with its precision or length.
     pub(crate) exact_type: String,
     /// The unqualified name of the type, or of its base type if it is a domain.
     pub(crate) base_type: String,
+    /// The column's `attnum`, by which indexes refer to it.
     pub(crate) number: i16,
     /// Whether its collation is nondeterministic, so that different strings may be equal.
     pub(crate) is_nondeterministic: bool,
@@ -96,6 +100,8 @@ pub(crate) async fn read_table(
 ) -> Result<Option<CatalogTable>, Failure> {
     let property_rows = sql.query_cached(PROPERTIES, &[&quoted]).await?;
     let Some(properties) = property_rows.first() else { return Ok(None) };
+
+    // This is `pg_class.relkind`. Ordinary tables have `r`, and partitioned tables `p`.
     let kind: String = properties.get("kind");
     let non_table_kind = match &*kind {
         "r" | "p" => None,

@@ -1,5 +1,6 @@
-//! Watches one replica server's catalog. A table is read again when its catalog rows change, and so
-//! is the description of a schema that follows.
+//! Keeps a copy of what one replica server's catalog says about its tables, for `checks::schema`. A
+//! table is read again when its catalog rows change. If the replica follows the sources' schemas, a
+//! description of its whole schema is kept up to date in the same way.
 
 use super::layout::{Attribute, Layout, StoredLayout};
 use crate::dump_roles;
@@ -65,7 +66,7 @@ impl WatchedTable {
     }
 }
 
-/// The description of a server's whole schema, which is kept only if that follows the sources.
+/// The description of a server's whole schema, for a replica that follows the sources' schemas.
 pub(crate) struct WatchedSchema {
     pub(crate) describer: Describer,
     pub(crate) roles: PolledRoles,
@@ -82,6 +83,7 @@ impl Default for WatchedSchema {
 /// One watch for each of the replica's servers, in their order.
 pub(crate) type CatalogWatches = tokio::sync::Mutex<Vec<CatalogWatch>>;
 
+/// The cached catalog of one server.
 pub(crate) struct CatalogWatch {
     pub(crate) target: Target,
     /// A separate session, because the one that applies changes may be busy for hours.
@@ -89,13 +91,14 @@ pub(crate) struct CatalogWatch {
     /// The server's activity at the last refresh. While it is unchanged, nothing is read. It is
     /// `None` after a failure, so that the next refresh tries again.
     wal: Option<String>,
+    /// Identifies the state of the catalog that `tables` reflects.
     fingerprints: Fingerprints,
     /// See [`Observation::roles`].
     roles: Option<String>,
     /// Whether the catalog has changed since the last call of [`Self::check`].
     has_changed: bool,
-    /// Why `tables` is outdated. A lock may keep either them or the schema from being read, and the
-    /// other is still needed.
+    /// Why `tables` is outdated. The tables and the schema record their failures separately,
+    /// because a lock may block reading one while the other is still needed.
     failure: Option<Failure>,
     /// `None` unless the schema follows.
     pub(crate) schema: Option<WatchedSchema>,
@@ -135,7 +138,7 @@ impl CatalogWatch {
     pub(crate) async fn take_session(&mut self) -> Result<Sql, Failure> {
         match self.sql.take().and_then(Sql::if_alive) {
             Some(sql) => Ok(sql),
-            // The check of all tables must not wait long for one.
+            // One locked table must not delay the check of all others for long.
             None => self.target.sql_with(&[("lock_timeout", "500ms")]).await,
         }
     }
@@ -170,6 +173,8 @@ impl CatalogWatch {
             return Ok(());
         }
 
+        // The tables and the schema are read in one transaction. The savepoint lets it continue if
+        // reading the tables fails.
         let observation = self.target.watcher().begin(&sql).await?;
         sql.text("SAVEPOINT tables").await?;
         self.failure = self.read_changed_tables(&mut sql, &observation).await.err();
@@ -197,7 +202,8 @@ impl CatalogWatch {
         let mut sql = self.take_session().await?;
         sql.text(&format!("BEGIN; {}", briefly(""))).await?;
         dump_roles::hide_values(&mut sql, false).await?;
-        // The next change repeats it. A concurrent one is the usual cause of a failure.
+        // A failure is usually caused by a concurrent catalog change. The update is repeated after
+        // every change, so a warning is enough.
         if let Some(warning) = dump_roles::update(&mut sql).await? {
             tracing::warn!(parent: None, server = self.target.name(), "{warning}");
         }
@@ -206,6 +212,7 @@ impl CatalogWatch {
         Ok(())
     }
 
+    /// Reads the tables whose catalog rows have changed since the last successful call.
     async fn read_changed_tables(
         &mut self,
         sql: &mut Sql,
@@ -217,7 +224,8 @@ impl CatalogWatch {
             return Ok(());
         };
         let mut oids = changes.affected(sql).await?;
-        // A partitioned table's layout has the file of one of its partitions.
+        // A partitioned table's layout has the file of one of its partitions. That can change
+        // without its own catalog rows changing, so these tables are always read.
         let partitioned = self.tables.values().filter(|table| table.is_partitioned);
         if let Some(oids) = &mut oids {
             oids.extend(partitioned.map(|table| table.layout.oid));

@@ -1,6 +1,9 @@
-//! Creates the tables, columns and keys that a server lacks if that is enabled, and otherwise
-//! reports the SQL that does. This decides what may be created, and the planner writes the
-//! statements.
+//! Creates the tables, columns and keys that a server lacks, on behalf of `find`. If that is not
+//! enabled or not permitted, the error has the SQL for an administrator to run.
+//!
+//! This module describes the existing and the wanted table as `Outline`s, from which
+//! `untorn_schema` generates the statements. If the replica follows the sources' schemas, what is
+//! created here is marked as *provisional*, because the source's full definition arrives later.
 
 use super::catalog::{CatalogTable, read_table};
 use super::find::{Lineage, TableLookupError, mismatch};
@@ -54,6 +57,7 @@ async fn outline_columns(
     lineage: &Lineage<'_>,
     will_create: bool,
 ) -> Result<(), TableLookupError> {
+    // A column that will be stored as text does not need the source's type.
     let is_text =
         |column: &Column| lineage.types.get(&column.name).is_some_and(|exact| exact == "text");
     let typed: Vec<_> = columns.iter().copied().filter(|column| !is_text(column)).collect();
@@ -105,7 +109,8 @@ pub(super) async fn table(
     outline_columns(sql, &mut wanted, &name, &columns, lineage, policy.missing.create_tables)
         .await?;
 
-    // Rows with another key may have NULL in this one, so it becomes a provisional index.
+    // Rows that were written under another key may have NULL in this key's columns, which a primary
+    // key would reject. `change_key` then adds a provisional unique index instead.
     let is_unsettled =
         policy.missing.follows && policy.missing.add_columns && lineage.has_other_keys;
     let key = key_columns(schema);
@@ -113,6 +118,8 @@ pub(super) async fn table(
         wanted.add_primary_key(None, &key);
     }
 
+    // `manual` is what an administrator would create, and `wanted` what untorn creates. They differ
+    // for a partition, which only the parent's owner may attach.
     let mut manual = wanted.clone();
     let mut has_parent = false;
     if let Some(partition) = &lineage.partition
@@ -130,6 +137,8 @@ pub(super) async fn table(
     let absent = |what: &str| {
         Problem::new(Kind::TableMissing, format!("table {name} {what}")).with_sql(&manual_sql)
     };
+
+    // An empty table in place of the dropped one would hide that its rows are lost.
     if policy.keeps_old_rows() {
         return Err(TableLookupError::Mismatch(
             absent("was replicated, but has been dropped on the replica with its rows")
@@ -177,6 +186,7 @@ async fn manual_table_sql(
 
 /// What is to change about a table.
 struct Change {
+    /// The relevant parts of the table as it is. What `wanted` lacks of them is dropped.
     found: Outline,
     wanted: Outline,
     /// The statement that deletes its rows first.
@@ -252,6 +262,9 @@ async fn change_columns(
         )
         .await?;
         let manual = change.statements(Runner::Administrator).join("\n");
+
+        // A column that every version has is not new, so it was dropped on the replica. Adding it
+        // again would leave NULL in the existing rows.
         if policy.keeps_old_rows()
             && absent.iter().any(|column| lineage.in_all_versions.contains(&&*column.name))
         {
@@ -288,6 +301,7 @@ async fn change_columns(
                 && found.is_required
                 && !found.is_primary
             {
+                // A NOT NULL that is in `found` but not in `wanted` is dropped.
                 change.found.add_not_null(&quote(column));
             }
         }
@@ -305,6 +319,8 @@ fn change_key(
     let mut change = Change::new(name);
     let key = key_columns(schema);
     let number = |column: &Column| table.columns.get(&column.name).map(|found| found.number);
+
+    // This is `None` if a key column does not exist yet.
     let numbers: Option<BTreeSet<i16>> =
         schema.columns.iter().filter(|column| column.key).map(number).collect();
     let has_index = numbers
@@ -329,6 +345,7 @@ fn change_key(
         return change;
     }
 
+    // The old rows may violate the new key, and the copy replaces them anyway.
     if may_empty && policy.replaces_rows() {
         change.deletion = Some(format!("DELETE FROM {};", relation_expr(name, false)));
     }

@@ -1,4 +1,8 @@
 //! Looks up a table on a server, and creates what is missing if that is enabled.
+//!
+//! `find` compares one schema version of the source's table with the server's catalog. It returns
+//! the `TableInfo` from which statements are built, or a *mismatch*: the reason why the table
+//! cannot store the rows, usually with the SQL that fixes it.
 
 use super::catalog::{CatalogColumn, CatalogTable, read_table};
 use super::info::{ColumnInfo, StreamKey, TableInfo};
@@ -64,6 +68,7 @@ pub struct Lineage<'a> {
     pub(super) in_all_versions: Vec<&'a str>,
     /// Columns that only other versions have.
     pub(super) retired: Vec<&'a str>,
+    /// Whether any other version has different key columns.
     pub(super) has_other_keys: bool,
     /// The statements that create the source's types, by name.
     pub(super) create_types: Option<&'a BTreeMap<String, String>>,
@@ -74,6 +79,7 @@ pub struct Lineage<'a> {
 }
 
 impl<'a> Lineage<'a> {
+    /// Compares `schema` with the versions of the same table among `schemas`.
     #[must_use]
     pub fn new(
         schema: &'a TableSchema,
@@ -114,6 +120,7 @@ pub async fn find(
     lineage: &Lineage<'_>,
 ) -> Result<TableInfo, TableLookupError> {
     let mut quoted = jobs::stored_in(sql, &schema.name).await?;
+    // Version 0 may have only the key columns, so it can be empty although the table is not.
     if schema.columns.is_empty() && schema.version > 0 && !policy.missing.follows {
         let problem = Problem::new(
             Kind::TableDefinition,
@@ -125,6 +132,8 @@ pub async fn find(
     }
 
     let mut found = read_table(sql, &quoted).await?;
+    // A table that has been written to may have been renamed on the replica. Look for it by its
+    // OID.
     if found.is_none()
         && policy.keeps_old_rows()
         && let Some(name) = current_name(sql, schema.table).await?
@@ -211,6 +220,8 @@ fn table_info(
     }
     let arbiter = arbiter(schema, &quoted, table, &key, &numbers)?;
 
+    // Keys are compared with the operators of their unique index, so that statements can use it and
+    // agree with it on equality.
     let mut key_operators = Vec::new();
     let mut ambiguous_keys = Vec::new();
     for &index in &key {
@@ -228,6 +239,9 @@ fn table_info(
         .is_some_and(|&index| INTEGERS.contains(&schema.columns[index].type_name.as_str()));
     let has_other_unique =
         table.partitioned || table.uniques.iter().any(|unique| *unique != numbers);
+
+    // The fields that depend on the sources, the configuration or other schema versions get
+    // defaults here. The callers fill them in.
     Ok(TableInfo {
         schema: schema.clone(),
         relation_expr: relation_expr(&quoted, table.partitioned),
@@ -340,6 +354,8 @@ fn arbiter<'a>(
 ) -> Result<Option<&'a BTreeMap<i16, String>>, TableLookupError> {
     let arbiter = table.arbiters.iter().find(|arbiter| arbiter.keys().eq(numbers));
     let is_key = |name: &String| key.iter().any(|&index| schema.columns[index].name == *name);
+
+    // PostgreSQL requires a unique index on a partitioned table to include the partition key.
     if let Some(column) = table.partition_key.iter().find(|name| !key.is_empty() && !is_key(name)) {
         return Err(TableLookupError::Mismatch(partitions::partition_key_problem(
             schema, quoted, column,

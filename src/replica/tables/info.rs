@@ -1,4 +1,7 @@
 //! What statements need to know about the server's tables: their columns, column types and keys.
+//!
+//! A `TableInfo` is built for each schema version in use, and cached. Wherever it refers to a
+//! column by index, that is the column's position in `schema.columns`.
 
 use super::names::quoted;
 use crate::servers::sharding::Sharding;
@@ -32,6 +35,7 @@ impl StreamKey {
         Self { columns: key.map(|column| column.name.clone()).collect(), version: schema.version }
     }
 
+    /// Whether two schema versions have different key columns.
     pub fn differs(one: &TableSchema, other: &TableSchema) -> bool {
         Self::of(one).columns != Self::of(other).columns
     }
@@ -47,7 +51,8 @@ pub struct TableInfo {
     pub relation_expr: String,
     /// The indexes of the key columns, in key order. Empty for a table without a key.
     pub key: Vec<usize>,
-    /// The key with which each stream writes, if the table has had several. A delete does not say.
+    /// The key with which each stream writes, if the table has had several. A delete has only the
+    /// key's values, so this tells which columns they belong to.
     pub stream_keys: BTreeMap<SourceTabletId, StreamKey>,
     /// How to compare each key column for equality: a cast for both sides, if any, and the
     /// schema-qualified operator of the key's index.
@@ -60,8 +65,8 @@ pub struct TableInfo {
     pub added: Vec<usize>,
     /// The names of the columns that only other versions of the source's table have.
     pub absent: BTreeSet<String>,
-    /// Each column's value in the rows that lack it, unless that is NULL. It may be empty if none
-    /// has one.
+    /// For each column, the value that it gets in a row that lacks it, such as one that was written
+    /// before the column was added. `None` means NULL. The list may be empty if all are NULL.
     pub fills: Vec<Option<String>>,
     /// Set if its rows may have former names of enum labels.
     pub labels: Option<Labels>,
@@ -82,14 +87,14 @@ pub struct TableInfo {
     /// Whether a CHECK constraint calls a function. The function may read other tables, so this
     /// table is written after them.
     pub has_check_functions: bool,
-    /// Whether untorn maintains its definition.
+    /// Whether untorn keeps the table's definition in line with the source's.
     pub follows_source: bool,
     /// Whether a pending copy will supply missing rows.
     pub awaits_copy: bool,
     /// Whether a server crash empties the table.
     pub unlogged: bool,
-    /// The tables that this one is a partition of on the server, by their names in the transaction
-    /// log.
+    /// The tables that this one is a partition of on the server, from its parent up to the root, by
+    /// their names in the transaction log.
     pub ancestors: Vec<String>,
     /// Whether the server has Citus, which may distribute the table at any time.
     pub has_citus: bool,
@@ -101,7 +106,7 @@ pub struct TableInfo {
     pub sources: Option<Arc<Sources>>,
     /// Whether several source servers may have one key; see [`crate::statements::shared_keys`].
     pub shares_keys: bool,
-    /// Whether another source may already have a key that one inserts.
+    /// Whether there are several sources, so that an inserted key may already exist.
     pub has_several_sources: bool,
 }
 
@@ -168,8 +173,8 @@ impl TableInfo {
         own.chain(&self.absent).map(String::as_str)
     }
 
-    /// Returns the values that complete a row with this many cells. Some are missing if it is
-    /// corrupt.
+    /// Returns the values for the trailing columns of a row that has only this many cells. If the
+    /// row is corrupt, there may be too few values to complete it.
     pub fn fills_after(&self, cells: usize) -> impl Iterator<Item = &str> {
         self.fills.iter().skip(cells).map_while(Option::as_deref)
     }

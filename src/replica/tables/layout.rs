@@ -1,12 +1,16 @@
-//! The physical identity and columns of a replica table when it was last compared. If a migration
-//! is run on the replica after untorn has replicated its effects, it corrupts correct rows: names
-//! are swapped back, or a `USING` expression is applied twice.
+//! Detects that somebody else has rewritten or replaced a column on the replica.
+//!
+//! If a migration is run on the replica after untorn has replicated its effects, it corrupts
+//! correct rows: names are swapped back, or a `USING` expression is applied twice. So each table's
+//! *layout* is stored in `untorn.layouts`, and a change that may have affected values causes a new
+//! copy.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::definition::column_types::ColumnTypes;
 use untorn_pg_client::{Failure, Sql};
 
+/// A table's physical identity and columns.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Layout {
     pub(crate) oid: u32,
@@ -21,11 +25,13 @@ pub(crate) struct Layout {
 pub(crate) struct StoredLayout {
     #[serde(flatten)]
     pub(crate) layout: Layout,
-    /// Whether no column had rounded a value when [`crate::rows::digits`] began to check them.
+    /// Whether [`crate::rows::digits`] has checked the values since before any column could round
+    /// them. If so, widening a column needs no copy.
     #[serde(default)]
     pub(crate) are_digits_checked: bool,
 }
 
+/// Identifies a version of a column's row in `pg_attribute`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Attribute {
     pub(crate) number: i16,
@@ -41,7 +47,8 @@ impl Layout {
         let Some(then) = before.columns.get(column) else { return false };
 
         let is_recreated = self.oid != before.oid || now.number != then.number;
-        // VACUUM FULL changes only the file, and SET NOT NULL only the attribute.
+        // A change of the type with a rewrite changes both. VACUUM FULL changes only the file, and
+        // SET NOT NULL only the attribute, and neither affects values.
         let is_rewritten = self.file != before.file && now.xmin != then.xmin;
         is_recreated || is_rewritten
     }

@@ -30,8 +30,8 @@ pub(crate) fn type_in_sql(name: &str) -> String {
 /// Builds the statement that changes a column from type `from` to type `to`. All names except
 /// `from` must be quoted already.
 pub(crate) fn alter_type(table: &str, (column, from): (&str, &str), to: &str) -> String {
-    // Every type can be cast through text, but the text of these may have an exponent or a currency
-    // sign.
+    // Every type can be cast through text. But the text of a float may have an exponent, and that
+    // of `money` has a currency sign, so they are cast to exact numbers through `numeric`.
     let is_decorated = ["real", "double precision", "float4", "float8", "money"].contains(&from);
     let exact = ["smallint", "integer", "bigint", "int2", "int4", "int8", "numeric"];
     let is_exact = to.trim_matches('"').split('(').next().is_some_and(|name| exact.contains(&name));

@@ -29,8 +29,8 @@ pub(crate) fn partition_hint(quoted: &str, parent: &str) -> String {
     )
 }
 
-/// Returns the problem for a table that is partitioned by a column outside the source's key, so
-/// that no unique index on the key is possible.
+/// Returns the problem for a table that is partitioned by the column `by`, which is outside the
+/// source's key. No unique index on the key is possible then.
 pub(crate) fn partition_key_problem(schema: &TableSchema, quoted: &str, by: &str) -> Problem {
     let by = quote(by);
     let key = schema.columns.iter().filter(|column| column.key);

@@ -12,7 +12,8 @@ pub struct MissingPolicy {
     pub create_tables: bool,
     /// Whether a missing column is added.
     pub add_columns: bool,
-    /// Whether what is created is provisional, because the source's definition will follow.
+    /// Whether the replica follows the sources' schemas. What a lookup creates is then provisional,
+    /// until the source's full definition arrives.
     pub follows: bool,
     /// Whether the tables are known to have the sources' rows before the first cut, as after a
     /// switchover.
@@ -61,6 +62,8 @@ pub struct LookupPolicy {
 }
 
 impl LookupPolicy {
+    /// Returns a policy that assumes no old rows. `Sessions::look_up_table` corrects that from what
+    /// the servers have recorded.
     pub fn new(missing: MissingPolicy, incoming: Incoming) -> Self {
         Self { missing, incoming, old_rows: OldRows::Absent, emptying: Emptying::Allowed }
     }

@@ -10,8 +10,8 @@ use crate::sessions::session::ReplicaSession;
 use untorn_core::record::TableId;
 use untorn_pg_client::{Failure, Sql};
 
-/// Joins the attribute whose `xmin` is the transaction that created a table. That distinguishes it
-/// from a later table with the same OID.
+/// Joins the system column `tableoid`, whose `xmin` is the transaction that created the table. That
+/// distinguishes the table from a later one with the same OID.
 const JOIN_CREATION: &str =
     "JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = 'tableoid'";
 

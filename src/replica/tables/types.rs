@@ -94,13 +94,14 @@ impl FromIterator<(String, String)> for TypedValues {
     }
 }
 
+/// Whether the server has rejected a value because its enum type lacks that label.
 pub(crate) fn is_missing_label(failure: &Failure) -> bool {
     failure.origin.routine == "enum_in"
 }
 
 impl ReplicaSession {
-    /// Adds to the problem the SQL that adds those of these values that their enum types lack as
-    /// labels.
+    /// Finds the values that are not labels of their enum types, and attaches the SQL that adds
+    /// them to the problem.
     pub(crate) async fn advise_labels(
         &mut self,
         problem: Problem,

@@ -1,5 +1,7 @@
-//! `untorn.unlogged` has a row for each UNLOGGED table that was written to. A server crash empties
-//! it together with those tables.
+//! Detects that a server crash has emptied UNLOGGED tables, so that they can be copied again.
+//!
+//! `untorn.unlogged` has a row for each UNLOGGED table that was written to. It is UNLOGGED itself,
+//! so a crash empties it together with those tables, and a missing row reveals the loss.
 
 use super::names::quoted;
 use crate::sessions::session::ReplicaSession;

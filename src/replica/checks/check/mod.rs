@@ -55,10 +55,13 @@ pub async fn check(
         source_tablets: Vec::new(),
     };
     let summary = checker.check_server(&mut sql, tables, missing).await.map_err(failed)?;
+
+    // A replica that follows the sources' schemas gets their types automatically.
     if !missing.follows {
         checker.check_types(tables, types, &types::read_types(&mut sql).await.map_err(failed)?);
     }
 
+    // Several servers commit together with two-phase commit.
     if has_several_servers
         && sql.text("SHOW max_prepared_transactions").await.map_err(failed)?.as_deref() == Some("0")
     {
@@ -147,6 +150,7 @@ impl ServerCheck<'_> {
         let mut existing = 0;
         for (index, table) in tables.iter().enumerate() {
             if index % TABLES_LOCKED_MAX == 0 {
+                // Rolling back to a savepoint releases the locks that were taken after it.
                 sql.text("ROLLBACK TO unlocked").await?;
             }
             let exists = self.check_table(sql, table, tables, missing, is_new_replica).await?;
@@ -204,6 +208,7 @@ impl ServerCheck<'_> {
         sql: &mut Sql,
         missing: MissingPolicy,
     ) -> Result<Option<String>, Failure> {
+        // The role must be able to create tables in the schema, or to create the schema itself.
         let schema = "SELECT CASE WHEN pg_catalog.to_regnamespace('untorn') IS NOT NULL
             THEN pg_catalog.has_schema_privilege('untorn', 'USAGE')
                 AND pg_catalog.has_schema_privilege('untorn', 'CREATE')
@@ -249,6 +254,9 @@ impl ServerCheck<'_> {
         let epoch: i64 = row.get("epoch");
         let started: bool = row.get("started");
         let position: i64 = row.get("position");
+
+        // In a switchover, the server must not be an active replica. A progress row that an earlier
+        // promotion has left is acceptable.
         if missing.adopts_rows {
             if format != PROMOTED_FORMAT {
                 self.add_error(format!("it is a replica of transaction log {log}"), "");

@@ -14,7 +14,7 @@ use untorn_pg_client::{Failure, Sql, quote};
 use untorn_schema::{Outline, Runner};
 
 impl ServerCheck<'_> {
-    /// Checks one table, and returns whether it exists.
+    /// Checks one table, and returns whether it exists. `all` has all replicated tables.
     pub(super) async fn check_table(
         &mut self,
         sql: &mut Sql,
@@ -25,6 +25,9 @@ impl ServerCheck<'_> {
     ) -> Result<bool, Failure> {
         let quoted = names::quoted(&table.name);
         let (namespace, _) = names::parts(&table.name);
+
+        // Check the schema first, because `to_regclass` fails without USAGE on it. The table is
+        // then assumed to exist.
         let lacks_usage = "SELECT FROM pg_catalog.pg_namespace WHERE nspname = $1 AND NOT \
              pg_catalog.has_schema_privilege(oid, 'USAGE')";
         if !sql.query_cached(lacks_usage, &[&&*namespace]).await?.is_empty() {
@@ -59,6 +62,8 @@ impl ServerCheck<'_> {
 
         let names: Vec<&str> = table.columns.iter().map(|column| &*column.name).collect();
         self.check_privileges(sql, &quoted, &relation, &names, is_new_replica).await?;
+
+        // Columns that only the replica has get their defaults, which may use sequences.
         if found.is_some_and(|found| found.columns.keys().any(|name| !names.contains(&&**name))) {
             self.check_sequences(sql, &quoted, &names).await?;
         }
@@ -146,6 +151,8 @@ impl ServerCheck<'_> {
         names: &[&str],
         is_new_replica: bool,
     ) -> Result<(), Failure> {
+        // A privilege on all replicated columns is as good as one on the table. DELETE cannot be
+        // granted on columns.
         let missing_query = "SELECT pg_catalog.string_agg(p, ', ') AS privileges
             FROM pg_catalog.unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) p
             WHERE NOT pg_catalog.has_table_privilege($1, p) AND (p = 'DELETE' OR EXISTS (
@@ -204,6 +211,8 @@ impl ServerCheck<'_> {
             required.clear();
         }
         for name in &required {
+            // The difference between an outline with NOT NULL and one without is the statement that
+            // drops the constraint.
             let mut outline = Outline::new(quoted);
             outline.add_not_null(name);
             self.add_error(

@@ -1,5 +1,8 @@
 //! Builds [`Changes`] from a run's net effect: sorts each table's keys, assigns its rows to their
 //! servers, and collects those that can share a statement.
+//!
+//! A *put* writes a complete row, and a *patch* only the cells that the source has sent. A *delete*
+//! finds its row by key. A *remove* finds it by content, in a table without a key.
 
 use super::{Changes, ColumnarRows, MovedRow, TableChanges};
 use crate::rows::coalesce::{
@@ -65,6 +68,7 @@ fn info_for_keys<'a>(
     cache: &'a TableCache,
 ) -> Result<&'a Arc<TableInfo>, RunError> {
     let newest = newest(cache, id).ok_or_else(|| RunError::UnknownTables(vec![(id, 0)]))?;
+    // If any write has a row, that row's schema version determines the key.
     if let Some(version) = table.effects().find_map(RowEffect::version).transpose()? {
         let key_names =
             |info: &'a Arc<TableInfo>| info.key.iter().map(|&index| &info.columns[index].name);
@@ -74,7 +78,7 @@ fn info_for_keys<'a>(
             .unwrap_or(newest));
     }
 
-    // A delete names no version.
+    // Deletes name no schema version. Use the key with which their stream is known to write.
     let Some(((key, _), _)) = table.keys.first() else { return Ok(newest) };
     if let Some(wanted) = table.streams.first().and_then(|stream| newest.stream_keys.get(stream)) {
         let mut cached = cache.range((id, 0)..=(id, u32::MAX)).map(|(_, info)| info);
@@ -82,6 +86,7 @@ fn info_for_keys<'a>(
         return found.ok_or_else(|| RunError::UnknownTables(vec![(id, wanted.version)]));
     }
 
+    // Failing that, use the newest version whose key has the right number of columns.
     let length = columns(key)?.len();
     for version in (1..=newest.schema.version).rev() {
         let info = cache
@@ -102,8 +107,8 @@ fn sorted_changes<'a>(table: &'a TableEffect<'_>, info: &TableInfo) -> Vec<KeyCh
         .map(|((key, _), (effect, origin))| KeyChange { key, effect, origin: *origin })
         .collect();
     if info.integer_key {
-        // Sort in the order of the server's index. Negative keys are out of order, but at least
-        // grouped.
+        // Sorting decimal texts by length first gives numeric order, like that of the server's
+        // index. Negative keys are out of order, which costs only locality.
         keys.sort_by_key(|change| (change.key.len(), change.key));
     } else {
         keys.sort_by_key(|change| change.key);
@@ -128,6 +133,7 @@ fn table_changes(
     let info = info_for_keys(id, table, cache)?;
     let keys = sorted_changes(table, info);
 
+    // There is one builder for each of the table's servers, in the same order.
     let mut shards: Vec<ChangesBuilder<'_>> =
         info.sharding.servers().iter().map(|_| ChangesBuilder::new(cache, id, info)).collect();
     for (content, bytes) in &table.removed {
@@ -179,8 +185,8 @@ fn table_changes(
     Ok(info.sharding.servers().iter().zip(shards).map(at_server).collect())
 }
 
-/// Writes a row whose distribution column is outside its key. The stream does not say which value
-/// that had before, so the key is deleted on the other servers.
+/// Writes a row whose distribution column is outside its key. The stream does not include that
+/// column's old value, so the old row may be on any server, and the key is deleted on all others.
 fn write_by_value(
     shards: &mut [ChangesBuilder<'_>],
     KeyChange { key, effect, origin }: KeyChange<'_>,
@@ -192,10 +198,14 @@ fn write_by_value(
     for (shard, builder) in shards.iter_mut().enumerate() {
         if own.contains(&shard) {
             match effect {
+                // The distribution value was not sent, so the row's server is not known yet. Every
+                // server frees the new key, and only the one with the old row keeps the moved row.
                 RowEffect::Moved { from, .. } if own.len() > 1 => {
                     builder.delete(key, origin)?;
                     builder.move_here(row, from, origin)?;
                 }
+                // The old row may be on another server, where an UPDATE would not find it. So the
+                // patch is treated as a move from its own key.
                 RowEffect::Patch(_) => builder.move_here(row, key, origin)?,
                 RowEffect::Moved { from, .. } => builder.move_here(row, from, origin)?,
                 _ => builder.put(row, origin)?,
@@ -214,8 +224,11 @@ pub(super) struct ChangesBuilder<'a> {
     info: &'a Arc<TableInfo>,
     moved: Vec<MovedRow>,
     pub(super) deletes: Option<ColumnarRows>,
+    /// The rows to delete from a table without a key, by schema version.
     removes: BTreeMap<u32, ColumnarRows>,
+    /// The complete rows, by schema version.
     puts: BTreeMap<u32, ColumnarRows>,
+    /// The partial rows, by schema version and by which columns they include.
     patches: BTreeMap<(u32, Vec<bool>), ColumnarRows>,
 }
 
@@ -240,6 +253,7 @@ impl<'a> ChangesBuilder<'a> {
         Ok(Arc::clone(info))
     }
 
+    /// Returns the indexes of the builders that get a row.
     fn shards_of_row(&self, key: &[u8], row: &RowRef<'_>) -> Result<Range<usize>, RunError> {
         let info = self.version_info(row.version, row.cells.len())?;
         let mut is_sent = true;
@@ -251,7 +265,8 @@ impl<'a> ChangesBuilder<'a> {
             }
             None => info.fill(index),
         });
-        // The value has not changed, and neither has the server. Each one must look for the row.
+        // If the distribution value was not sent, the row stays on its server. That server is
+        // unknown, so each one must look for the row.
         Ok(if is_sent { shards } else { 0..info.sharding.servers().len() })
     }
 
@@ -288,6 +303,9 @@ impl<'a> ChangesBuilder<'a> {
         let info = self.version_info(row.version, row.cells.len())?;
         let mut included: Vec<bool> =
             row.cells.iter().map(|cell| *cell != CellRef::Unchanged).collect();
+
+        // Columns beyond the row's cells are written too, with their values from
+        // `TableInfo::fills`.
         included.resize(info.columns.len(), true);
         let rows = self
             .patches
@@ -321,6 +339,8 @@ impl<'a> ChangesBuilder<'a> {
             let message = format!("a key of {} has {} columns", info.quoted, texts.len());
             return Err(RunError::Tablet(TabletError::Refused(message.into())));
         }
+
+        // `push` takes a whole row, and ignores the cells outside the key.
         let mut cells = vec![CellRef::Null; info.columns.len()];
         for (&index, text) in info.key.iter().zip(&texts) {
             cells[index] = CellRef::Text(text);
@@ -330,6 +350,7 @@ impl<'a> ChangesBuilder<'a> {
     }
 }
 
+/// Decodes a key into the texts of its columns.
 fn columns(key: &[u8]) -> Result<Vec<Vec<u8>>, RunError> {
     let key = Key(bytes::Bytes::copy_from_slice(key));
     key.columns().ok_or_else(|| {

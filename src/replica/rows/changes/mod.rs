@@ -31,8 +31,9 @@ pub struct ColumnarRows {
     /// The same columns in the server's binary format, where conversion is possible; see
     /// [`binary`].
     binary_columns: Vec<Option<Array>>,
+    /// The number of rows.
     pub count: u64,
-    /// Where each row comes from. Empty unless they are the sources' own writes to keys.
+    /// Where each row comes from. Empty for removes, and for rows that untorn has derived itself.
     pub origins: Vec<Origin>,
 }
 
@@ -40,7 +41,8 @@ pub struct ColumnarRows {
 #[derive(Debug)]
 pub struct MovedRow {
     pub info: Arc<TableInfo>,
-    /// The cells. An outer `None` is a cell that is not known yet.
+    /// The cells. `None` is a cell that has yet to be read from the old row, and `Some(None)` is
+    /// NULL.
     pub cells: Vec<Option<Option<Vec<u8>>>>,
     /// The columns of the old key.
     pub from: Vec<Vec<u8>>,
@@ -84,6 +86,7 @@ pub struct TableChanges {
     pub info: Arc<TableInfo>,
     /// The streams that wrote to the table.
     pub streams: BTreeSet<SourceTabletId>,
+    /// Whether the source truncated the table before the other changes.
     pub truncated: bool,
     /// See [`super::coalesce::TableEffect::overlap`].
     pub overlap: Option<Key>,
@@ -93,6 +96,7 @@ pub struct TableChanges {
     /// For a table without a key: the contents of the rows to delete. Each deletes one matching
     /// row.
     pub removes: Vec<ColumnarRows>,
+    /// Complete rows, to be inserted or updated.
     pub puts: Vec<ColumnarRows>,
     /// Rows in which only some columns change.
     pub patches: Vec<ColumnarRows>,
@@ -138,7 +142,8 @@ impl ColumnarRows {
         }
     }
 
-    /// Appends the included cells of a row, and those that it lacks.
+    /// Appends the included cells of a row. Trailing columns that the row lacks get their values
+    /// from `TableInfo::fills`.
     fn push(&mut self, cells: &[CellRef<'_>]) -> Result<(), RunError> {
         let fills = self.info.fills_after(cells.len()).map(|fill| CellRef::Text(fill.as_bytes()));
         let cells = cells.iter().copied().chain(fills);
@@ -203,6 +208,7 @@ impl ColumnarRows {
         self.origins.iter().map(|origin| origin.is_inserted).collect()
     }
 
+    /// Whether any row came from an INSERT on the source.
     #[must_use]
     pub fn has_inserted(&self) -> bool {
         self.origins.iter().any(|origin| origin.is_inserted)
@@ -217,6 +223,7 @@ impl ColumnarRows {
         self.origins.iter().filter(|origin| origin.is_inserted).count()
     }
 
+    /// Whether all rows should be new to the table.
     #[must_use]
     pub fn are_new(&self) -> bool {
         self.count_new() as u64 == self.count
@@ -238,7 +245,8 @@ impl ColumnarRows {
         self.subset(&Vec::from_iter(mask.iter().map(|is_omitted| !is_omitted))).with_binary()
     }
 
-    /// Returns the rows whose entry in `mask` is true.
+    /// Returns the rows whose entry in `mask` is true. Unlike `without`, this omits the binary
+    /// format.
     #[must_use]
     pub fn subset(&self, mask: &[bool]) -> Self {
         let mut subset = Self::new(&self.info, self.included.clone());
@@ -297,6 +305,8 @@ impl ColumnarRows {
         if info.key.is_empty() {
             return None;
         }
+
+        // The builder encodes keys as deletes, for which it never consults the cache.
         let cache = TableCache::default();
         let mut builder = ChangesBuilder::new(&cache, info.schema.table, info);
         for key in keys {
@@ -305,7 +315,8 @@ impl ColumnarRows {
         builder.deletes.map(Self::with_binary)
     }
 
-    /// Collects rows that have all columns, apart from those with a fill.
+    /// Collects complete rows. A row may lack trailing columns that have a value in
+    /// `TableInfo::fills`. Returns `None` if a value is too long.
     pub fn from_cells<'a>(
         info: &Arc<TableInfo>,
         rows: impl Iterator<Item = (Vec<CellRef<'a>>, Option<Origin>)>,

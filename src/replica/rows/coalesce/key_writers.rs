@@ -9,17 +9,21 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use untorn_core::record::{Key, SourceTabletId, TableId};
 use untorn_store::format::{StoredOp, StoredWrite};
 
-/// For the current multi-stream transaction: the keys that it has put and not deleted, each with
-/// the stream that put it. Its streams are processed one after another, and such a row has moved to
-/// that stream, so other streams' writes to the key are ignored. A table that keeps each stream's
-/// version needs no such rule.
+/// Tracks which stream has put each key in the current multi-stream transaction.
+///
+/// The transaction's streams are processed one after another. A row that one stream has put and not
+/// deleted has moved to that stream, so other streams' writes to its key are ignored. A table that
+/// keeps each stream's version of a row needs no such rule.
 #[derive(Clone, Default, Debug)]
 pub struct KeyWriters {
+    /// The index of the transaction's decision.
     decision: usize,
     keys: FxHashMap<(TableId, Key), SourceTabletId>,
-    /// In tables whose sources' keys differ: the rows that it has put, under each other stream's
-    /// key. Within a run deletes come first, so only those of earlier runs matter.
+    /// For tables whose sources have different keys: the rows that the transaction inserted in
+    /// earlier runs, each under the key by which another stream would delete it.
     moved_earlier: FxHashSet<(TableId, SourceTabletId, Key)>,
+    /// The same for the current run. These rows need no protection yet, because a run's deletes are
+    /// executed before its inserts.
     moved_now: Vec<(TableId, SourceTabletId, Key)>,
 }
 
@@ -79,12 +83,15 @@ impl KeyWriters {
     pub(super) fn record_write(&mut self, stream: SourceTabletId, write: &StoredWrite<'_>) -> bool {
         let row_key = (write.table, Key(bytes::Bytes::copy_from_slice(write.key.0)));
         match write.op {
+            // The row has moved to another stream, and this delete only removes it from its old
+            // server.
             StoredOp::Delete if self.keys.get(&row_key).is_some_and(|by| *by != stream) => false,
             StoredOp::Delete => {
                 self.keys.remove(&row_key);
                 true
             }
             StoredOp::Put(_) | StoredOp::Insert(_) | StoredOp::Fill { .. } => {
+                // The first stream that puts a key keeps it.
                 *self.keys.entry(row_key).or_insert(stream) == stream
             }
             StoredOp::Truncate | StoredOp::Remove(_) => true,

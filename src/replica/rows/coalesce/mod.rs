@@ -45,6 +45,7 @@ pub enum CellRef<'a> {
 }
 
 impl<'a> CellRef<'a> {
+    /// Converts a value, where `None` is NULL.
     pub fn of(text: Option<&'a [u8]>) -> Self {
         text.map_or(Self::Null, Self::Text)
     }
@@ -176,6 +177,8 @@ impl<'a> TableEffect<'a> {
             }
             StoredOp::Insert(row) => match self.set(stream, key, RowEffect::Put(row.0), true) {
                 None | Some(RowEffect::Delete) => {}
+                // One server cannot insert a key that it already has, so the earlier row is
+                // another's.
                 Some(_) => self.overlap = Some(key),
             },
             StoredOp::Delete => {
@@ -207,6 +210,8 @@ impl<'a> TableEffect<'a> {
     ) -> Result<(), RunError> {
         let table = write.table;
         let key = write.key.0;
+
+        // The base is what the run has done so far to the row that has the unchanged cells.
         let base = self.keys.get(&self.key_of(stream, from)).map(|(effect, _)| effect);
         let is_base_deleted = match base {
             Some(effect) => *effect == RowEffect::Delete,
@@ -215,6 +220,7 @@ impl<'a> TableEffect<'a> {
         if is_base_deleted {
             return match newest(cache, table) {
                 None => Err(RunError::UnknownTables(vec![(table, new.version)])),
+                // The row may legitimately be missing, so the write is dropped.
                 Some(info) if info.may_lack_rows() => Ok(()),
                 Some(_) => {
                     let from = Key(bytes::Bytes::copy_from_slice(from));
@@ -232,15 +238,20 @@ impl<'a> TableEffect<'a> {
                 if let Some(old) = base.resulting_row()? {
                     fill(cache, table, &mut new, &old)?;
                 }
+                // If the base is itself a patch, the remaining cells are on the server under the
+                // old key.
                 if from != key && matches!(base, RowEffect::Patch(_)) {
                     RowEffect::Moved { row: new.clone(), from }.with(new)
                 } else {
                     base.with(new)
                 }
             }
+            // The run has not touched the row, so the server has all unchanged cells.
             None if from == key => RowEffect::Patch(new),
             None => RowEffect::Moved { row: new, from },
         };
+
+        // Where each stream has its own version, a changed key counts as an insert of the new key.
         self.set(stream, key, effect, self.keeps_versions && from != key);
         Ok(())
     }
@@ -281,6 +292,8 @@ impl<'a> TableEffect<'a> {
     /// Cancels removals against rows that the same run adds. It does not matter which of several
     /// identical rows is removed.
     fn cancel_removed(&mut self) {
+        // A keyless row is staged under a key that begins with a hash of its content. A removal has
+        // only that hash.
         let mut added: FxHashMap<&[u8], Vec<KeyOfStream<'a>>> = FxHashMap::default();
         let removed_contents: FxHashSet<&[u8]> =
             self.removed.iter().map(|(content, _)| *content).collect();
@@ -357,6 +370,7 @@ fn fill<'a>(
     Ok(())
 }
 
+/// Returns the index in `old` of the column that has `index` in `new`, matched by name.
 fn same_column(new: &TableInfo, index: usize, old: &TableInfo) -> Option<usize> {
     let name = &new.schema.columns.get(index)?.name;
     old.schema.columns.iter().position(|column| column.name == *name)
@@ -410,6 +424,9 @@ impl<'a> NetEffect<'a> {
             .filter(|info| info.is_order_sensitive)
             .map(|info| info.schema.table)
             .collect();
+
+        // `replica.source_column` applies to all tables, so any cached table shows whether it is
+        // on.
         let by_source = cache.values().next().is_some_and(|info| info.sources.is_some());
         let mixed = cache.values().filter(|info| info.has_mixed_keys());
         let mixed: BTreeSet<TableId> = mixed.map(|info| info.schema.table).collect();
@@ -423,6 +440,8 @@ impl<'a> NetEffect<'a> {
                 if hidden.contains(&(write.table, *stream)) {
                     continue;
                 }
+                // Find the effect that the write belongs to: that of its table, or of its stream's
+                // part of the table.
                 let is_apart = by_source || mixed.contains(&write.table);
                 let table = net.tables.entry((write.table, is_apart.then_some(*stream)));
                 let table = table.or_insert_with(|| TableEffect::new(write.table, cache));
@@ -433,6 +452,8 @@ impl<'a> NetEffect<'a> {
                 if !table.streams.contains(stream) {
                     table.streams.insert(*stream);
                 }
+                // Ignore the old server's writes to a row that this transaction has moved to
+                // another.
                 let takes_effect = if !may_move_rows {
                     true
                 } else if is_apart {
@@ -443,8 +464,9 @@ impl<'a> NetEffect<'a> {
                 if !takes_effect {
                     continue;
                 }
-                // A transaction on several source servers may move a row between them, so its
-                // delete may still follow.
+                // A transaction that moves a row between source servers may deliver the insert
+                // before the delete. The insert becomes a put, so that an existing key is not taken
+                // for an overlap.
                 let write = &match write.op {
                     StoredOp::Insert(row) if may_move_rows => {
                         StoredWrite { op: StoredOp::Put(row), ..*write }
@@ -459,6 +481,8 @@ impl<'a> NetEffect<'a> {
             }
         }
         writers.end_run();
+
+        // Removals are executed before puts, so they could not find the rows that this run adds.
         let all = net.before.iter_mut().map(|(_, table)| table).chain(net.tables.values_mut());
         for table in all {
             if !table.removed.is_empty() {
@@ -468,8 +492,8 @@ impl<'a> NetEffect<'a> {
         Ok(net)
     }
 
-    /// Adds a write to those that are executed row by row. `first` is the index at which those of
-    /// its decision and stream start.
+    /// Adds a write to `row_by_row`. The entries from index `first` on belong to the same decision
+    /// and stream as this write.
     fn add_row_by_row(
         &mut self,
         first: usize,
@@ -501,6 +525,7 @@ impl<'a> NetEffect<'a> {
         let mut unknown = Vec::new();
         let single = self.row_by_row.iter().map(|(id, table)| (*id, table));
         for (table, net) in self.in_order().chain(single) {
+            // Consecutive rows usually have the same version, so remembering it saves most lookups.
             let mut known = None;
             let versions = net.effects().filter_map(RowEffect::version);
             for version in versions.chain(net.removed.iter().map(|(_, row)| decode_version(row))) {
@@ -512,7 +537,7 @@ impl<'a> NetEffect<'a> {
                     }
                 }
             }
-            // Deletes and truncations work with any version.
+            // Deletes and truncations work with any version. Version 0 requests the current one.
             if known.is_none() && !cache.keys().any(|(known, _)| *known == table) {
                 unknown.push((table, 0));
             }

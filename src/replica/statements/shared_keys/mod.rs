@@ -5,9 +5,9 @@
 //! row. Equal versions thus store no values, and a migration of the row applies to all of them.
 //!
 //! The writes to these keys are taken out of a run before it is applied. [`resolve`] applies them
-//! to the versions, and what it leaves visible takes their place in the run. So the table still
-//! gets one change per key, and its unique indexes and triggers never see a version that stays
-//! hidden.
+//! to the versions, and the resulting changes to the visible rows take their place in the run. So
+//! the table still gets one change per key, and its unique indexes and triggers never see a version
+//! that stays hidden.
 //!
 //! A key becomes shared when a server inserts it although the table has it. Other writes are looked
 //! up only in tables that have shared keys.
@@ -41,7 +41,8 @@ pub(crate) fn is_shared(table: TableId, key: &[String]) -> String {
 
 impl ReplicaSession {
     /// Whether another server may have a key that is written to this table. An early transaction
-    /// does not learn of the servers that begin to write to it meanwhile.
+    /// must assume so, because it does not learn of servers that begin to write to the table
+    /// meanwhile.
     pub(crate) fn may_share_keys(&self, info: &TableInfo) -> bool {
         info.keeps_versions() && (self.is_early() || self.writer_count(info.schema.table) > 1)
     }
@@ -67,6 +68,9 @@ impl ReplicaSession {
         if let Some(deletes) = table.deletes.as_mut().filter(|rows| rows.has_inserted()) {
             *deletes = deletes.without(&deletes.inserted());
         }
+
+        // Take out the writes whose keys several streams write in this run, are shared already, or
+        // become shared through an insert.
         let mut taken = Vec::new();
         let puts = table.puts.iter_mut().map(|rows| (Action::Put, rows));
         let patches = table.patches.iter_mut().map(|rows| (Action::Patch, rows));
@@ -81,7 +85,8 @@ impl ReplicaSession {
             if checks_inserts {
                 include(&mut mask, self.existing_inserts(rows).await?);
             }
-            // A key that is deleted may equal one that is taken, although it has another text.
+            // A deleted key may equal a key that was taken out, despite a different text. Only the
+            // server can tell, so all deletes are taken out too.
             if action == Action::Delete && !taken.is_empty() && !rows.info.ambiguous_keys.is_empty()
             {
                 mask.fill(true);
@@ -98,6 +103,7 @@ impl ReplicaSession {
             return Ok(());
         }
 
+        // Put the resulting changes to the visible rows back into the run.
         let mut visible = Box::pin(self.resolve(&taken)).await?;
         table.puts.extend(visible.puts);
         visible.deletes.extend(table.deletes.iter().flat_map(ColumnarRows::keys));
@@ -106,8 +112,8 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Writes those of the inserted rows whose keys another server has. Returns which they are, if
-    /// any.
+    /// Writes the inserted rows whose keys another server already has. Returns for each row whether
+    /// it was written, or `None` if no row was.
     pub(super) async fn share_inserted_keys(
         &mut self,
         rows: &ColumnarRows,
@@ -152,6 +158,7 @@ impl ReplicaSession {
             return Ok(());
         }
 
+        // Prefer the stream's own version. If it has none, its row is the version without a stream.
         let differences = format!(
             "(SELECT differences FROM untorn.shared_keys AS s
               WHERE {} AND (stream = {} OR stream IS NULL) ORDER BY stream NULLS LAST LIMIT 1)",
@@ -179,6 +186,7 @@ fn first_key(table: &TableChanges) -> Option<Key> {
     table.rows().flat_map(ColumnarRows::keys).next()
 }
 
+/// Sets each entry of `mask` that is set in `more`.
 fn include(mask: &mut [bool], more: Vec<bool>) {
     for (is_included, is_more) in mask.iter_mut().zip(more) {
         *is_included |= is_more;

@@ -1,4 +1,8 @@
 //! The upkeep of `untorn.shared_keys`, and the problems that it shows.
+//!
+//! That table has a record for each source server's version of a key that several servers have. Its
+//! `differences` are a JSON object with the values, by column name, that differ from the visible
+//! row. They must be updated when a column is renamed or dropped.
 
 use crate::error::StatementError;
 use crate::sessions::session::ReplicaSession;
@@ -84,6 +88,7 @@ pub(crate) async fn rename_column(
     sql.query(rename, &[&tables, &from, &to]).await.map(drop)
 }
 
+/// Describes a row of `differing.sql` for the operator.
 fn problem(row: &Row, sources: &Sources) -> Problem {
     let table: &str = row.get("table_name");
     let key: &str = row.get("key");

@@ -34,8 +34,11 @@ type WritesByKey = IndexMap<String, Vec<Write>>;
 #[derive(Default)]
 struct Records {
     keys: Vec<String>,
+    /// Each version's place in the order of writing, from 1. The highest rank is visible.
     ranks: Vec<i32>,
+    /// `None` for the anonymous version, whose server is unknown.
     streams: Vec<Option<i64>>,
+    /// A JSON object with the values that differ from the visible row, or `None` if there are none.
     differences: Vec<Option<String>>,
 }
 
@@ -59,12 +62,15 @@ impl Records {
     }
 }
 
-/// Returns the expression that prints a value as a stream does. A cast to `text` does not always.
+/// Returns the expression that prints a value with its type's output function, as a stream does. A
+/// cast to `text` can differ: it prints a boolean as `true` instead of `t`.
 pub(crate) fn output(value: &str) -> String {
+    // `IS NULL` would also be true for a composite value whose fields are all NULL.
     format!("CASE WHEN pg_catalog.num_nulls({value}) = 0 THEN pg_catalog.concat({value}) END")
 }
 
-/// Returns the expression that prints a text as a column would, whose type may not be the source's.
+/// Returns the expression that converts a text to the column's type and prints it again. The result
+/// can be compared with stored values, even if the source has another type.
 fn normalized(text: &str, ColumnInfo { type_name, .. }: &ColumnInfo) -> String {
     format!("CASE WHEN {text} IS NOT NULL THEN pg_catalog.concat({text}::{type_name}) END")
 }
@@ -86,7 +92,7 @@ fn in_all_columns<'a>(rows: &'a ColumnarRows, all: &TableInfo) -> Vec<Vec<CellRe
                 row[index] = CellRef::of(text);
             }
         } else if rows.info.absent.contains(name) {
-            // As in any other new row of a server that lacks this column.
+            // A row that is inserted by a server without this column has NULL there.
             for (row, origin) in widened.iter_mut().zip(&rows.origins) {
                 if origin.is_inserted {
                     row[index] = CellRef::Null;
@@ -98,7 +104,8 @@ fn in_all_columns<'a>(rows: &'a ColumnarRows, all: &TableInfo) -> Vec<Vec<CellRe
 }
 
 impl ReplicaSession {
-    /// Applies writes to the versions of their keys, and returns what the table needs to follow.
+    /// Applies writes to the versions of their keys. Returns the changes that the caller must make
+    /// to the table, so that it shows the last version of each key.
     pub(super) async fn resolve(
         &mut self,
         taken: &[(Action, ColumnarRows)],
@@ -171,6 +178,7 @@ impl ReplicaSession {
             }
         }
 
+        // The stored versions may also have columns that none of these writes has.
         let query = include_str!("columns.sql");
         let stored =
             self.query(query, &[&info.quoted, &Vec::from_iter(info.source_columns())]).await;
@@ -180,8 +188,10 @@ impl ReplicaSession {
         Ok(Arc::new(all))
     }
 
-    /// Returns the writes with their values as the server prints them, and their distinct keys in
-    /// the same order. Equal keys may have different texts, so the text of the table's row counts.
+    /// Groups the writes by key, with their values as the server prints them. Also returns one row
+    /// for each distinct key, in the same order.
+    ///
+    /// Equal keys may have different texts. If the table has the key, the text in its row is used.
     async fn group_writes(
         &mut self,
         info: &Arc<TableInfo>,
@@ -304,13 +314,16 @@ fn apply_in_order(
     versions: &mut Versions,
     mut writes: Vec<Write>,
 ) -> Result<(), StatementError> {
+    // Remember the key's text before the writes: that of the visible row, or else of the first
+    // write.
     let key_values = |index: usize| match versions.visible() {
         Some(visible) => visible[index].clone(),
         None => writes.first()?.values[index].clone()?,
     };
     let known_key: Vec<Value> = info.key.iter().copied().map(key_values).collect();
 
-    // A stream that changes only the text of a key sends the new one before it deletes the old one.
+    // A stream that changes only the text of a key sends the new row before it deletes the old one.
+    // Both have the same key here, so the delete must come first, or it would remove the new row.
     let is_early_delete =
         |write: &Write| write.action == Action::Delete && !info.ambiguous_keys.is_empty();
     writes.sort_by_key(|write| (!is_early_delete(write), write.origin.last_write));
@@ -321,7 +334,7 @@ fn apply_in_order(
         }
     }
 
-    // The versions are found by the text of the visible row's key, so that must stay.
+    // Records are found by the text of the visible row's key, so all versions keep the same text.
     if versions.0.len() > 1 {
         for version in &mut versions.0 {
             for (&index, value) in info.key.iter().zip(&known_key) {
