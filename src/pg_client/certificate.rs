@@ -27,6 +27,7 @@ pub enum RootsError {
 /// Verifies a server certificate as strictly as the `sslmode` requires.
 #[derive(Debug)]
 pub struct CertificateVerifier {
+    /// `None` if any certificate is accepted.
     trusted: Option<TrustRoots>,
     provider: Arc<CryptoProvider>,
 }
@@ -34,6 +35,7 @@ pub struct CertificateVerifier {
 #[derive(Debug)]
 struct TrustRoots {
     webpki: Arc<WebPkiServerVerifier>,
+    /// The certificates that `webpki` trusts, kept for the fallback in `chain`.
     roots: Vec<CertificateDer<'static>>,
     check_hostname: bool,
 }
@@ -68,6 +70,7 @@ impl CertificateVerifier {
 }
 
 impl TrustRoots {
+    /// Verifies a certificate with webpki, and falls back to libpq's rules where those allow more.
     fn verify(
         &self,
         certificate: &CertificateDer<'_>,
@@ -87,6 +90,7 @@ impl TrustRoots {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => {}
+            // These errors may only mean that webpki does not support a certificate in the chain.
             Err(Error::InvalidCertificate(
                 CertificateError::Other(_)
                 | CertificateError::BadEncoding
@@ -126,6 +130,8 @@ impl ServerCertVerifier for CertificateVerifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
         match verify_tls12_signature(message, certificate, signature, algorithms) {
+            // webpki cannot parse the certificate. The server must still prove that it has the
+            // private key, so check the signature with the algorithms of its scheme.
             Err(Error::InvalidCertificate(
                 CertificateError::Other(_) | CertificateError::BadEncoding,
             )) => {
@@ -151,6 +157,7 @@ impl ServerCertVerifier for CertificateVerifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
         match verify_tls13_signature(message, certificate, signature, algorithms) {
+            // webpki cannot parse the certificate, so check the signature with its bare public key.
             Err(Error::InvalidCertificate(
                 CertificateError::Other(_) | CertificateError::BadEncoding,
             )) => {

@@ -1,5 +1,8 @@
 //! Verification of the certificates that webpki cannot handle: their signatures, their names, and
 //! their chain to a CA. Anything that this module does not understand is rejected.
+//!
+//! `certificate` falls back to this module, mainly for X.509 version 1 and self-signed
+//! certificates, which libpq accepts.
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{
@@ -45,11 +48,14 @@ pub fn verify(
     if roots.contains(certificate) {
         return Ok(());
     }
+
     current.check_server_usage()?;
     let roots: Vec<ParsedCertificate> =
         roots.iter().filter_map(|root| ParsedCertificate::new(root).ok()).collect();
     let mut intermediates: Vec<ParsedCertificate> =
         intermediates.iter().filter_map(|one| ParsedCertificate::new(one).ok()).collect();
+
+    // Walk from the server's certificate toward a root. `depth` counts the intermediates passed.
     for depth in 0..=INTERMEDIATES_MAX {
         let is_issuer = |by: &ParsedCertificate| {
             by.parsed.tbs_certificate().subject() == current.parsed.tbs_certificate().issuer()
@@ -60,6 +66,7 @@ pub fn verify(
         if issuers.any(|root| root.verify_issued(&current, provider).is_ok()) {
             return Ok(());
         }
+
         let next = intermediates.iter().position(|one| {
             is_issuer(one)
                 && one.check_intermediate(depth).is_ok()
@@ -67,6 +74,7 @@ pub fn verify(
                 && one.verify_issued(&current, provider).is_ok()
         });
         match next {
+            // Each intermediate is used only once, so the chain cannot loop.
             Some(next) => current = intermediates.swap_remove(next),
             None => break,
         }
@@ -109,6 +117,8 @@ impl ParsedCertificate {
         let read = || -> der::Result<Self> {
             let parsed = Certificate::from_der(certificate)?;
             let mut reader = SliceReader::new(certificate)?;
+            // A certificate is a sequence of the signed part, the algorithm and the signature. The
+            // signed part is kept verbatim. The others are read only to finish the sequence.
             let signed_bytes = reader.sequence(|inside| {
                 let signed_bytes = inside.tlv_bytes()?.to_vec();
                 inside.tlv_bytes()?;
@@ -157,6 +167,7 @@ impl ParsedCertificate {
         self.verify_signature(candidates, &other.signed_bytes, other.parsed.signature().raw_bytes())
     }
 
+    /// Checks that `now` is within the certificate's validity period.
     fn check_validity(&self, now: UnixTime) -> Result<(), Error> {
         let validity = self.parsed.tbs_certificate().validity();
         if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
@@ -195,6 +206,8 @@ impl ParsedCertificate {
         }
     }
 
+    /// Rejects a certificate with an extension that must be enforced, and that this module does not
+    /// implement.
     fn check_extensions(&self) -> Result<(), Error> {
         let extensions = self.parsed.tbs_certificate().extensions().into_iter().flatten();
         // Name constraints are binding even if they are not marked critical.
@@ -210,6 +223,7 @@ impl ParsedCertificate {
         Ok(())
     }
 
+    /// Decodes the extension of type `T`, if the certificate has it.
     fn extension<'a, T: Decode<'a> + der::oid::AssociatedOid>(
         &'a self,
     ) -> Result<Option<T>, Error> {
@@ -261,6 +275,7 @@ impl ParsedCertificate {
         Err(CertificateError::NotValidForNameContext { expected, presented: names }.into())
     }
 
+    /// Returns the subject's first common name, which may have any of three ASN.1 string types.
     fn common_name(&self) -> Option<String> {
         let attributes = self.parsed.tbs_certificate().subject().iter();
         let mut common = attributes

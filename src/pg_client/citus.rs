@@ -1,16 +1,17 @@
 //! Adapts a session's DDL to a Citus coordinator.
 //!
-//! Citus sends the text of the whole message to its workers, and they accept only one statement. It
-//! also relies on an event trigger to drop a table's shards, which does not fire while a session
-//! acts as a replica.
+//! Citus forwards the text of a whole query message to its workers, which accept only one
+//! statement. So `Sql` wraps each DDL statement in a `DO` block. Citus also drops a table's shards
+//! in an event trigger, which does not fire under `session_replication_role = replica`. So that
+//! setting is suspended for a `DROP`.
 
 use crate::literal;
 
 /// The settings of a session at a coordinator.
 ///
-/// With several connections for each worker, Citus refuses to touch both tables of a foreign key.
-/// Citus must not take a table under its management unless it is asked to. No trigger fires for
-/// untorn, so none can be unsafe.
+/// Changes are sequential, because with several connections for each worker, Citus refuses to touch
+/// both tables of a foreign key. Automatic management of tables is off, because untorn chooses
+/// their places. Triggers are allowed, because none fires for untorn's writes.
 pub(crate) const SETTINGS: &str = "SET citus.multi_shard_modify_mode = sequential;
     SET citus.propagate_set_commands = none;
     SET citus.use_citus_managed_tables = off;
@@ -22,8 +23,8 @@ fn is_in_word(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || letter == '_' || !letter.is_ascii()
 }
 
-/// Returns the length of the first word, literal, quoted name, comment or other character. untorn
-/// and the servers double a quote, even in a literal with escapes.
+/// Returns the length of the first word, literal, quoted name, comment or other character.
+/// Backslashes need no handling, because untorn and the servers always escape a quote by doubling.
 fn token_length(sql: &str) -> usize {
     let enclosed = |start: usize, end: &str| {
         sql[start..].find(end).map_or(sql.len(), |length| start + length + end.len())
@@ -31,6 +32,7 @@ fn token_length(sql: &str) -> usize {
     match sql.as_bytes() {
         [b'\'' | b'"', ..] => enclosed(1, &sql[..1]),
         [b'-', b'-', ..] => enclosed(2, "\n"),
+        // This begins either a dollar-quoted string or a parameter such as `$1`.
         [b'$', ..] => match sql[1..].split_once('$') {
             Some((tag, _)) if tag.chars().all(is_in_word) => {
                 enclosed(tag.len() + 2, &sql[..tag.len() + 2])
@@ -54,6 +56,7 @@ fn statements(message: &str) -> Vec<&str> {
         match message.as_bytes()[end] {
             b'(' => depth += 1,
             b')' => depth -= 1,
+            // Semicolons within parentheses separate the actions of a rule.
             b';' if depth == 0 => {
                 found.push(&message[start..end]);
                 start = end + 1;
@@ -72,6 +75,7 @@ pub(crate) fn isolate_ddl(message: &str) -> String {
     isolated.join(";")
 }
 
+/// Wraps one statement if it is DDL that can run in a block, and otherwise returns it unchanged.
 fn isolate(statement: &str) -> String {
     let lines = statement.lines().filter(|line| !line.trim_start().starts_with("--"));
     let words: Vec<&str> = lines.flat_map(str::split_whitespace).take(4).collect();
@@ -80,6 +84,8 @@ fn isolate(statement: &str) -> String {
         words[..],
         ["CREATE", "FUNCTION" | "PROCEDURE", ..] | ["CREATE", "OR", _, "FUNCTION" | "PROCEDURE"]
     );
+
+    // Concurrent index commands and some database commands cannot run inside a block.
     let may_need_top_level = words.contains(&"CONCURRENTLY") || words.contains(&"DATABASE");
     if is_routine || may_need_top_level {
         return statement.to_owned();

@@ -1,10 +1,13 @@
 //! Reads the exact types of columns from the catalog.
+//!
+//! The same query serves sources and replicas, and is part of a published table's description.
 
 use super::{Failure, Sql};
 use std::collections::HashMap;
 use untorn_core::definition::column_types::ColumnTypes;
 
-/// Returns the query for the tables whose OIDs equal an expression.
+/// Returns the query for some tables. `tables` is the SQL that their OIDs are compared with, such
+/// as `c.oid` or `ANY ($1)`.
 pub(crate) fn query(tables: &str) -> String {
     include_str!("column_types.sql").replace(":tables", tables)
 }

@@ -1,4 +1,7 @@
 //! The connection target: a server and its database, as the configuration specifies them.
+//!
+//! Creating a `Target` does not connect. Its methods that open sessions are in `login` and
+//! `open_sql`.
 
 use super::parameters::{HostAddress, Parameters, UrlError};
 use super::tls::{Tls, TlsError};
@@ -11,9 +14,10 @@ use tokio_postgres::config::Host;
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::problem::Server;
 
-/// A server and its database.
+/// A server and its database. Clones share the last working host, the text mode and the watcher.
 #[derive(Clone)]
 pub struct Target {
+    /// The server's name in the configuration.
     name: String,
     pub(super) parameters: Parameters,
     pub(super) hosts: Vec<HostAddress>,
@@ -27,6 +31,7 @@ pub struct Target {
     pub(super) connect_timeout: Duration,
     /// Whether text is read as it is stored, without encoding conversion.
     raw: Arc<AtomicBool>,
+    /// If set, new SQL sessions must be on the same WAL timeline as the first one.
     pub(super) timeline: Option<crate::timeline::PinnedTimeline>,
     watcher: Watcher,
 }
@@ -64,6 +69,8 @@ impl Target {
         // Several hosts are a primary and its standbys: the one that accepts writes is used.
         let wants_primary =
             parameters.text("target_session_attrs").is_some_and(|wanted| wanted != "any");
+
+        // Unlike in libpq, a timeout of zero selects the default instead of waiting forever.
         let seconds = parameters
             .text("connect_timeout")
             .and_then(|text| text.parse().ok())
@@ -84,7 +91,7 @@ impl Target {
         })
     }
 
-    /// Makes its SQL sessions fail after a standby has taken over.
+    /// Makes opening a SQL session fail once a standby has taken over.
     #[must_use]
     pub fn on_timeline(self, timeline: Option<crate::timeline::PinnedTimeline>) -> Self {
         Self { timeline, ..self }
@@ -119,7 +126,7 @@ impl Target {
         self.hosts.iter().map(|address| (&address.host, address.port))
     }
 
-    /// Returns a target for each host, with its address, for a caller that chooses among them.
+    /// Returns each host's `host:port` with a target for only that host.
     pub fn each_host(&self) -> impl Iterator<Item = (String, Self)> {
         self.hosts.iter().map(|host| {
             let hosts = vec![host.clone()];
@@ -162,6 +169,7 @@ impl Target {
         self.parameters.text("user").unwrap_or_default()
     }
 
+    /// The database's name. As in libpq, it defaults to the user's name.
     #[must_use]
     pub fn database(&self) -> &str {
         self.parameters.text("dbname").unwrap_or_else(|| self.user())

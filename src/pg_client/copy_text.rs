@@ -1,4 +1,7 @@
 //! Parses the text format of `COPY … TO STDOUT` into rows of text values, in any encoding.
+//!
+//! Each row is a line, tabs separate its fields, and `\N` stands for NULL. Callers pass the
+//! received data to `lines`, and each line to `cells`.
 
 use bytes::{Bytes, BytesMut};
 use untorn_core::record::Cell;
@@ -11,9 +14,11 @@ pub const BINARY_TRAILER: &[u8] = &[0xff, 0xff];
 /// Splits `COPY` data into complete lines without their terminators, and leaves an incomplete last
 /// line in `partial`. Newlines within values are escaped in this format.
 pub fn lines(partial: &mut BytesMut, mut fragment: Bytes) -> Vec<Bytes> {
+    // The server usually sends one row in each message.
     let mut lines = Vec::with_capacity(1);
     while let Some(end) = memchr::memchr(b'\n', &fragment) {
         let line = fragment.split_to(end + 1);
+        // A line that lies within one fragment is not copied.
         if partial.is_empty() {
             lines.push(line.slice(..end));
         } else {
@@ -30,7 +35,8 @@ pub fn lines(partial: &mut BytesMut, mut fragment: Bytes) -> Vec<Bytes> {
 #[error("a line ends within an escape sequence")]
 pub struct IncompleteEscape;
 
-/// Splits a line of `COPY` text into its cells.
+/// Splits a line of `COPY` text into its cells. `columns` only sizes the result, so the caller must
+/// check the number of cells.
 ///
 /// # Errors
 /// A field ends within an escape sequence.
@@ -49,6 +55,8 @@ pub fn cells(line: &Bytes, columns: usize) -> Result<Vec<Cell>, IncompleteEscape
     Ok(cells)
 }
 
+/// Decodes backslash escapes. Octal and hexadecimal escapes are not handled, because `COPY TO`
+/// never writes them.
 fn unescape(text: &[u8]) -> Result<Bytes, IncompleteEscape> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.iter();

@@ -1,4 +1,6 @@
 //! Errors from a server or from the connection to it.
+//!
+//! `server_message` converts a server's error into a `Failure`, and removes row values from it.
 
 use super::quote;
 use std::fmt;
@@ -7,7 +9,7 @@ use tokio_postgres::error::SqlState;
 /// An error reported by a server, or a connection failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// The SQLSTATE, or empty for a connection failure.
+    /// The SQLSTATE. It is empty for a connection failure, and for other errors that have none.
     pub code: String,
     /// The message with detail and hint. It contains no row values, because it is logged and
     /// displayed.
@@ -33,7 +35,9 @@ pub struct Origin {
 /// Why untorn does not use a session that the server has accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejection {
+    /// The server is in recovery, but a primary is required.
     Standby,
+    /// A connection pooler shares the session with other clients.
     Pooler,
 }
 

@@ -1,8 +1,10 @@
 //! Ends a session whose server is silent and has been replaced by another host of the URL.
 //!
-//! The kernel of a frozen server still acknowledges packets, and a statement may rightly take
+//! The kernel of a frozen server still acknowledges packets, and a statement may legitimately take
 //! hours, so no timeout can end such a session. Instead, a session that has waited for some time
-//! finds out where a new session would go.
+//! opens a second connection. If that finds the primary on another host, the session fails.
+//!
+//! Each `Wire` has a `FailoverWatch`, and polls it while the socket is not ready.
 
 use super::connect::Target;
 use super::limits::FAILOVER_CHECK_INTERVAL;
@@ -15,16 +17,18 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use tokio::sync::Mutex;
 
-/// The timeline in hexadecimal, with a fixed width. Every promotion increases it.
+/// A query for the server's WAL timeline, which every promotion increases. The result has eight
+/// hexadecimal digits, so timelines can be compared as strings.
 pub const TIMELINE: &str =
     "SELECT pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8)";
 
-/// The waker of a caller that only looks whether an idle session is open, and waits for nothing.
+/// The waker for polls that only check whether a session is open. Such polls start no search.
 pub(crate) static IDLE: &Waker = Waker::noop();
 
 /// Where a session has logged in.
 pub(crate) struct Place {
     pub(crate) target: Target,
+    /// An index into the target's hosts.
     pub(crate) host: usize,
     /// `None` if the server does not tell.
     pub(crate) timeline: Option<String>,
@@ -37,16 +41,18 @@ pub(crate) struct FailoverWatch {
     pub(crate) place: Arc<OnceLock<Place>>,
     /// Runs while the server is silent. The mutex only makes it `Sync`.
     search: Option<Mutex<BoxFuture<'static, io::Error>>>,
+    /// Whether the server has sent anything since the last write.
     has_received: bool,
 }
 
 impl FailoverWatch {
+    /// Cancels the search, because the server has responded.
     pub(crate) fn on_received(&mut self) {
         self.search = None;
         self.has_received = true;
     }
 
-    /// The wait begins with the first request after a response, not while the session is idle.
+    /// Restarts the wait at the first request after a response, so that idle time does not count.
     pub(crate) fn on_sending(&mut self) {
         if self.has_received {
             self.has_received = false;
@@ -54,7 +60,8 @@ impl FailoverWatch {
         }
     }
 
-    /// Called while the server is awaited. Returns the error with which the session ends.
+    /// Advances the search while the session waits for its server. Becomes ready, with the error
+    /// that ends the session, once another host is the primary.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         if self.place.get().is_none() || cx.waker().will_wake(IDLE) {
             return Poll::Pending;
@@ -73,7 +80,7 @@ async fn successor(place: Arc<OnceLock<Place>>) -> io::Error {
         tokio::time::sleep(FAILOVER_CHECK_INTERVAL).await;
         let Some(Place { target, host, timeline }) = place.get() else { continue };
         let Ok((found, opened)) = target.search::<Sql>(*host).await else { continue };
-        // A former primary that has woken up also accepts writes.
+        // A former primary that has woken up also accepts writes, but has an older timeline.
         if found != *host && opened.timeline >= *timeline {
             target.last_host.store(found, Ordering::Relaxed);
             let old = &target.hosts[*host];

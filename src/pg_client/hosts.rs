@@ -1,4 +1,7 @@
 //! Finds a working server among several addresses, without waiting for a silent one.
+//!
+//! Attempts start one after another, and run concurrently. The next one starts when an attempt
+//! fails or after a short delay. `login` and the transaction log's connections use this.
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::{BTreeMap, VecDeque};
@@ -45,6 +48,7 @@ impl Search {
                 Ok(Some((index, Err(failure)))) => {
                     failures.insert(index, failure);
                 }
+                // No attempt is running or waiting, so every address has failed.
                 Ok(None) => return Err(failures),
                 // The silent address may be a failed primary, whose standby has been promoted by
                 // now.

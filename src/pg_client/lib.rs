@@ -4,6 +4,10 @@
 //! drives its own I/O ([`Sql`]). The sources, the replica and the transaction log share this crate,
 //! and each of them interprets a [`Failure`] in its own way.
 //!
+//! To connect, parse a URL into a `Target`, and call `Target::sql`. The crate also finds changes in
+//! a server's catalog (`catalog_changes`), describes `published` tables, and installs the sources'
+//! event `triggers`.
+//!
 //! **Uses** `untorn-core`.
 
 pub mod catalog_changes;

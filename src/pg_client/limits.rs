@@ -11,7 +11,7 @@ pub const NEXT_HOST_AFTER: Duration = Duration::from_secs(1);
 /// How long a session waits for a silent server before it looks for a promoted one, and between two
 /// such searches. Each search takes a login.
 pub const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long untorn requests a lock that other sessions would have to queue behind.
+/// How long untorn waits for a lock if other sessions would queue behind its request.
 pub const BRIEF_LOCK_TIMEOUT_MS: u64 = 100;
 /// How long untorn requests a lock that blocks only VACUUM and DDL. The server cancels an
 /// autovacuum that is in the way after `deadlock_timeout`, which is one second by default.
@@ -19,6 +19,6 @@ pub const AUTOVACUUM_LOCK_TIMEOUT: &str = "1500ms";
 /// How long a catalog read runs before its locks are guarded. Most end sooner, and so need no
 /// second session.
 pub const UNGUARDED_READ: Duration = Duration::from_millis(200);
-/// How long a user may wait for a catalog read before that gives way. Without such a delay,
-/// frequent DDL would keep the read from ever ending.
+/// How long a user's statement may be blocked by a catalog read before the read is terminated.
+/// Without this delay, frequent DDL would keep the read from ever finishing.
 pub const CATALOG_READ_GRACE: Duration = Duration::from_millis(400);

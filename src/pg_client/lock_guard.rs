@@ -1,12 +1,12 @@
 //! Makes sessions that only read give way to users (rule "give way").
 //!
-//! A read keeps its locks until its transaction ends. A migration would wait for that, and all
-//! queries would queue behind the migration. A guard is a second session, which terminates a
-//! guarded one as soon as anybody waits for it. Its loop runs in the server, so it needs neither a
-//! round trip nor a responsive daemon, and ends with the last guarded session.
+//! A read keeps its locks until its transaction ends. A user's migration would wait for those
+//! locks, and all queries would queue behind the migration. A *guard* is a second session, which
+//! terminates a guarded session that blocks a user. The guard's loop runs in the server, so it
+//! needs neither a round trip nor a responsive daemon. It ends with the last guarded session.
 //!
-//! A concurrent index build is only reported, because it blocks no query, and would end the copies
-//! of all tables.
+//! A blocked concurrent index build is only reported. No query queues behind it, and it waits for
+//! all older snapshots, so giving way would end the copies of all tables.
 
 use crate::failover::IDLE;
 use crate::limits::{CATALOG_READ_GRACE, UNGUARDED_READ};
@@ -51,6 +51,7 @@ impl GuardedName {
         target: &Target,
         read: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
+        // This future completes only if the guard cannot be started.
         let guard = async {
             tokio::time::sleep(UNGUARDED_READ).await;
             let _guard = LockGuard::start(target, self, CATALOG_READ_GRACE).await?;
@@ -77,14 +78,15 @@ pub struct LockGuard {
     /// The loop's statement, until it has ended.
     statement: Option<BoxFuture<'static, Result<(), Failure>>>,
     reports: Receiver<String>,
-    /// For each session that it has terminated, the process that waited.
+    /// Maps the PID of each terminated session to the PID of the process that it blocked.
     yielded: HashMap<i32, i32>,
+    /// The PID of a concurrent index build that waits for a guarded session.
     delayed_build: Option<i32>,
 }
 
 impl LockGuard {
-    /// Starts to guard the sessions of this name, of which there must be one already. A user has to
-    /// wait for `grace` before they give way.
+    /// Starts to guard the sessions with this name. One must exist already, or the loop ends at
+    /// once. A session is terminated when it has blocked a user for `grace`.
     pub async fn start(
         target: &Target,
         name: &GuardedName,
@@ -111,13 +113,13 @@ impl LockGuard {
         self.statement.is_some()
     }
 
-    /// Returns the process for which it has terminated a session, if it has.
+    /// If the guard has terminated `session`, returns the PID of the process that was blocked.
     pub fn yielded_to(&mut self, session: &Sql) -> Option<i32> {
         self.receive();
         self.yielded.get(&session.backend_pid()).copied()
     }
 
-    /// The number of sessions that it has terminated.
+    /// The number of sessions that the guard has terminated.
     pub fn yields(&mut self) -> usize {
         self.receive();
         self.yielded.len()
@@ -131,12 +133,16 @@ impl LockGuard {
 
     /// Processes what the server has sent so far.
     fn receive(&mut self) {
+        // No task drives the connection, so reports arrive only while the statement is polled.
         let mut context = Context::from_waker(IDLE);
         if let Some(statement) = &mut self.statement
             && statement.poll_unpin(&mut context).is_ready()
         {
             self.statement = None;
         }
+
+        // The reports are `yielded PID WAITER` and `delays PID`. The latter has no number once no
+        // build waits.
         while let Ok(report) = self.reports.try_recv() {
             let mut words = report.split(' ');
             let event = words.next();

@@ -1,4 +1,7 @@
 //! Opens a session by trying the hosts, and on each the TLS modes in the same order as libpq.
+//!
+//! SQL sessions and replication sessions share this code through the trait `Session`. A *transport*
+//! is one way to connect, with or without TLS.
 
 use super::connect::Target;
 use super::error::{Failure, Rejection};
@@ -75,6 +78,7 @@ pub trait Session: Sized + Send {
         Box::new(tcp)
     }
 
+    /// Sends the startup message and authenticates, over a connection whose TLS is already settled.
     fn log_in(wire: Wire, login: &Login) -> impl Future<Output = Result<Self, Failure>> + Send;
 
     /// The backend process ID that the server reported at login.
@@ -101,9 +105,11 @@ pub fn is_not_ready(failure: &Failure) -> bool {
 /// A session that has logged in.
 pub(crate) struct Opened<S> {
     session: S,
+    /// The result of `pg_backend_pid()`. Behind a pooler, it differs from the ID reported at login.
     backend_pid: i32,
     /// Read only if there are several hosts.
     pub(crate) timeline: Option<String>,
+    /// Shared with the connection's failover watch, which is inactive until this is set.
     place: Arc<OnceLock<Place>>,
 }
 
@@ -116,6 +122,8 @@ impl Target {
         let (host, Opened { session, backend_pid, timeline, place }) =
             found.map_err(|failures| self.combine_failures(failures))?;
         self.last_host.store(host, Ordering::Relaxed);
+
+        // Activate the failover watch. With only one host, there is no successor to look for.
         if self.hosts.len() > 1 {
             place.get_or_init(|| Place { target: self.clone(), host, timeline });
         }
@@ -150,6 +158,7 @@ impl Target {
                 Ok(Err(error)) => error,
                 Err(_) => Failure::connection("the server is not responding").into(),
             };
+            // Keep the first failure's SQLSTATE, and append the later messages.
             match &mut first {
                 Some(first) => {
                     let then =
@@ -176,6 +185,9 @@ impl Target {
         let mut wire = Wire::connect(host, transport, tls, S::wrap_tcp).await?;
         wire.require_auth =
             self.parameters.text("require_auth").and_then(|text| RequireAuth::parse(text).ok());
+
+        // If the server has declined TLS, this attempt is already in plaintext, and is not
+        // repeated.
         let is_requested_transport = wire.encrypted == (transport != Transport::Plain);
         let place = Arc::clone(&wire.failover.place);
         let mut session = S::log_in(wire, login).await.map_err(|failure| {
@@ -183,6 +195,7 @@ impl Target {
             let is_rejected = failure.code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION.code();
             AttemptError { failure, try_next_transport: is_rejected && is_requested_transport }
         })?;
+
         let backend = session.query_value(IDENTIFY_BACKEND).await?.unwrap_or_default();
         if self.require_primary && backend.ends_with("standby") {
             let failure = Failure::connection("the server is a standby");
@@ -197,6 +210,7 @@ impl Target {
         Ok(Opened { session, backend_pid: pid.unwrap_or_default(), timeline, place })
     }
 
+    /// Merges the failures of all hosts, given by index, into one.
     fn combine_failures(&self, mut failures: BTreeMap<usize, Failure>) -> Failure {
         if failures.len() < 2 {
             return failures.pop_first().map_or_else(

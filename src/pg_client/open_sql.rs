@@ -14,6 +14,7 @@ impl Target {
     /// Like [`Self::sql`], with additional settings.
     pub async fn sql_with(&self, overrides: &[(&str, &str)]) -> Result<Sql, Failure> {
         let (mut sql, pid) = self.open::<Sql>().await?;
+        // This check must come first, or the settings could leak to a pooler's other clients.
         pool::reject_transaction_pooler(self, &mut sql, pid).await?;
         sql.text(&settings::statement(overrides)).await?;
         if let Some(timeline) = &self.timeline {

@@ -104,7 +104,7 @@ pub struct Parameters {
 pub struct HostAddress {
     /// The name that is matched against the certificate and the password file.
     pub host: Host,
-    /// The address to connect to, unless the host name must be resolved.
+    /// The value of `hostaddr`, or `None` if the host name must be resolved.
     pub address: Option<IpAddr>,
     pub port: u16,
 }
@@ -185,6 +185,7 @@ impl Parameters {
         }
     }
 
+    /// Uses libpq's files in the home directory for the unset parameters, if those files exist.
     fn add_default_files(&mut self, env: EnvLookup<'_>) {
         let Some(home) = env("HOME") else { return };
         for (name, file) in DEFAULT_FILES {
@@ -216,6 +217,9 @@ impl Parameters {
         let (hosts, rest) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         let (database, query) = rest.split_once('?').unwrap_or((rest, ""));
         let database = database.strip_prefix('/').unwrap_or(database);
+
+        // Another `@` suggests a password with unescaped characters. Parts of that password would
+        // otherwise appear in messages, as the name of a host or a database.
         if hosts.contains('@') || database.contains('@') {
             return Err(UrlError::MisplacedAt);
         }
@@ -239,6 +243,7 @@ impl Parameters {
         Ok(())
     }
 
+    /// Splits `host:port,host:port` into the two parallel lists `host` and `port`.
     fn read_hosts(&mut self, text: &str) -> Result<(), UrlError> {
         let mut hosts = Vec::new();
         let mut ports = Vec::new();
@@ -247,6 +252,9 @@ impl Parameters {
             hosts.push(host);
             ports.push(port);
         }
+
+        // A list of only empty items stays unset, so that the service or the environment can set
+        // it.
         let join_list = |list: Vec<&str>| {
             if list.iter().all(|one| one.is_empty()) { String::new() } else { list.join(",") }
         };
@@ -395,6 +403,7 @@ fn known(name: &str) -> Option<&'static str> {
 
 /// Returns the name of the operating system user that this process runs as, if it has one.
 fn system_user() -> Option<String> {
+    // The directory `/proc/self` belongs to the process's effective user.
     let uid = std::fs::metadata("/proc/self").ok()?.uid().to_string();
     let users = std::fs::read_to_string("/etc/passwd").ok()?;
     for line in users.lines() {
@@ -413,7 +422,7 @@ fn default_socket_dir() -> PathBuf {
     PathBuf::from(existing.unwrap_or(&SOCKET_DIRS[0]))
 }
 
-/// Decodes percent-encoding.
+/// Decodes percent-encoding. Returns `None` for a malformed escape or `%00`.
 fn decode(text: &str) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();

@@ -1,4 +1,6 @@
 //! Reads passwords from files: libpq's `.pgpass`, and the `password_file` of the configuration.
+//!
+//! The files are read at every login, so a password can be changed while the daemon runs.
 
 use super::parameters::{HostAddress, SOCKET_DIRS};
 use std::io;
@@ -17,7 +19,7 @@ pub enum PasswordFileError {
     NoLine { path: PathBuf, login: String },
 }
 
-/// Reads a file that contains nothing but a password.
+/// Reads a file that contains nothing but a password. Trailing line breaks are removed.
 pub async fn read_plain(path: &Path) -> Result<Vec<u8>, PasswordFileError> {
     let mut contents = tokio::fs::read(path)
         .await
@@ -28,7 +30,8 @@ pub async fn read_plain(path: &Path) -> Result<Vec<u8>, PasswordFileError> {
     Ok(contents)
 }
 
-/// Looks up a password. As in libpq, a file that other users can access is ignored.
+/// Looks up a password in a file with lines of the form `host:port:database:user:password`. As in
+/// libpq, a file that other users can access is ignored.
 pub async fn find(
     path: &Path,
     address: &HostAddress,

@@ -10,9 +10,9 @@ use super::login::Session;
 use super::sql::Sql;
 use tokio_postgres::error::SqlState;
 
-/// How many times the backend process IDs of two sessions are probed. A pool hands out the most or
-/// the least recently returned connection, so two probes suffice on an idle pool. On a busy one,
-/// any probe that another client interleaves with does.
+/// How many times the backend process IDs of two sessions are compared. An idle pool hands out the
+/// most or the least recently returned connection, so two probes expose it. A busy pool is exposed
+/// by any probe during which another client takes the backend.
 const PROBES: usize = 6;
 
 const REJECTION_MESSAGE: &str = "the URL points to a connection pooler (PgBouncer, Supavisor, \
@@ -33,6 +33,9 @@ pub async fn reject_transaction_pooler(
     if sql.backend_pid() == pid {
         return Ok(());
     }
+
+    // There is a pooler. In session mode, this session keeps its backend, and a second session
+    // never gets that backend.
     let (mut other, _) = target.open::<Sql>().await.map_err(|failure| Failure {
         message: format!(
             "{} (from a connection pooler, which must allow several sessions)",

@@ -4,6 +4,7 @@ use bytes::{BufMut, BytesMut};
 use std::error::Error;
 use tokio_postgres::types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
 
+/// A `text` parameter or result that, unlike a `String`, need not be valid UTF-8.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RawText(pub Vec<u8>);
 

@@ -1,5 +1,8 @@
 //! `require_auth`: the authentication methods that a server may request. A server that requests
 //! another one may be an impostor, and gets no response.
+//!
+//! tokio-postgres does not implement this libpq parameter. So `Wire` passes the received bytes
+//! through `RequireAuth::inspect` before the login sees them.
 
 use crate::parameters::UrlError;
 use std::io;
@@ -60,6 +63,7 @@ impl RequireAuth {
     /// The server requests an authentication method that is not allowed.
     pub fn inspect(&mut self, bytes: &[u8]) -> io::Result<()> {
         let missing = REQUEST_HEADER_BYTES.saturating_sub(self.received.len());
+        // Only the server's first message is checked, because it selects the method.
         if missing == 0 {
             return Ok(());
         }

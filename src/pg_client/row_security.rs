@@ -1,15 +1,19 @@
-//! Keeps members of `pg_read_all_data` out of those of untorn's tables that contain replicated
-//! values. They need no privilege, and would otherwise read there what row security hides from
-//! them.
+//! Protects untorn's own tables that contain replicated values.
+//!
+//! Members of `pg_read_all_data` need no privilege on a table, so they could read values there that
+//! the application's policies hide. Row security does apply to them. The policy created here shows
+//! rows only to roles with an explicit privilege.
 
 use crate::literal;
 
-/// Returns a statement that enables row security on those of these tables that exist and belong to
-/// the session's role. Whoever has been granted a privilege on one still sees all of its rows.
+/// Returns a statement that enables row security on `tables`. It skips a table that is missing, or
+/// whose owner the session's role cannot act as.
 #[must_use]
 pub fn enable_sql(tables: &[&str]) -> String {
     let tables: Vec<String> =
         tables.iter().map(|table| format!("pg_catalog.to_regclass({})", literal(table))).collect();
+
+    // In an ACL, the grantee 0 stands for PUBLIC.
     let block = format!(
         "DECLARE target regclass;
         BEGIN

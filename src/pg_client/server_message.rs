@@ -1,4 +1,5 @@
-//! A server's errors and notices, and their redaction: they are logged and appear in `status`.
+//! Converts a server's errors and notices into a `Failure`. Row values are removed, because
+//! failures are logged and appear in `status`.
 //!
 //! Messages are in the server's language (`lc_messages`), which few roles may set. Classification
 //! and redaction therefore use the fields that are the same in every language: the SQLSTATE and the
@@ -10,13 +11,16 @@ use tokio_postgres::error::{DbError, SqlState};
 /// An error or a notice.
 #[derive(Clone, Default, Debug)]
 pub struct ServerMessage {
+    /// The SQLSTATE.
     code: String,
     pub message: String,
     pub detail: Option<String>,
     hint: Option<String>,
     /// The context stack, innermost first, one entry per line.
     context: Option<String>,
+    /// The function in the server's source code that raised the message.
     pub routine: String,
+    /// The source file of that function.
     pub file: String,
     schema: Option<String>,
     table: Option<String>,
@@ -46,7 +50,7 @@ impl From<&DbError> for ServerMessage {
 }
 
 impl ServerMessage {
-    /// Stores one field of the protocol message.
+    /// Stores one field of an `ErrorResponse` or `NoticeResponse`. `kind` is the field's type byte.
     pub fn set_field(&mut self, kind: u8, value: &str) {
         let value = value.to_owned();
         match kind {
@@ -94,12 +98,14 @@ impl ServerMessage {
         Failure { code: self.code, message, origin }
     }
 
+    /// Returns the message, with as much of the detail and hint as cannot contain row values.
     fn redacted(&self) -> String {
         if let Some(raised) = self.raised_by_function() {
             return raised;
         }
         // For a constraint violation (class 23), the detail contains the row. For invalid data
-        // (class 22), the message quotes the value, and the detail and hint may too.
+        // (class 22), the message quotes the value, and the detail and hint may too. Errors from
+        // routines (P0, 38, 39) and internal errors (XX) may contain anything.
         let may_quote_rows =
             ["22", "23", "P0", "38", "39", "XX"].iter().any(|class| self.code.starts_with(class));
         let mut text = if self.code.starts_with("22") {
@@ -186,6 +192,8 @@ const ENGLISH_PREFIXES: [&str; 34] = [
 fn redact_data_error(code: &SqlState, message: &str) -> String {
     let is_encoding_error =
         matches!(*code, SqlState::CHARACTER_NOT_IN_REPERTOIRE | SqlState::UNTRANSLATABLE_CHARACTER);
+
+    // Cut from the first quote to the last, because the value may itself contain quotes.
     let (before, after) = match (message.find('"'), message.rfind('"')) {
         (Some(from), Some(to)) if from < to && !is_encoding_error => {
             (&message[..=from], &message[to..])
@@ -205,6 +213,7 @@ fn redact_data_error(code: &SqlState, message: &str) -> String {
         return if after.is_empty() { before.to_owned() } else { format!("{before}…{after}") };
     }
 
+    // The message may be in another language, so describe only the SQLSTATE.
     let generic = match *code {
         SqlState::STRING_DATA_RIGHT_TRUNCATION => "a string is too long for its column",
         SqlState::NUMERIC_VALUE_OUT_OF_RANGE => "a number is out of range for its type",

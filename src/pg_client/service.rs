@@ -1,4 +1,7 @@
 //! libpq's connection service files: named sets of parameters for clients on this machine.
+//!
+//! A URL's `service` parameter or `PGSERVICE` selects a `[name]` section, whose values fill in what
+//! the URL leaves unset.
 
 use crate::parameters::UrlError;
 use std::path::{Path, PathBuf};
@@ -45,8 +48,8 @@ fn service_files(env: EnvLookup<'_>) -> Vec<PathBuf> {
     files
 }
 
-/// Parses a service's section of a file. `Err` contains the number of a line that is not
-/// `name=value`.
+/// Returns the names and values in a service's section, or `None` if the file has no such section.
+/// `Err` contains the number of a line that is not `name=value`.
 fn parse_service(text: &str, service: &str) -> Option<Result<Vec<(String, String)>, usize>> {
     let header = format!("[{service}]");
     let mut lines = text.lines().map(str::trim).enumerate();

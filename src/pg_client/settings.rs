@@ -29,8 +29,8 @@ const COMMON: [(&str, &str); 22] = [
     // Warnings carry information that is needed to read a stream.
     ("client_min_messages", "notice"),
     ("exit_on_error", "off"),
-    // The estimates for catalog queries are high enough to compile them, which takes far longer
-    // than they do.
+    // The cost estimates of catalog queries are high enough to trigger JIT compilation, which takes
+    // far longer than the queries themselves.
     ("jit", "off"),
     // Otherwise a GIN index scan may return only some of the matching rows.
     ("gin_fuzzy_search_limit", "0"),
@@ -85,8 +85,9 @@ pub fn statement(overrides: &[(&str, &str)]) -> String {
     )
 }
 
-/// Keeps triggers and foreign keys from firing. On some hosted services a role cannot get the
-/// privilege for that, but can have it as a setting of its own.
+/// A statement that keeps triggers and foreign keys from firing. On some hosted services, a role
+/// cannot set `session_replication_role`, but can have it as a default. The statement then does
+/// nothing.
 pub const ACT_AS_REPLICA: &str =
     "SELECT pg_catalog.set_config('session_replication_role', 'replica', false)
     WHERE pg_catalog.has_parameter_privilege('session_replication_role', 'SET')
@@ -95,8 +96,11 @@ pub const ACT_AS_REPLICA: &str =
 /// A setting with which a session overrides the timeout of [`briefly`].
 pub const DDL_LOCK_TIMEOUT: &str = "untorn.ddl_lock_timeout";
 
-/// Makes DDL wait only briefly for its locks. Readers wait for those until the transaction ends, so
-/// the timeout lasts that long too. The statistics show the DDL as soon as it has committed.
+/// Prefixes DDL with a short `lock_timeout`. The timeout applies to the rest of the transaction,
+/// because any later wait would also delay the readers that the DDL's locks block.
+///
+/// The prefix also forces a flush of the statistics, so that catalog watchers see the DDL as soon
+/// as it has committed.
 #[must_use]
 pub fn briefly(statements: &str) -> String {
     format!(
@@ -108,5 +112,6 @@ pub fn briefly(statements: &str) -> String {
     )
 }
 
-/// The `application_name` of the sessions of `untorn switchover`, which are no clients to wait for.
+/// The `application_name` of the sessions of `untorn switchover`. A switchover ignores these
+/// sessions when it waits for clients.
 pub const SWITCHOVER_NAME: &str = "untorn switchover";

@@ -1,4 +1,7 @@
 //! The connection to a server: a socket, optionally with TLS.
+//!
+//! `login` opens a `Wire` and hands it to a session. All of the session's bytes pass through the
+//! wire, so it also enforces `require_auth`, and ends a wait for a server that has been replaced.
 
 use super::chain;
 use super::error::Failure;
@@ -35,7 +38,7 @@ impl From<Failure> for AttemptError {
     }
 }
 
-/// A connection before login.
+/// A connection on which TLS has been negotiated or declined, ready for a session to log in.
 pub struct Wire {
     socket: Box<dyn Socket>,
     pub encrypted: bool,
@@ -55,6 +58,7 @@ impl Wire {
         wrap_tcp: fn(TcpStream) -> Box<dyn Socket>,
     ) -> Result<Self, AttemptError> {
         let tcp = match (&host.host, host.address) {
+            // As in libpq, a Unix socket never uses TLS.
             (Host::Unix(dir), _) => {
                 let socket = UnixStream::connect(dir.join(format!(".s.PGSQL.{}", host.port))).await;
                 return Ok(Self::from_socket(socket.map_err(Failure::from)?));
@@ -85,6 +89,8 @@ impl Wire {
         Self { socket, encrypted: false, server_end_point: None, require_auth: None, failover }
     }
 
+    /// Negotiates TLS. Returns a plain connection if the server declines and `transport` allows
+    /// that. With `direct`, the handshake starts without an `SSLRequest`.
     async fn encrypt(
         mut socket: Box<dyn Socket>,
         host: &str,
@@ -96,6 +102,8 @@ impl Wire {
             let mut out = bytes::BytesMut::new();
             frontend::ssl_request(&mut out);
             socket.write_all(&out).await?;
+            // The response is a single byte. Reading no further ensures that no plaintext is
+            // mistaken for encrypted data.
             if socket.read_u8().await? != b'S' {
                 return match transport {
                     Transport::Encrypted => Err(Failure::connection(
@@ -178,6 +186,7 @@ impl AsyncRead for Wire {
             self.failover.on_received();
         }
 
+        // Fail the read if the authentication method is not allowed, so that no password is sent.
         match self.require_auth.as_mut().map(|methods| methods.inspect(&buf.filled()[before..])) {
             Some(Err(refused)) => Poll::Ready(Err(refused)),
             _ => self.unless_replaced(read, cx),
@@ -192,7 +201,8 @@ impl AsyncWrite for Wire {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.failover.on_sending();
-        // The caller may not poll for the response again until that arrives, so watch from now on.
+        // Poll the failover watch now, to start its timer. The caller may not poll again until a
+        // response arrives.
         match self.unless_replaced(Poll::Pending, cx) {
             Poll::Pending => Pin::new(&mut self.socket).poll_write(cx, buf),
             replaced => replaced,

@@ -1,9 +1,9 @@
 //! A SQL session that drives its own connection: the caller that awaits a response also performs
 //! the I/O, so no task has to be spawned.
 //!
-//! The methods that take `&self` may run concurrently in one task. Their statements are then sent
-//! together, and cost one round trip. They are sent in order, except that one waits while it is
-//! being prepared.
+//! The methods that take `&self` may run concurrently in one task. Their statements are then
+//! pipelined, and cost one round trip. They are sent in order, except that a statement which must
+//! first be prepared can be overtaken by later ones.
 
 use super::error::Failure;
 use super::failover::IDLE;
@@ -36,7 +36,8 @@ const COPY_MESSAGE_BYTES: usize = 1 << 20;
 
 /// The SQLSTATE of the notices with which untorn's own statements report while they run.
 pub(crate) const REPORT_CODE: &str = "UN100";
-/// How many of those a session keeps. Any function can raise them.
+/// How many unread reports a session keeps. The limit is needed because any function on the server
+/// can raise such notices.
 const REPORTS_MAX: usize = 1024;
 
 /// Performs a connection's I/O whenever it is polled.
@@ -45,6 +46,7 @@ type Driver = Mutex<Pin<Box<dyn Future<Output = Result<(), tokio_postgres::Error
 /// A session at a server, opened by [`crate::Target::sql`].
 pub struct Sql {
     client: Client,
+    /// The prepared statements of `query_cached`, by their text.
     statements: Mutex<HashMap<String, Statement>>,
     backend_pid: i32,
     warnings: Arc<AtomicU64>,
@@ -69,12 +71,14 @@ impl Session for Sql {
         if let Some(options) = &login.options {
             config.options(options);
         }
+
         // The wire has already negotiated TLS, or decided against it, so tokio-postgres must use it
         // unchanged.
         config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
         let (client, connection) = match config.connect_raw(wire, PassThrough).await {
-            // tokio-postgres does not say where a missing password was looked for. Its error has no
-            // code, but the others before a login come from the server or the connection.
+            // tokio-postgres does not say where a missing password was looked for, so its error is
+            // replaced. That error has no code, and is recognized by coming neither from the server
+            // nor from the socket.
             Err(error)
                 if login.password.is_err()
                     && error.as_db_error().is_none()
@@ -84,6 +88,7 @@ impl Session for Sql {
             }
             connected => connected?,
         };
+
         let backend_pid = login_pid(&client).await?;
         let warnings = Arc::default();
         let (reporter, reports) = mpsc::channel(REPORTS_MAX);
@@ -110,8 +115,8 @@ impl Session for Sql {
     }
 }
 
-/// Polls a connection until it closes, and counts its warnings. By default tokio-postgres would log
-/// the notices of functions and triggers, including row values.
+/// Polls a connection until it closes, counts its warnings, and forwards its reports. Other notices
+/// are discarded. tokio-postgres would log them, although they may contain row values.
 async fn run_connection(
     mut connection: Connection<Wire, Wire>,
     warnings: Arc<AtomicU64>,
@@ -131,6 +136,7 @@ async fn run_connection(
 /// Returns the backend process ID that the server reported at login. tokio-postgres exposes it only
 /// in a cancel request, which consists of a length, a code, the process ID and the secret key.
 async fn login_pid(client: &Client) -> Result<i32, Failure> {
+    // The request is written to a pipe in memory, so nothing is canceled.
     let (ours, mut theirs) = tokio::io::duplex(64);
     client.cancel_token().cancel_query_raw(Wire::from_socket(ours), PassThrough).await?;
     let mut request = [0; 16];
@@ -161,6 +167,7 @@ impl Sql {
 
     /// Whether the session is still open, as far as is known without a query.
     pub fn is_alive(&mut self) -> bool {
+        // One poll processes whatever the server has sent, including the end of the connection.
         self.connection.get_mut().poll_unpin(&mut Context::from_waker(IDLE)).is_pending()
             && !self.client.is_closed()
     }
@@ -227,7 +234,8 @@ impl Sql {
         drive(&self.connection, self.client.query(&statement, parameters)).await
     }
 
-    /// Like [`Self::query`], in one round trip instead of two, and beside other statements.
+    /// Like [`Self::query`], but takes one round trip instead of two, and may run concurrently with
+    /// other statements.
     pub async fn query_typed(
         &self,
         sql: &str,
@@ -277,7 +285,7 @@ impl Sql {
     }
 
     /// Sends `first`, prepared statements and `last` in one round trip, and returns the first
-    /// error. An error at the server does not keep it from running what follows.
+    /// error. The server processes the later requests even if an earlier one fails.
     pub async fn execute_between(
         &mut self,
         first: &str,
@@ -289,6 +297,7 @@ impl Sql {
             requests.push(self.client.execute(statement, parameters).map_ok(drop).boxed());
         }
         requests.push(self.client.batch_execute(last).boxed());
+
         let mut queued = Vec::new();
         for mut request in requests {
             // The first poll queues a request. If it cannot be encoded, the later ones must not be
@@ -299,6 +308,7 @@ impl Sql {
             }
         }
 
+        // Await every response, even after an error, so that `last` has run when this returns.
         let responses = async {
             let mut result = Ok(());
             for response in queued {
@@ -373,8 +383,8 @@ impl Sql {
         mut data: bytes::Bytes,
     ) -> Result<(), Failure> {
         use futures::SinkExt;
-        // Each message is copied twice more before it is sent, and the server accepts any message
-        // boundaries.
+        // Small messages limit the memory used, because each is copied twice more before it is
+        // sent. A message need not end with a row.
         while data.len() > COPY_MESSAGE_BYTES {
             drive(&self.connection, copy.send(data.split_to(COPY_MESSAGE_BYTES))).await?;
         }
@@ -389,12 +399,13 @@ impl Sql {
         drive(&self.connection, copy.as_mut().finish()).await
     }
 
-    /// Runs statements without parameters and returns the first column of the last row, as text.
+    /// Runs statements without parameters, and returns the last non-NULL value in the first column
+    /// of their rows, as text. Returns `None` if there is no such value.
     pub async fn text(&mut self, sql: &str) -> Result<Option<String>, Failure> {
         self.shared_text(sql).await
     }
 
-    /// Like [`Self::text`], beside other statements.
+    /// Like [`Self::text`], but may run concurrently with other statements.
     pub async fn shared_text(&self, sql: &str) -> Result<Option<String>, Failure> {
         let adapted = self.has_citus.then(|| crate::citus::isolate_ddl(sql));
         let sql = adapted.as_deref().unwrap_or(sql);
@@ -405,10 +416,11 @@ impl Sql {
         }))
     }
 
-    /// Runs all of the statements or none, in an open transaction that survives their failure. The
-    /// inner error is theirs.
+    /// Runs statements under a savepoint, so that the open transaction survives their failure. The
+    /// inner error comes from the statements, and the outer error from handling the savepoint.
     pub async fn attempt(&mut self, statements: &str) -> Result<Result<(), Failure>, Failure> {
-        // A syntax error would prevent a savepoint in the same message.
+        // The savepoint is sent separately, because the server runs no part of a message that has a
+        // syntax error.
         self.text("SAVEPOINT attempt").await?;
         let result = self.text(statements).await.map(drop);
         let end = match result {
@@ -437,7 +449,7 @@ impl Sql {
         Ok(Box::pin(drive(&self.connection, self.client.copy_out(sql)).await?))
     }
 
-    /// Returns the next fragment of `COPY` data.
+    /// Returns the next fragment of `COPY` data, or `None` at its end.
     pub async fn next_copy_data(
         &mut self,
         copy: &mut Pin<Box<CopyOutStream>>,
@@ -452,6 +464,7 @@ async fn drive<T>(
     connection: &Driver,
     response: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T, Failure> {
+    // The response is polled first, which queues its request before the connection is polled.
     tokio::select! {
         biased;
         result = response => result.map_err(Failure::from),

@@ -1,4 +1,5 @@
-//! Notices that a standby has taken a server's place.
+//! Detects that a standby has taken a server's place. A promotion starts a new WAL timeline, so
+//! each new session's timeline is compared with that of the first session.
 //!
 //! An asynchronous standby may lack the last commits. A process that keeps its state on that server
 //! then knows more than is stored, and must write nothing until it has read that state again.
@@ -8,14 +9,15 @@ use crate::{Failure, Sql};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The timeline of the first session at a server. Clones share it. It is not part of a
-/// configuration's value, so all are equal.
+/// The timeline of the first session at a server, shared among clones. All values compare as equal,
+/// so that they do not affect the comparison of configurations.
 #[derive(Clone, Debug, Default)]
 pub struct PinnedTimeline(Arc<Timelines>);
 
 #[derive(Debug, Default)]
 struct Timelines {
     first: std::sync::OnceLock<u32>,
+    /// The highest timeline that any session has found, including rejected sessions.
     highest: AtomicU32,
 }
 
@@ -32,7 +34,7 @@ impl PinnedTimeline {
     pub async fn check(&self, sql: &Sql) -> Result<(), Failure> {
         let query = format!("{TIMELINE} WHERE NOT pg_catalog.pg_is_in_recovery()");
         let Some(text) = sql.shared_text(&query).await? else {
-            // A session at a standby would outlast its promotion, and never be checked again.
+            // A session at a standby would survive the standby's promotion without another check.
             return match self.0.first.get() {
                 Some(_) => Err(Failure::connection("the server is a standby")),
                 None => Ok(()),

@@ -1,4 +1,7 @@
 //! TLS settings for a connection, from libpq's parameters.
+//!
+//! This module reads the certificate files and builds the rustls configuration. `socket` performs
+//! the handshake, and `certificate` verifies the server.
 
 use super::certificate::{CertificateVerifier, RootsError};
 use super::parameters::Parameters;
@@ -29,6 +32,7 @@ pub enum Transport {
     Plain,
     /// TLS if the server offers it, otherwise plaintext.
     TlsIfOffered,
+    /// TLS is required.
     Encrypted,
 }
 
@@ -67,6 +71,8 @@ impl Tls {
         let transports: &[Transport] = match parameters.ssl_mode() {
             "disable" => &[Transport::Plain],
             "allow" => &[Transport::Plain, Transport::Encrypted],
+            // The second attempt is for a server that offers TLS, but fails the handshake or
+            // rejects the login over it.
             "prefer" => &[Transport::TlsIfOffered, Transport::Plain],
             _ => &[Transport::Encrypted],
         };
@@ -80,6 +86,7 @@ impl Tls {
 
 fn client_config(parameters: &Parameters) -> Result<ClientConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
+    // rustls calls any custom verifier dangerous. One is needed to follow libpq's `sslmode`.
     let mut config = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions(parameters)?)?
         .dangerous()
@@ -129,6 +136,7 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, pem::E
     CertificateDer::pem_file_iter(file)?.collect()
 }
 
+/// Returns the allowed TLS versions. rustls has only 1.2 and 1.3, so a lower minimum has no effect.
 fn versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtocolVersion>, TlsError> {
     let newest_only = parameters.text("ssl_min_protocol_version") == Some("TLSv1.3");
     let older_only = parameters.text("ssl_max_protocol_version") == Some("TLSv1.2");

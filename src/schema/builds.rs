@@ -14,7 +14,7 @@ use untorn_pg_client::{Failure, Sql};
 
 /// Runs a statement that readers or rows would queue behind while it waits for its lock.
 pub trait GiveWay {
-    /// Repeats it until it gets the lock without waiting long.
+    /// Repeats `statement` until it gets its lock without a long wait.
     fn run(
         &self,
         sql: &mut Sql,
@@ -22,7 +22,11 @@ pub trait GiveWay {
     ) -> impl Future<Output = Result<(), Failure>> + Send;
 }
 
-/// Creates indexes and constraints while rows are written. The session must be in no transaction.
+/// Creates the indexes and constraints that a migration has left in `Outcome::builds`. The session
+/// must not be in a transaction.
+///
+/// Only transient errors are returned. A build that the server rejects is recorded in the ledger,
+/// and later reported as a difference.
 pub async fn build(
     sql: &mut Sql,
     describer: &mut Describer,
@@ -36,7 +40,8 @@ pub async fn build(
             if is_transient(&failure) {
                 return Err(failure);
             }
-            // The name may belong to one of the replica's own objects.
+            // A failed build may leave an invalid index or an unvalidated constraint. But if the
+            // name was taken, the cleanup could drop one of the replica's own objects.
             if !matches!(
                 SqlState::from_code(&failure.code),
                 SqlState::DUPLICATE_TABLE | SqlState::DUPLICATE_OBJECT
@@ -65,6 +70,8 @@ async fn record_results(
         ledger.entries.entry(id.clone()).or_default().failure = failures.get(id).cloned();
     }
 
+    // The server may print a definition differently from how it was given. Unless the ledger
+    // records both texts, the next migration would build the object again.
     let built = builds.iter().filter(|build| !failures.contains_key(&build.id));
     let built: Vec<_> = built.map(|build| (&build.id, &build.object)).collect();
     let replica = describer.describe(sql).await?;

@@ -40,7 +40,7 @@ impl Unit {
         self.objects.0.first_key_value().map(|(id, _)| id.kind)
     }
 
-    /// The names under which the ledger has its objects.
+    /// Returns the names under which the ledger stores this unit's objects, with repetitions.
     pub(crate) fn top_names(&self) -> impl Iterator<Item = &str> {
         self.objects.ids().map(Id::top_name)
     }
@@ -58,8 +58,8 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Replaces the units of these OIDs, or all if there are none. An OID without objects has been
-    /// dropped.
+    /// Replaces the units in `oids`, or all units if it is `None`. Each object comes with the OID
+    /// of its unit. A replaced unit that gets no objects is removed, because it has been dropped.
     pub(crate) fn update(
         &mut self,
         oids: Option<&[u32]>,
@@ -96,7 +96,7 @@ impl Catalog {
         changed.chain(dropped.map(|(oid, _)| (oid, None))).collect()
     }
 
-    /// Makes one change of [`Self::changes_since`].
+    /// Applies one element of the result of [`Self::changes_since`].
     pub fn set(&mut self, oid: u32, unit: Option<StoredUnit>) {
         let objects = unit.into_iter().flat_map(|unit| unit.0);
         self.update(Some(&[oid]), objects.map(|(id, object)| (oid, id, object)));
@@ -115,7 +115,7 @@ impl Catalog {
         &'a self,
         other: &'a Self,
     ) -> impl Iterator<Item = (u32, &'a Unit)> {
-        // Both are sorted, which saves a lookup for each unit.
+        // Both maps are sorted by OID, so walking them together saves a lookup for each unit.
         let mut others = other.units.iter().peekable();
         let differs = move |(oid, unit): &(&u32, &Arc<Unit>)| {
             while others.next_if(|(known, _)| known < oid).is_some() {}
@@ -132,13 +132,15 @@ impl Catalog {
         names.into_iter().map(str::to_owned).collect()
     }
 
-    /// Whether `other` lacks one of its types or extensions, or describes it differently.
+    /// Whether `other` lacks one of this catalog's types or extensions, or describes it
+    /// differently.
     #[must_use]
     pub fn has_other_types_than(&self, other: &Self) -> bool {
         self.differing_from(other)
             .any(|(_, unit)| matches!(unit.kind(), Some(Kind::Type | Kind::Extension)))
     }
 
+    /// Whether both catalogs describe the same roles.
     pub(crate) fn has_roles_of(&self, other: &Self) -> bool {
         self.units.get(&ROLES) == other.units.get(&ROLES)
     }

@@ -1,5 +1,8 @@
 //! Distributes the tables that a migration has created, if the replica is a Citus coordinator.
 //! `distribution` decides where each table belongs.
+//!
+//! Citus either *spreads* a table's rows over the workers, or stores a full copy on each worker (a
+//! reference table). A table that Citus does not manage has its rows only on the coordinator.
 
 use crate::distribution::{Distributed, Place};
 use crate::migrate::attempt;
@@ -15,16 +18,17 @@ const PLACES: &str =
     JOIN pg_catalog.pg_class c ON c.oid = pg_catalog.to_regclass(name) AND NOT relispartition
     LEFT JOIN pg_catalog.pg_dist_partition ON logicalrelid = c.oid";
 
-/// With more rows, a table's indexes are built concurrently. Its size on the coordinator says
-/// nothing.
+/// The row count above which a table's indexes are built concurrently. Rows are counted because a
+/// distributed table's file on the coordinator does not reflect its size.
 const SMALL_TABLE_ROWS: usize = 5000;
 
 /// A table that is not where its definition would put it.
 pub(crate) struct Misplaced {
     pub(crate) id: Id,
-    /// Whether Citus manages it already. To move it, all its rows must pass through the
-    /// coordinator, which is an operator's decision.
+    /// Whether Citus manages the table already. Moving such a table sends all its rows through the
+    /// coordinator, so that is left to an operator.
     pub(crate) is_managed: bool,
+    /// The call that distributes the table, or undistributes it if it is managed.
     pub(crate) statement: String,
 }
 
@@ -57,6 +61,7 @@ pub(crate) async fn misplaced(
         .values()
         .filter_map(|catalog| Distributed::new(catalog, &sources.selection))
         .collect();
+
     let mut tables = Vec::new();
     for row in &rows {
         let name: &str = row.try_get("name")?;
@@ -65,6 +70,8 @@ pub(crate) async fn misplaced(
             Some(false) => Place::Everywhere,
             Some(true) => Place::Spread,
         };
+
+        // If the sources disagree, the least distributed place wins.
         let wanted = rules.iter().filter_map(|rule| rule.place(name)).min();
         if let Some(wanted) = wanted
             && wanted != actual
@@ -107,6 +114,7 @@ pub(crate) async fn large_tables(
     };
     let mut large = BTreeSet::new();
     for table in BTreeSet::from_iter(goal.ids().filter(is_new_index).map(|id| &id.parent)) {
+        // PostgreSQL cannot build an index concurrently on a partitioned table.
         if replica.is_partitioned(table) {
             continue;
         }
@@ -120,9 +128,9 @@ pub(crate) async fn large_tables(
 
 /// Distributes the tables that are still on the coordinator.
 ///
-/// A table that Citus rejects stays on the coordinator, and the next migration tries again. That
-/// one succeeds if the cause was that the table has a sequence and also uses a type or schema from
-/// the same transaction.
+/// A table that Citus rejects stays on the coordinator, and the next migration tries again. For
+/// example, Citus rejects a table that has a sequence and uses a type or schema created in the same
+/// transaction, but accepts it later.
 pub(crate) async fn distribute(
     sql: &mut Sql,
     sources: &Sources,

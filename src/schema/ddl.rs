@@ -1,4 +1,8 @@
 //! The text of the statements that create, change and drop one object. `steps` chooses among them.
+//!
+//! `known` is the replica's version of an object, and `wanted` is the version that it should get.
+//! *Attempts* are alternative statements, which the caller tries in order until one succeeds. All
+//! names arrive quoted.
 
 use crate::extensions::Change;
 use crate::ledger::PROVISIONAL_PREFIX;
@@ -22,6 +26,7 @@ pub(crate) fn create_sql(schema: &Schema, id: &Id, object: &Object, replica: &Sc
                 .into_iter()
                 .map(|(id, object)| column_sql(id, object))
                 .collect();
+            // Only an outline has an unnamed key. Named constraints are added by their own steps.
             let key = schema.get(&Id::new(name, Kind::Key, UNNAMED));
             elements.extend(key.map(|key| key.definition.clone()));
             let create = format!("CREATE TABLE {name} ({}) {definition}", elements.join(", "));
@@ -52,6 +57,7 @@ pub(crate) fn create_sql(schema: &Schema, id: &Id, object: &Object, replica: &Sc
         Kind::Privileges if replica.has_maintain() => {
             format!("{definition}{}", object.maintain.as_deref().unwrap_or_default())
         }
+        // For the remaining kinds, the definition is a complete statement.
         _ => definition.clone(),
     }
 }
@@ -71,6 +77,7 @@ pub(crate) fn change_owner(ownership: &Object) -> Vec<String> {
     attempts
 }
 
+/// Returns a column's name, type and collation, as in `CREATE TABLE`.
 pub(crate) fn column_sql(id: &Id, column: &Object) -> String {
     format!("{} {}{}", id.name, column.definition, column.collate_clause())
 }
@@ -85,10 +92,12 @@ pub(crate) fn text_search_change(
     known: &Object,
     wanted: &Object,
 ) -> String {
+    // The first token of a part is the option's name, or the token type of the mapping.
     let old = known.parts.iter().filter_map(|part| tokens(part).next());
     let new = wanted.parts.iter().map(String::as_str);
     if *kind == Kind::Dictionary {
-        // An option without a value is removed, so the others end up in the source's order.
+        // Naming an option without a value removes it. All old options are removed first, so that
+        // the new ones end up in the source's order.
         return format!("ALTER {name} ({})", Vec::from_iter(old.chain(new)).join(", "));
     }
 
@@ -105,6 +114,8 @@ pub(crate) fn in_place(id: &Id, statement: &str) -> String {
         Kind::Configuration => ("pg_ts_config", "regconfig"),
         _ => ("pg_proc", "regprocedure"),
     };
+
+    // Remove a leading class such as `TEXT SEARCH DICTIONARY`, which the cast does not accept.
     let name = id.name.trim_start_matches(|letter| letter != '"');
     let block = format!(
         include_str!("change_in_place.sql"),
@@ -122,6 +133,8 @@ pub(crate) fn rename_sql(old: &Id, known: &Object, new: &Id, wanted: &Object) ->
     }
     let schema = wanted.namespace();
     let name = wanted.relation_name();
+
+    // One `ALTER TABLE` cannot change both the schema and the name.
     let mut sql = String::new();
     if known.namespace() != schema {
         sql += &format!("CREATE SCHEMA IF NOT EXISTS {schema}; ");
@@ -142,6 +155,7 @@ pub(crate) fn set_aside_sql(id: &Id, known: &Object) -> String {
 
 /// Returns the statements that add an enum's new labels, or `None` if anything else differs.
 pub(crate) fn add_labels(name: &str, known: &Object, wanted: &Object) -> Option<String> {
+    // PostgreSQL can neither remove nor reorder labels.
     let kept = wanted.parts.iter().filter(|label| known.has_part(label));
     if known.definition != ENUM || wanted.definition != ENUM || !kept.eq(&known.parts) {
         return None;
@@ -167,8 +181,8 @@ pub(crate) fn retype(column: &Id, known: &Object, wanted: &Object) -> Vec<String
     const BLOCKERS: &str = "pg_rewrite,pg_policy,pg_trigger,pg_proc,pg_attrdef";
 
     let Id { parent, name, .. } = column;
-    // untorn's own index hashes the column, which may be impossible for the new type. On an empty
-    // table, only the next insert would fail.
+    // untorn's own index for finding rows hashes the column, which the new type may not support. An
+    // empty table would accept the change and reject the next insert, so drop the index first.
     let drop_index = format!(include_str!("drop_row_indexes.sql"), table = literal(parent));
     let mut alter = format!(
         "DO {}; ALTER TABLE {parent} ALTER {name} TYPE {}{}",
@@ -188,6 +202,8 @@ pub(crate) fn retype(column: &Id, known: &Object, wanted: &Object) -> Vec<String
         alter += &using_text_clause(name, wanted);
     }
 
+    // Each attempt drops more dependents than the one before. The migration's next pass creates
+    // them again.
     attempts.push(alter.clone());
     attempts.push(after_dropping_dependents(column, BLOCKERS, &alter));
     let all_dependents = format!("{BLOCKERS},pg_constraint,pg_class");
@@ -206,7 +222,8 @@ fn is_stored_alike(known: &Object, wanted: &Object) -> bool {
 
 /// Returns the `USING` clause that converts a column's values through their text form.
 fn using_text_clause(column: &str, wanted: &Object) -> String {
-    // An explicit cast to a type with a length would cut a value short, where the assignment fails.
+    // An explicit cast to a type with a length silently truncates values. So cast without the
+    // length, and let the assignment reject long values. A leading `_` marks an array type.
     let cast = match wanted.base_type_name().trim_start_matches('_') {
         "bpchar" | "varchar" | "bit" | "varbit" => {
             format!("pg_catalog.{}", quote(wanted.base_type_name()))

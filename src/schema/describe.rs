@@ -1,4 +1,9 @@
 //! Reads a server's schema from its catalog, and describes again only what has changed.
+//!
+//! The description is a `Catalog`, which consists of *units*: objects with an OID, such as a table
+//! with its columns and indexes. *Fingerprints* are hashes of catalog rows, and show which units
+//! must be read again with `describe.sql`. During a migration, a *focus* can replace the
+//! fingerprints with a short list of relations.
 
 use crate::catalog::Catalog;
 use crate::focus::Focus;
@@ -21,6 +26,7 @@ const BEGIN: &str = "SAVEPOINT described; SET LOCAL search_path = '';
 
 // The catalog often has no statistics, and the plans must not depend on them.
 const ALL_UNITS: &str = include_str!("describe.sql");
+/// The planner settings for `ALL_UNITS`, which reads whole catalog tables.
 const FOR_ALL_UNITS: &str =
     "SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off; SET LOCAL work_mem = '64MB';
     SET LOCAL plan_cache_mode = force_custom_plan";
@@ -28,14 +34,15 @@ const FOR_ALL_UNITS: &str =
 /// keeps one plan.
 pub(crate) static SOME_UNITS: LazyLock<String> =
     LazyLock::new(|| ALL_UNITS.replace(" OR $2 IS NULL", ""));
-/// The same, with the roles if their unit is among the OIDs.
+/// Like `SOME_UNITS`, but also describes the roles if their unit, 0, is among the OIDs.
 static SOME_UNITS_OR_ROLES: LazyLock<String> = LazyLock::new(|| {
     SOME_UNITS.replace("pg_roles WHERE $2 IS NULL", "pg_roles WHERE 0 = ANY ($2)")
 });
+/// The planner settings for looking up a few units through indexes.
 const FOR_SOME_UNITS: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_nestloop = on;
     SET LOCAL plan_cache_mode = force_generic_plan";
 
-/// How often a reading is tried, in a transaction that gives each one a new snapshot.
+/// How many times a reading is tried under READ COMMITTED, where each try has a new snapshot.
 const READ_ATTEMPTS: usize = 5;
 
 /// A server's last description. It is valid in any session and after any rollback, because it is
@@ -47,9 +54,10 @@ pub struct Describer {
     fingerprints: Fingerprints,
     /// The units with a definition that could not be read.
     locked: BTreeSet<u32>,
+    /// The newest description.
     catalog: Arc<Catalog>,
-    /// The description that belongs to the fingerprints. It lacks what was described with a focus
-    /// since.
+    /// The description that matches `fingerprints`. Unlike `catalog`, it lacks the changes that
+    /// were read under a focus since then.
     scanned: Arc<Catalog>,
     /// The watcher's last description, and the one that it replaced. A unit that differs from the
     /// first may have been rolled back, and one that differs from the second may have been
@@ -75,6 +83,7 @@ impl Describer {
 
     /// Describes the server, in an open transaction. Returns the same `Arc` while nothing changes.
     pub async fn describe(&mut self, sql: &mut Sql) -> Result<Arc<Catalog>, Failure> {
+        // Try the focus first, because it avoids scanning the catalog.
         if let Some(focus) = &self.focus
             && self.locked.is_empty()
             && let Some(oids) = focus.units(sql, &self.catalog, &self.earlier).await?
@@ -85,9 +94,13 @@ impl Describer {
                 return Ok(Arc::clone(&self.catalog));
             }
         }
+
+        // There is no usable focus, so the fingerprints decide what to read.
         self.focus = None;
         match self.fingerprints.changes(sql).await? {
             Some(changes) => self.update(sql, changes).await?,
+            // The catalog is as it was at the last scan. Any change that was seen under a focus has
+            // been rolled back.
             None => self.set_catalog(Arc::clone(&self.scanned)),
         }
         Ok(Arc::clone(&self.catalog))
@@ -96,6 +109,7 @@ impl Describer {
     /// Limits [`Self::describe`] to the relations of these quoted names, until `end_focus`. See
     /// `focus`.
     pub fn focus_on(&mut self, names: BTreeSet<String>) {
+        // A focus only updates a description, so a full one must exist.
         if self.fingerprints.total().is_some() {
             self.focus = Some(Focus::new(names));
         }
@@ -105,7 +119,8 @@ impl Describer {
         self.focus = None;
     }
 
-    /// Must be called when an object has been changed, because a focus could miss that.
+    /// Ends the focus unless it covers `id`. Call this after changing an object, or the next
+    /// description could miss the change.
     pub(crate) fn note_change(&mut self, id: &Id) {
         if self.focus.as_ref().is_some_and(|focus| !focus.includes(id)) {
             self.end_focus();
@@ -164,6 +179,8 @@ impl Describer {
         let Some(changes) = self.fingerprints.changes_until(&observation.fingerprints) else {
             return Ok(());
         };
+
+        // The offered description is still valid, so nothing has to be read.
         if self.offered_total.take() == changes.fingerprints.total() {
             self.fingerprints = changes.fingerprints;
             return Ok(());
@@ -179,6 +196,7 @@ impl Describer {
         Ok(())
     }
 
+    /// Describes the changed units, and those that were locked last time.
     async fn update(&mut self, sql: &Sql, changes: Changes) -> Result<(), Failure> {
         let mut oids = changes.affected(sql).await?;
         if let Some(oids) = &mut oids {
@@ -192,8 +210,8 @@ impl Describer {
         Ok(())
     }
 
-    /// Returns a description with these units, or all, as they are now, and the units that were
-    /// locked.
+    /// Returns a copy of `known` in which the units `oids` are up to date, or all units if `oids`
+    /// is `None`. The second result has the units whose definitions were locked.
     async fn read(
         &self,
         sql: &Sql,
@@ -205,6 +223,7 @@ impl Describer {
             None => (FOR_ALL_UNITS, ALL_UNITS),
         };
         let begin = format!("{BEGIN}; {plans}");
+
         let mut objects: Option<Vec<_>> = None;
         // The server's functions return NULL for an object that is dropped meanwhile.
         for _ in 0..READ_ATTEMPTS {
@@ -267,7 +286,8 @@ impl Described {
         })
     }
 
-    /// Returns the object with the OID of its unit.
+    /// Returns the OID of the object's unit, its ID and its description. `None` if the row is
+    /// invalid.
     pub(crate) fn into_object(self) -> Option<(u32, Id, Object)> {
         let Self { kind, parent, name, definition, removal, mut parts, owner, origin, rank, unit } =
             self;
@@ -276,6 +296,8 @@ impl Described {
         let name = with_quoted_json(name);
         let definition = with_quoted_json(definition);
         let removal = with_quoted_json(removal);
+
+        // For privileges, the query returns the grants of MAINTAIN as a part.
         let maintain = if kind == Kind::Privileges { parts.pop() } else { None };
         let object = Object { definition, removal, parts, maintain, owner, origin, rank };
         Some((unit.try_into().ok()?, Id { parent, kind, name }, object))

@@ -30,12 +30,12 @@ pub struct Difference {
     pub cause: String,
     /// What to run at the replica.
     pub sql: Option<String>,
-    /// Whether the replica merely has more, another version of an extension, an order of columns
-    /// that no definition depends on, or differs in a detail that no query depends on.
+    /// Whether the difference needs no action. Examples are an object that only the replica has,
+    /// another version of an extension, and a column order on which no definition depends.
     pub harmless: bool,
-    /// The quoted table and column, if readers get other values from it than at a source: the
-    /// replica does not generate it as that source does, or a view shows it for the rows of a
-    /// server that lacks it.
+    /// The quoted table and column, if readers get other values from that column than at a source.
+    /// This happens if the replica generates the column differently, or if a view shows the column
+    /// for the rows of a server that lacks it.
     #[serde(skip)]
     pub incomplete: Option<(String, String)>,
 }
@@ -51,7 +51,7 @@ const NOT_FOLLOWED: &str = "because untorn does not follow this detail";
 /// The result of comparing some or all objects.
 pub struct Comparison {
     pub differences: Vec<Difference>,
-    /// Says which of the names that the replica has replaced are still in use, and where.
+    /// A message for each table or column that a source calls by another name than the replica.
     pub other_names: Vec<String>,
     /// The names of the objects that must be compared again, even if they do not change.
     pub(crate) open: BTreeSet<String>,
@@ -93,6 +93,7 @@ pub async fn compare_changed(
     Ok(comparison)
 }
 
+/// Compares the objects in `scope`, including their distribution under Citus.
 pub(crate) async fn compare_scope(
     sql: &mut Sql,
     sources: &Sources,
@@ -140,6 +141,9 @@ fn compare(
         ledger,
         follower,
     };
+
+    // NOT NULL constraints have names only since PostgreSQL 18. Their details can be compared only
+    // if all servers have them.
     let names_not_null =
         replica.names_not_null() && sources.values().all(|schema| schema.names_not_null());
 
@@ -177,9 +181,13 @@ impl Finding {
     }
 }
 
+/// The inputs of one comparison.
 struct Comparer<'a> {
+    /// The sources' whole catalogs.
     catalogs: &'a SourceCatalogs,
+    /// The sources' objects that are in scope, under the replica's names.
     sources: &'a SourceSchemas,
+    /// Each object's definitions at the sources that have it.
     variants: BTreeMap<&'a Id, Variants<'a>>,
     merged: Merged,
     replica: &'a Schema,
@@ -197,7 +205,7 @@ impl<'a> Comparer<'a> {
             }
         }
 
-        // The variants do not include invalid indexes.
+        // `variants` omits the sources' invalid indexes, so those are reported separately.
         for (server, schema) in self.sources {
             for (id, object) in schema.iter() {
                 if object.definition == INVALID
@@ -225,6 +233,7 @@ impl<'a> Comparer<'a> {
         self.ledger.entries.get(id)?.failure.as_deref()
     }
 
+    /// Returns how an object differs among the sources or at the replica, or `None` if it does not.
     fn examine_source_object(&self, id: &Id, variants: &Variants<'_>) -> Option<Finding> {
         if let Some(cause) = disagreement(id, variants, self.sources) {
             // Servers that share a table give its sequences different values on purpose.
@@ -290,6 +299,7 @@ impl<'a> Comparer<'a> {
         }
     }
 
+    /// Explains that an object is not followed because untorn's role cannot act as its owner.
     fn explain_untrusted(&self, state: &str, owner: &str, follower: &str) -> Finding {
         if self.replica.role_is(owner, "superuser") {
             let cause = format!("{state}, because its owner {owner} is a superuser there");
@@ -369,9 +379,12 @@ impl<'a> Comparer<'a> {
         if matches!(id.kind, Kind::Role | Kind::Owner) && !self.ledger.has(id) {
             return false;
         }
+
+        // The objects of a table that only the replica has are covered by that table's finding.
         id.parent.is_empty() || self.sources.values().any(|schema| schema.has_named(&id.parent))
     }
 
+    /// Explains an object that only the replica has. Returns `None` if that is expected.
     fn explain_surplus(&self, id: &Id, known: &Object) -> Option<Finding> {
         if id.kind == Kind::Detail {
             return Some(Finding::harmless(format!("exists only at the replica, {NOT_FOLLOWED}")));
@@ -444,8 +457,8 @@ fn user_of_row_type<'a>(catalog: &'a Catalog, table: &str) -> Option<&'a Id> {
     catalog.objects().find(|(id, object)| has_type(id, object)).map(|(id, _)| id)
 }
 
-/// Returns a table and a column that the replica's view uses, and that a server with such a view
-/// lacks.
+/// Finds a column that the replica's view uses, although a source that has the view lacks the
+/// column. Returns the names of the table and the column.
 fn unfilled_column_of(
     view: &Id,
     sources: &SourceSchemas,
@@ -466,7 +479,8 @@ fn unfilled_column_of(
     Some((column.parent.clone(), column.name.clone()))
 }
 
-/// Names the servers that lack a part of an object that they have, or define it differently.
+/// Returns a message if the sources define an object differently, or if a source has the object's
+/// parent but not the object.
 fn disagreement(id: &Id, variants: &Variants<'_>, sources: &SourceSchemas) -> Option<String> {
     let (first, object) = variants.first()?;
     let differs = |schema: &Schema| {
@@ -482,6 +496,7 @@ fn has_parent_order_of(replica: &Schema, source: &Schema, table: &str) -> bool {
     source.parents(table).into_iter().filter_map(rank).is_sorted()
 }
 
+/// Whether the columns that both servers have are in the same order.
 fn has_column_order_of(replica: &Schema, source: &Schema, table: &str) -> bool {
     let ranks = source.columns(table).into_iter().filter_map(|(id, _)| Some(replica.get(id)?.rank));
     ranks.is_sorted()

@@ -1,9 +1,8 @@
-//! Makes room for a source's table whose name belongs to another of its former objects at the
-//! replica.
+//! Frees a name at the replica that a source has taken from one object and given to a new table.
 //!
-//! A table that was dropped and created again is usually altered into its successor, which keeps
-//! the replica's own views and indexes. This handles what `ALTER TABLE` cannot change. It also
-//! makes room for a type whose new definition a copy needs.
+//! A table that was dropped and created again is *superseded*. It is usually altered into its
+//! successor, which keeps the replica's own views and indexes. This module handles what
+//! `ALTER TABLE` cannot change. It also makes room for a type whose new definition a copy needs.
 //!
 //! For example, a source drops the view `report` and creates a table of that name. The table's copy
 //! arrives while the replica still has the view. So the view is *set aside* under a provisional
@@ -17,8 +16,8 @@ use crate::tokens::tokens;
 use std::collections::BTreeSet;
 
 impl Situation<'_> {
-    /// Returns the statements that free those names. A table whose statement fails is altered
-    /// instead.
+    /// Returns the statements that free the names which new tables need. If the statement for an
+    /// old table fails, the migration alters that table instead.
     pub(crate) fn displacements(&self, stage: &Stage) -> Vec<String> {
         let followed =
             self.replica.children("").filter(|(id, _)| self.ledger.follows(id, self.sources));
@@ -28,9 +27,9 @@ impl Situation<'_> {
         followed.into_iter().filter_map(|(id, known)| self.displacement(id, known, stage)).collect()
     }
 
-    /// Returns the statements that set aside the types whose values have another text form now, if
-    /// the transaction replaces all rows that have them. Each table keeps the old type until its
-    /// own copy.
+    /// Returns the statements that set aside the types whose text form has changed. A type is set
+    /// aside only if the transaction replaces all rows that use it. Each table keeps the old type
+    /// until its own copy is written.
     pub(crate) fn displaced_types(&self, stage: &Stage) -> Vec<String> {
         let Stage::Copies { tables, replaced, .. } = stage else { return Vec::new() };
         let mut displaced = BTreeSet::new();
@@ -141,9 +140,11 @@ impl Situation<'_> {
             Stage::CaughtUp => {
                 has_other_shape && wanted.has(id) && !self.published.contains_key(table)
             }
+            // The copy is for this table itself.
             Stage::Copies { tables, writers, .. } if tables.contains_key(table) => {
                 !writers.contains_key(table) || !wanted.is_partitioned(table)
             }
+            // A copy may be for one of the new table's partitions, which needs its parent.
             Stage::Copies { tables, .. } if has_other_shape => tables.iter().any(|(name, copy)| {
                 wanted.lineage(name).contains(&table) && self.is_current(name, copy)
             }),
@@ -151,15 +152,15 @@ impl Situation<'_> {
         }
     }
 
-    /// Whether a table should be created again, which must not cost the replica any object of its
-    /// own.
+    /// Whether a table should be dropped and created again. That is so if altering it is not
+    /// enough, and the replica's administrator has added nothing to it.
     fn should_be_recreated(&self, table: &str) -> bool {
         let is_own = |id: &Id| id.kind.is_followed() && !self.ledger.has(id);
         !self.can_become_successor(table) && !self.replica.children(table).any(|(id, _)| is_own(id))
     }
 
-    /// Whether altering a table gives it the wanted order of columns, and the wanted ones of its
-    /// own.
+    /// Whether altering a table can give it the wanted column order, with the same columns
+    /// inherited and local as at the source.
     fn can_become_successor(&self, table: &str) -> bool {
         let wanted = &self.merged.wanted;
         let ids = |schema: &Schema| -> Vec<Id> {

@@ -13,11 +13,14 @@ use crate::tokens::{pieces, tokens};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::quote;
 
+/// Where a table's rows are stored. The variants are ordered from least to most distributed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Place {
     /// Citus does not manage the table.
     Coordinator,
+    /// Every server has all rows. Citus calls this a reference table.
     Everywhere,
+    /// Each row is on the server that its distribution column selects.
     Spread,
 }
 
@@ -31,12 +34,14 @@ enum Enforcement {
     Impossible,
 }
 
-/// The tables of one source.
+/// One source's tables, indexed for deciding their places.
 pub(crate) struct Distributed<'a> {
-    /// Quoted, like the tables.
+    /// The quoted name of the distribution column.
     column: String,
     is_for_citus: bool,
+    /// Each table's objects, by its quoted name.
     tables: BTreeMap<&'a str, &'a Schema>,
+    /// The tables that have partitions or children.
     parents: BTreeSet<&'a str>,
 }
 
@@ -69,6 +74,8 @@ impl<'a> Distributed<'a> {
         if !self.is_for_citus {
             return Some(if self.has_column(table) { Place::Spread } else { Place::Everywhere });
         }
+
+        // Citus distributes a partition together with its parent.
         if let Some(parent) = objects.parents(table).first() {
             return self.place(parent);
         }
@@ -85,7 +92,8 @@ impl<'a> Distributed<'a> {
         })
     }
 
-    /// Returns the column's position in each parenthesized list of a definition.
+    /// Returns the distribution column's position in each parenthesized list of a definition, or
+    /// `None` for a list that lacks it. A foreign key has a list for each of its two tables.
     fn positions(&self, definition: &str) -> Vec<Option<usize>> {
         let mut places = Vec::new();
         let mut depth = 0;
@@ -100,6 +108,7 @@ impl<'a> Distributed<'a> {
                 ("(", ..) => depth += 1,
                 (")", ..) => depth -= 1,
                 (",", 1, _) => index += 1,
+                // A name at a greater depth is part of an expression, and does not count.
                 (name, 1, Some(place)) if name == self.column => *place = Some(index),
                 _ => {}
             }
@@ -119,6 +128,7 @@ impl<'a> Distributed<'a> {
     }
 
     fn foreign_key_enforcement(&self, table: &str, definition: &str) -> Enforcement {
+        // The first table that the definition names is the one after REFERENCES.
         let referenced = tokens(definition).find_map(|name| self.place(name));
         let Some(places) = self.place(table).zip(referenced) else { return Enforcement::Complete };
         match places {
@@ -167,7 +177,8 @@ pub(crate) fn omit_impossible(schema: &mut Schema, catalog: &Catalog, selection:
         .0
         .extract_if(.., |id, object| distributed.enforcement(id, object) == Enforcement::Impossible)
         .collect();
-    // Their comments and settings go with them.
+    // Also remove the comments and settings of the omitted constraints. `Privileges` is the kind
+    // after `Property`, so the range has exactly the table's properties.
     for (constraint, _) in omitted {
         let properties = Id::new(&constraint.parent, Kind::Property, "")
             ..Id::new(&constraint.parent, Kind::Privileges, "");
@@ -186,6 +197,7 @@ pub struct Effects {
     pub constraints: BTreeSet<String>,
 }
 
+/// Summarizes the effects of distributing by `column`, for `untorn init` to show.
 #[must_use]
 pub fn effects(catalogs: &SourceCatalogs, selection: &Selection, column: &str) -> Effects {
     let mut effects = Effects::default();

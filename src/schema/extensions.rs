@@ -1,6 +1,9 @@
-//! Changes extensions. Any role with CREATE on the database may create a trusted one, but its
-//! members belong to a superuser, and so does an extension that `untorn init` has created. `init`
-//! therefore installs a function that changes trusted extensions for untorn's role.
+//! Builds the statements that create, move, update and drop extensions at the replica.
+//!
+//! Any role with CREATE on the database may create a trusted extension. But the extension's member
+//! objects belong to a superuser, as does an extension that `untorn init` has created. `init`
+//! therefore installs `untorn.change_extension`, which changes trusted extensions on behalf of
+//! untorn's role.
 
 use crate::object::Object;
 use untorn_pg_client::literal;
@@ -36,8 +39,8 @@ impl Change<'_> {
         }
     }
 
-    /// Returns a statement that uses the installed function if it can, so that a failure has one
-    /// cause.
+    /// Returns a block that calls `untorn.change_extension`, and runs the plain statement if that
+    /// function is missing or declines. Unlike two attempts, this has only one error to report.
     pub(crate) fn sql(self, extension: &str) -> String {
         let unquoted = |name| format!("(pg_catalog.parse_ident({}))[1]", literal(name));
         let arguments = match self {
@@ -59,9 +62,9 @@ impl Change<'_> {
     }
 }
 
-/// Returns the statement that creates an extension as its owner at the source, because no statement
-/// can change that later. Only a trusted extension has an ordinary owner. The role keeps no
-/// privilege that it lacked.
+/// Returns the statement that creates an extension as the role that owns it at the source.
+/// PostgreSQL cannot change an extension's owner later. If the role lacks CREATE on the database,
+/// it gets that privilege only for this statement.
 pub(crate) fn create_as_owner_sql(extension: &Object) -> String {
     let Object { owner, definition, .. } = extension;
     let name = literal(owner);

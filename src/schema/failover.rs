@@ -3,18 +3,21 @@
 //!
 //! At a replica, untorn's role owns the superusers' objects, no trigger fires for its writes, and
 //! it can update every identity column.
+//!
+//! A *promotion* restores these details as the sources have them. A *demotion* removes them from a
+//! former primary. The callers run the steps, or show them to an administrator.
 
 use crate::catalog::{Catalog, Unit};
 use crate::object::{Id, Kind, Object, Schema};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::{literal, quote};
 
-/// A change that may be repeated.
+/// An idempotent change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
     pub sql: String,
     pub needs_administrator: bool,
-    /// What would fail without it. `None` if that is only a detail.
+    /// What goes wrong if the step is skipped, or `None` if the step is not essential.
     pub consequence: Option<String>,
 }
 
@@ -28,10 +31,11 @@ impl Step {
 
 /// A detail that would keep untorn from writing exactly the sources' rows.
 enum Hindrance<'a> {
-    /// `TRIGGER name` or `RULE name`.
+    /// A trigger or rule with `ENABLE ALWAYS`. The text is `TRIGGER name` or `RULE name`.
     FiresAlways(&'a str),
+    /// A trigger or rule with `ENABLE REPLICA`, named in the same way.
     FiresOnReplica(&'a str),
-    /// An identity column.
+    /// An identity column that is `GENERATED ALWAYS`, which UPDATE cannot write.
     GeneratedAlways(&'a str),
 }
 
@@ -61,7 +65,8 @@ pub fn promotion_steps(sources: &[&Catalog], replica: &Catalog, writer: &str) ->
     steps_among(sources, replica, writer, |_| true)
 }
 
-/// Returns those of them that have a consequence. It skips the tables, and so is much faster.
+/// Returns the promotion steps that have a consequence. This skips the tables, and so is much
+/// faster than `promotion_steps`.
 #[must_use]
 pub fn essential_steps(sources: &[&Catalog], replica: &Catalog, writer: &str) -> Vec<Step> {
     let is_relevant = |unit: &Unit| unit.name.is_none() || unit.kind() == Some(Kind::Function);
@@ -70,6 +75,7 @@ pub fn essential_steps(sources: &[&Catalog], replica: &Catalog, writer: &str) ->
     steps
 }
 
+/// Returns the promotion steps for the units that `is_relevant` selects.
 fn steps_among(
     sources: &[&Catalog],
     replica: &Catalog,
@@ -83,7 +89,7 @@ fn steps_among(
     let mut details = BTreeMap::new();
     let mut owners = BTreeMap::new();
     let mut event_triggers = BTreeMap::new();
-    // The first source counts, so it is inserted last.
+    // If the sources differ, the first one wins. It is visited last, and overwrites the others.
     for catalog in sources.iter().rev() {
         for (_, unit) in catalog.units().filter(|(_, unit)| is_relevant(unit)) {
             for (id, object) in unit.objects.iter() {
@@ -135,6 +141,8 @@ fn identity<'a>(schema: &'a Schema, table: &str, column: &str) -> Option<&'a Obj
 fn owner_step(source: &Schema, id: &Id, wanted: &Object, replica: &Schema) -> Option<Step> {
     let is_substitute =
         |known: &Object| known.owner.starts_with("\"untorn_as_") && known.owner != wanted.owner;
+
+    // The replica's description has no owner for an object that belongs to untorn's role.
     if !replica.get(id).is_none_or(is_substitute)
         || !replica.has_parent_of(id)
         || is_linked(source, id)
@@ -145,7 +153,7 @@ fn owner_step(source: &Schema, id: &Id, wanted: &Object, replica: &Schema) -> Op
     let function = Id::new("", Kind::Function, &id.parent);
     let mut consequence = None;
     if let Some(object) = source.get(&function) {
-        // A superuser must get no other code than it has at the source.
+        // The owner may be a superuser, and must not be given code that differs from the source's.
         if !replica.has_like(&function, object) {
             return None;
         }
@@ -158,7 +166,8 @@ fn owner_step(source: &Schema, id: &Id, wanted: &Object, replica: &Schema) -> Op
         }
     }
 
-    // The replica's superuser may have another name.
+    // The replica's superuser may have another name. In that case the removal statement is used,
+    // which gives the object to the role that runs it.
     let exists = replica.has(&Id::new("", Kind::Role, &wanted.owner));
     Some(Step {
         sql: format!("{};", if exists { &wanted.definition } else { &wanted.removal }),
@@ -187,8 +196,8 @@ pub fn extension_warnings(sources: &[&Catalog], replica: &Catalog) -> BTreeSet<S
     warnings
 }
 
-/// Returns the steps that make a primary the replica of its successors. It must be described as
-/// untorn's role `writer` sees a replica.
+/// Returns the steps that make a primary the replica of its successors. `primary` must have been
+/// described as a replica, in a session of untorn's role `writer`.
 #[must_use]
 pub fn demotion_steps(primary: &Catalog, successors: &[&Catalog], writer: &str) -> Vec<Step> {
     let objects = successors.iter().flat_map(|catalog| catalog.objects());
@@ -219,6 +228,7 @@ pub fn triggers_that_fire_twice(primary: &Catalog) -> Vec<Step> {
 
 /// Returns the step that keeps an event trigger from firing in untorn's sessions.
 fn disarm_event_trigger(name: &str, trigger: &Object) -> Option<Step> {
+    // untorn's sessions have `session_replication_role = replica`, so only these two states fire.
     let state = match trigger.definition.rsplit_once(" ENABLE ")? {
         (_, "ALWAYS") => "ENABLE",
         (_, "REPLICA") => "DISABLE",
@@ -239,7 +249,8 @@ fn hand_over(primary: &Schema, id: &Id, known: &Object, writer: &str) -> Option<
     }
     let mut sql = known.give_to_sql(writer);
     if !primary.role_is(owner, "superuser") {
-        // An administrator is a member of untorn's role, so the opposite is impossible.
+        // Joining the owner's role lets the owner keep the object. That fails if the owner is an
+        // administrator, who is itself a member of untorn's role. The object is then handed over.
         let block = format!(
             "BEGIN GRANT {owner} TO {writer}; \
              EXCEPTION WHEN invalid_grant_operation OR insufficient_privilege THEN {sql}; END"
@@ -264,7 +275,7 @@ fn disarm(primary: &Schema, id: &Id) -> Option<Step> {
     let action = match Hindrance::of(id)? {
         Hindrance::FiresAlways(subject) => format!("ONLY {table} ENABLE {subject}"),
         Hindrance::FiresOnReplica(subject) => format!("ONLY {table} DISABLE {subject}"),
-        // An identity is described in the form that a replica needs.
+        // The description has BY DEFAULT wherever a replica needs it. Key columns may stay ALWAYS.
         Hindrance::GeneratedAlways(column) => {
             if !identity(primary, table, column)?.definition.contains(" GENERATED BY DEFAULT ") {
                 return None;
@@ -276,7 +287,8 @@ fn disarm(primary: &Schema, id: &Id) -> Option<Step> {
     Some(Step { consequence, ..Step::ordinary(format!("ALTER TABLE {action};")) })
 }
 
-/// Names what a primary has, and the shards that are its replica lack. Their schemas do not follow.
+/// Names the objects that a primary has and its replica's shards lack. The shards' schemas do not
+/// follow the primary's.
 #[must_use]
 pub fn missing_at_shards(primary: &Catalog, shards: &[&Catalog]) -> Vec<String> {
     let shards: Vec<Schema> = shards.iter().map(|shard| shard.schema()).collect();
@@ -284,8 +296,10 @@ pub fn missing_at_shards(primary: &Catalog, shards: &[&Catalog]) -> Vec<String> 
         let mut with_parent = shards.iter().filter(|shard| shard.has_parent_of(id));
         match id.kind {
             Kind::Role | Kind::Version => false,
+            // Owners, settings, privileges and details are not compared.
             kind if kind >= Kind::Owner => false,
             Kind::Column => with_parent.any(|shard| !shard.has_like(id, object)),
+            // A top-level object needs to exist on only one shard.
             _ if id.parent.is_empty() => with_parent.all(|shard| !shard.has(id)),
             _ => with_parent.any(|shard| !shard.has(id)),
         }

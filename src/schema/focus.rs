@@ -1,11 +1,11 @@
 //! Finds what a migration of a few relations may have changed, without scanning the replica's
 //! catalog.
 //!
-//! All rows wait for a migration, and it describes the replica after each round of statements.
-//! Comparing the fingerprints of 3,000 tables takes about 100 ms each time. But a statement on a
-//! table, view or sequence can only change the relation that it names, the objects that it locks,
-//! and what depends on those. So only these are described. Whatever somebody else has changed
-//! elsewhere is left to the watcher.
+//! All rows wait for a migration, which describes the replica after each round of statements.
+//! Comparing the fingerprints of 3,000 tables would take about 100 ms each time. But a statement on
+//! a table, view or sequence can only change the relation that it names, the objects that it locks,
+//! and their dependents. So a `Describer` with a focus reads only those. The catalog's watcher
+//! later finds what other sessions have changed.
 
 use crate::catalog::{Catalog, ROLES};
 use crate::object::{Id, Kind};
@@ -34,7 +34,8 @@ impl Focus {
         self.names.contains(id.top_name())
     }
 
-    /// Returns the units to describe, or `None` if there are too many.
+    /// Returns the OIDs of the units to describe, or `None` if there are too many. `known` is the
+    /// last description, and `earlier` has the descriptions before it.
     pub(crate) async fn units(
         &self,
         sql: &Sql,
@@ -53,12 +54,15 @@ impl Focus {
             return Ok(None);
         }
 
+        // Start with the OIDs that the names had before, which covers dropped relations.
         let mut changed = Vec::new();
         for (oid, unit) in known.units() {
             if unit.name.as_ref().is_some_and(|name| self.names.contains(name)) {
                 changed.push(oid);
             }
         }
+
+        // Add the OIDs that the names have now, and the objects that this transaction has locked.
         for row in
             sql.query_cached(include_str!("focus.sql"), &[&Vec::from_iter(&self.names)]).await?
         {
@@ -76,7 +80,8 @@ impl Focus {
     }
 }
 
-/// Returns the names that a migration looks at, if all of them are those of relations.
+/// Returns the names that a migration looks at. Returns `None` unless each of them is a known
+/// table, view or sequence, because only those allow a focus.
 pub(crate) fn relations_of(
     scope: &Scope,
     sources: &Sources,

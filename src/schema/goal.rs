@@ -13,6 +13,10 @@
 //! violate. The check becomes part of the goal at [`Stage::CaughtUp`].
 //!
 //! Every goal begins as a copy of the replica's schema, which the stage then edits.
+//!
+//! The *wanted* schema is the merged schema of the sources. A replica's object is *obsolete* if it
+//! came from a source and is no longer wanted. `migrate` asks for the goal, and `steps` plans the
+//! statements that reach it.
 
 mod column_order;
 
@@ -30,6 +34,7 @@ const DEFERRED_INDEXES_MAX: usize = 500;
 /// The tables whose rows are replicated. All names in this module's types are quoted.
 pub type Published = BTreeMap<String, PublishedTable>;
 
+/// The columns and keys with which a table's rows arrive.
 #[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct PublishedTable {
     pub columns: BTreeSet<String>,
@@ -39,7 +44,8 @@ pub struct PublishedTable {
 
 /// A table whose copy the same transaction will write.
 pub struct CopiedTable {
-    /// The columns that its rows may have, each with the `typname` of its base type.
+    /// The sets of columns that the copy's rows may have. Each maps a column's name to the
+    /// `typname` of its base type.
     pub versions: Vec<BTreeMap<String, String>>,
     /// The streams whose rows the copy has.
     pub streams: BTreeSet<u32>,
@@ -64,6 +70,7 @@ pub enum Stage {
         writers: BTreeMap<String, BTreeSet<u32>>,
         /// The tables whose rows the transaction replaces entirely, now or later.
         replaced: BTreeSet<String>,
+        /// Whether these are the replica's initial copies.
         is_first: bool,
         /// Whether indexes are dropped, because it is faster to build them afterward.
         defers_indexes: bool,
@@ -80,7 +87,7 @@ pub enum Stage {
     Access,
     /// The replica has rejected rows, perhaps from after a migration.
     Rejected,
-    /// It still rejects them, and these statements would help.
+    /// The replica still rejects rows, and these statements would help.
     Remedy(String),
     /// Nothing else helps, so these columns must accept any value for now.
     AsText { table: String, columns: Vec<String> },
@@ -96,7 +103,8 @@ pub(crate) struct Goal {
     pub(crate) replaceable: BTreeSet<String>,
     /// The columns that are dropped and added again, because a copy brings their values.
     pub(crate) misplaced: BTreeSet<Id>,
-    /// The objects that no source may have. They go when the replica has caught up.
+    /// Temporary objects that need not exist at any source. They are dropped once the replica has
+    /// caught up.
     pub(crate) provisional: BTreeSet<Id>,
     pub(crate) runner: Runner,
 }
@@ -123,12 +131,14 @@ pub(crate) struct Situation<'a> {
 }
 
 impl Situation<'_> {
+    /// Returns the schema that the replica should have at `stage`.
     pub(crate) fn goal(&self, stage: &Stage) -> Goal {
         let mut goal = Goal::unchanged(self.replica);
         match stage {
             Stage::CaughtUp => self.catch_up(&mut goal),
             Stage::Copies { tables, writers, is_first, defers_indexes, is_exact, .. } => {
                 self.add_prerequisites(&mut goal.schema);
+                // The sources' definition may be newer than a copy, and is used only if it fits.
                 for (name, copy) in tables {
                     let fits_definition = self.is_current(name, copy)
                         || (*is_exact && self.precedes_definition(name, copy));
@@ -136,6 +146,7 @@ impl Situation<'_> {
                         self.redefine_for_copy(&mut goal, name, copy, writers.get(name));
                     }
                 }
+                // In either case, the tables must store the copies' rows unchanged.
                 for (name, copy) in tables {
                     let is_new = !is_first && !writers.contains_key(name);
                     self.withhold_defaults(&mut goal, name, copy, is_new);
@@ -154,6 +165,7 @@ impl Situation<'_> {
             }
             Stage::Detach => goal.schema.retain(|id, _| !self.is_detached(id)),
             Stage::Rejected => self.loosen(&mut goal.schema),
+            // These stages run their own statements, and need no planned steps.
             Stage::Access | Stage::Remedy(_) => {}
             Stage::AsText { table, columns } => {
                 self.store_as_text(&mut goal.schema, table, columns)
@@ -170,6 +182,7 @@ impl Situation<'_> {
         copy: &CopiedTable,
         writers: Option<&BTreeSet<u32>>,
     ) {
+        // Without writers, the table has no replicated rows that could be lost.
         if let Some(writers) = writers {
             if !writers.is_subset(&copy.streams) {
                 return;
@@ -187,7 +200,8 @@ impl Situation<'_> {
         for table in tables {
             let copy = copies.get(table);
             self.widen(goal, table, |id, known, wanted| {
-                // The catalog may be ahead of the copy, whose rows have none of its later types.
+                // Neither type can store the other's values, so only text accepts both. That is
+                // unnecessary if the new type is more recent than all of the copy's rows.
                 let needs_both_types =
                     copy.is_none_or(|copy| copy.may_have_type(&id.name, wanted.base_type_name()));
                 needs_both_types.then(|| as_text(known))
@@ -257,6 +271,7 @@ impl Situation<'_> {
         renames
     }
 
+    /// Whether a table or column can be renamed at this stage.
     fn may_rename(&self, old: &Id, new: &Id, stage: &Stage) -> bool {
         // Renaming a column would also rename it in a partition that the sources have detached.
         let is_detached = |id: &Id| {
@@ -272,12 +287,16 @@ impl Situation<'_> {
         let Stage::Copies { tables, writers, .. } = stage else {
             return matches!(stage, Stage::CaughtUp) && !self.is_published(new);
         };
+
+        // The rename deletes the table's rows, so the copy must replace all of them.
         if new.kind == Kind::Table {
             let replaces = |copy: &CopiedTable| {
                 writers.get(&old.name).is_none_or(|all| all.is_subset(&copy.streams))
             };
             return tables.get(&new.name).is_some_and(replaces);
         }
+
+        // A column is renamed with a current copy of its table or of a descendant.
         tables.iter().any(|(name, copy)| {
             self.replica.lineage(name).contains(&&*new.parent) && self.is_current(name, copy)
         })
@@ -305,6 +324,7 @@ impl Situation<'_> {
             })
     }
 
+    /// Whether a replica's object is obsolete, or differs from its wanted definition.
     fn is_outdated(&self, id: &Id, object: &Object) -> bool {
         self.is_obsolete(id)
             || self.merged.wanted.get(id).is_some_and(|wanted| !wanted.is_like(object))
@@ -329,9 +349,9 @@ impl Situation<'_> {
         copy.versions.contains(&current_version)
     }
 
-    /// Whether a table that the replica lacks has only gained or lost columns since its copy. If it
-    /// were created from the copy's columns, the later ones could end up in another order than the
-    /// source's.
+    /// Whether a missing table can get its wanted definition although the copy is older. This holds
+    /// if the table has only gained or lost columns since. Creating the table from the copy's
+    /// columns instead could put the later columns in another order than the source's.
     fn precedes_definition(&self, table: &str, copy: &CopiedTable) -> bool {
         let wanted = &self.merged.wanted;
         let is_accepted = |(name, type_name): (&String, &String)| {
@@ -348,7 +368,7 @@ impl Situation<'_> {
             && copy.versions.iter().flatten().all(is_accepted)
     }
 
-    /// Whether a source's rows are found by this index.
+    /// Whether this unique index matches a key by which a source identifies its rows.
     fn is_used_key(&self, id: &Id, object: &Object) -> bool {
         matches!(id.kind, Kind::Key | Kind::UniqueIndex)
             && self
@@ -357,10 +377,12 @@ impl Situation<'_> {
                 .is_some_and(|table| table.keys.contains(&object.parts.iter().cloned().collect()))
     }
 
-    /// Whether a source's rows are found by this index, and by none that is wanted.
+    /// Whether this index is needed to find a source's rows, and no wanted index can take its
+    /// place.
     fn is_last_key(&self, id: &Id, object: &Object) -> bool {
         let is_key = |id: &Id| matches!(id.kind, Kind::Key | Kind::UniqueIndex);
-        // The rows would bring a provisional index back if its successor cannot be created.
+        // A provisional index stays until its successor exists. If the successor could not be
+        // created, the next rows would only bring the provisional index back.
         let is_ready =
             |other: &Id| !id.name.contains(PROVISIONAL_PREFIX) || self.replica.has(other);
         self.is_used_key(id, object)
@@ -371,8 +393,8 @@ impl Situation<'_> {
                 .any(|(id, other)| is_key(id) && other.parts == object.parts && is_ready(id))
     }
 
-    /// Whether older rows created this index for a key that no source has any more. It may reject
-    /// a copy.
+    /// Whether this is a provisional index for a key that no source has any more. Such an index was
+    /// created for older rows, and may reject a copy.
     fn is_former_key(&self, id: &Id, index: &Object) -> bool {
         let mut current = self.sources.values().flat_map(|schema| schema.children(&id.parent));
         id.name.contains(PROVISIONAL_PREFIX)
@@ -387,15 +409,16 @@ impl Situation<'_> {
         goal.schema.retain(|id, object| {
             !self.is_obsolete(id) || self.is_published(id) || self.is_last_key(id, object)
         });
-        // The sources decide the details of their columns and constraints, as far as their versions
-        // have any.
+        // Remove the details of wanted columns and constraints; the sources' details are added
+        // below. The details of NOT NULL stay if a source's version is too old to have them.
         let names_not_null = self.sources.values().all(|schema| schema.names_not_null());
         goal.schema.retain(|id, _| {
             id.subject().is_none_or(|subject| !self.merged.wanted.has(&subject))
                 || id.is_about_not_null() && !names_not_null
         });
 
-        // Only a copy may create these, or they would look complete without their values.
+        // Only a copy may create a published table or a lost column. Otherwise readers would see it
+        // without its values.
         let needs_copy = |id: &Id| {
             !self.replica.has(id)
                 && self.is_published(id)
@@ -421,7 +444,8 @@ impl Situation<'_> {
     /// Adds the missing objects that tables may need. Readers do not notice them.
     fn add_prerequisites(&self, goal: &mut Schema) {
         let wanted = &self.merged.wanted;
-        // A domain cannot get a constraint while a column has it within another type.
+        // Constraints normally wait for the rows. But PostgreSQL cannot add one to a domain that a
+        // column uses within an array or another type, so such a domain gets them at once.
         let is_contained = |domain: &str| {
             let array = format!("{domain}[]");
             wanted.iter().any(|(id, user)| match id.kind {
@@ -493,7 +517,10 @@ impl Situation<'_> {
         })
     }
 
-    /// Widens a table's columns to their wanted types. `otherwise` handles an unrelated type.
+    /// Widens a table's columns so that they store both their current and their wanted types.
+    ///
+    /// If the types are unrelated, `otherwise` gets the column's ID and its current and wanted
+    /// definitions. It returns a new definition, or `None` to leave the column alone.
     fn widen(
         &self,
         goal: &mut Schema,
@@ -518,6 +545,8 @@ impl Situation<'_> {
     fn loosen(&self, goal: &mut Schema) {
         let wanted = &self.merged.wanted;
         self.add_prerequisites(goal);
+
+        // Drop the outdated constraints and indexes, except those by which rows are found.
         goal.retain(|id, object| {
             let may_reject_newer_rows = id.kind.examines_rows()
                 && wanted.has_named(&id.parent)
@@ -529,6 +558,8 @@ impl Situation<'_> {
         goal.retain(|id, _| {
             !(id.is_identity() && wanted.has_named(&id.parent) && self.is_obsolete(id))
         });
+
+        // Add what newer rows may need: labels, functions, wider columns and new partitions.
         for (id, object) in wanted.children("") {
             match (id.kind, self.replica.get(id)) {
                 (Kind::Type, Some(known)) if known.definition == ENUM => {

@@ -1,8 +1,8 @@
-//! Gives a child's columns and constraints the origin that they have at the source. An inherited
-//! one is dropped together with its parent's, and a local one is kept.
+//! Makes a child table's columns and constraints inherited or local, as they are at the source.
+//! PostgreSQL drops an inherited one together with its parent's, and keeps a local one.
 //!
-//! No statement sets that, so a scaffold acts as another parent for a moment. Nothing can make a
-//! local column or check an inherited one, so such a difference is only listed.
+//! No statement sets this property directly, so a *scaffold* acts as another parent for a moment. A
+//! local column or check cannot be made inherited again, so such a difference is only reported.
 //!
 //! The scaffold is a table that exists only between a few statements. For example, to make the
 //! inherited column `a` local, the child also inherits `a` from the scaffold, which then drops the
@@ -22,11 +22,12 @@ pub(crate) fn inherits_anything(schema: &Schema, table: &str) -> bool {
     details.filter_map(|(id, _)| id.subject()).any(|subject| schema.only_inherits(&subject))
 }
 
-/// Returns the statements that create a child, if anything of it is to be inherited.
+/// Returns the statements that create a child table, or `None` if everything in it is local.
 pub(crate) fn create_child(goal: &Schema, table: &str, replica: &Schema) -> Option<String> {
     if !inherits_anything(goal, table) {
         return None;
     }
+
     let columns = goal.columns(table);
     let parents = goal.parents(table);
     let inherited: Vec<_> = parents.iter().flat_map(|parent| goal.columns(parent)).collect();
@@ -54,15 +55,21 @@ pub(crate) fn create_child(goal: &Schema, table: &str, replica: &Schema) -> Opti
     if wanted_order.eq(natural_order) {
         return Some(create_table(own, &parents.join(", ")));
     }
-    // A parent has got a column since the child's creation, which would now precede the child's
-    // own.
+
+    // At the source, a parent gained a column after the child was created, so `INHERITS` would give
+    // the wrong order. Instead, the child first inherits all its columns from the scaffold. Only
+    // the columns that are both local and inherited need to be declared.
     own.retain(|(column, _)| inherited.iter().any(|(other, _)| other.name == column.name));
     let mut statements = vec![create_scaffold(goal, table, replica), create_table(own, SCAFFOLD)];
+
+    // `ALTER TABLE … INHERIT` requires the child to have the parent's checks already.
     let ancestors = goal.ancestors(table);
     let checks = ancestors.flat_map(|ancestor| replica.of_kind(ancestor, Kind::Check));
     for (name, check) in BTreeMap::from_iter(checks.map(|(id, check)| (&id.name, check))) {
         statements.push(create_sql(goal, &Id::new(SCAFFOLD, Kind::Check, name), check, replica));
     }
+
+    // When the scaffold is removed, the columns that no real parent has become local.
     statements.extend(parents.iter().map(|parent| format!("ALTER TABLE {table} INHERIT {parent}")));
     statements.push(remove_scaffold(table));
     Some(statements.join("; "))
@@ -109,7 +116,7 @@ fn remove_scaffold(table: &str) -> String {
 pub(crate) fn make_local(id: &Id, replica: &Schema) -> Option<String> {
     let known = replica.get(id)?;
     match id.kind {
-        // The server merges it with the inherited one.
+        // The server merges the new constraint with the inherited one.
         Kind::Check | Kind::Restriction => Some(create_sql(replica, id, known, replica)),
         Kind::Column => Some(format!(
             "CREATE TABLE {SCAFFOLD} ({}); ALTER TABLE {} INHERIT {SCAFFOLD}; \

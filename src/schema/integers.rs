@@ -25,8 +25,8 @@ fn retyped<'a>(
     both.filter(|(_, old, new)| old.definition != new.definition)
 }
 
-/// Returns a statement that widens this column and others of its table in one rewrite, if there are
-/// others.
+/// Returns a statement that widens `column` and the table's other integer columns in one rewrite.
+/// Returns `None` unless `column` and at least one other column are to be widened.
 pub(crate) fn widen_together(replica: &Schema, goal: &Schema, column: &Id) -> Option<String> {
     let retyped = retyped(replica, goal, &column.parent);
     let widened: Vec<_> = retyped.filter(|(_, old, new)| is_wider(old, new)).collect();
@@ -41,6 +41,7 @@ pub(crate) fn widen_together(replica: &Schema, goal: &Schema, column: &Id) -> Op
 /// Returns the OIDs of the replica's tables in which a migration has widened integers, and changed
 /// no other type.
 pub(crate) fn widened_tables(before: &Schema, after: &Schema) -> BTreeSet<u32> {
+    // A column with another origin was dropped and added again, and has lost its values.
     let is_widened = |(id, _): &(&Id, &Object)| {
         let mut retyped = retyped(before, after, &id.name).peekable();
         retyped.peek().is_some()

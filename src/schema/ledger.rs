@@ -27,11 +27,13 @@ use untorn_pg_client::{Failure, Sql, literal};
 /// The comment on a table or column that was created for rows, without the source's definition.
 pub const PROVISIONAL_COMMENT: &str = "created by untorn until its definition arrives";
 
+/// What is remembered about one followed object.
 #[derive(Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Entry {
-    /// The object's origin at each server that had it.
+    /// The object's origin (its identity, such as an OID) by the name of each source that had it.
     pub(crate) origins: BTreeMap<String, String>,
+    /// `None` if the replica prints the definition as the source does.
     #[serde(skip_serializing_if = "Option::is_none")]
     spelling: Option<Spelling>,
     /// Why the last attempt to create, change or drop it failed.
@@ -47,7 +49,8 @@ struct Spelling {
 }
 
 impl Spelling {
-    /// Makes the same replacements in the source's text that lead to the replica's new one.
+    /// Updates both texts after a rename has changed the replica's text to `replica`. Does nothing
+    /// if anything other than names has changed.
     fn follow_renames(&mut self, replica: &str) {
         let pairs = || pieces(&self.replica).zip(pieces(replica)).filter(|(old, new)| old != new);
         let are_names = pairs().all(|(old, new)| old.starts_with('"') && new.starts_with('"'));
@@ -65,8 +68,8 @@ impl Spelling {
 const CREATE: &str = "DROP TABLE IF EXISTS untorn.schema_ledger;
     CREATE TABLE untorn.schema_ledger (digest bytea PRIMARY KEY, entries text NOT NULL)";
 
-/// Tells the table from that of version 0.2.0, which has one row and no digests. The query returns
-/// no row if the table is missing.
+/// Distinguishes the current table from that of version 0.2.0, which has one row and no digests.
+/// The query returns no row if the table is missing.
 const HAS_DIGESTS: &str = "SELECT attname = 'digest' FROM pg_catalog.pg_attribute
     WHERE attrelid = pg_catalog.to_regclass('untorn.schema_ledger') AND attnum = 1";
 
@@ -79,9 +82,9 @@ const LOAD_ALL: &str = "SELECT EXISTS (SELECT FROM untorn.schema_ledger) AS is_i
 
 const SAVE: &str = include_str!("ledger/save.sql");
 
-/// Returns a statement that fails if one of the replica's own views uses this quoted table, or this
-/// column of it. If that were set aside, the view would stay with it instead of showing its
-/// successor.
+/// Returns a statement that fails if one of the replica's own views uses this quoted table or
+/// column. Run it before renaming the table or column out of the way, because the view would keep
+/// showing the old object instead of its successor.
 #[must_use]
 pub fn forbid_own_views_sql(table: &str, column: Option<&str>) -> String {
     let block = format!(
@@ -113,18 +116,20 @@ pub async fn vanished_tables(
 #[derive(Clone, Default)]
 pub(crate) struct Ledger {
     pub(crate) entries: BTreeMap<Id, Entry>,
-    /// What the table has for the same objects, or `None` if it has to be created.
+    /// The entries as they were loaded, so that only changes are saved. `None` if the table has to
+    /// be created.
     stored: Option<BTreeMap<Id, Entry>>,
     /// Whether any object is followed, even one that was not loaded.
     is_in_use: bool,
-    /// The other entries, if the table must be created again with them.
+    /// The entries that were not asked for, if the table has the old format. Saving creates that
+    /// table again, and must not lose them.
     unloaded: BTreeMap<Id, Entry>,
 }
 
 /// What [`Ledger::adopt`] does with the origins that an entry has already.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Origins {
-    /// They are still needed to recognize a rename.
+    /// Keeps the old origins, because they are still needed to recognize a rename.
     Keep,
     /// The replica has caught up, so the sources' current objects are the ones that it has.
     Replace,
@@ -142,7 +147,8 @@ fn rows<'a>(
 }
 
 impl Ledger {
-    /// Loads the entries of the objects with these names and of what belongs to them, or all.
+    /// Loads the entries of the named top-level objects and their children, or all entries if
+    /// `names` is `None`.
     pub(crate) async fn load(
         sql: &mut Sql,
         names: Option<&BTreeSet<&str>>,
@@ -157,6 +163,7 @@ impl Ledger {
             }
             _ => sql.query(LOAD_ALL, &[]).await?,
         };
+
         let mut ledger = Self::default();
         let Some(row) = rows.first() else { return Ok(ledger) };
         let entry_lists: Vec<&str> = row.try_get("entry_lists")?;
@@ -172,6 +179,7 @@ impl Ledger {
             }
         }
 
+        // For a table in the old format, `stored` stays `None`, so that `save` replaces it.
         if has_digests {
             ledger.is_in_use = row.try_get("is_in_use")?;
             ledger.stored = Some(ledger.entries.clone());
@@ -209,10 +217,13 @@ impl Ledger {
         if self.stored.is_none() {
             sql.text(&briefly(CREATE)).await?;
         }
+
         let before = rows(self.stored.iter().flatten());
         let now = rows(self.unloaded.iter().chain(&self.entries));
         let mut names = Vec::new();
         let mut texts = Vec::new();
+
+        // A NULL text deletes the row.
         for name in before.keys().filter(|name| !now.contains_key(*name)) {
             names.push(name.as_bytes());
             texts.push(None);
@@ -231,6 +242,7 @@ impl Ledger {
     /// Returns a description of the replica in the sources' spelling. `created` are the objects
     /// that were just created, with the definitions that were used.
     pub(crate) fn respell(&mut self, mut schema: Schema, created: &[(&Id, &Object)]) -> Schema {
+        // Record how the server prints the new objects.
         for &(id, wanted) in created {
             // These kinds have no expressions, so another text is a real difference. For example,
             // GRANT only warns if it has no effect.
@@ -249,6 +261,7 @@ impl Ledger {
             });
         }
 
+        // A spelling applies only while the replica's text is unchanged.
         for (id, entry) in &self.entries {
             if let Some(Spelling { source, replica }) = &entry.spelling
                 && let Some(found) =
@@ -260,8 +273,9 @@ impl Ledger {
         schema
     }
 
-    /// Returns the sources' schemas without the objects whose names the replica uses for its own.
-    /// At first, whatever has a source's name counts as that source's.
+    /// Returns the sources' schemas without the objects whose names belong to the replica's own
+    /// objects. While the ledger is empty there are no conflicts, because every object with a
+    /// source's name is about to be adopted.
     pub(crate) fn without_conflicts(
         &self,
         sources: &SourceSchemas,
@@ -336,6 +350,7 @@ impl Ledger {
             }
 
             let table = &id.parent;
+            // The comment marks either one column or a whole table.
             if let Some(column) = id.name.strip_prefix("COMMENT on ") {
                 provisional.insert(id.clone());
                 provisional.insert(Id::new(table, Kind::Column, column));
@@ -395,15 +410,15 @@ impl Ledger {
         replica: &Schema,
     ) {
         for (id, object) in replica.children("") {
+            // An object with another origin has been dropped and created again.
             if before.get(id).is_none_or(|known| known.origin != object.origin) && self.has(id) {
                 self.adopt_privileges(sources, replica, &id.name);
             }
         }
     }
 
-    /// Adds the defaults and indexes that the server has passed on from a followed one to a
-    /// followed table since `before`. They would otherwise count as the replica's own, and outlive
-    /// the source's.
+    /// Adds the defaults and indexes that a followed table has inherited from followed objects
+    /// since `before`. They would otherwise count as the replica's own, and never be dropped.
     pub(crate) fn adopt_inherited(&mut self, before: &Schema, replica: &Schema) {
         let is_new = |id: &Id| {
             matches!(id.kind, Kind::Default | Kind::Key | Kind::UniqueIndex | Kind::Index)
@@ -426,8 +441,7 @@ impl Ledger {
         }
     }
 
-    /// Adds the privileges on an object, except those of the roles that only the replica has. The
-    /// sources say nothing about those.
+    /// Adds the privileges on an object, except those granted to roles that no source has.
     pub(crate) fn adopt_privileges(
         &mut self,
         sources: &SourceSchemas,
@@ -449,7 +463,8 @@ impl Ledger {
         had.filter(|id| !replica.has(id) && wanted.has(id)).cloned().collect()
     }
 
-    /// Whether an object may be dropped. One that only a removed server had is kept, like its rows.
+    /// Whether an object is followed, and so may be dropped. An object that came only from servers
+    /// which are no longer sources is kept, like their rows.
     pub(crate) fn follows(&self, id: &Id, sources: &SourceSchemas) -> bool {
         id.kind.is_followed()
             && self.entries.get(id).is_some_and(|Entry { origins, .. }| {
@@ -457,8 +472,7 @@ impl Ledger {
             })
     }
 
-    /// Whether none of the sources' objects that a replica's object came from has its name any
-    /// more.
+    /// Whether every source from which an object came has since dropped, renamed or replaced it.
     pub(crate) fn is_superseded(&self, id: &Id, sources: &SourceSchemas) -> bool {
         let is_gone = |(server, origin): (&String, &String)| {
             sources
@@ -470,6 +484,7 @@ impl Ledger {
 
     /// Moves the entries of objects whose own or parent's name has changed.
     pub(crate) fn note_renames(&mut self, before: &Schema, after: &Schema) {
+        // An object keeps its origin at the replica when it is renamed.
         let now: BTreeMap<_, _> =
             after.iter().map(|(id, object)| ((id.kind, &object.origin), id)).collect();
         // One object may have got the name of another, so none is inserted before all are removed.

@@ -1,12 +1,11 @@
 //! Merges the sources' schemas into one that accepts the rows of all of them.
 //!
-//! - An object is added with the first server, and dropped with the last.
-//! - A constraint or default is added with the last server that has its table, and dropped with the
-//!   first.
-//! - So is an owner, a privilege or a permissive policy, because it applies to the rows of all
-//!   servers.
+//! - An object is added as soon as one server has it, and dropped once no server has it.
+//! - A constraint or default exists only while every server with its table has it.
+//! - The same holds for an owner, a privilege or a permissive policy, because it applies to the
+//!   rows of all servers.
 //! - A column has the widest of its types, or `text` if none can store the others' values.
-//! - Any other definition changes with the last server.
+//! - Any other definition changes once no server has the replica's version.
 //!
 //! For example, while a migration has reached shard A but not shard B:
 //!
@@ -27,8 +26,10 @@ pub(crate) type SourceSchemas = BTreeMap<String, Arc<Schema>>;
 /// An object as each server that has it defines it.
 pub(crate) type Variants<'a> = Vec<(&'a str, &'a Object)>;
 
+/// The result of merging the sources' schemas.
 #[derive(Default)]
 pub(crate) struct Merged {
+    /// The schema that the replica should have once it has caught up.
     pub(crate) wanted: Schema,
     /// The objects that are left alone, because untorn's role at the replica is not a member of
     /// their owner. Their expressions would run with that role's privileges.
@@ -50,6 +51,8 @@ pub(crate) fn variants(sources: &SourceSchemas) -> BTreeMap<&Id, Variants<'_>> {
     all
 }
 
+/// Merges the sources' schemas. `replica` supplies the roles that untorn can act as, and decides
+/// between definitions on which the sources disagree.
 pub(crate) fn merge(sources: &SourceSchemas, replica: &Schema) -> Merged {
     let is_trusted = |&(server, Object { owner, .. }): &(&str, &Object)| {
         sources[server].role_is(owner, "superuser") || replica.role_is(owner, "inherited")
@@ -80,9 +83,12 @@ fn choose(
         return Some(common.unwrap_or_else(|| as_text(first)));
     }
 
+    // An enum needs the labels of all servers.
     if objects().all(|object| object.definition == ENUM) {
         return objects().cloned().reduce(|all, next| with_labels_of(&all, &next));
     }
+
+    // A server that lacks the table sends no rows for it, and so has no say.
     let servers_with_parent =
         || sources.values().filter(|schema| schema.has_named(&id.parent)).count();
     let must_agree = id.kind.is_constraint() || id.kind == Kind::Owner;
@@ -96,7 +102,8 @@ fn choose(
     }
     if id.kind == Kind::Privileges {
         return grants::common(&Vec::from_iter(objects())).filter(|common| {
-            // Only types and functions have an object that grants nothing.
+            // An empty intersection is omitted, unless a source itself describes empty privileges.
+            // That happens for types and functions, on which PUBLIC has privileges by default.
             grants::grants_any(common) || !objects().all(grants::grants_any)
         });
     }
@@ -127,6 +134,7 @@ pub(crate) fn with_labels_of(object: &Object, other: &Object) -> Object {
 
 const TEXT: &str = "\"text\"";
 
+/// Returns the column with the type `text` and the default collation.
 pub(crate) fn as_text(column: &Object) -> Object {
     Object {
         definition: TEXT.into(),
@@ -155,20 +163,22 @@ pub(crate) fn stores(wide: &Object, narrow: &Object) -> bool {
         let list = column.definition.split(['(', ')']).nth(1).unwrap_or_default();
         list.split(',').filter_map(|number| number.parse().ok()).collect()
     };
+
+    // An empty list of modifiers means that the type has no declared length or precision.
     match (wide.type_name(), narrow.type_name(), &modifiers(wide)[..], &modifiers(narrow)[..]) {
         _ if wide.definition == narrow.definition || wide.definition == TEXT => true,
         ("int4", "int2", ..) | ("int8", "int2" | "int4", ..) => true,
         ("numeric", "int2" | "int4" | "int8" | "numeric", [], _)
         | ("varchar", "varchar" | "text", [], _) => true,
         ("inet", "cidr", ..) | ("varbit", "bit" | "varbit", [], _) => true,
-        // untorn's sessions are in UTC.
+        // untorn's sessions are in UTC, so the conversion does not shift the values.
         ("timestamptz", "timestamp", [] | [6], _) => true,
         ("varchar", "varchar", [long], [short]) => long >= short,
         // Another scale would round or pad the values.
         ("numeric", "numeric", [digits, scale], [fewer_digits, other_scale]) => {
             scale == other_scale && digits >= fewer_digits
         }
-        // Its units, as in `interval day`, truncate values.
+        // A restriction to fields, as in `interval day`, truncates values.
         ("interval", ..) if wide.definition.contains(' ') => false,
         // These types have six fractional digits by default.
         (

@@ -1,4 +1,4 @@
-//! Runs the statements that bring the replica to its goal.
+//! The entry point for changing a replica's schema, used by the replica and by `untorn init`.
 //!
 //! This module describes the replica and chooses the scope. `passes` makes the changes. Afterward,
 //! access is compared with the sources' (rule "fail closed"), and what still differs is recorded.
@@ -25,6 +25,7 @@ use untorn_pg_client::{Failure, Sql};
 /// What a migration has done, and what it leaves to the caller.
 #[derive(Default)]
 pub struct Outcome {
+    /// Whether the replica's schema is different now.
     pub has_changed: bool,
     /// Whether a sequence may be new, or feed other columns than before.
     pub affects_sequences: bool,
@@ -42,7 +43,7 @@ pub struct Outcome {
     /// How access differs from the sources'. It is `None` before copies, whose transaction must end
     /// with [`Stage::Access`] or another migration.
     pub access: Option<Access>,
-    /// The objects whose access has then yet to be compared.
+    /// If `access` is `None`: the objects whose access has yet to be compared.
     pub unguarded: BTreeSet<String>,
     steps: StepResults,
 }
@@ -68,8 +69,10 @@ impl Outcome {
     }
 }
 
-/// Changes the replica's schema as far as the stage allows, in the open transaction. An object that
-/// cannot be changed is recorded for [`crate::differences()`], and is no error.
+/// Changes the replica's schema as far as the stage allows, in the open transaction. `role` is the
+/// unquoted name of untorn's role.
+///
+/// An object that cannot be changed causes no error, and is recorded for [`crate::differences()`].
 pub async fn migrate(
     sql: &mut Sql,
     describer: &mut Describer,
@@ -78,8 +81,11 @@ pub async fn migrate(
     stage: &Stage,
 ) -> Result<Outcome, Failure> {
     let migrated = describe_and_change(sql, describer, sources, extent, stage).await;
+    // The describer is used again later, so its focus must end even after an error.
     describer.end_focus();
     let (initial, scope, mut outcome) = migrated?;
+
+    // Choose the objects whose access is compared with the sources'.
     let changed = access::changed_names(&initial, describer.catalog());
     let guarded = match stage {
         Stage::CaughtUp | Stage::Access => scope.clone(),
@@ -87,15 +93,18 @@ pub async fn migrate(
             outcome.unguarded = changed.into_iter().chain(tables.keys().cloned()).collect();
             return Ok(outcome);
         }
-        // These catalogs may be ahead of the rows, so what the migration has left alone stays open.
+        // At the other stages, the sources' catalogs may be ahead of the rows. An object that the
+        // migration has not touched must not be closed because it differs from them.
         _ => Scope(Some(changed)),
     };
+
     let is_caught_up = matches!(stage, Stage::CaughtUp);
     let migrated = Arc::clone(describer.catalog());
     outcome.access = Some(access::restrict(sql, describer, sources, guarded, is_caught_up).await?);
     let replica = Arc::clone(describer.catalog());
     if is_caught_up && !Arc::ptr_eq(&migrated, &replica) {
-        // The privileges on a closed object have been granted and revoked again.
+        // The migration may have granted privileges on a closed object, which have just been
+        // revoked again. Only the net change counts.
         outcome.has_changed = replica != initial;
     }
 
@@ -149,7 +158,8 @@ async fn describe_and_change(
     Ok((initial, scope, outcome))
 }
 
-/// Whether an error says nothing about the statement.
+/// Whether an error comes from the connection, a lock or a cancellation, so that the same statement
+/// may succeed later.
 pub(crate) fn is_transient(failure: &Failure) -> bool {
     failure.code.is_empty()
         || matches!(
@@ -166,7 +176,8 @@ pub(crate) async fn attempt(
     sql: &mut Sql,
     statements: &str,
 ) -> Result<Result<(), Failure>, Failure> {
-    // A syntax error would prevent a savepoint in the same message.
+    // The savepoint is sent separately, because the server runs no part of a message that has a
+    // syntax error.
     sql.text(&briefly("SAVEPOINT step")).await?;
     let result = match sql.text(&format!("{statements}\n; RELEASE step")).await {
         Ok(_) => Ok(()),

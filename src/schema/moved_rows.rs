@@ -1,7 +1,7 @@
 //! Finds the changes that show or hide rows or values without writing them.
 //!
-//! Their transaction may have written the same data elsewhere. Readers would count it twice, or
-//! miss it, if the replica applied those rows without the change.
+//! The transaction of such a change may have written the same data elsewhere. If the replica
+//! applied those writes without the schema change, readers would count the data twice, or miss it.
 //!
 //! For example, one transaction copies a partition's rows into another table, and detaches or drops
 //! the partition.
@@ -15,12 +15,13 @@ use crate::scope::{Extent, Scope, Sources};
 use std::collections::BTreeSet;
 use untorn_pg_client::{Failure, Sql};
 
-/// What the replica has yet to do.
+/// The pending changes at the replica that would show or hide data.
 #[derive(Clone, Copy, Default)]
 pub struct MovedRows {
-    /// Whether it must drop a table. Deleting its rows has the same effect, and needs no lock.
+    /// Whether a table must be dropped. Deleting its rows has the same effect, and blocks no
+    /// reader.
     pub drops_table: bool,
-    /// Whether it must drop a column, or change which table a partition or a child belongs to.
+    /// Whether a column must be dropped, or a partition or child attached or detached.
     pub alters_table: bool,
 }
 
@@ -43,6 +44,9 @@ pub async fn moved_rows(
 
     let is_possible =
         |id: &&Id| ledger.entries.get(*id).is_none_or(|entry| entry.failure.is_none());
+
+    // Find what the sources have dropped or detached. Columns and links count only if their table
+    // stays.
     let mut moved = MovedRows::default();
     for id in replica.ids().filter(is_possible).filter(|id| situation.is_obsolete(id)) {
         match id.kind {
@@ -54,6 +58,7 @@ pub async fn moved_rows(
         }
     }
 
+    // Find the existing tables that the sources have attached to a parent.
     let mut links = merged.wanted.ids().filter(|id| id.kind == Kind::Parent).filter(is_possible);
     moved.alters_table |= links.any(|id| !replica.has(id) && replica.has_named(&id.parent));
     Ok(moved)

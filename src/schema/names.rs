@@ -1,8 +1,8 @@
-//! Renames at the replica, and the sources that have yet to make them.
+//! Translates the sources' names of tables and columns into the replica's.
 //!
-//! The replica renames a table or column with the first server. Before the schemas are merged,
-//! those of the other servers get the replica's names, so that a rename is not mistaken for two
-//! objects.
+//! The replica renames a table or column as soon as the first source does. Before the schemas are
+//! merged, the other sources' schemas get the replica's names, so that a rename is not mistaken for
+//! two objects.
 //!
 //! For example, shard A has renamed the column `total` to `amount`, and shard B has not. Merging
 //! their schemas as they are would give the replica both columns. [`bind`] therefore rewrites B's
@@ -17,6 +17,7 @@ use std::sync::Arc;
 /// The other names of one of the replica's tables. All names are quoted.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct OtherNames {
+    /// The table's name at the replica.
     pub table: String,
     /// The table's name at the servers that use another one.
     pub at_servers: BTreeMap<String, String>,
@@ -31,6 +32,7 @@ pub struct LaggingColumn {
     pub server: String,
     /// Its attribute number at that server.
     pub number: i16,
+    /// The server's name for the column.
     pub name: String,
     /// The replica's name for it.
     pub column: String,
@@ -46,9 +48,9 @@ impl OtherNames {
 /// The sources' schemas under the replica's names.
 pub(crate) struct Bound {
     pub(crate) sources: SourceSchemas,
-    /// Says which names are still in use where.
+    /// A message for each name that differs at a server.
     pub(crate) differences: Vec<String>,
-    /// The tables that those are about.
+    /// The replica's names of the tables that `differences` mentions.
     pub(crate) tables: BTreeSet<String>,
 }
 
@@ -60,7 +62,7 @@ fn namespace(table: &str) -> &str {
     pieces(table).next().unwrap_or_default()
 }
 
-/// The names of one server's schemas and tables that differ from the replica's.
+/// Maps one server's names of schemas and tables to the replica's, where they differ.
 #[derive(Default)]
 struct Relabeling<'a> {
     schemas: BTreeMap<&'a str, &'a str>,
@@ -76,6 +78,7 @@ impl Relabeling<'_> {
         while let [first, after @ ..] = rest {
             rest = after;
             let schema = self.schemas.get(first);
+            // A name can occur in three forms: qualified, inside a literal, or after `SCHEMA`.
             if let [".", name, after @ ..] = after {
                 match self.tables.get(&*format!("{first}.{name}")) {
                     Some(table) => result.push_str(table),
@@ -112,6 +115,8 @@ impl Relabeling<'_> {
             removal: self.text(&object.removal),
             ..object.clone()
         };
+
+        // A table's parts repeat its schema and its unqualified name.
         if id.kind == Kind::Table {
             object.parts = pieces(&name).filter(|token| *token != ".").map(str::to_owned).collect();
         }
@@ -220,6 +225,7 @@ fn relabeling<'a>(
     let Some(schema) = sources.get(server) else { return relabeling };
     for OtherNames { table, at_servers, .. } in names {
         let Some(used) = at_servers.get(server) else { continue };
+        // Translate only if the server has the old name and not the new one.
         if !schema.has(&Id::table(used)) || schema.has_named(table) {
             continue;
         }
@@ -235,8 +241,9 @@ fn relabeling<'a>(
     relabeling
 }
 
-/// Renames those of the columns that a server's schema still has under their old names, and returns
-/// them. `renamed` has the tables for which that is done, because partitions share their ancestors.
+/// Renames the lagging columns that a server's schema still has under their old names, and returns
+/// them. `renamed` collects the tables that are done, so that an ancestor of several partitions is
+/// changed only once.
 fn rename_lagging<'a>(
     schema: &mut Arc<Schema>,
     server: &str,
@@ -257,7 +264,8 @@ fn rename_lagging<'a>(
     let mut tables = lineage(schema, table);
     tables.retain(|table| !renamed.contains(table));
     renamed.extend(tables.iter().cloned());
-    // Two columns may exchange their names, and a name without quotes is always free.
+    // Two columns may exchange their names, so each gets a temporary name first. Real names are
+    // quoted, and cannot collide with it.
     for LaggingColumn { name, number, .. } in &shown {
         rename_column(Arc::make_mut(schema), &tables, name, &format!("#{number}"));
     }
@@ -287,6 +295,7 @@ fn rename_column(schema: &mut Schema, tables: &[String], from: &str, to: &str) {
     let children: Vec<Id> = children.map(|(id, _)| id.clone()).collect();
     for id in children {
         let Some(mut object) = schema.0.remove(&id) else { continue };
+        // The parts of a key are the names of its columns.
         if matches!(id.kind, Kind::Key | Kind::UniqueIndex) {
             for part in object.parts.iter_mut().filter(|part| *part == from) {
                 to.clone_into(part);
@@ -297,8 +306,8 @@ fn rename_column(schema: &mut Schema, tables: &[String], from: &str, to: &str) {
     }
 }
 
-/// Where two servers' definitions differ only in the names of renamed columns, gives both the one
-/// with the new names. Replacing a name in the text could also hit another table's column.
+/// Replaces a server's definition with another server's if they differ only in the names of renamed
+/// columns. Substituting the names in the text instead could also change another table's column.
 fn align_definitions(sources: &mut SourceSchemas, all_aliases: &Aliases<'_>) {
     let all = sources.clone();
     for (server, schema) in sources {

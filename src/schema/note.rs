@@ -1,5 +1,8 @@
-//! The definitions that a source's event trigger writes into the stream. The trigger runs the query
-//! with which a [`crate::Describer`] reads the catalog, so both describe an object alike.
+//! Parses *notes*: the definitions that a source's event trigger writes into the stream after a DDL
+//! statement. The `Timeline` applies them to the source's known schema.
+//!
+//! The trigger runs the query with which a [`crate::Describer`] reads the catalog, so both describe
+//! an object alike.
 
 use crate::describe::{Described, SOME_UNITS};
 use crate::object::{Id, Object};
@@ -20,10 +23,13 @@ pub fn describe_query() -> &'static DescribeQuery {
 /// The units that one statement may have changed.
 #[cfg_attr(test, derive(Clone))]
 pub(crate) struct Note {
-    /// The end of the WAL, and the transactions that had committed, before they were described.
+    /// The end of the WAL before the units were described.
     pub(crate) began: u64,
+    /// The transactions that had committed by then.
     pub(crate) snapshot: XidSnapshot,
+    /// The OIDs of the described units. A unit without objects has been dropped.
     pub(crate) units: Vec<u32>,
+    /// Each object, preceded by the OID of its unit.
     pub(crate) objects: Vec<(u32, Id, Object)>,
 }
 

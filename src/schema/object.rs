@@ -61,8 +61,8 @@ pub(crate) enum Kind {
     #[serde(rename = "unique index")]
     UniqueIndex,
     Index,
-    /// That a table is a partition or a child of the named table. In an outline, the part is its
-    /// bound.
+    /// The link from a partition or a child to the table that the ID names. In an outline, the part
+    /// is the partition's bound.
     Parent,
     #[serde(rename = "foreign key")]
     ForeignKey,
@@ -83,14 +83,14 @@ pub(crate) enum Kind {
     DefaultPrivileges,
     /// An object or detail that is only compared. It has a part if a difference is harmless.
     Other,
-    /// What has no statement of its own, or must not follow: that a column is inherited, that a
-    /// trigger also fires for untorn, or a table of an extension. A difference is harmless. The
-    /// name of a NOT NULL constraint is a part.
+    /// A property that has no statement of its own, or must not follow. Examples are that a column
+    /// is inherited, that a trigger also fires for untorn, or that an extension has a table. A
+    /// difference is harmless. For the name of a NOT NULL constraint, the part is that name.
     Detail,
 }
 
 impl Kind {
-    /// Whether any statement creates or drops it.
+    /// Whether a migration creates and drops objects of this kind.
     pub(crate) fn is_followed(self) -> bool {
         !matches!(self, Self::Role | Self::Other | Self::Detail)
     }
@@ -119,6 +119,7 @@ impl Kind {
         matches!(self, Table | View | MaterializedView | Sequence | Type | Function)
     }
 
+    /// Whether dropping an object of this kind loses replicated data.
     pub(crate) fn stores_values(self) -> bool {
         matches!(self, Self::Table | Self::Column)
     }
@@ -156,7 +157,8 @@ impl Id {
         Self::new(table, Kind::Restriction, &format!("NOT NULL of {column}"))
     }
 
-    /// For NOT NULL: the detail that exists if a child both inherits it and has it of its own.
+    /// For NOT NULL: the ID of the detail that exists if the constraint is both inherited and
+    /// local.
     pub(crate) fn local_copy(&self) -> Self {
         Self::new(&self.parent, Kind::Detail, &format!("the local copy of {}", self.name))
     }
@@ -203,7 +205,7 @@ impl Id {
 
 impl fmt::Display for Id {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The names of these say what they are.
+        // Print the kind, unless the name already includes it, as `NOT NULL of "id"` does.
         if !matches!(
             self.kind,
             Kind::Version
@@ -234,25 +236,27 @@ pub(crate) const ENUM: &str = "ENUM";
 /// that lacks the index of a partition.
 pub(crate) const INVALID: &str = "INVALID";
 /// The definition of a replica's object that cannot be read while a materialized view is refreshed.
-/// It is like any other, so the object is left alone.
+/// It compares as equal to every definition, so a migration leaves the object alone.
 pub(crate) const LOCKED: &str = "LOCKED";
 
 /// One server's description of an object, from a row of `describe.sql`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Object {
-    /// The statement that creates it, or the clause from which `ddl` builds that.
+    /// The statement that creates the object, or the clause from which `ddl` builds the statement.
     pub(crate) definition: String,
     /// The statement that drops it.
     pub(crate) removal: String,
     /// See [`Kind`].
     pub(crate) parts: Vec<String>,
-    /// For privileges, if the server has MAINTAIN: the statements that grant it, if any.
+    /// For privileges: the statements that grant MAINTAIN, which may be empty. `None` if the
+    /// server's version lacks that privilege.
     pub(crate) maintain: Option<String>,
     /// The owner of the object or of its parent.
     pub(crate) owner: String,
-    /// Identifies it on its own server, among those of its kind, even after a rename.
+    /// Identifies the object among those of its kind on its own server, even after a rename. For a
+    /// table, this is its OID.
     pub(crate) origin: String,
-    /// Orders the objects of one kind.
+    /// Orders the objects of one kind. For a column, this is its attribute number.
     pub(crate) rank: i64,
 }
 
@@ -286,6 +290,7 @@ impl Object {
 
     /// For an owner: the statement that gives the object to this role instead.
     pub(crate) fn give_to_sql(&self, role: &str) -> String {
+        // The removal of an owner is `ALTER … OWNER TO CURRENT_USER`.
         format!("{}{role}", self.removal.trim_end_matches("CURRENT_USER"))
     }
 
@@ -313,7 +318,7 @@ impl Object {
         self.part(1)
     }
 
-    /// The same, with domains resolved.
+    /// The `typname` of a column's type, with domains resolved to their base types.
     pub(crate) fn base_type_name(&self) -> &str {
         self.part(2)
     }
@@ -357,6 +362,7 @@ impl Schema {
         self.0.contains_key(id)
     }
 
+    /// Whether the schema has the object `id` with an equivalent definition.
     pub(crate) fn has_like(&self, id: &Id, object: &Object) -> bool {
         self.0.get(id).is_some_and(|own| own.is_like(object))
     }
@@ -365,7 +371,7 @@ impl Schema {
     pub(crate) fn has_named(&self, name: &str) -> bool {
         use Kind::{Configuration, Dictionary, Operator};
         use Kind::{Function, MaterializedView, Schema, Sequence, Table, Type, View};
-        // An extension often has the name of its schema.
+        // An extension often has the name of its schema, so as a parent it is named with a prefix.
         if let Some(extension) = name.strip_prefix("EXTENSION ") {
             return self.has(&Id::new("", Kind::Extension, extension));
         }
@@ -385,19 +391,22 @@ impl Schema {
         .any(|kind| self.has(&Id::new("", kind, name)))
     }
 
-    /// Whether the server has the privilege MAINTAIN, which came with this role in version 17.
+    /// Whether the server has the privilege MAINTAIN. The role `pg_maintain` shows that, because
+    /// both were added in PostgreSQL 17.
     pub(crate) fn has_maintain(&self) -> bool {
         self.has(&Id::new("", Kind::Role, "\"pg_maintain\""))
     }
 
-    /// Whether NOT NULL constraints have names, which came with this role in version 18.
+    /// Whether NOT NULL constraints have names, as they do since PostgreSQL 18. That version is
+    /// recognized by a predefined role that it added.
     pub(crate) fn names_not_null(&self) -> bool {
         self.has(&Id::new("", Kind::Role, "\"pg_signal_autovacuum_worker\""))
     }
 
-    /// Whether it has an object, or as much of it as this server can have.
+    /// Whether the schema has an object, or comes as close to it as this server can.
     pub(crate) fn satisfies(&self, id: &Id, object: &Object) -> bool {
         let Some(own) = self.0.get(id) else {
+            // Privileges that consist only of MAINTAIN cannot exist on an older server.
             let grants_maintain = object.maintain.as_ref().is_some_and(|sql| !sql.is_empty());
             return grants_maintain && object.definition == object.removal && !self.has_maintain();
         };
@@ -419,6 +428,7 @@ impl Schema {
         &'a self,
         parent: &'a str,
     ) -> impl Iterator<Item = (&'a Id, &'a Object)> {
+        // `Role` is the first kind, so the range begins at the parent's first child.
         self.0
             .range(Id::new(parent, Kind::Role, "")..)
             .take_while(move |(id, _)| id.parent == parent)
@@ -485,6 +495,8 @@ impl Schema {
         self.0.get(&Id::table(table)).is_some_and(|found| !found.definition.is_empty())
     }
 
+    /// Returns the statement that deletes a table's rows. It includes the table's partitions, but
+    /// not its inheritance children.
     pub(crate) fn delete_sql(&self, table: &str) -> String {
         format!("DELETE FROM {}{table}", if self.is_partitioned(table) { "" } else { "ONLY " })
     }

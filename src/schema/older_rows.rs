@@ -16,8 +16,8 @@ const SET_NULL: &str = "SET DEFAULT NULL";
 impl Situation<'_> {
     /// Removes from the goal the defaults of the columns that a copy's rows may lack.
     ///
-    /// `is_new` says that the copy may be an empty one, whose rows have yet to arrive with any
-    /// columns.
+    /// If `is_new` is set, the copy may be empty and its rows may arrive later, so any column may
+    /// be missing from them.
     pub(crate) fn withhold_defaults(
         &self,
         goal: &mut Goal,
@@ -33,6 +33,7 @@ impl Situation<'_> {
             if !is_lacked && !is_new {
                 continue;
             }
+            // An ancestor would pass its default on, so new defaults are withheld there too.
             let name = format!("DEFAULT of {}", column.name);
             for holder in self.merged.wanted.lineage(table) {
                 let default = Id::new(holder, Kind::Default, &name);
@@ -40,9 +41,10 @@ impl Situation<'_> {
                     goal.schema.0.remove(&default);
                 }
             }
+
             let default = Id::new(table, Kind::Default, &name);
-            // A default that the replica already has is older than the rows, unless it was another
-            // column's.
+            // A default that the replica already has is older than the rows, unless the source has
+            // replaced the column. An override from an earlier migration stays.
             if self.replica.has(&column) && !self.ledger.is_superseded(&column, self.sources) {
                 let known = self.replica.get(&default);
                 if let Some(null) = known.filter(|known| known.definition.contains(SET_NULL)) {
@@ -50,6 +52,7 @@ impl Situation<'_> {
                 }
                 continue;
             }
+
             // An existing default, also that of the column's domain, has to be overridden.
             let of_domain = Id::new(&column_type, Kind::Default, "DEFAULT");
             if !is_lacked && !self.replica.has(&default) && !goal.schema.has(&of_domain) {
@@ -62,6 +65,7 @@ impl Situation<'_> {
                 ..Object::default()
             };
             goal.schema.put(&default, &null);
+            // The override is removed once the replica has caught up.
             goal.provisional.insert(default);
         }
     }

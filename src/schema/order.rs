@@ -1,8 +1,8 @@
 //! Orders steps so that an object is created after those that its definition names.
 //!
-//! Definitions name every object with its schema, so they contain the dependencies that `pg_depend`
-//! has, under names that hold for all servers. A dependency that this misses costs only another
-//! pass.
+//! Dependencies are found in the text of the definitions, where every object is named with its
+//! schema. Unlike the OIDs in `pg_depend`, these names hold for all servers. If a dependency is
+//! missed, the step fails and the migration's next pass repeats it.
 
 use crate::object::{Id, Object};
 use crate::tokens::tokens;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// Keeps the given order, except that an object moves before the first one that needs it.
 pub(crate) fn by_dependencies<'a>(objects: Vec<(&'a Id, &'a Object)>) -> Vec<(&'a Id, &'a Object)> {
-    // The overloads of a function share a name.
+    // Index the top-level objects by name. The overloads of a function share an entry.
     let mut named: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (index, (id, _)) in objects.iter().enumerate() {
         if !id.parent.is_empty() || !id.kind.is_numerous() {
@@ -37,6 +37,8 @@ pub(crate) fn by_dependencies<'a>(objects: Vec<(&'a Id, &'a Object)>) -> Vec<(&'
             path.push((first, needs(first)));
         }
         while let Some((index, remaining)) = path.last_mut() {
+            // Skipping the objects already seen also ends cycles and references to the object
+            // itself.
             if let Some(next) = remaining.find(|next| !is_seen[*next]) {
                 is_seen[next] = true;
                 path.push((next, needs(next)));

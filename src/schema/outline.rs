@@ -1,5 +1,8 @@
-//! Gives the planner a table of which only a part is known, such as the columns and the key that a
-//! stream sends. It needs no source's catalog, so it also serves replicas whose schema does not
+//! Generates DDL for a table of which only a part is known, such as the columns and the key that a
+//! stream sends.
+//!
+//! The caller lists those parts in an `Outline`, and gets the statements from the same planner as a
+//! migration. No source's catalog is needed. So outlines also serve replicas whose schema does not
 //! follow, and tables that the source has dropped since.
 
 use crate::goal::Goal;
@@ -13,7 +16,8 @@ use untorn_pg_client::literal;
 pub enum Runner {
     #[default]
     Untorn,
-    /// The status shows them until a retry has finished, so they may be run twice.
+    /// The status shows the statements until a retry has finished, so an administrator may run them
+    /// twice.
     Administrator,
 }
 
@@ -75,8 +79,8 @@ impl Outline {
         self.add(Kind::UniqueIndex, name.unwrap_or(UNNAMED), index);
     }
 
-    /// Makes it a partition. If it has to be created, it gets the parent's columns instead of its
-    /// own.
+    /// Makes the table a partition of `parent`. If the table has to be created, it gets the
+    /// parent's columns instead of the outline's.
     pub fn add_parent(&mut self, parent: &str, bound: &str) {
         let link = Object {
             removal: format!("ALTER TABLE {parent} DETACH PARTITION {}", self.table),
@@ -102,14 +106,15 @@ impl Outline {
         self.plan(&Schema::default(), runner)
     }
 
-    /// Returns the statements that lead to it from another outline of the table. They leave alone
-    /// what neither has.
+    /// Returns the statements that turn the outline `found` into this one. Objects that neither
+    /// outline mentions are left alone.
     #[must_use]
     pub fn alter(&self, found: &Self, runner: Runner) -> Vec<String> {
         self.plan(&found.objects, runner)
     }
 
-    /// Unlike a migration, this assumes that each step's first attempt succeeds.
+    /// Returns the statements that lead from `initial` to this outline. Unlike a migration, this
+    /// assumes that each step's first attempt succeeds.
     fn plan(&self, initial: &Schema, runner: Runner) -> Vec<String> {
         let goal = &Goal { schema: self.objects.clone(), runner, ..Goal::default() };
         let large_tables = &BTreeSet::new();
@@ -140,6 +145,7 @@ fn defined(definition: String) -> Object {
     Object { definition, ..Object::default() }
 }
 
+/// Whether the statement that creates a table also creates this object.
 fn comes_with_table(id: &Id) -> bool {
     matches!(id.kind, Kind::Column | Kind::Parent) || id.kind == Kind::Key && id.name == UNNAMED
 }

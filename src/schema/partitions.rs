@@ -1,18 +1,21 @@
 //! Creates and attaches partitions so that no reader misses the rows that move into them.
+//!
+//! The functions only build SQL, for the planner in `steps`.
 
 use crate::goal::Goal;
 use crate::object::{Kind, Object};
 use crate::outline::Runner;
 use untorn_pg_client::literal;
 
-/// Returns the statements that make a table a partition or a child of this one.
+/// Returns the statements that attach a table to `parent`. `link` is the table's object of the kind
+/// `Parent`.
 pub(crate) fn attach_sql(parent: &str, link: &Object) -> String {
     let lock = format!("BEGIN {} END", lock_before_attaching(parent));
     format!("DO {}; {}", literal(&lock), link.definition)
 }
 
-/// Returns the statements that create a table with its parent's columns, if it is an outline's
-/// partition.
+/// Returns the statements that create a partition with its parent's columns. Returns `None` unless
+/// the goal gives the partition's bound separately, as only an `Outline` does.
 pub(crate) fn create_like_parent(goal: &Goal, table: &str) -> Option<String> {
     let (id, link) = goal.schema.of_kind(table, Kind::Parent).next()?;
     let bound = link.parts.first()?;
@@ -20,6 +23,7 @@ pub(crate) fn create_like_parent(goal: &Goal, table: &str) -> Option<String> {
     if goal.runner == Runner::Administrator {
         return Some(format!("CREATE TABLE {table} PARTITION OF {parent} {bound}"));
     }
+
     // ATTACH does not block the parent's readers, unlike PARTITION OF. It fails while another
     // partition overlaps the bounds or the default one has such rows. The table is then used on its
     // own, so that replication continues, and status reports it.
@@ -35,9 +39,9 @@ pub(crate) fn create_like_parent(goal: &Goal, table: &str) -> Option<String> {
 
 /// Returns the PL/pgSQL statement that must precede `ATTACH PARTITION` on this quoted table.
 ///
-/// That command locks the default partition, but not the table. A reader that waits for the default
-/// partition has already listed the others, and would miss the rows that moved from it to the new
-/// one. Without a default partition, readers are not blocked at all.
+/// `ATTACH PARTITION` blocks the readers of the default partition, but not those of the parent. A
+/// reader that waits for the default partition has already listed the partitions, and would miss
+/// rows that move to the new one. So the parent is locked too, if it has a default partition.
 fn lock_before_attaching(parent: &str) -> String {
     format!(
         "IF EXISTS (SELECT FROM pg_catalog.pg_partitioned_table \

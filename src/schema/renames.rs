@@ -1,5 +1,8 @@
 //! Renames and moves the objects that have no rows. Dropping one and creating another would restart
 //! a sequence, and rebuild whatever uses a type or a function.
+//!
+//! A rename is recognized by the object's *origin*: its identity at a source, which the ledger
+//! records under the old name. `goal` finds the renames of tables and columns.
 
 use crate::extensions;
 use crate::goal::{Situation, Stage};
@@ -7,8 +10,8 @@ use crate::object::{Id, Kind};
 use crate::tokens::{split_name, tokens};
 use std::collections::BTreeMap;
 
-/// The kinds that are renamed, each in a round of its own. A function's name includes those of
-/// types.
+/// The kinds that are renamed, in order. The replica is described again after each kind, because
+/// renaming a type also changes the names of the functions that take it as an argument.
 pub(crate) const RENAMED_KINDS: [Kind; 9] = [
     Kind::Extension,
     Kind::Type,
@@ -23,9 +26,11 @@ pub(crate) const RENAMED_KINDS: [Kind; 9] = [
 
 /// The parts of text such as `collation "public"."german"` or `"public"."twice"(integer)`.
 struct Name<'a> {
+    /// The object's class, such as `collation `, or empty.
     before: &'a str,
     schema: &'a str,
     name: &'a str,
+    /// A function's argument types, or empty.
     after: &'a str,
 }
 
@@ -49,8 +54,9 @@ impl<'a> Name<'a> {
         Some(Self { after: "", ..Self::parse(options)? })
     }
 
-    /// Returns the statements that lead to the name `new`, unless more or less than the name
-    /// differs. `class` is the word after `ALTER`, for a name that does not begin with its own.
+    /// Returns the statements that change this name to `new`. Returns `None` if the names are
+    /// equal, or differ in class or arguments. `class` is the word after `ALTER`, unless `before`
+    /// has one.
     fn rename_sql(&self, class: &str, new: &Self) -> Option<String> {
         let Self { before, schema, name, after } = *self;
         if before != new.before || after != new.after {
@@ -72,8 +78,9 @@ impl<'a> Name<'a> {
 }
 
 impl Situation<'_> {
-    /// Returns the statements that rename the objects of a kind, once every source has. This cannot
-    /// wait for the rows, because an earlier stage would create another object with the new name.
+    /// Returns the statements that rename the objects of a kind, once every source has done so.
+    /// Most kinds cannot wait until the replica has caught up, because an earlier stage would
+    /// create a second object under the new name.
     pub(crate) fn object_renames(&self, kind: Kind, stage: &Stage) -> Vec<String> {
         match kind {
             Kind::Extension => self.extension_moves(),
@@ -84,7 +91,7 @@ impl Situation<'_> {
             Kind::Sequence => self.renames_by_origin(kind, "SEQUENCE"),
             Kind::Function => self.renames_by_origin(kind, "ROUTINE"),
             Kind::Dictionary | Kind::Configuration => self.renames_by_origin(kind, ""),
-            // No table needs a view, and ALTER TABLE accepts both kinds.
+            // Views can wait, because no table needs one. ALTER TABLE renames both kinds of view.
             _ if matches!(stage, Stage::CaughtUp) => self.renames_by_origin(kind, "TABLE"),
             _ => Vec::new(),
         }
@@ -125,7 +132,7 @@ impl Situation<'_> {
         statements
     }
 
-    /// A multirange type is described only by its range's definition.
+    /// Renames multirange types, whose names appear only in the definitions of their range types.
     fn multirange_renames(&self) -> Vec<String> {
         let types = self.merged.wanted.of_kind("", Kind::Type);
         let statements = types.filter_map(|(id, wanted)| {
@@ -135,6 +142,7 @@ impl Situation<'_> {
         statements.collect()
     }
 
+    /// Moves extensions to their wanted schemas.
     fn extension_moves(&self) -> Vec<String> {
         let mut statements = Vec::new();
         for (id, wanted) in self.merged.wanted.of_kind("", Kind::Extension) {

@@ -1,5 +1,6 @@
-//! Chooses the part of the catalogs that a migration has to look at: the units that have changed
-//! on any server since the replica was last found to be equal, and those that differed then.
+//! Chooses the *scope* of a migration: the part of the catalogs that it has to look at. A
+//! *baseline* is the last state in which a migration found nothing to do. The scope has the objects
+//! that have changed on any server since then, and those that still differed.
 //!
 //! For example, after a source has added an index to one partition among 3,000 tables, the scope
 //! has that partition and its ancestors. Schemas, extensions and roles are few, and always in
@@ -24,6 +25,7 @@ pub struct Sources {
     pub catalogs: SourceCatalogs,
     pub selection: Arc<Selection>,
     pub published: Arc<Published>,
+    /// The names that some sources still use for renamed tables and columns.
     pub other_names: Arc<[OtherNames]>,
     /// The builds that are under way.
     pub building: Vec<Build>,
@@ -66,7 +68,8 @@ pub enum Extent<'a> {
 pub(crate) struct Scope(pub(crate) Option<BTreeSet<String>>);
 
 impl Baseline {
-    /// Returns `None` if any object may need a change.
+    /// Returns the names of the objects that may need a change since this baseline, or `None` if
+    /// any object may.
     fn changed_names(&self, now: &Sources, replica: &Catalog) -> Option<BTreeSet<String>> {
         let Sources { catalogs, published, other_names, roles, .. } = &self.sources;
         if catalogs.keys().ne(now.catalogs.keys()) || *roles != now.roles {
@@ -82,6 +85,7 @@ impl Baseline {
             names.extend(old.changed_names(new));
         }
 
+        // A change of the publication or of a table's other names also changes the goal.
         if !Arc::ptr_eq(published, &now.published) {
             for (one, other) in [(published, &now.published), (&now.published, published)] {
                 let changed = one.iter().filter(|(name, table)| other.get(*name) != Some(table));
@@ -99,6 +103,7 @@ impl Baseline {
 impl Scope {
     pub(crate) const ALL: Self = Self(None);
 
+    /// Returns the scope for an extent, with the additional objects that the stage needs.
     pub(crate) fn new(
         extent: Extent<'_>,
         sources: &Sources,
@@ -139,7 +144,7 @@ impl Scope {
         Self(Some(BTreeSet::new())).with(names, sources, replica)
     }
 
-    /// Adds these names, and those that the planner needs with them.
+    /// Adds the names in `more`, and the related objects that the planner must see with them.
     pub(crate) fn with(self, more: BTreeSet<String>, sources: &Sources, replica: &Catalog) -> Self {
         let Some(mut names) = self.0 else { return Self::ALL };
         names.extend(more);
@@ -166,6 +171,7 @@ impl Scope {
         }
     }
 
+    /// Whether a unit is in scope. Units without a name, such as schemas and roles, always are.
     pub(crate) fn includes(&self, unit: &Unit) -> bool {
         match (&self.0, &unit.name) {
             (Some(names), Some(name)) => names.contains(name),
@@ -209,8 +215,8 @@ fn named<'a>(
     with_name.filter(|(name, _)| names.contains(*name))
 }
 
-/// Returns the tables with a foreign key to one of these. Whether the replica can have it depends
-/// on the places of both.
+/// Returns the tables with a foreign key to one of `names`. Whether a distributed replica can have
+/// a foreign key depends on where both tables are stored.
 fn referencing_tables(catalog: &Catalog, names: &BTreeSet<String>) -> Vec<String> {
     let keys = catalog.objects().filter(|(id, key)| {
         id.kind == Kind::ForeignKey && tokens(&key.definition).any(|name| names.contains(name))
@@ -218,7 +224,8 @@ fn referencing_tables(catalog: &Catalog, names: &BTreeSet<String>) -> Vec<String
     keys.map(|(id, _)| id.parent.clone()).collect()
 }
 
-/// Returns the domains that give a default to a column of these tables. Older rows must not get it.
+/// Returns the domains that give a default to a column of these tables. `older_rows` must see such
+/// a default to override it.
 fn domains_with_defaults(catalog: &Catalog, tables: &BTreeSet<String>) -> Vec<String> {
     let columns =
         named(catalog, tables).flat_map(|(name, unit)| unit.objects.of_kind(name, Kind::Column));
@@ -228,8 +235,8 @@ fn domains_with_defaults(catalog: &Catalog, tables: &BTreeSet<String>) -> Vec<St
     named(catalog, &types).filter(has_default).map(|(name, _)| name.to_owned()).collect()
 }
 
-/// Returns the tables and types that use one of these names as a type. It must not be dropped
-/// before them, and they are converted if it is replaced.
+/// Returns the tables and types that use one of `names` as a type. The planner must see them, so
+/// that it does not drop a type that is in use, and converts the columns of a replaced type.
 fn users_of_types(replica: &Catalog, names: &BTreeSet<String>) -> Vec<String> {
     let is_type = |(_, unit): &(&str, &Unit)| unit.objects.of_kind("", Kind::Type).next().is_some();
     let types: Vec<&str> = named(replica, names).filter(is_type).map(|(name, _)| name).collect();

@@ -1,18 +1,21 @@
-//! Which of the sources' schemas the replica follows. It is pure.
+//! Decides which of the sources' schemas (in the sense of `CREATE SCHEMA`) the replica follows.
+//! Objects in other schemas are removed from the sources' descriptions before these are merged.
 
 use crate::object::{Id, Kind, Schema};
 use crate::tokens::{pieces, unquote};
 use std::collections::BTreeSet;
 
-/// Lists of unquoted names, in which one `*` matches any text.
+/// The configured choice of schemas, and how the replica distributes their tables. `include` and
+/// `exclude` have unquoted names, in which one `*` matches any text.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Selection {
     /// If it is empty, all schemas are included.
     pub include: Vec<String>,
+    /// Takes precedence over `include`.
     pub exclude: Vec<String>,
     /// If the replica's rows are spread by this column, some foreign keys cannot follow.
     pub distribution_column: Option<String>,
-    /// Whether Citus spreads them, instead of untorn.
+    /// Whether Citus spreads the rows, instead of untorn.
     pub is_for_citus: bool,
 }
 
@@ -25,15 +28,20 @@ fn matches_any(patterns: &[String], name: &str) -> bool {
     })
 }
 
-/// Returns the quoted name of the schema that an object is in, or that it is.
+/// Returns the quoted name of an object's schema, or its own name if it is a schema. Returns `None`
+/// for an object that belongs to no schema.
 fn namespace(id: &Id) -> Option<&str> {
     if matches!(id.kind, Kind::Role | Kind::Extension) {
         return None;
     }
     let pieces: Vec<&str> = pieces(id.top_name()).collect();
+
+    // Among the remaining objects, only a schema has a single identifier as its name.
     if let [schema] = pieces[..] {
         return Some(schema);
     }
+
+    // Otherwise the schema is the first qualifier, or the name after `SCHEMA`.
     for (index, piece) in pieces.iter().enumerate() {
         let is_qualifier = pieces.get(index + 1) == Some(&".");
         let follows_keyword = pieces[..index].ends_with(&["SCHEMA", " "]);
@@ -52,20 +60,23 @@ impl Selection {
             && !matches_any(&self.exclude, schema)
     }
 
+    /// Whether all schemas are followed.
     pub(crate) fn is_complete(&self) -> bool {
         self.include.is_empty() && self.exclude.is_empty()
     }
 
+    /// Whether an object is followed. An object outside any schema always is.
     pub(crate) fn covers(&self, id: &Id) -> bool {
         namespace(id).is_none_or(|schema| self.has(&unquote(schema)))
     }
 
-    /// Removes the objects that are not followed. Any table may need an extension, so that and its
-    /// schema stay, unless the schema is excluded.
+    /// Removes the objects that are not followed. Any table may need an extension, so extensions
+    /// and their schemas stay unless the schema is explicitly excluded.
     pub(crate) fn apply(&self, mut schema: Schema) -> Schema {
         if self.is_complete() {
             return schema;
         }
+
         let mut needed = BTreeSet::new();
         let mut omitted = BTreeSet::new();
         for (id, extension) in schema.of_kind("", Kind::Extension) {
@@ -75,6 +86,7 @@ impl Selection {
                 needed.insert(extension.namespace().to_owned());
             }
         }
+
         schema.retain(|id, _| match id.kind {
             Kind::Extension => !omitted.contains(&format!("EXTENSION {}", id.name)),
             _ => {

@@ -1,7 +1,8 @@
 //! Writes the statements that lead from one schema toward another.
 //!
-//! Steps are ordered by their dependencies. One that still comes too early fails and is tried again
-//! in the next pass, and that pass also restores what a `CASCADE` has dropped.
+//! A migration repeats *passes* until nothing changes, and asks the `Planner` for the steps of
+//! each. Steps are ordered by their dependencies. A step that still comes too early fails, and is
+//! tried again in the next pass. That pass also restores what a `CASCADE` has dropped.
 //!
 //! Suppose that the replica has `t (a integer)` with the index `old` on `a`, and that the goal has
 //! `t (a bigint)` with the same index under the name `new`. Both have a view that shows `a`.
@@ -37,7 +38,7 @@ pub(crate) enum Phase {
     Rename,
     Drop,
     Create,
-    /// Drops what the old definitions of tables needed.
+    /// Drops the types, functions and similar objects that tables used until `Create` changed them.
     CleanUp,
 }
 
@@ -72,6 +73,7 @@ pub(crate) struct Planner<'a> {
     pub(crate) replica: &'a Schema,
     /// The replica before the first pass. What the server has since added by itself is kept.
     pub(crate) initial: &'a Schema,
+    /// The tables whose indexes and constraints are left to a `Build`.
     pub(crate) large_tables: &'a BTreeSet<String>,
     /// What another session is building.
     pub(crate) building: &'a [Build],
@@ -126,12 +128,15 @@ impl Planner<'_> {
                 steps.push(Step { id: id.clone(), attempts: vec![drop_sql(id, object)] });
             }
         }
+
+        // Objects are dropped in the reverse order of creation, so that dependents go first.
         steps.sort_by_key(|step| Reverse(step.id.kind));
         steps
     }
 
     /// Returns the indexes and constraints that are left until after the migration's commit.
     pub(crate) fn builds(&self) -> Vec<Build> {
+        // A table whose rows a copy is about to replace needs no concurrent build.
         let is_large =
             |table| self.large_tables.contains(table) && !self.goal.disposable.contains(table);
         let large = self.unmet().into_iter().filter(|(id, _)| is_large(&id.parent));
@@ -155,12 +160,14 @@ impl Planner<'_> {
         unmet
     }
 
-    /// Returns the kind among which an object is created, and its place within that kind.
+    /// Returns an object's sort key: the kind together with which it is created, and its position
+    /// within that kind. Parents usually precede their children.
     fn creation_order(&self, id: &Id) -> (Kind, i64) {
         let goal = &self.goal.schema;
         let depth = |table: &str| goal.lineage(table).len() as i64;
         match id.kind {
-            // A replaced function is called at once, so what it newly uses comes first.
+            // A replaced function may be called at once, so the objects that it now uses come
+            // first.
             Kind::Function if self.replica.has(id) => (Kind::Table, 0),
             // A child inherits only the columns that its parents have by then.
             Kind::Table if inherits_anything(goal, &id.name) => (Kind::Column, depth(&id.name)),
@@ -181,8 +188,8 @@ impl Planner<'_> {
             && self.replica.of_kind(&id.parent, Kind::Parent).any(parent_has)
     }
 
-    /// Whether a child gets a constraint with its parent's. A statement of its own would make it
-    /// local.
+    /// Whether a child will inherit this constraint when its parent gets it. Adding the constraint
+    /// to the child directly would make it local.
     fn comes_from_parent(&self, id: &Id) -> bool {
         let goal = &self.goal.schema;
         let is_due = |(parent, _): (&Id, _)| {
@@ -193,8 +200,8 @@ impl Planner<'_> {
             && self.replica.of_kind(&id.parent, Kind::Parent).any(is_due)
     }
 
-    /// Returns the statement that creates an object with what cannot be added later, if there is
-    /// any.
+    /// Returns a statement that creates an object together with the properties that cannot be added
+    /// later. Returns `None` if the object has no such properties.
     fn create_exactly(&self, id: &Id) -> Option<String> {
         let goal = &self.goal.schema;
         match id.kind {
@@ -217,11 +224,14 @@ impl Planner<'_> {
     fn adjust(&self, detail: &Id) -> Option<Step> {
         let goal = &self.goal.schema;
         let subject = detail.subject().filter(|id| goal.has(id) && self.replica.has(id))?;
+
+        // For NOT NULL, a detail marks the local case. For columns and checks, it marks the
+        // inherited case.
         let is_local = match subject.kind {
             Kind::Restriction => goal.has(detail) && !self.replica.has(detail),
             _ => !goal.has(detail),
         };
-        // Leaving its last parent makes everything local.
+        // A table that leaves its last parent needs no step, because everything becomes local.
         let stays_child = |parent: &&str| goal.has(&Id::new(&detail.parent, Kind::Parent, parent));
         let statement = if detail.is_about_not_null() && !self.replica.names_not_null() {
             return None;
@@ -249,7 +259,7 @@ impl Planner<'_> {
 
     /// Whether one of the replica's objects is to be dropped now.
     fn is_surplus(&self, id: &Id) -> bool {
-        // CASCADE would drop the columns that have the type.
+        // A type is kept while it is in use, because CASCADE would drop the columns that have it.
         let is_used = || {
             let mut users = self
                 .replica
@@ -258,7 +268,8 @@ impl Planner<'_> {
             users.any(|(_, user)| user.definition.contains(&id.name))
         };
 
-        // A key's index exists before its constraint.
+        // A build creates a key's index before its constraint. That index is not in the goal, but
+        // must stay.
         let is_building = |build: &Build| {
             build.id.parent == id.parent
                 && build.id.name == id.name
@@ -302,8 +313,8 @@ impl Planner<'_> {
             .map(|(old, _)| old)
     }
 
-    /// Returns the statements that turn a unique index into a key, as the source's `USING INDEX`
-    /// has.
+    /// Returns the statements that turn a surplus unique index into this key, which saves building
+    /// an index. This follows a source's `ADD CONSTRAINT … USING INDEX`.
     fn adopt_index(&self, id: &Id, key: &Object) -> Option<String> {
         let (clause, columns) = key.definition.split_once(" (")?;
         let definition = format!("USING \"btree\" ({columns}");
@@ -331,6 +342,7 @@ impl Planner<'_> {
         match (id.kind, self.goal.runner) {
             (Kind::Table, _) => create_like_parent(self.goal, name).unwrap_or_else(plain),
             (Kind::Parent, Runner::Untorn) => attach_sql(name, object),
+            // An administrator may run the statements twice.
             (Kind::Column, Runner::Administrator) => {
                 format!("ALTER TABLE {parent} ADD COLUMN IF NOT EXISTS {}", column_sql(id, object))
             }
@@ -354,6 +366,7 @@ impl Planner<'_> {
 
     fn attempts_to_create(&self, id: &Id, object: &Object) -> Vec<String> {
         let create = self.create(id, object);
+        // An extension's owner cannot be changed later, so try to create it as that role.
         if id.kind == Kind::Extension && self.replica.role_is(&object.owner, "inherited") {
             return vec![crate::extensions::create_as_owner_sql(object), create];
         }
@@ -372,17 +385,20 @@ impl Planner<'_> {
         format!("{}; {statement}", self.replica.delete_sql(table))
     }
 
+    /// Returns the ways to turn the replica's `known` into `object`, beginning with the gentlest.
     fn attempts_to_change(&self, id: &Id, known: &Object, object: &Object) -> Vec<String> {
         let Id { parent, name, .. } = id;
         let create = self.create(id, object);
         let replace = format!("{}; {create}", drop_sql(id, known));
         match id.kind {
-            // Moving it has failed already, and is repeated to report why.
+            // Moving the extension has failed already. It is tried again last, so that its error is
+            // the one reported.
             Kind::Extension => vec![replace, Change::Move(object.namespace()).sql(name)],
             Kind::Version => {
                 let (extension, version) = object.version();
                 vec![Change::Update(version).sql(extension)]
             }
+            // No statement changes a dictionary's template or a configuration's parser.
             Kind::Dictionary | Kind::Configuration if known.definition != object.definition => {
                 vec![replace]
             }
@@ -406,6 +422,7 @@ impl Planner<'_> {
             }
             // Replacing the table would lose its rows. A step without attempts reports that.
             Kind::Table => Vec::new(),
+            // The old values may not fit the new type, and a copy is about to replace them.
             Kind::Column if self.goal.disposable.contains(parent) && !stores(object, known) => {
                 retype(id, known, object)
                     .iter()
@@ -443,7 +460,8 @@ impl Planner<'_> {
         };
         let add = |clause: &str| format!("ALTER TABLE {parent} ADD CONSTRAINT {name} {clause}");
         let validate = format!("ALTER TABLE {parent} VALIDATE CONSTRAINT {name}");
-        // An inherited constraint cannot be dropped and added again.
+        // A constraint that exists as NOT VALID is only validated. If it is inherited, it could not
+        // be dropped and added again.
         let is_added = self.replica.get(id).is_some_and(|known| object.validates(known));
         let mut statements = match id.kind {
             Kind::Check | Kind::ForeignKey if is_added => vec![validate],
@@ -463,7 +481,8 @@ impl Planner<'_> {
             _ => format!("DROP INDEX CONCURRENTLY {}", self.index_name(id)?),
         };
 
-        // An interrupted build of a key leaves its index.
+        // First remove an older definition, or the index that an interrupted build of a key has
+        // left.
         let index_of_key = Id::new(parent, Kind::UniqueIndex, name);
         let old = self.replica.get(id).or_else(|| self.replica.get(&index_of_key));
         if !is_added && let Some(old) = old {

@@ -1,4 +1,6 @@
-//! Puts other tables in the place of the replica's, and creates again what was dropped with those.
+//! Replaces the replica's tables with the hidden tables that have received their first copies
+//! (rule "written once"). Dropping a table also drops its indexes, grants and views, so this module
+//! creates those again.
 //!
 //! The goal is the replica's own description from before, so its own grants and indexes are kept.
 //! If anything differs in the end, the result is an error, and the caller rolls back.
@@ -20,8 +22,9 @@ const PASSES_MAX: usize = 12;
 pub struct Swap {
     /// The names of all objects that have lost anything.
     affected: BTreeSet<String>,
-    /// Those of them that were dropped.
+    /// The names of the top-level objects that were dropped, including the swapped tables.
     dropped: BTreeSet<String>,
+    /// The objects to create again, with their former definitions.
     lost: Schema,
 }
 
@@ -29,6 +32,7 @@ fn mismatch(message: String) -> Failure {
     Failure::new(SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE.code(), message)
 }
 
+/// Drops the first table of each pair, and gives its schema and name to the second.
 async fn replace_tables(
     sql: &mut Sql,
     before: &Schema,
@@ -88,6 +92,7 @@ impl Swap {
             }
         }
 
+        // Find out what was dropped or changed together with the old tables.
         let affected = catalog.changed_names(&swapped);
         let gone =
             before.children("").filter(|(id, _)| !after.has(id)).map(|(id, _)| id.name.clone());
@@ -114,6 +119,8 @@ impl Swap {
     /// Creates the lost objects. The tables that their constraints refer to must have their rows by
     /// now.
     pub async fn finish(self, sql: &mut Sql, describer: &mut Describer) -> Result<(), Failure> {
+        // Validating constraints reads whole tables, and a function's body may use a view that is
+        // restored later.
         let scans = sql
             .text(
                 "SHOW enable_seqscan; SET LOCAL enable_seqscan = on; \
@@ -121,12 +128,16 @@ impl Swap {
             )
             .await?;
         let mut replica = self.describe(sql, describer).await?;
+
+        // The goal is the current state, with the dropped objects exactly as they were.
         let mut goal = Goal::unchanged(&replica);
         goal.schema.retain(|id, _| !self.dropped.contains(id.top_name()));
         for (id, object) in self.lost.iter() {
             goal.schema.put(id, object);
         }
 
+        // A step may fail only because it comes too early. Its error is reported only if the object
+        // still differs after the last pass.
         let mut errors = BTreeMap::new();
         for _ in 0..PASSES_MAX {
             let initial = replica.clone();
@@ -165,6 +176,7 @@ impl Swap {
         Ok(())
     }
 
+    /// Describes the affected objects, and the units without a name, such as the roles.
     async fn describe(&self, sql: &mut Sql, describer: &mut Describer) -> Result<Schema, Failure> {
         let catalog = describer.describe(sql).await?;
         Ok(catalog

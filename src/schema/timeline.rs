@@ -1,4 +1,8 @@
-//! One server's schema at the position of its stream. It is pure.
+//! Tracks one source's schema at the position of its stream (rule "notes"). It is pure.
+//!
+//! A *reading* is the result of querying the source's catalog. A *note* is a message in the stream,
+//! in which an event trigger gives the new definitions of some *units*, such as a table with its
+//! columns and indexes. The replica adds both, and asks for the schema that fits its rows.
 //!
 //! A reading of the catalog is ahead of the stream, and can be used only once the stream has passed
 //! it. From then on, notes keep it current. A transaction without definitions makes the schema
@@ -33,7 +37,7 @@ const UNREAD_BYTES_MAX: usize = 64 << 20;
 /// What a transaction has changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// The schema after it is unknown.
+    /// The schema after the transaction is unknown.
     Unknown,
     Known {
         /// The old and new names of the changed objects, or `None` if the schema was unknown
@@ -44,27 +48,30 @@ pub enum Effect {
     },
 }
 
+/// A source's transaction that has changed the schema.
 #[cfg_attr(test, derive(Clone))]
 struct Transaction {
     xid: u32,
     /// `None` if a statement has no definitions.
     notes: Option<Vec<Note>>,
+    /// The size that counts toward `UNREAD_BYTES_MAX`.
     bytes: usize,
 }
 
-/// A schema, with what is needed to detect a note that is older than a part of it.
+/// A known schema, with the state needed to detect a note that is older than a part of the schema.
 struct Known {
     catalog: Arc<Catalog>,
     /// The WAL position of the last reading that showed more than the notes had.
     read_at: u64,
-    /// The transaction that last described each unit.
+    /// Maps a unit's OID to the XID of the transaction that last described it.
     writers: BTreeMap<u32, u32>,
-    /// The last one that renamed an object. A concurrent transaction may have used the old name.
+    /// The last transaction that renamed an object. A concurrent transaction's note may have the
+    /// old name in any unit.
     renamer: Option<u32>,
     /// The transactions that no later note has seen. A commit is in the WAL before it is visible.
     recent: Vec<u32>,
-    /// The recent transactions of the milestone that this continues. They may have changed any
-    /// unit.
+    /// The `recent` transactions of the milestone from which this state was restored. Milestones do
+    /// not keep `writers`, so these transactions may have changed any unit.
     inherited: Vec<u32>,
 }
 
@@ -93,6 +100,7 @@ impl Known {
     /// units meanwhile, as two concurrent `CREATE INDEX` do, neither note has the result.
     fn after(mut self, Transaction { xid, notes, .. }: &Transaction) -> Option<Self> {
         for Note { began, snapshot, units, objects } in notes.as_ref()? {
+            // Such a note could overwrite newer definitions with older ones.
             if *began < self.read_at || self.has_unseen_writer(*xid, snapshot, units.iter()) {
                 return None;
             }
@@ -111,10 +119,11 @@ impl Known {
 /// Combines the readings of a source's catalog with the notes in its stream.
 #[derive(Default)]
 pub struct Timeline {
+    /// The schema after the last added transaction, or `None` if that is unknown.
     known: Option<Known>,
     /// The readings that the stream has not passed, oldest first.
     ahead: VecDeque<Reading>,
-    /// The transactions that the last reading which it passed had not seen.
+    /// The added transactions that the last passed reading had not seen.
     unread: Vec<Transaction>,
     unread_bytes: usize,
     /// The end of the last transaction in the WAL.
@@ -129,8 +138,8 @@ pub struct Timeline {
     last_read: Option<Reading>,
     /// The catalog of [`Past::used_at`], unless an earlier process has read it.
     used: Option<Arc<Catalog>>,
-    /// Whether that catalog may have a change without a note, which the known schema lacks. A later
-    /// process could not tell, and would undo the change.
+    /// Whether `used` may contain a change that had no note, and that the known schema lacks.
+    /// Milestones then store no schema, because a later process would undo that change.
     is_used_ahead: bool,
     /// What [`Self::latest`] returned before the stream was opened again.
     before_restart: Option<Arc<Catalog>>,
@@ -152,7 +161,7 @@ impl Timeline {
         self.past = past;
     }
 
-    /// Returns to the schema at a WAL position, because the stream will send what follows it again.
+    /// Returns to the schema at the WAL position `after`, from which the stream will resume.
     pub fn restart(&mut self, after: u64) {
         let before_restart = self.latest();
         let Self { mut past, last_read, used, .. } = std::mem::take(self);
@@ -181,6 +190,8 @@ impl Timeline {
     pub fn latest(&self) -> Option<Arc<Catalog>> {
         match &self.newest {
             Some(read) if self.is_covered_by(read) => Some(Arc::clone(&read.catalog)),
+            // Nothing has arrived since the restart, so the schema from before it is still the
+            // newest.
             None if self.unread.is_empty() && self.before_restart.is_some() => {
                 self.before_restart.clone()
             }
@@ -194,8 +205,8 @@ impl Timeline {
         self.newest.as_ref().is_none_or(|reading| reading.has_notes)
     }
 
-    /// Whether the newest reading has seen every change that the stream has sent. `None` unless the
-    /// notes can tell.
+    /// Whether the newest reading has seen every change that the stream has sent. `None` if there
+    /// is no reading, or if changes may lack notes.
     #[must_use]
     pub fn is_read(&self) -> Option<bool> {
         let newest = self.newest.as_ref().filter(|reading| reading.has_notes)?;
@@ -228,7 +239,8 @@ impl Timeline {
         }
     }
 
-    /// Adds a transaction that ends at a WAL position. One that was added before is ignored.
+    /// Adds the transaction `xid`, which ends at the WAL position `end`. `definitions` has its
+    /// notes as JSON, or is `None` if a statement has none. A repeated transaction is ignored.
     pub fn add_transaction(
         &mut self,
         (xid, end): (u32, u64),
@@ -245,6 +257,7 @@ impl Timeline {
         if end <= self.end {
             return Effect::Known { names: Some(BTreeSet::new()), affects_rows: false };
         }
+
         let was_known = self.known.is_some();
         // A reading at `end` itself may include this transaction, and so is not passed yet.
         self.pass(end - 1);
@@ -256,6 +269,9 @@ impl Timeline {
 
         let Some(before) = before else { return Effect::Unknown };
         let Some(Known { catalog: after, .. }) = &self.known else { return Effect::Unknown };
+
+        // The schema has only just become known, so anything may have changed before this
+        // transaction.
         if !was_known {
             return Effect::Known { names: None, affects_rows: true };
         }
@@ -364,15 +380,16 @@ impl Timeline {
     /// Derives the known schema from a reading and the notes of the transactions that it missed.
     fn continue_from(&mut self, Reading { catalog, snapshot, wal, .. }: Reading) {
         self.forget_unread(&snapshot);
-        // If the reading only confirms the notes, they stay the basis. Starting from the reading
-        // would reject the notes of every transaction that was running at its time.
+        // If the reading only confirms the known schema, keep the current state. Starting from the
+        // reading would reject the notes of every transaction that was running at its time.
         if let Some(known) = self.known.as_mut().filter(|known| known.writers.len() < WRITERS_MAX) {
             let mut expected = Catalog::clone(&catalog);
             for note in self.unread.iter().flat_map(|unread| unread.notes.iter().flatten()) {
                 expected.update(Some(&note.units), note.objects.iter().cloned());
             }
             if expected == *known.catalog {
-                // Units that are shared with the readings are compared without reading them.
+                // The two are equal, but `expected` shares its units with the readings, so later
+                // comparisons need only their addresses.
                 known.catalog = Arc::new(expected);
                 return;
             }
@@ -388,7 +405,8 @@ impl Timeline {
     }
 }
 
-/// Whether other definitions can name an object, and it had another name or other labels before.
+/// Whether a note renames a top-level object or a column, or changes an enum's labels. The
+/// definitions in other units may mention any of these.
 fn is_renamed(before: &Catalog, (unit, id, object): &(u32, Id, Object)) -> bool {
     let Some(Unit { objects: known, .. }) = before.unit(*unit) else { return false };
     let has_other_name = |(old, known): (&Id, &Object)| {
@@ -404,7 +422,7 @@ fn is_renamed(before: &Catalog, (unit, id, object): &(u32, Id, Object)) -> bool 
 fn affects_rows(before: &Catalog, after: &Catalog) -> bool {
     let mut changed = before.differing_from(after).chain(after.differing_from(before));
     changed.any(|(oid, _)| match (before.unit(oid), after.unit(oid)) {
-        // A value of a type such as `regclass` may name it.
+        // A value of a type such as `regclass` may name the renamed object.
         (Some(old), Some(new)) if old.name != new.name => true,
         (None, Some(new)) if !is_table(new) => false,
         (old, new) => old.into_iter().flat_map(row_format).ne(new.into_iter().flat_map(row_format)),
@@ -420,6 +438,8 @@ fn row_format(unit: &Unit) -> impl Iterator<Item = (&Id, &Object)> {
     let has = |kind, name: &str| {
         unit.objects.ids().any(|id| id.kind == kind && id.name.starts_with(name))
     };
+
+    // An unlogged table sends no rows. It still counts if it is a partition or a child.
     let is_sent = !has(Kind::Property, "UNLOGGED") || has(Kind::Parent, "");
     unit.objects.iter().filter(move |(id, _)| is_sent && is_part_of_row_format(id))
 }
@@ -429,6 +449,7 @@ fn is_part_of_row_format(id: &Id) -> bool {
         Kind::Type | Kind::Table | Kind::Column | Kind::Generated | Kind::Parent => true,
         // These may identify the row of an update or a deletion.
         Kind::Key | Kind::UniqueIndex => true,
+        // NOT NULL counts, but a domain's named constraints do not.
         Kind::Restriction => !id.name.starts_with("CONSTRAINT"),
         Kind::Property => matches!(&*id.name, "REPLICA IDENTITY" | "UNLOGGED"),
         _ => false,

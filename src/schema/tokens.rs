@@ -1,7 +1,7 @@
-//! Compares SQL as the servers print it, which depends on their versions.
+//! Splits the SQL that servers print into tokens, and compares definitions across server versions.
 //!
-//! This is no parser. It relies on the servers quoting every name, so that `"s"."t"` is one token,
-//! and cannot be confused with a keyword or with the contents of a literal.
+//! This is not a parser. It relies on `quote_all_identifiers`, under which a name such as `"s"."t"`
+//! cannot be confused with a keyword. White space is kept, so joining the tokens restores the text.
 
 use std::iter::from_fn;
 
@@ -27,15 +27,19 @@ pub(crate) fn pieces(sql: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+/// Returns the length in bytes of the first token, or `None` if `sql` is empty.
 fn token_length(sql: &str) -> Option<usize> {
     let is_in_word = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
     let word_length = |text: &str| text.find(|letter| !is_in_word(letter)).unwrap_or(text.len());
+
+    // Finds the end of the text that `mark` opens at `start`, including the closing mark.
     let enclosed = |start: usize, mark: &str| {
         let inside = start + mark.len();
         sql[inside..].find(mark).map_or(sql.len(), |length| inside + length + mark.len())
     };
     Some(match sql.chars().next()? {
-        // The servers double a quote, even in a literal with escapes.
+        // Servers escape a quote by doubling it, never with a backslash. A literal that contains a
+        // quote is therefore read as two adjacent literals.
         '\'' => enclosed(0, "'"),
         '"' => {
             let mut end = enclosed(0, "\"");
@@ -46,6 +50,7 @@ fn token_length(sql: &str) -> Option<usize> {
             }
             end
         }
+        // A routine's body is one token. Its tag may have a suffix, and 2 is for the dollar signs.
         '$' if sql.starts_with("$function") || sql.starts_with("$procedure") => {
             sql.get(..word_length(&sql[1..]) + 2).map_or(sql.len(), |tag| enclosed(0, tag))
         }
@@ -54,8 +59,8 @@ fn token_length(sql: &str) -> Option<usize> {
     })
 }
 
-/// Quotes the type `json`, as versions before 17 do. It is part of the names of functions, so
-/// tolerating the difference would not be enough.
+/// Quotes the type `json`, as versions before 17 do. Argument types are part of a function's ID, so
+/// the text must be identical on all servers, not just equivalent.
 pub(crate) fn with_quoted_json(sql: String) -> String {
     if !sql.contains("json") {
         return sql;
@@ -63,7 +68,7 @@ pub(crate) fn with_quoted_json(sql: String) -> String {
     tokens(&sql).map(|token| if token == "json" { "\"json\"" } else { token }).collect()
 }
 
-/// Whether two versions may print one definition in these ways.
+/// Whether two texts are the same definition, allowing for how different versions print it.
 pub(crate) fn are_equivalent(first: &str, second: &str) -> bool {
     if first == second {
         return true;

@@ -1,5 +1,9 @@
 //! Keeps the description of a source's schema current, as its [watcher](Target::watcher) finds
 //! changes.
+//!
+//! The replica polls one `Watch` for each source. The watcher is shared by all readers of a server,
+//! and its *observations* only show which objects have changed. A `Watch` reads those objects'
+//! definitions, and the server's roles.
 
 use crate::catalog::Catalog;
 use crate::describe::Describer;
@@ -26,8 +30,8 @@ pub struct Reading {
     pub(crate) total: Option<i64>,
 }
 
-/// The populated materialized views by their quoted names. Each has the XID that has last written
-/// its row in `pg_class`, as every refresh does, also a concurrent one.
+/// Maps the quoted name of each populated materialized view to the `xmin` of its row in `pg_class`.
+/// Every refresh changes that value, even a concurrent one.
 pub type ViewVersions = BTreeMap<String, i64>;
 
 async fn view_versions(sql: &Sql, catalog: &Catalog) -> Result<ViewVersions, Failure> {
@@ -47,10 +51,11 @@ async fn view_versions(sql: &Sql, catalog: &Catalog) -> Result<ViewVersions, Fai
     Ok(versions)
 }
 
-/// A server's schema, with a session in which it is described. That may wait for a lock, so no
-/// stream shares it.
+/// A server's schema, with the session that describes it. Describing may wait for a lock, so the
+/// session is not shared with a stream.
 pub struct Watch {
     pub target: Target,
+    /// `None` before the first read, and after a failed one.
     sql: Option<Sql>,
     describer: Describer,
     /// The newest observation for which the description is valid, and a time after its snapshot was
@@ -100,8 +105,8 @@ impl Watch {
         })
     }
 
-    /// Returns the server's roles. [`Self::read`] updates them even if a lock keeps it from the
-    /// schema.
+    /// Returns the server's roles. [`Self::read`] updates them even if a lock prevents it from
+    /// reading the schema.
     #[must_use]
     pub fn roles(&self) -> Option<Arc<Roles>> {
         self.roles.roles.clone()
@@ -113,15 +118,16 @@ impl Watch {
         self.views.clone()
     }
 
-    /// Like [`Self::read`], but asks the server nothing if its watcher has found it unchanged
-    /// within this time.
+    /// Like [`Self::read`], but sends no query if the watcher has found the catalog unchanged
+    /// within the last `age`.
     pub async fn read_unless_observed(&mut self, age: Duration) -> Result<Arc<Catalog>, Failure> {
         if let Some(recent) = self.target.watcher().recent(age)
             && let Some((_, read_at)) = self.observed
             && self.describer.is_current(&recent)
             && self.roles.are_current(&recent)
         {
-            // Of two concurrent observations, either may have the older snapshot.
+            // Of two concurrent observations, either may have the older snapshot. So take the
+            // watcher's only if it began after the current one was made.
             if recent.began_at >= read_at {
                 self.observed = Some((recent, Instant::now()));
             }
@@ -130,28 +136,33 @@ impl Watch {
         self.read().await
     }
 
-    /// Returns the same `Arc` while the schema is unchanged. An object that is being changed may be
-    /// described inconsistently, but never twice in a row.
+    /// Returns the current schema, as the same `Arc` while it is unchanged. An object that is being
+    /// changed may be described inconsistently, but never twice in a row.
     pub async fn read(&mut self) -> Result<Arc<Catalog>, Failure> {
-        // A call that fails or is canceled may leave a description that is newer than this.
+        // The observation and the session are put back only on success. A failed or canceled call
+        // may leave a newer description, or an open transaction.
         let observed = self.observed.take();
         let mut sql = match self.sql.take().and_then(Sql::if_alive) {
             Some(sql) => sql,
             None => self.target.sql_with(&[("search_path", ""), ("lock_timeout", "300ms")]).await?,
         };
+
         // If the server has written nothing, its catalog cannot have changed.
         let observation = match observed {
             Some((last, _)) if sql.text(WAL).await?.as_ref() == Some(&last.activity) => last,
             _ => self.observe(&mut sql).await?,
         };
+
         self.target.watcher().confirm(&observation.activity);
         self.observed = Some((observation, Instant::now()));
         self.sql = Some(sql);
         Ok(Arc::clone(self.describer.catalog()))
     }
 
+    /// Updates the roles, the schema and the views' versions in one snapshot.
     async fn observe(&mut self, sql: &mut Sql) -> Result<Arc<Observation>, Failure> {
         let observation = self.target.watcher().begin(sql).await?;
+        // The roles come first, because describing the schema may fail on a lock.
         self.roles.update(sql, &observation).await?;
         if !self.describer.is_current(&observation) {
             self.views = None;

@@ -13,15 +13,18 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 use tokio_postgres::Row;
 
-/// A fingerprint of the server's write activity: the end of the WAL; the start time, because
-/// another server may reach the same LSN; and the current snapshot, because a commit becomes
-/// visible some time after its WAL is written. While it is the same, so is the catalog.
+/// A query whose result stays the same only while the server writes nothing, and so while its
+/// catalog is unchanged.
+///
+/// The result has the end of the WAL. It also has the server's start time, because another server
+/// may reach the same LSN, and the current snapshot, because a commit becomes visible some time
+/// after its WAL is written.
 pub const WAL: &str = "SELECT pg_catalog.concat_ws(' ', pg_catalog.pg_current_wal_insert_lsn(),
     pg_catalog.pg_postmaster_start_time(), pg_catalog.pg_current_snapshot())";
 
-/// Like [`WAL`], but rows in other tables do not change it. A session may report its statistics
-/// seconds after its commit, unless it asks for more, as `briefly` does. They can also be turned
-/// off.
+/// Like [`WAL`], but based on the statistics of the catalog's tables, so that writes to other
+/// tables do not change it. A session may report its statistics seconds after its commit, unless it
+/// forces a flush, as `briefly` does. Statistics can also be turned off.
 const CATALOG_WRITES: &str = include_str!("catalog_writes.sql");
 
 /// Reading this many fingerprints takes several milliseconds.
@@ -43,6 +46,7 @@ const ENUMS: u32 = 2;
 /// If more objects have changed, it is cheaper to describe all than to look each of them up.
 const LOOKED_UP_MAX: u16 = 2000;
 
+/// One object's fingerprint. The OIDs 0 to 2 stand for `GLOBAL`, `PUBLICATIONS` and `ENUMS`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Entry {
     oid: u32,
@@ -52,6 +56,7 @@ struct Entry {
 /// The state of a catalog at one reading.
 #[derive(Clone, Default)]
 pub struct Fingerprints {
+    /// The sum of all hashes, or `None` before the first reading.
     total: Option<i64>,
     /// Sorted by OID.
     entries: Arc<[Entry]>,
@@ -59,24 +64,26 @@ pub struct Fingerprints {
 
 /// What differs between two readings of a catalog.
 pub struct Changes {
-    /// Pass them to the next reading, once the changed objects have been described.
+    /// The newer fingerprints. Keep them only once the changed objects have been described.
     pub fingerprints: Fingerprints,
-    /// `None` at the first reading.
+    /// The changed OIDs in ascending order. `None` at the first reading, when everything is new.
     changed: Option<Vec<u32>>,
 }
 
 impl Fingerprints {
-    /// Returns a query whose result changes when a replica's catalog should be read again. A
-    /// replica always writes WAL, and other sessions' changes of a large catalog may be noticed a
-    /// little later.
+    /// Returns a query whose result changes when a replica's catalog should be read again.
+    ///
+    /// A replica writes WAL all the time, so `WAL` causes a reading at nearly every poll. A large
+    /// catalog uses the statistics instead, which may show other sessions' changes a little later.
     #[must_use]
     pub fn replica_activity(&self) -> &'static str {
         if self.entries.len() < LARGE_CATALOG_ENTRIES { WAL } else { CATALOG_WRITES }
     }
 
-    /// Returns what has changed since these were read, if anything has. The objects should be
-    /// described in the same snapshot. Otherwise one that exists only for a moment may be
-    /// described, and leave no trace in the next fingerprints.
+    /// Returns what has changed since these fingerprints were read, or `None` if nothing has.
+    ///
+    /// Describe the objects in the same snapshot. Otherwise the description may include a
+    /// short-lived object that no fingerprints show, and whose removal is never noticed.
     pub async fn changes(&self, sql: &Sql) -> Result<Option<Changes>, Failure> {
         let known = self.total.unwrap_or(i64::MIN);
         let rows = sql.query_cached(FINGERPRINTS, &[&known]).await?;
@@ -100,7 +107,7 @@ impl Fingerprints {
         Some(Changes { fingerprints: newer.clone(), changed })
     }
 
-    /// Returns `None` if the server has omitted them, because they are the known ones.
+    /// Returns `None` if the server has omitted the entries because they are unchanged.
     fn from_row(row: &Row) -> Result<Option<Self>, Failure> {
         let Some(bytes) = row.try_get::<_, Option<&[u8]>>("entries")? else { return Ok(None) };
         // Each entry is an OID and a hash, of four bytes each.
@@ -158,6 +165,8 @@ impl Changes {
         if self.has(GLOBAL) || changed.len() > usize::from(LOOKED_UP_MAX) {
             return Ok(None);
         }
+
+        // The three special entries are not objects.
         let objects: Vec<u32> = changed.iter().copied().filter(|oid| *oid > ENUMS).collect();
         with_dependents(sql, &objects, LOOKED_UP_MAX).await
     }

@@ -19,6 +19,7 @@ use untorn_core::record::XidSnapshot;
 static WITH_ROLES: LazyLock<String> = LazyLock::new(|| query(include_str!("roles.sql")));
 static WITHOUT_ROLES: LazyLock<String> = LazyLock::new(|| query("NULL::text"));
 
+/// Builds the query for an observation. `roles` is the SQL that computes the roles' fingerprint.
 fn query(roles: &str) -> String {
     format!(
         include_str!("observe.sql"),
@@ -44,13 +45,15 @@ pub struct Observation {
     /// A fingerprint of the roles, if the watcher [includes them](Watcher::include_roles).
     pub roles: Option<String>,
     pub fingerprints: Fingerprints,
-    /// Identifies the server and the transactions that had ended.
+    /// Identifies the server and the transactions that had ended. While this value is unchanged,
+    /// the next observation does not compute the fingerprints.
     commits: String,
 }
 
 /// The latest observation of a server's catalog, which clones share.
 ///
-/// All watchers compare as equal, so that one does not make two configurations differ.
+/// All watchers compare as equal, so that a watcher does not affect the comparison of the
+/// configurations that contain it.
 #[derive(Clone, Default)]
 pub struct Watcher(Arc<Mutex<State>>);
 
@@ -77,8 +80,8 @@ impl fmt::Debug for Watcher {
 }
 
 impl Watcher {
-    /// Makes later observations cover the roles. That needs more catalogs, which an administrator
-    /// may have closed.
+    /// Makes later observations cover the roles. This is optional, because it reads catalogs on
+    /// which an administrator may have revoked access.
     pub fn include_roles(&self) {
         self.0.lock().includes_roles = true;
     }
@@ -90,8 +93,9 @@ impl Watcher {
         let last = self.0.lock().last.clone();
         let query = if self.0.lock().includes_roles { &WITH_ROLES } else { &WITHOUT_ROLES };
         let known = last.as_ref().map(|last| last.fingerprints.clone()).unwrap_or_default();
-        // With parameters instead of settings, the server would plan the query again for its first
-        // five executions.
+
+        // The known values are passed as settings. With parameters, the server would plan the query
+        // again for each of its first five executions.
         let begin = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ;
              SET LOCAL untorn.known_total = '{}'; SET LOCAL untorn.known_commits = {}",
@@ -100,11 +104,13 @@ impl Watcher {
         );
         let result = try_join(sql.shared_text(&begin), sql.query_cached(query, &[])).await;
         let (_, rows) = result.inspect_err(|failure| {
-            // Whoever needs the roles then reads them, so that the other readers do not fail too.
+            // Stop observing the roles, so that readers who do not need them can continue. The
+            // others then read the roles themselves.
             if failure.code == SqlState::INSUFFICIENT_PRIVILEGE.code() {
                 self.0.lock().includes_roles = false;
             }
         })?;
+
         let invalid =
             || Failure::connection("the server did not report its snapshot and WAL position");
         let row = rows.first().ok_or_else(invalid)?;
@@ -118,6 +124,7 @@ impl Watcher {
             fingerprints: Fingerprints::from_row(row)?.unwrap_or(known),
             commits: row.try_get("commits")?,
         });
+
         let mut state = self.0.lock();
         // Another reader may have made a later observation meanwhile.
         if state.last.as_ref().is_none_or(|last| last.began_at <= began_at) {
@@ -127,7 +134,8 @@ impl Watcher {
         Ok(observation)
     }
 
-    /// Records a current result of [`WAL`].
+    /// Marks the last observation as still valid if it matches `activity`, which is a current
+    /// result of [`WAL`].
     pub fn confirm(&self, activity: &str) {
         let mut state = self.0.lock();
         if state.last.as_ref().is_some_and(|last| last.activity == activity) {
@@ -135,7 +143,7 @@ impl Watcher {
         }
     }
 
-    /// Returns the last observation, if it was valid within this time.
+    /// Returns the last observation, if it was made or confirmed at most `age` ago.
     #[must_use]
     pub fn recent(&self, age: Duration) -> Option<Arc<Observation>> {
         let state = self.0.lock();

@@ -1,20 +1,23 @@
 //! The query that describes published tables, each in one JSON entry.
 //!
-//! untorn runs it to read a publication, and the event triggers to put the changed tables' entries
-//! into their notes. So both describe a table alike. It needs the settings of untorn's sessions.
+//! untorn runs the query to read a publication. The event triggers run it too, to put the changed
+//! tables' entries into their notes, so both describe a table alike. The query needs the settings
+//! of untorn's sessions. It is assembled from this directory's SQL files by replacing `:name`
+//! placeholders.
 
 use crate::column_types;
 use crate::triggers::{REWRITE_TRIGGER, generated};
 use std::sync::LazyLock;
 
-/// The longest value of old rows that the transaction log stores. A table with a longer one is
-/// copied.
+/// The longest value that the transaction log stores for rows which predate a column. A table with
+/// a longer value is copied.
 const VALUE_BYTES_MAX: usize = 8192;
 /// The most bytes of one enum's labels that the transaction log stores with each table that uses
 /// it. Renaming a label of a larger one needs a copy.
 const LABEL_BYTES_MAX: usize = 4096;
 
-/// The built-in types whose values are the names of objects, and their arrays.
+/// The OIDs of the built-in types whose values name objects, such as `regclass` and `aclitem`, and
+/// of their arrays.
 pub const NAMING_TYPES: [u32; 24] = [
     24, 1008, 1033, 1034, 2202, 2203, 2204, 2205, 2206, 2207, 2208, 2209, 2210, 2211, 3734, 3735,
     3769, 3770, 4089, 4090, 4096, 4097, 4191, 4192,
@@ -23,15 +26,17 @@ pub const NAMING_TYPES: [u32; 24] = [
 /// Describes the keys of the table `c` in the schema `n`.
 pub const KEYS: &str = include_str!("keys.sql");
 
-/// Whether the publication `$1` sends whole tables under their own names. A later version of
-/// PostgreSQL may have rules that `members.sql` does not know.
+/// A condition for whether the publication `$1` is *plain*: it sends whole tables under their own
+/// names. It is false from PostgreSQL 19 on, which may have rules that `members.sql` does not know.
 pub(crate) const IS_PLAIN: &str = "EXISTS (
     SELECT FROM pg_catalog.pg_publication b WHERE pubname = $1 AND NOT pubviaroot
         AND pg_catalog.current_setting('server_version_num')::int < 190000
         AND NOT EXISTS (SELECT FROM pg_catalog.pg_publication_rel
             WHERE prpubid = b.oid AND (prqual IS NOT NULL OR prattrs IS NOT NULL)))";
 
+/// Finds those of the tables `$2` that a plain publication includes.
 const PLAIN_MEMBERS: &str = include_str!("members.sql");
+/// Lists the tables of any publication, with their row filters and columns.
 const ALL_MEMBERS: &str = "SELECT c.oid, p.rowfilter::text, coalesce(p.attnames, '{}')
     FROM pg_catalog.pg_publication_tables p
     JOIN pg_catalog.pg_namespace n ON n.nspname = p.schemaname

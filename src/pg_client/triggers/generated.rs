@@ -1,15 +1,15 @@
 //! Generated columns in the publication that `untorn init` creates.
 //!
 //! Since PostgreSQL 18, a table with REPLICA IDENTITY FULL rejects updates unless its generated
-//! columns are published. But the replica must keep computing them itself, or it could not after a
-//! promotion. So they are published, and a comment on the publication tells the daemon to ignore
-//! them.
+//! columns are published. But the replica must keep them as generated columns, which it needs after
+//! a promotion. So they are published, and a comment on the publication tells the daemon to ignore
+//! their values.
 
 use crate::{Failure, Sql, literal, quote};
 
 const COMMENT: &str = "untorn ignores generated columns";
 
-/// Returns a condition for whether the publication `b` has that comment.
+/// Returns a SQL condition for whether the publication with the alias `b` has untorn's comment.
 #[must_use]
 pub fn are_ignored() -> String {
     format!("EXISTS (SELECT {})", comment())
@@ -19,12 +19,15 @@ pub fn are_ignored() -> String {
 /// changed it. Any other change of its options causes a copy of all tables.
 #[must_use]
 pub fn options_version() -> String {
+    // The comment ends with the publication's previous `xmin`. That value holds only while the
+    // comment and the publication were last written by the same transaction.
     format!(
         "coalesce((SELECT pg_catalog.substring(description, '[0-9]+$') {} AND d.xmin = b.xmin), b.xmin::text)",
         comment()
     )
 }
 
+/// Returns the FROM and WHERE clauses that find untorn's comment on the publication `b`.
 fn comment() -> String {
     format!(
         "FROM pg_catalog.pg_description d WHERE objoid = b.oid AND classoid = b.tableoid
@@ -32,8 +35,8 @@ fn comment() -> String {
     )
 }
 
-/// Returns the statements that publish them, if the server needs that. They must run in one
-/// transaction. A publication that does not exist is about to be created for all tables.
+/// Returns the statements that publish generated columns, or `None` if none are needed. They must
+/// run in one transaction. A missing publication is assumed to be created for all tables first.
 pub async fn publish_sql(sql: &mut Sql, publication: &str) -> Result<Option<String>, Failure> {
     let query = format!(
         "SELECT pg_catalog.concat('{COMMENT}', '; its other options are those of transaction ' || b.xmin)

@@ -11,17 +11,19 @@
 
 use crate::{Failure, Sql, literal};
 
-/// Tells untorn's identity from a user's. It is a comment on the table's array type, which is
-/// transactional, survives a crash, disappears with the table, and is neither published nor dumped.
+/// The start of the *mark*, which distinguishes an identity that untorn has set from a user's.
 /// `FULL` or `DEFAULT` follows.
+///
+/// The mark is a comment on the table's array type. Such a comment is transactional, survives a
+/// crash, disappears with the table, and is neither published nor dumped.
 const MARK: &str = "untorn set REPLICA IDENTITY ";
-/// Continues a mark, and is followed by the user's identity, unless that is `DEFAULT`. An index is
-/// named, because `REINDEX CONCURRENTLY` changes its OID.
+/// Separates a mark from the user's former identity, which is omitted if it was `DEFAULT`. An index
+/// is recorded by name, because `REINDEX CONCURRENTLY` changes its OID.
 const INSTEAD: &str = " instead of ";
 
-/// Whether the running ALTER TABLE may ask for the identity that the table has. That changes
-/// nothing in the catalog, so only the statement's text shows it. A false match merely keeps that
-/// identity.
+/// A condition for whether the running ALTER TABLE may explicitly request the table's current
+/// identity. Such a request changes nothing in the catalog, so only the statement's text shows it.
+/// A false match merely keeps the identity.
 const IS_REQUESTED: &str = r#"EXISTS (
             SELECT FROM string_to_table(lower((callers || ';' || current_query()) COLLATE "C"), ';') AS statement
             WHERE strpos(statement, lower(clause)) > 0 AND statement ~ ('identity[[:space:]]+' || lower(clause))
@@ -38,10 +40,12 @@ pub struct Unsuitable {
     pub table: String,
     /// Whether the server rejects its updates and deletes.
     pub is_rejected: bool,
-    /// The statements that correct it, unless it has generated columns that no identity avoids.
+    /// The statements that correct the identity. `None` if every possible identity would include an
+    /// unpublished generated column.
     pub fix: Option<String>,
 }
 
+/// Fills in `identity.sql`. Each argument is a SQL condition, and `tables` selects the tables.
 fn query(tables: &str, lacks_stored: &str, is_requested: &str) -> String {
     include_str!("identity.sql")
         .trim_end()
@@ -62,7 +66,7 @@ pub async fn unsuitable(sql: &Sql, publication: &str) -> Result<Vec<Unsuitable>,
     unsuitable_among(sql, publication, None).await
 }
 
-/// Like [`unsuitable`], but only those of these OIDs, if there are any.
+/// Like [`unsuitable`], but examines only the tables in `oids`, unless that is `None`.
 pub async fn unsuitable_among(
     sql: &Sql,
     publication: &str,
@@ -83,6 +87,7 @@ async fn examine(
     lacks_stored: &str,
     oids: Option<&[u32]>,
 ) -> Result<Vec<Unsuitable>, Failure> {
+    // OIDs below 16384 belong to PostgreSQL's own objects.
     let all =
         query("c.oid >= 16384 AND ($1::oid[] IS NULL OR c.oid = ANY ($1))", lacks_stored, "false")
             .replace(":publication", &literal(publication));

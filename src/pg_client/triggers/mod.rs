@@ -1,7 +1,7 @@
-//! The event triggers at a source. They keep a replica [`identity`] on every published table, and
-//! write [`notes`], which are logical messages, into each transaction that changes the schema. A
-//! statement that rewrites a table also writes a note with that table's OID, which `VACUUM FULL`,
-//! `CLUSTER` and pg_repack do not.
+//! Installs and inspects the event triggers at a source. They keep a replica [`identity`] on every
+//! published table, and write [`notes`], which are logical messages, into each transaction that
+//! changes the schema. DDL that rewrites a table also writes a note with the table's OID.
+//! `VACUUM FULL`, `CLUSTER` and pg_repack write no such note.
 //!
 //! The triggers' schema contains only functions, with privileges granted only to PUBLIC. So it is
 //! not published, any role can dump it, and the dump can be restored on any server.
@@ -18,17 +18,18 @@ use sha2::{Digest, Sha256};
 use std::sync::LazyLock;
 use tokio_postgres::types::Type;
 
-/// How the names of the triggers end. Each begins with the name of their schema.
+/// The suffixes of the triggers' names. Each name begins with the name of the triggers' schema.
 const TRIGGERS: [&str; 5] = ["ddl", "drop", "rewrite", "identity_ddl", "identity_drop"];
 
-/// How the name of the triggers' schema and the prefix of their messages begin. untorn's role
-/// follows.
+/// Followed by the name of untorn's role, this gives both the name of the triggers' schema and the
+/// prefix of their messages.
 pub const PREFIX: &str = "untorn_notes_";
 /// An expression for the name of the trigger that writes notes about rewrites for the session's
 /// role.
 pub const REWRITE_TRIGGER: &str = "('untorn_notes_' || session_user || '_rewrite')::name";
-/// The roles that may create event triggers: superusers, and the administrators of hosted services.
-/// A replica also has such a service's roles if a source has them, but without their privileges.
+/// A query for the roles that may create event triggers: superusers, and the administrators of
+/// hosted services. It ignores a service's role that untorn has copied to a replica, where the role
+/// has no privileges.
 pub const ADMINISTRATORS: &str = "SELECT r.oid FROM pg_catalog.pg_roles r WHERE rolsuper OR EXISTS (
     SELECT FROM pg_catalog.pg_roles g
     WHERE CASE WHEN g.rolname ~ '^(rds_superuser|(cloudsql|alloydb|neon_)superuser|azure_pg_admin)$'
@@ -56,15 +57,15 @@ impl DescribeQuery {
         Self { text, format: format!("format {format}") }
     }
 
-    /// Returns a text that is different in a version of untorn that describes anything differently.
+    /// Returns a digest of the queries behind the notes. It reveals notes from triggers that
+    /// another version of untorn has installed.
     #[must_use]
     pub fn format(&self) -> &str {
         &self.format
     }
 }
 
-/// Returns a text that is different in a version of untorn that describes a published table
-/// differently.
+/// Returns a digest of the query that describes published tables.
 #[must_use]
 pub fn entries_format() -> &'static str {
     static FORMAT: LazyLock<String> = LazyLock::new(|| digest(&[PLAIN_ENTRIES.as_str(), IS_PLAIN]));
@@ -92,6 +93,7 @@ pub enum State {
 pub struct Triggers {
     role: String,
     pub state: State,
+    /// The UUID with which the triggers mark each DDL statement.
     token: Option<String>,
     /// See [`DescribeQuery::format`]. `None` if their notes have no definitions.
     pub format: Option<String>,
@@ -124,7 +126,8 @@ impl Triggers {
         format!("{PREFIX}{}", self.role)
     }
 
-    /// Returns what identifies their notes. The session must be one of untorn's role.
+    /// Reads the token and the key that identify the triggers' notes. The session must belong to
+    /// untorn's role.
     pub async fn signer(&self, sql: &mut Sql) -> Result<Signer, Failure> {
         let mut signer = Signer { token: self.token(sql).await?, key: None };
         if self.format.is_some() {
@@ -136,6 +139,7 @@ impl Triggers {
         Ok(signer)
     }
 
+    /// Returns the token. Outdated triggers keep it in the view `secret`.
     async fn token(&self, sql: &mut Sql) -> Result<Option<String>, Failure> {
         if self.state != State::Outdated {
             return Ok(self.token.clone());
@@ -144,22 +148,23 @@ impl Triggers {
         sql.text(&format!("SET LOCAL lock_timeout = '100ms'; TABLE {schema}.secret")).await
     }
 
-    /// Returns the SQL with which the session's user creates or replaces them. The role's name must
-    /// need no quotes.
+    /// Returns the SQL with which the session's user creates or replaces the triggers. The name of
+    /// untorn's role must need no quotes.
     pub async fn install_sql(
         &self,
         sql: &mut Sql,
         publication: &str,
         describe: &DescribeQuery,
     ) -> Result<String, Failure> {
-        // The notes in a backlog stay valid. An old view cannot be read if it was restored without
-        // data.
+        // Keep the token, so that the notes which are still in the WAL stay valid. Reading it fails
+        // if the view `secret` was restored without data, and a new token is then needed.
         let token = match self.token(sql).await {
             Ok(Some(token)) => token,
             _ => sql.text("SELECT pg_catalog.gen_random_uuid()").await?.unwrap_or_default(),
         };
 
-        // Another administrator may not alter every table, but whoever runs DDL on a table may.
+        // A superuser's function runs as its definer. Other administrators cannot alter every
+        // table, so their function runs as the user who issued the DDL.
         let is_superuser = sql.text("SHOW is_superuser").await?.as_deref() == Some("on");
         let rewritten_columns = include_str!("rewritten_columns.sql").trim_end();
         // The order matters, because some of the inserted texts have placeholders of their own.
@@ -190,7 +195,7 @@ impl Triggers {
             ))
     }
 
-    /// Returns the statements that turn them off, for a database that is no source yet.
+    /// Returns the statements that disable the triggers, for a database that is not a source yet.
     #[must_use]
     pub fn disable_sql(&self) -> String {
         let schema = self.schema();

@@ -4,10 +4,9 @@
 //! forged mark only makes untorn read the catalog, and any role can cause that with DDL that needs
 //! no privilege.
 //!
-//! Most statements also write the new **definitions** of what they changed. The replica runs those,
-//! so they are signed. The key is derived from the password verifier of untorn's role, which is the
-//! one secret that needs no object of its own. A table or a sequence would make other roles' dumps
-//! fail.
+//! Most statements also write the new **definitions** of what they changed. The replica executes
+//! these definitions, so they are signed. The key is derived from the password verifier of untorn's
+//! role. Storing a secret in a table or a sequence instead would make other roles' dumps fail.
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
@@ -48,7 +47,9 @@ pub const ARE_RELIABLE: &str = "(SELECT pg_catalog.count(*) = 2 FROM pg_catalog.
 /// What identifies the notes of one role's triggers.
 #[derive(Clone, Default)]
 pub struct Signer {
+    /// The content of a genuine mark, or `None` if the triggers are missing.
     pub(super) token: Option<String>,
+    /// The signing key. Without it, no definitions are accepted.
     pub(super) key: Option<Vec<u8>>,
 }
 
@@ -66,7 +67,8 @@ pub struct Notes {
 }
 
 impl Notes {
-    /// Adds a message. Definitions are kept only if they fit into `room`.
+    /// Adds a message without verifying it. If its definitions exceed `room` bytes, all of the
+    /// transaction's definitions are discarded.
     pub fn add(&mut self, content: &[u8], room: usize) {
         if let Some(signed) = content.strip_prefix(DEFINITIONS_NOTE.as_bytes()) {
             if self.is_unreliable || signed.len() > room {
@@ -77,6 +79,7 @@ impl Notes {
         } else if let Some(count) = self.marks.get_mut(content) {
             *count += 1;
         } else if self.marks.len() == TOKENS_MAX {
+            // The genuine token may be among those that are no longer counted.
             self.discard_definitions();
         } else if content.len() == TOKEN_BYTES {
             self.marks.insert(Bytes::copy_from_slice(content), 1);
@@ -93,6 +96,7 @@ impl Notes {
         &self.rewrites
     }
 
+    /// Drops the transaction's definitions, and ignores any later ones. Marks are still counted.
     pub fn discard_definitions(&mut self) {
         self.definitions = Vec::new();
         self.bytes = 0;
@@ -123,14 +127,16 @@ impl Notes {
         self.statements(signer) > 0
     }
 
-    /// Whether another signer might accept more of these notes.
+    /// Whether `signer` finds no mark or rejects a signature. A newer token or key might then
+    /// accept more of these notes.
     #[must_use]
     pub fn has_foreign(&self, signer: &Signer) -> bool {
         let is_foreign = |note| signer.verify(note).is_none();
         !self.has_mark(signer) || self.definitions.iter().any(is_foreign)
     }
 
-    /// Returns the genuine definitions in order, unless a statement lacks them.
+    /// Returns the correctly signed definitions in order, or `None` unless there is exactly one for
+    /// each DDL statement.
     #[must_use]
     pub fn definitions(&self, signer: &Signer) -> Option<Vec<Bytes>> {
         let genuine: Vec<Bytes> =
@@ -140,7 +146,7 @@ impl Notes {
 }
 
 impl Signer {
-    /// Returns what follows the signature, if that is correct.
+    /// Returns the note's body, or `None` if its signature cannot be verified.
     fn verify(&self, note: &Bytes) -> Option<Bytes> {
         let (signature, body) = note.split_at_checked(SIGNATURE_BYTES)?;
         let expected = sign(self.key.as_ref()?, body);
@@ -148,7 +154,8 @@ impl Signer {
     }
 }
 
-/// Both inputs of the outer hash have a fixed length, so a signed note cannot be extended.
+/// Computes `SHA-256(key || SHA-256(body))`. Both inputs of the outer hash have a fixed length,
+/// which prevents length extension attacks.
 fn sign(key: &[u8], body: &[u8]) -> [u8; SIGNATURE_BYTES] {
     Sha256::new().chain_update(key).chain_update(Sha256::digest(body)).finalize().into()
 }

@@ -3,6 +3,8 @@
 //! A role's privileges are described as `REVOKE ALL …; GRANT …; GRANT …`, with one privilege in
 //! each GRANT. If one source grants `SELECT` and another `SELECT (a)`, they have `SELECT (a)` in
 //! common.
+//!
+//! `merge` uses this to combine the sources' privileges, and `plan` to find the replica's surplus.
 
 use crate::object::Object;
 use crate::tokens::tokens;
@@ -14,11 +16,14 @@ struct Grant<'a> {
     /// The whole text, including the semicolon before it.
     statement: &'a str,
     privilege: &'a str,
+    /// `None` if the privilege applies to the whole object.
     column: Option<&'a str>,
+    /// Whether the statement ends in `WITH GRANT OPTION`.
     has_option: bool,
 }
 
 impl<'a> Grant<'a> {
+    /// Returns `None` for a statement other than GRANT.
     fn parse(statement: &'a str) -> Option<Self> {
         let mut words = tokens(statement.strip_prefix("; GRANT ")?).filter(|token| *token != " ");
         let privilege = words.next()?;
@@ -31,6 +36,7 @@ impl<'a> Grant<'a> {
         })
     }
 
+    /// Whether this grant allows everything that `other` does.
     fn implies(&self, other: &Self) -> bool {
         self.privilege == other.privilege
             && (self.column.is_none() || self.column == other.column)
@@ -53,23 +59,28 @@ fn grants(sql: &str) -> impl Iterator<Item = Grant<'_>> {
     statements(sql).filter_map(Grant::parse)
 }
 
+/// Whether one of the GRANT statements in `sql` implies `grant`.
 fn allows(sql: &str, grant: &Grant<'_>) -> bool {
     grants(sql).any(|own| own.implies(grant))
 }
 
-/// Returns the statements that all of these allow, in the order in which a server lists them.
+/// Returns the GRANT statements that each of `texts` implies, in the order in which a server lists
+/// them.
 fn allowed_by_all(texts: &[&str]) -> String {
     let all: BTreeSet<Grant<'_>> = texts.iter().flat_map(|sql| grants(sql)).collect();
     let allowed = all.iter().filter(|grant| texts.iter().all(|sql| allows(sql, grant)));
     allowed.map(|grant| grant.statement).collect()
 }
 
-/// Returns the privileges that all of these include.
+/// Returns the intersection of one role's privileges on several servers, or `None` if `all` is
+/// empty.
 pub(crate) fn common(all: &[&Object]) -> Option<Object> {
     let first = *all.first()?;
     if all.iter().all(|other| other.is_like(first)) {
         return Some(first.clone());
     }
+
+    // The result keeps the leading `REVOKE ALL`, followed by the common grants.
     let definitions: Vec<&str> = all.iter().map(|one| &*one.definition).collect();
     let maintains: Vec<&str> = all.iter().filter_map(|one| one.maintain.as_deref()).collect();
     Some(Object {
@@ -104,7 +115,7 @@ fn allows_all(wide: &str, narrow: &str) -> bool {
     wide == narrow || grants(narrow).all(|grant| allows(wide, &grant))
 }
 
-/// Whether the privileges on a table allow, for all of its columns, what those on a view do.
+/// Whether each privilege that is granted on a view is also granted on all columns of a table.
 pub(super) fn covers_view(table: &Object, view: &Object) -> bool {
     grants(&view.definition)
         .all(|grant| allows(&table.definition, &Grant { column: None, ..grant }))

@@ -1,14 +1,16 @@
 //! Keeps every role from doing more with a replicated object at the replica than at a source.
 //!
-//! It does not depend on what a migration has tried, or why that failed. It compares the replica as
-//! it is with the sources, in the transaction that makes newer rows visible, and takes three steps:
+//! The check runs at the end of `migrate`, but does not depend on what the migration has tried. It
+//! compares the replica's actual state with the sources, in the transaction that makes newer rows
+//! visible, and takes three steps:
 //!
 //! 1. It revokes the privileges that a source does not grant.
 //! 2. It closes an object whose owner, policies or definition could show more than a source's: it
 //!    revokes all privileges on it. The next migration grants them again.
 //! 3. If that fails or is not enough, it returns an [`Exposure`], and the rows must wait.
 //!
-//! What only the replica's administrator has granted is not in the ledger, and stays.
+//! Privileges that only the replica's administrator has granted are never revoked. They are
+//! recognized by their absence from the ledger, which lists the objects that came from a source.
 
 mod dependents;
 pub(crate) mod grants;
@@ -35,6 +37,7 @@ pub struct Access {
     pub suspects: BTreeSet<String>,
     /// Why a role lacks access that the sources give it, by object.
     pub denied: BTreeMap<String, String>,
+    /// `None` if no surplus access remains.
     pub exposure: Option<Exposure>,
 }
 
@@ -61,6 +64,8 @@ pub(crate) fn changed_names(before: &Catalog, after: &Catalog) -> BTreeSet<Strin
     changed.filter_map(|(_, unit)| unit.name.clone()).collect()
 }
 
+/// Plans the restrictions for the objects in `scope`. Without a ledger, the replica's own objects
+/// count as the sources', so the plan only shows whether a closer look is needed.
 fn plan(
     scope: &Scope,
     sources: &Sources,
@@ -97,7 +102,7 @@ pub(crate) async fn restrict(
 ) -> Result<Access, Failure> {
     let mut catalog = Arc::clone(describer.catalog());
     let mut scope = scope.with(sources.suspects.clone(), sources, &catalog);
-    // Usually nothing differs, and finding that takes no statement.
+    // Usually nothing differs. A plan without the ledger shows that, and needs no query.
     if plan(&scope, sources, &catalog, None).is_empty() {
         return Ok(summarize(Plan::default(), sources));
     }
@@ -106,16 +111,20 @@ pub(crate) async fn restrict(
     loop {
         let mut ledger = Ledger::load_scope(sql, sources, &scope, &catalog).await?;
         let plan = plan(&scope, sources, &catalog, Some(&mut ledger));
+
+        // The plan may have found users of an outdated view or function outside the scope.
         let wider = scope.clone().with(plan.suspects.clone(), sources, &catalog);
         if wider != scope {
             scope = wider;
             continue;
         }
+
         let mut planned: Vec<Vec<String>> =
             plan.restrictions.iter().map(|restriction| restriction.attempts.clone()).collect();
         if may_reopen {
             planned.extend(plan.reopenings.iter().map(|statement| vec![statement.clone()]));
         }
+
         // One restriction can call for another, as when a view gets untorn's role as its owner.
         // Each is tried only once, so the loop ends even if some fail.
         let mut steps = Vec::new();
@@ -130,6 +139,9 @@ pub(crate) async fn restrict(
             }
             return Ok(summarize(plan, sources));
         }
+
+        // A step lists alternatives, and the first one that succeeds is enough. If all fail, the
+        // next plan contains the restriction again.
         for step in steps {
             for statements in step {
                 if attempt(sql, &statements).await?.is_ok() {
@@ -148,6 +160,7 @@ fn summarize(plan: Plan, sources: &Sources) -> Access {
     Access { suspects, denied, exposure: exposure(&restrictions, sources) }
 }
 
+/// Describes the access that remains because restrictions or changes of roles have failed.
 fn exposure(failed: &[Restriction], sources: &Sources) -> Option<Exposure> {
     let mut sql = sources.roles.revocations.clone();
     for restriction in failed {
@@ -156,6 +169,7 @@ fn exposure(failed: &[Restriction], sources: &Sources) -> Option<Exposure> {
         }
     }
 
+    // Only one object is named. Prefer one that exposes rows, because it makes newer rows wait.
     let worst = failed.iter().find(|restriction| restriction.hides_rows).or(failed.first());
     if let Some(worst) = worst {
         Some(Exposure { object: worst.object.to_string(), shows_rows: worst.hides_rows, sql })

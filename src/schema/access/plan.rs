@@ -5,6 +5,9 @@
 //! plan revokes the privileges that came from the sources. If a role needs no privilege, as a
 //! member of `pg_read_all_data` does not, the table is also *sealed* with a policy that hides every
 //! row.
+//!
+//! Such a role is called an *unchecked reader*. An object is *followed* if it came from a source,
+//! rather than from the replica's administrator. The parent module runs the planned statements.
 
 use super::dependents;
 use super::grants::{common, covers_view, grants_any, includes};
@@ -27,13 +30,14 @@ const FORCED: &str = "FORCE ROW LEVEL SECURITY";
 #[derive(PartialEq)]
 pub(super) struct Restriction {
     pub(super) object: Id,
-    /// Alternatives, beginning with the one that takes the least. There is none if only a change of
-    /// the roles would help.
+    /// Alternative statements, beginning with the one that revokes the least. The list is empty if
+    /// only a change of the roles would help.
     pub(super) attempts: Vec<String>,
-    /// Whether somebody could read too many rows without it.
+    /// Whether a role could read too many rows if this restriction fails.
     pub(super) hides_rows: bool,
 }
 
+/// The statements that correct access at the replica, and the findings to report.
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) restrictions: Vec<Restriction>,
@@ -67,10 +71,11 @@ struct Holder<'a> {
 /// `wanted` is a source's.
 pub(super) struct Planner<'a> {
     pub(super) sources: &'a SourceSchemas,
-    /// The same part of `catalog` as `sources` is of theirs.
+    /// The objects of `catalog` that are in scope. `sources` is limited to the same scope.
     pub(super) replica: &'a Schema,
+    /// The replica's whole catalog.
     pub(super) catalog: &'a Catalog,
-    /// Without it, everything counts as followed.
+    /// If this is `None`, every object counts as followed.
     pub(super) ledger: Option<&'a Ledger>,
     pub(super) roles: &'a RoleState,
     /// An index of `catalog` on the names of its units.
@@ -83,6 +88,7 @@ fn has_property(schema: &Schema, table: &str, property: &str) -> bool {
 
 /// Whether a view or a function uses tables with the privileges of its owner.
 fn acts_as_owner(id: &Id, object: &Object) -> bool {
+    // The options precede `AS`. The same words in the body mean nothing.
     let mut header = tokens(&object.definition).take_while(|token| *token != "AS");
     match id.kind {
         Kind::Function => header.any(|token| token == "DEFINER"),
@@ -102,7 +108,8 @@ fn shows_rows(id: &Id, object: &Object) -> bool {
 
 impl<'a> Planner<'a> {
     pub(super) fn plan(&self) -> Plan {
-        // An extension often has the name of its schema.
+        // Extensions are skipped, because causes and privileges are looked up by name, and an
+        // extension often has the name of its schema.
         let followed = self
             .replica
             .children("")
@@ -158,7 +165,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Whether untorn's role stands for a source's owner.
+    /// Whether a source's `owner` is a superuser or one of untorn's roles. At the replica, the
+    /// objects of such an owner rightly belong to untorn's role.
     fn is_unrestricted(&self, source: &Schema, owner: &str) -> bool {
         source.role_is(owner, "superuser") || self.roles.untorns.contains(owner)
     }
@@ -167,7 +175,8 @@ impl<'a> Planner<'a> {
         wanted.owner != known.owner && !self.is_unrestricted(source, &wanted.owner)
     }
 
-    /// Whether a view or a function has the privileges of its user only at the replica.
+    /// Whether a view or a function runs with its caller's privileges at the replica, but with its
+    /// owner's at a source. Sealing leaves an object in this state.
     fn is_made_invoker(&self, id: &Id, known: &Object) -> bool {
         !acts_as_owner(id, known) && self.holders(id).any(|holder| acts_as_owner(id, holder.object))
     }
@@ -240,6 +249,7 @@ impl<'a> Planner<'a> {
             if !policy.is_restrictive() && !source.has_like(id, policy) {
                 return differs(id);
             }
+            // A policy that calls `pg_has_role` may depend on any membership.
             let tests_members =
                 self.roles.has_excess() && policy.definition.contains("\"pg_has_role\"");
             if tests_members || role_in(&self.roles.excess, id, policy).is_some() {
@@ -266,6 +276,7 @@ impl<'a> Planner<'a> {
 
         let mut denial = self.first_refused_grant(id, object, cause);
 
+        // Seal the object if revoking is not enough, or remove a seal that is no longer needed.
         if cause.is_some()
             && let Some(statements) = self.sealing(id, object)
         {
@@ -337,7 +348,8 @@ impl<'a> Planner<'a> {
         if self.gains_nothing(id, object, role, privileges) { None } else { Some(cause.clone()) }
     }
 
-    /// Returns how to revoke those of a role's privileges that a source does not grant.
+    /// Returns alternative ways to revoke the privileges of a role that a source does not grant, or
+    /// `None` if there are no such privileges.
     fn narrowing(&self, id: &Id, grant: &Id, known: &Object) -> Option<Vec<String>> {
         let wanted: Option<Vec<&Object>> =
             self.holders(id).map(|holder| holder.schema.get(grant)).collect();
@@ -349,6 +361,8 @@ impl<'a> Planner<'a> {
         // New privileges are left to the migration, because they may rely on a new policy or view.
         all.insert(0, known);
         let kept = create_sql(self.replica, grant, &common(&all)?, self.replica);
+
+        // If the common privileges cannot be granted again, the role loses all of them.
         Some(vec![format!("{}; {kept}", known.removal), known.removal.clone()])
     }
 
@@ -370,7 +384,8 @@ impl<'a> Planner<'a> {
         is_wrong.then(|| known.give_to_sql(&self.roles.writer))
     }
 
-    /// Returns a cause if all sources give a table to one role, which the replica does not.
+    /// Returns a reason to report if all sources give a table to the same ordinary role, while
+    /// untorn's role owns it at the replica.
     fn missing_owner(&self, id: &Id, object: &Object) -> Option<String> {
         let Holder { server, schema: source, object: wanted } = self.holders(id).next()?;
         let owner = &wanted.owner;
@@ -382,8 +397,8 @@ impl<'a> Planner<'a> {
         is_missing.then(|| format!("it does not belong to {owner}, as at {server}"))
     }
 
-    /// Whether a role has kept something with which it reads a table whatever the privileges and
-    /// policies say.
+    /// Whether a role can read a table regardless of privileges and policies, through a membership
+    /// or a BYPASSRLS attribute that a source has revoked.
     fn is_beyond_privileges(&self, id: &Id, object: &Object) -> bool {
         if id.kind != Kind::Table {
             return false;
@@ -403,7 +418,9 @@ impl<'a> Planner<'a> {
         if self.is_made_invoker(id, object) {
             return Some(Vec::new());
         }
-        // The administrator's grantees stay, and must not get the privileges of untorn's role.
+        // An object that belongs to untorn's role runs with that role's privileges. Roles to which
+        // the administrator has granted the object keep their access, and would gain those
+        // privileges.
         let lends_privileges = object.owner == self.roles.writer
             && self
                 .holders(id)
@@ -415,6 +432,7 @@ impl<'a> Planner<'a> {
         }
 
         if id.kind == Kind::View {
+            // A relation that is not a table is another view, whose definition may filter rows.
             let may_hide_rows = |(table, unit): (&str, &Schema)| {
                 !unit.has(&Id::table(table)) || has_property(unit, table, ROW_SECURITY)
             };
@@ -432,6 +450,8 @@ impl<'a> Planner<'a> {
         let name = &id.name;
         let is_set =
             |property| self.holders(id).any(|holder| has_property(holder.schema, name, property));
+
+        // Policies apply to a table's owner only under FORCE ROW LEVEL SECURITY.
         let binds_owner = is_set(FORCED) && object.owner != self.roles.writer;
         if !is_set(ROW_SECURITY) || !(binds_owner || self.roles.has_unchecked_readers) {
             return None;

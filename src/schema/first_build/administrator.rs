@@ -1,5 +1,7 @@
 //! The part of a schema that untorn's role may not create, and that `untorn init` creates as an
 //! administrator.
+//!
+//! This module only plans the tasks. `Blueprint::build` runs them between its migrations.
 
 use super::Blueprint;
 use crate::ddl::create_sql;
@@ -23,12 +25,14 @@ impl Task {
     }
 }
 
-/// The definitions of the sources' objects that a catalog only names, by those names.
+/// The statements that create the sources' objects of the kind `Other`, by name. A `Catalog` lists
+/// such objects without these statements.
 #[derive(Default)]
 pub struct OtherDefinitions(BTreeMap<String, String>);
 
 impl OtherDefinitions {
-    /// Adds those of a source. The session must be in no transaction.
+    /// Adds one source's definitions, and keeps those already read. The session must not be in a
+    /// transaction.
     pub async fn read(&mut self, sql: &mut Sql) -> Result<(), Failure> {
         sql.text("BEGIN; SET LOCAL search_path = ''; SET LOCAL quote_all_identifiers = on").await?;
         for row in sql.query(include_str!("others.sql"), &[]).await? {
@@ -40,14 +44,15 @@ impl OtherDefinitions {
 }
 
 impl Blueprint<'_> {
-    /// Returns the changes of owner after which untorn's role can alter the objects that exist
-    /// already. Once replication has started, the owners are the administrator's decision, except
-    /// that no superuser keeps the objects of a source's ordinary role.
+    /// Returns the changes of owner that let untorn's role alter the replica's existing objects.
+    ///
+    /// Once replication has started, owners are the administrator's decision. The only change then
+    /// is to give a privileged role's objects to its stand-in (see `roles::stand_ins`).
     pub(super) fn handovers(&self, replica: &Schema, is_started: bool) -> Vec<Task> {
         let roles = &self.sources.roles;
         let mut tasks = Vec::new();
         for (id, known) in replica.iter().filter(|(id, _)| id.kind == Kind::Owner) {
-            // Such a sequence changes its owner with its table.
+            // A sequence that belongs to a column changes its owner together with its table.
             let is_linked = replica.has(&Id::new(&id.parent, Kind::Property, "OWNED BY"));
             if is_linked || replica.role_is(&known.owner, "inherited") {
                 continue;
@@ -92,7 +97,8 @@ impl Blueprint<'_> {
                 Kind::DefaultPrivileges => {
                     tasks.push(Task::new(id, format!("{}; {}", object.removal, object.definition)));
                 }
-                // Later, such a definition could be newer than the rows.
+                // After replication has started, the definition could be newer than the replica's
+                // rows.
                 kind if kind.precedes_tables() && has_failed && !is_started && !replica.has(id) => {
                     tasks.extend(self.creation_task(&self.schemas[server], id, object, replica));
                 }
@@ -100,6 +106,7 @@ impl Blueprint<'_> {
             }
         }
 
+        // Remove the default privileges that came from a source, and that no source has any more.
         for (id, known) in replica.of_kind("", Kind::DefaultPrivileges) {
             if ledger.follows(id, &self.schemas) && !all.contains_key(id) {
                 tasks.push(Task::new(id, known.removal.clone()));
@@ -108,6 +115,7 @@ impl Blueprint<'_> {
         tasks
     }
 
+    /// Returns the task for an object of the kind `Other`, or `None` if its definition is unknown.
     fn other_task(&self, id: &Id, object: &Object) -> Option<Task> {
         if object.has_part("privilege") {
             return Some(Task::new(id, object.definition.clone()));
@@ -116,8 +124,8 @@ impl Blueprint<'_> {
         Some(Task { id: id.clone(), statements, is_secret: true })
     }
 
-    /// Returns the task that creates an object. It changes its owner in the same transaction, so it
-    /// never has the administrator's privileges.
+    /// Returns the task that creates an object and gives it to untorn's role. Both happen in one
+    /// transaction, so the object never runs with the administrator's privileges.
     fn creation_task(
         &self,
         source: &Schema,
@@ -126,6 +134,7 @@ impl Blueprint<'_> {
         replica: &Schema,
     ) -> Option<Task> {
         let create = create_sql(source, id, object, replica);
+        // A cast has no owner.
         if id.kind == Kind::Cast {
             return Some(Task::new(id, create));
         }

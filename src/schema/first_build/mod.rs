@@ -1,8 +1,11 @@
 //! Gives a replica its sources' schema before replication starts, for `untorn init`.
 //!
-//! It runs the same migrations as the daemon, and as the same role, but in many transactions,
-//! because one can lock only a few thousand objects. Each of them leaves a valid ledger, so a build
-//! can be interrupted.
+//! The build runs the same migrations as the daemon, and as the same role. It divides them into
+//! batches, because a transaction can lock only a few thousand objects. Each batch leaves a valid
+//! ledger, so a build can be interrupted and repeated.
+//!
+//! Some objects need an administrator, and may depend on those of untorn's role or the other way
+//! around. So the two roles take turns, in *rounds*, until neither makes progress.
 
 mod administrator;
 
@@ -78,8 +81,10 @@ pub struct Preview {
 /// The replica at one moment, as untorn's role sees it.
 struct Progress {
     catalog: Arc<Catalog>,
+    /// The objects of `catalog`, in the sources' spelling.
     replica: Schema,
     ledger: Ledger,
+    /// Whether replication has started.
     is_started: bool,
 }
 
@@ -128,6 +133,8 @@ impl<'a> Blueprint<'a> {
                 }
                 let mut step =
                     SetupStep::new(id.to_string(), format!("{prelude}{};", extension.definition));
+                // Try the source's owner first, because an extension's owner cannot be changed
+                // later.
                 if !schema.role_is(&extension.owner, "superuser") {
                     step.attempts
                         .insert(0, format!("{prelude}{};", create_as_owner_sql(extension)));
@@ -141,7 +148,7 @@ impl<'a> Blueprint<'a> {
         found
     }
 
-    /// The session must be in a transaction, and have untorn's role.
+    /// Reads the replica's state. The session must be in a transaction, and have untorn's role.
     async fn progress(
         &self,
         sql: &mut Sql,
@@ -203,6 +210,7 @@ impl<'a> Blueprint<'a> {
 
             let mut tasks = self.handovers(replica, *is_started);
             tasks.extend(self.administrator_tasks(replica, ledger, *is_started));
+            // Failed tasks are planned again in each round, so only the last errors matter.
             failures.clear();
             let mut has_advanced = run_tasks(administrator, tasks, &mut failures).await?;
             if !is_started {
@@ -233,7 +241,8 @@ impl<'a> Blueprint<'a> {
         let inputs = (&self.sources, None);
         let mut found =
             compare_changed(writer, describer, inputs, Some(self.role)).await?.differences;
-        // The daemon reports the others, which may only be waiting for their rows.
+        // Once replication has started, only failed tasks are reported here. Other differences may
+        // just be waiting for their rows, and the daemon reports them.
         found.retain(|difference| {
             !difference.harmless && (!is_started || failures.contains_key(&difference.object))
         });
@@ -249,7 +258,8 @@ impl<'a> Blueprint<'a> {
     /// Before the first migration, whatever has a source's name counts as that source's.
     async fn adopt_existing(&self, sql: &mut Sql, replica: &Schema) -> Result<(), Failure> {
         let mut ledger = Ledger::of_existing(&self.schemas, replica);
-        // Every new database has this schema, with a privilege that is nobody's decision.
+        // Every new database has the schema `public`, with a default privilege. The administrator
+        // has not chosen that privilege, so it follows the sources.
         ledger.adopt_privileges(&self.schemas, replica, "\"public\"");
         ledger.save(sql).await
     }
@@ -262,6 +272,8 @@ impl<'a> Blueprint<'a> {
     ) -> Result<Vec<BTreeSet<String>>, Failure> {
         let populated = populated_tables(sql, catalog).await?;
         let wanted = merge(&self.schemas, replica).wanted;
+
+        // Estimate the locks of each top-level object, with one more for each of its unmet objects.
         let mut locks: BTreeMap<&str, usize> = BTreeMap::new();
         for (id, object) in wanted.iter() {
             if id.kind.is_followed()
@@ -277,6 +289,8 @@ impl<'a> Blueprint<'a> {
         // In the source's order of creation, most objects follow those that they need.
         units.sort_by_cached_key(|(_, object)| object.origin.parse::<u32>().ok());
         let mut batches: Vec<BTreeSet<String>> = Vec::new();
+
+        // Starting at the limit makes the first object open a batch.
         let mut taken = BATCH_LOCKS;
         for (id, _) in by_dependencies(units) {
             if taken >= BATCH_LOCKS {
@@ -298,6 +312,7 @@ impl<'a> Blueprint<'a> {
         describer: &mut Describer,
         names: &BTreeSet<String>,
     ) -> Result<bool, Failure> {
+        // A daemon may have started since the round began.
         if sql.text(&format!("BEGIN; {IS_STARTED}")).await?.is_some() {
             sql.text("COMMIT").await?;
             return Ok(false);
@@ -315,6 +330,8 @@ impl<'a> Blueprint<'a> {
 }
 
 impl Preview {
+    /// Adds the statements for the missing objects. Extensions and default privileges are left out,
+    /// because the administrator creates them.
     fn add_missing(&mut self, wanted: &Schema, replica: &Schema) {
         let is_missing = |id: &Id| {
             id.kind.is_followed()
@@ -348,6 +365,8 @@ async fn populated_tables<'a>(
         else {
             continue;
         };
+
+        // A table that has pages may still contain only dead rows.
         let first_row = format!("SELECT true FROM ONLY {name} LIMIT 1");
         if !row.try_get::<_, bool>("is_readable")? || sql.text(&first_row).await?.is_some() {
             names.insert(name);

@@ -8,13 +8,13 @@ use crate::ledger::PROVISIONAL_COMMENT;
 use crate::object::{Id, Kind, Object};
 
 impl Situation<'_> {
-    /// Returns the columns of a table that must be added again to get the only source's order. That
-    /// source has replaced each of them with another of its name, or they were added ahead of a
-    /// column that only the copy brings.
+    /// Returns the columns that must be dropped and added again to give a table its source's order.
+    /// There are two cases: the source has replaced a column with another of the same name, or
+    /// untorn has added a column before an earlier one arrived.
     pub(super) fn misplaced_columns(&self, table: &str) -> Vec<Id> {
         let Some(server) = self.sources.keys().next() else { return Vec::new() };
-        // Several servers need not agree on an order, and an inherited column is not one table's
-        // alone.
+        // Several servers need not agree on an order, and an inherited column cannot be dropped
+        // from just one table.
         if self.sources.len() > 1 || self.has_parent_or_child(table) {
             return Vec::new();
         }
@@ -24,6 +24,8 @@ impl Situation<'_> {
             return self.premature_columns(table);
         }
 
+        // A column's origin is its identity at the source. A new origin under the same name shows
+        // that the source has dropped and added the column.
         let are_all_replaced = out_of_order.iter().all(|(id, wanted)| {
             let known = self.ledger.entries.get(id).and_then(|entry| entry.origins.get(server));
             known.is_some_and(|origin| *origin != wanted.origin)
@@ -39,7 +41,8 @@ impl Situation<'_> {
         links.any(|link| link.parent == table || link.name == table)
     }
 
-    /// Returns the wanted columns that the replica has, from the first one that it has too early.
+    /// Returns the first column that comes too early at the replica, and all existing columns that
+    /// should follow it.
     fn columns_out_of_order<'a>(&'a self, table: &'a str) -> Vec<(&'a Id, &'a Object)> {
         let mut columns = Vec::new();
         let mut previous_rank = None;
@@ -54,8 +57,8 @@ impl Situation<'_> {
         columns
     }
 
-    /// Returns the replica's columns that belong after a missing one, if all of them are
-    /// provisional.
+    /// Returns the replica's columns that belong after a missing column. The result is empty unless
+    /// all of them are provisional, that is, created for rows before their definition arrived.
     fn premature_columns(&self, table: &str) -> Vec<Id> {
         let wanted = self.merged.wanted.columns(table);
         let from_first_missing = wanted.into_iter().skip_while(|(id, _)| self.replica.has(id));

@@ -20,9 +20,9 @@ pub enum History {
     Diverged,
 }
 
-/// Records that a former primary's objects came from those of the same names at the sources, in the
-/// open transaction. `successor` is a session at its former replica, whose ledger has the opposite
-/// view.
+/// Creates a former primary's ledger in the open transaction of `sql`. Its objects are recorded as
+/// coming from the sources' objects of the same names. `successor` is a session at the former
+/// replica, whose ledger describes the opposite direction.
 pub async fn adopt(
     sql: &mut Sql,
     sources: &SourceCatalogs,
@@ -36,8 +36,10 @@ pub async fn adopt(
     let opposite = Ledger::load(successor, None).await?;
     for id in replica.ids() {
         match opposite.entries.get(id) {
-            // The successor never had it, so its absence there is no migration.
+            // The successor failed to get this object, so its absence there does not mean that it
+            // was dropped.
             Some(Entry { failure: Some(_), .. }) => {}
+            // The servers have exchanged their roles, so the two spellings are exchanged too.
             Some(Entry { spelling, .. }) => {
                 let entry = ledger.entries.entry(id.clone()).or_default();
                 entry.spelling = spelling.clone().map(|spelling| Spelling {
@@ -45,7 +47,8 @@ pub async fn adopt(
                     replica: spelling.source,
                 });
             }
-            // A lost column or constraint could reject the successor's rows.
+            // A column or constraint that never reached the successor could reject the successor's
+            // rows. An entry makes the next migration drop it.
             None if history == History::Diverged
                 && (id.kind == Kind::Column || id.kind.examines_rows())
                 && ledger.has(&Id::table(&id.parent)) =>
@@ -68,6 +71,8 @@ pub async fn never_arrived(
 ) -> Result<Vec<String>, Failure> {
     let followed = Ledger::load(sql, None).await?.entries;
     let successor = successor.schema();
+
+    // A table in the successor's ledger did arrive, even if it has been dropped since.
     let is_lost = |id: &&Id| {
         id.kind == Kind::Table
             && schemas.covers(id)

@@ -33,7 +33,8 @@ const WIDENINGS_MAX: usize = 3;
 /// How many steps share a round trip while the tables are empty.
 const FIRST_BUILD_STEPS: usize = 100;
 
-/// Those of these tables on which building an index would delay rows noticeably.
+/// Returns those of the tables `$1`, given as OIDs, that exceed 4 MiB. Building an index on such a
+/// table would delay rows noticeably.
 const LARGE_TABLES: &str = "SELECT origin FROM pg_catalog.unnest($1::text[]) AS origin
     WHERE pg_catalog.pg_relation_size(origin::oid) > 4 << 20";
 
@@ -47,14 +48,18 @@ pub(super) async fn change(
     stage: &Stage,
 ) -> Result<Outcome, Failure> {
     let mut initial = Arc::clone(describer.catalog());
+    // The replica's sessions turn sequential scans off. DDL may read whole tables, so they are
+    // enabled until the migration ends.
     let scans = sql.text("SHOW enable_seqscan").await?.unwrap_or_default();
     let mut widenings = 0;
     loop {
+        // Function bodies are not checked, because they may use objects that are created later.
         sql.text(
             "SAVEPOINT migration; SET LOCAL check_function_bodies = off; \
              SET LOCAL enable_seqscan = on",
         )
         .await?;
+
         let bound = scope.of_sources(sources);
         let mut ledger = Ledger::load_scope(sql, sources, scope, &initial).await?;
         let before = ledger.respell(initial.select(|_, unit| scope.includes(unit)), &[]);
@@ -74,6 +79,7 @@ pub(super) async fn change(
             failures: BTreeMap::new(),
             results: StepResults::default(),
         };
+
         match migration.run(stage).await {
             Err(Abort::Server(failure)) => return Err(failure),
             Err(Abort::OutOfScope(names)) => {
@@ -106,6 +112,7 @@ async fn roll_back(sql: &mut Sql, describer: &mut Describer) -> Result<(), Failu
     Ok(())
 }
 
+/// Whether a definition differs, or a table has been dropped and created again.
 fn has_changed(before: &Schema, after: &Schema) -> bool {
     after.0.len() != before.0.len()
         || before.iter().any(|(id, object)| {
@@ -114,6 +121,7 @@ fn has_changed(before: &Schema, after: &Schema) -> bool {
         })
 }
 
+/// Whether a sequence may be new, or feed other columns than before.
 fn affects_sequences(before: &Schema, after: &Schema) -> bool {
     let mut changed = after.iter().filter(|(id, object)| before.get(id) != Some(object));
     changed.any(|(id, _)| match id.kind {
@@ -126,6 +134,7 @@ fn affects_sequences(before: &Schema, after: &Schema) -> bool {
 /// Why a migration has stopped before its end.
 enum Abort {
     Server(Failure),
+    /// The migration would be unsafe. The text tells the user why.
     Refused(String),
     /// A statement has also changed or dropped these objects, which the plan knew nothing of.
     OutOfScope(BTreeSet<String>),
@@ -157,6 +166,7 @@ struct Migration<'a> {
     /// The replica's objects that are in scope, after the last step.
     replica: Schema,
     ledger: Ledger,
+    /// The followed columns that somebody else has dropped at the replica.
     lost: BTreeSet<Id>,
     /// The errors of the last pass.
     failures: BTreeMap<Id, String>,
@@ -170,7 +180,8 @@ impl Migration<'_> {
         Situation { sources, merged, replica, ledger, published, lost }
     }
 
-    /// Describes the part of the replica that is in scope, and whatever the steps have added to it.
+    /// Describes the part of the replica that is in scope, and whatever the steps have added. Fails
+    /// with `OutOfScope` if any other object has changed.
     async fn describe(&mut self, created: &[(&Id, &Object)]) -> Result<Schema, Abort> {
         let Self { initial, scope, .. } = *self;
         let now = self.describer.describe(self.sql).await?;
@@ -236,6 +247,7 @@ impl Migration<'_> {
             self.reach_goal_of(stage).await?
         };
 
+        // Only at this stage has every wanted object been tried, so the failures are complete.
         if let Stage::CaughtUp = stage {
             self.ledger.adopt(self.sources, &self.replica, Origins::Replace);
             for (id, entry) in &mut self.ledger.entries {
@@ -280,7 +292,7 @@ impl Migration<'_> {
 
     async fn reach_goal_of(&mut self, stage: &Stage) -> Result<Vec<Build>, Abort> {
         let goal = self.situation().goal(stage);
-        // Only an object in the ledger is ever dropped, as these must be later.
+        // Provisional objects must be dropped later, which happens only to objects in the ledger.
         for id in &goal.provisional {
             self.ledger.add(id);
         }
@@ -336,10 +348,12 @@ impl Migration<'_> {
         Ok(())
     }
 
+    /// Returns the statements that rename tables or columns.
     fn renames(&self, kind: Kind, stage: &Stage) -> Vec<String> {
         let statement = |(old, new): &(Id, Id)| {
             let sql = rename_sql(old, &self.replica.0[old], new, &self.merged.wanted.0[new]);
             match (kind, stage) {
+                // The copy brings all of the table's rows again, under the new name.
                 (Kind::Table, Stage::Copies { writers, .. }) if writers.contains_key(&old.name) => {
                     format!("{}; {sql}", self.replica.delete_sql(&old.name))
                 }
@@ -349,6 +363,7 @@ impl Migration<'_> {
         self.situation().renames(kind, stage).iter().map(statement).collect()
     }
 
+    /// Runs renaming statements, and moves the ledger's entries to the new names.
     async fn rename(&mut self, statements: Vec<String>) -> Result<(), Abort> {
         for statement in &statements {
             // If a rename fails, the planner creates the new object and drops the old one.
@@ -376,7 +391,8 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Creates the views and policies whose old definitions no longer fit, from their new ones.
+    /// Restores the views, policies and similar objects that were dropped as dependents, and whose
+    /// old definitions no longer fit. They get their wanted definitions instead.
     async fn restore(&mut self, initial: &Schema) -> Result<(), Abort> {
         let mut goal = Goal::unchanged(&self.replica);
         for (id, object) in self.merged.wanted.iter() {
@@ -400,6 +416,7 @@ impl Migration<'_> {
         let large_tables = &large_tables;
         let initial = &self.replica.clone();
         let building = &self.inputs.building;
+
         for _ in 0..PASSES_MAX {
             self.failures.clear();
             let mut has_advanced = false;
@@ -448,7 +465,7 @@ impl Migration<'_> {
                 Err(Failure { code, message, .. }) => {
                     self.results.done.remove(id);
                     // An error of class 22 (data) or 23 (constraint) is caused by this server's
-                    // rows.
+                    // rows. The replica's other servers may rightly succeed.
                     if !code.starts_with("22") && !code.starts_with("23") {
                         self.results.rejected.insert(id.clone(), message.clone());
                     }
@@ -464,7 +481,8 @@ impl Migration<'_> {
         let mut done = Vec::new();
         let steps_at_once = if self.inputs.is_first_build { FIRST_BUILD_STEPS } else { 1 };
 
-        // A foreign key restricts how its tables can be distributed, so that is done first.
+        // A foreign key restricts how Citus can distribute its tables. So the tables are
+        // distributed before the first step for a foreign key.
         let first_link = steps.iter().position(|step| step.id.kind == Kind::ForeignKey);
         let (tables, others) = steps.split_at(first_link.unwrap_or(steps.len()));
         for steps in tables.chunks(steps_at_once) {
@@ -480,6 +498,7 @@ impl Migration<'_> {
         if done.is_empty() {
             return Ok(false);
         }
+
         for id in &done {
             self.describer.note_change(id);
         }

@@ -1,5 +1,6 @@
-//! Finds what a replica's roles and database may lack on purpose, and an application needs after a
-//! promotion. It is pure.
+//! Finds what an application would miss at a promoted replica: logins, privileges on the database,
+//! and the sources' locale. A replica may lack these on purpose, so they are reported as obstacles
+//! to a promotion. This module is pure.
 
 use super::ledger::RoleLedger;
 use super::lock_out::LockOut;
@@ -12,6 +13,7 @@ use untorn_pg_client::quote;
 pub struct Obstacle {
     pub description: String,
     pub remedy: &'static str,
+    /// The statement to which `remedy` refers, if SQL can help.
     pub sql: Option<String>,
 }
 
@@ -24,6 +26,7 @@ pub fn obstacles(
     lock_out: &LockOut,
     writer: &str,
 ) -> Vec<Obstacle> {
+    // Judge the roles as they will be once the lock-out is lifted.
     let mut promoted = replica.clone();
     promoted.facts.extend(lock_out.0.iter().cloned());
     let planner = Planner::new(sources, promoted, RoleLedger::default(), writer);
@@ -70,6 +73,7 @@ pub fn obstacles(
 }
 
 impl Roles {
+    /// Whether a role has CONNECT directly, through a group, or through PUBLIC.
     fn may_connect(&self, role: &str) -> bool {
         let grantees = self.with_groups([role.to_owned(), PUBLIC.to_owned()].into());
         grantees.into_iter().any(|grantee| self.facts.contains(&Fact::Connect(grantee)))

@@ -1,4 +1,5 @@
-//! One change of the replica's roles, as an administrator and as the daemon makes it.
+//! One change of the replica's roles, and its two forms in SQL: a plain statement for an
+//! administrator, and a function call for the daemon.
 //!
 //! The daemon's role must not have CREATEROLE, which before version 16 is nearly a superuser's
 //! power. It calls `untorn.change_role`, which `untorn init` installs, and which changes only the
@@ -54,11 +55,13 @@ impl Change {
         }
     }
 
-    /// Returns what an administrator runs, without the value of a setting.
+    /// Returns the statements that an administrator runs. A setting's value is shown as a
+    /// placeholder, because only its digest is known.
     pub(super) fn plain_sql(&self, replica: &Roles) -> String {
         let role = self.role();
         let database = quote(&replica.database);
         match self {
+            // The comment marks the role as created by untorn, which may therefore drop it later.
             Self::Create(_) => {
                 format!(
                     "CREATE ROLE {role} NOLOGIN; COMMENT ON ROLE {role} IS {};",
@@ -92,12 +95,14 @@ impl Change {
             Self::Revoke(Fact::OwnsDatabase(_)) => {
                 format!("ALTER DATABASE {database} OWNER TO CURRENT_USER;")
             }
+            // The remaining facts are role attributes, such as LOGIN.
             Self::Grant(_) | Self::Revoke(_) => format!("ALTER ROLE {role} {};", self.keywords()),
         }
     }
 
     /// Returns the call of `untorn.change_role`.
     pub(crate) fn call_sql(&self) -> String {
+        // The last three arguments are the group and the options of a membership.
         let membership = match self {
             Self::Grant(Fact::Member { group, inherit, set, .. })
             | Self::Revoke(Fact::Member { group, inherit, set, .. }) => {

@@ -1,4 +1,8 @@
 //! Changes the replica's roles as far as the daemon's role may.
+//!
+//! `plan` chooses the changes, and this module runs them. A refused change is no error. It is
+//! reported in the resulting `RoleState`. Throughout, `writer` is the unquoted name of untorn's
+//! role at the replica.
 
 use super::ledger::RoleLedger;
 use super::lock_out::{self, LockOut};
@@ -23,6 +27,7 @@ pub(super) enum Refusal {
 }
 
 impl Planner {
+    /// Creates a planner from the replica's current roles, ledger and lock-out.
     pub(super) async fn read(
         sql: &mut Sql,
         sources: &[Arc<Roles>],
@@ -43,7 +48,8 @@ pub(crate) async fn compare(
     Ok(Planner::read(sql, sources, writer).await?.state(&BTreeMap::new()))
 }
 
-/// Tries to make a change. The transaction survives a refusal.
+/// Tries to make a change. The inner error is a refusal, which the transaction survives. The outer
+/// error is transient, such as a lost connection.
 async fn attempt(
     sql: &mut Sql,
     change: &Change,
@@ -55,7 +61,7 @@ async fn attempt(
     let statement = if replica.function.is_some() {
         change.call_sql()
     } else if matches!(change, Change::Grant(fact) if !fact.admits()) {
-        // Nothing would check that the change affects only this database.
+        // Only `untorn.change_role` checks that a grant affects no other database.
         return Ok(Err(Refusal::FunctionMissing));
     } else {
         change.plain_sql(replica)
@@ -79,6 +85,7 @@ pub async fn follow(
     let read: Vec<_> = sources.iter().flatten().cloned().collect();
     let mut planner = Planner::read(sql, &read, writer).await?;
     planner.is_partial = read.len() < sources.len();
+
     let changes = planner.changes();
     let mut failures = BTreeMap::new();
     for change in &changes {
@@ -90,11 +97,14 @@ pub async fn follow(
     if !changes.is_empty() {
         // GRANT and REVOKE only warn if they have no effect, so the roles are read again.
         planner.observe(Roles::read(sql).await?);
+
+        // The changes that are no longer planned have taken effect.
         for change in changes.difference(&planner.changes()) {
             let statement = change.plain_sql(&planner.replica);
             info!(parent: None, statement, "changed a role at the replica");
         }
     }
+
     planner.forget_dropped();
     planner.forget_arrived();
     planner.ledger.save(sql).await?;
@@ -103,14 +113,15 @@ pub async fn follow(
 }
 
 /// Gives back the logins and CONNECT privileges that the sources have revoked within the last hour,
-/// in the open transaction. That is how an application is kept out before a promotion. Returns
-/// warnings.
+/// in the open transaction. Operators revoke these to keep an application out of the old primary
+/// before a promotion, and the replica has followed. Returns a warning for each.
 pub async fn undo_lock_out(sql: &mut Sql) -> Result<Vec<String>, Failure> {
     let mut warnings = Vec::new();
     let recent = RoleLedger::load(sql).await?.recent;
     if recent.is_empty() {
         return Ok(warnings);
     }
+
     let replica = Roles::read(sql).await?;
     for change in recent.into_iter().map(Change::Grant) {
         warnings.push(match attempt(sql, &change, &replica).await? {

@@ -1,5 +1,6 @@
-//! `untorn.role_ledger`: what the replica's roles have because a source's have it. Anything else
-//! was granted by the replica's administrator, and is never revoked.
+//! Reads and writes `untorn.role_ledger`, which records the facts about roles, such as memberships
+//! and attributes, that the replica has received from a source. Any other fact was granted by the
+//! replica's administrator, and is never revoked.
 
 use super::Fact;
 use serde::{Deserialize, Serialize};
@@ -17,14 +18,16 @@ const SAVE: &str = include_str!("save_ledger.sql");
 
 #[derive(Clone, PartialEq, Default)]
 pub(super) struct RoleLedger {
+    /// The facts that came from a source, and are revoked when a source revokes them.
     pub(super) followed: BTreeSet<Fact>,
     /// The logins and CONNECT privileges that untorn has revoked. It grants no others, because the
     /// administrator decides who may connect to the replica.
     pub(super) revoked: BTreeSet<Fact>,
-    /// Those of them that it has revoked within the last hour.
+    /// The subset of `revoked` that was revoked within the last hour.
     pub(super) recent: BTreeSet<Fact>,
     /// The roles that `untorn init` has created, and that the daemon has not seen at a source yet.
-    /// They may be those of a shard that it learns of only at its next start.
+    /// They are not dropped, because they may belong to a shard that the daemon learns of only at
+    /// its next start.
     pub(super) expected: BTreeSet<String>,
 }
 
@@ -37,11 +40,13 @@ enum Entry {
 }
 
 impl RoleLedger {
+    /// Reads the ledger, which is empty if its table does not exist yet.
     pub(super) async fn load(sql: &mut Sql) -> Result<Self, Failure> {
         let mut ledger = Self::default();
         if sql.text(EXISTS).await?.is_none() {
             return Ok(ledger);
         }
+
         for row in sql.query(LOAD, &[]).await? {
             let fact =
                 match serde_json::from_str(row.try_get("fact")?).map_err(Failure::connection)? {
@@ -68,6 +73,7 @@ impl RoleLedger {
         if sql.text(EXISTS).await?.is_none() {
             sql.text(CREATE).await?;
         }
+
         let expected = self.expected.iter().cloned().map(|expected| Entry::Expected { expected });
         let current = texts(self.followed.iter().cloned().map(Entry::Fact).chain(expected))?;
         let revoked = texts(self.revoked.iter().cloned().map(Entry::Fact))?;

@@ -1,4 +1,5 @@
-//! A database's encoding and locale, which only its creation determines.
+//! A database's encoding and locale. Both are fixed when the database is created, so `untorn init`
+//! copies them from a source, and later differences can only be reported.
 
 use serde::{Deserialize, Serialize};
 use untorn_pg_client::literal;
@@ -8,26 +9,28 @@ pub struct Locale {
     encoding: String,
     collate: String,
     ctype: String,
-    /// As in `pg_database.datlocprovider`.
+    /// As in `pg_database.datlocprovider`: `c` for libc, `i` for ICU, or `b` for builtin.
     provider: String,
     /// The locale of a provider other than libc.
     name: Option<String>,
+    /// Additional ICU collation rules.
     rules: Option<String>,
 }
 
-/// The C library accepts several spellings of a locale.
+/// Returns a canonical name for a locale. The C library accepts several spellings, such as
+/// `en_US.UTF-8` and `en_US.utf8`.
 fn normalized(locale: &str) -> String {
     if locale == "POSIX" { "c".to_owned() } else { locale.to_lowercase().replace('-', "") }
 }
 
 impl Locale {
-    /// Whether it can store every character.
+    /// Whether the database can store every character.
     #[must_use]
     pub fn is_unicode(&self) -> bool {
         self.encoding == "UTF8"
     }
 
-    /// Returns the options of CREATE DATABASE for it.
+    /// Returns the options with which CREATE DATABASE selects this encoding and locale.
     #[must_use]
     pub fn options_sql(&self) -> String {
         format!("ENCODING {} {}", literal(&self.encoding), self.locale_sql())
@@ -46,6 +49,8 @@ impl Locale {
         format!("{options} LC_COLLATE {} LC_CTYPE {}", literal(&self.collate), literal(&self.ctype))
     }
 
+    /// Whether both databases sort and classify text alike. `collate` and `ctype` are compared only
+    /// for the libc provider.
     fn orders_like(&self, other: &Self) -> bool {
         let name = |locale: &Self| locale.name.as_deref().map(normalized);
         self.provider == other.provider
@@ -56,7 +61,8 @@ impl Locale {
                     && normalized(&self.ctype) == normalized(&other.ctype))
     }
 
-    /// Returns what differs between this replica and a source, each with its consequence.
+    /// Compares this replica's database with a source's. Each pair has the property that differs,
+    /// and the rest of a sentence with the values and the consequence.
     pub(super) fn differences(&self, source: &Self) -> Vec<(&'static str, String)> {
         let mut found = Vec::new();
         if self.encoding != source.encoding {

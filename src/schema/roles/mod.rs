@@ -3,8 +3,10 @@
 //! Roles belong to a whole server, and changing one fires no event trigger. So they are polled, and
 //! changed in transactions of their own, however far the rows are behind.
 //!
-//! `plan` is pure: it compares the servers' [`Roles`], and returns `change`s. `follow` makes those.
-//! What remains is in the [`RoleState`], by which `crate::access` denies what a role must not have.
+//! A server's [`Roles`] are described as a set of *facts*, such as a membership or the LOGIN
+//! attribute. `plan` compares the servers' facts and returns changes, which `follow` makes. The
+//! remaining differences are summarized in a [`RoleState`], which `crate::access` uses to deny
+//! access that a role must not have.
 
 mod admission;
 mod change;
@@ -40,7 +42,7 @@ static READ: LazyLock<String> =
 /// The grantee that stands for all roles. Every other name in this module is quoted.
 pub(crate) const PUBLIC: &str = "PUBLIC";
 
-/// Their members need no privilege on a table, but row security applies to them.
+/// The predefined roles whose members need no privilege on a table. Row security still applies.
 const ALL_DATA: [&str; 2] = ["\"pg_read_all_data\"", "\"pg_write_all_data\""];
 
 /// What kind of role a name stands for. Only ordinary and created roles follow.
@@ -48,6 +50,7 @@ const ALL_DATA: [&str; 2] = ["\"pg_read_all_data\"", "\"pg_write_all_data\""];
 #[serde(rename_all = "lowercase")]
 enum Class {
     Superuser,
+    /// One of PostgreSQL's own roles, such as `pg_monitor`.
     Predefined,
     /// A reader that `untorn init` has created, or the owner of the schema `untorn`.
     Untorns,
@@ -56,7 +59,8 @@ enum Class {
     Ordinary,
 }
 
-/// Something that a role has, in the order in which it is granted.
+/// An attribute, membership, privilege or setting of a role. A variant's single string is the
+/// role's name. Facts are granted in the order of the variants.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Fact {
@@ -70,8 +74,8 @@ pub(crate) enum Fact {
     },
     Connect(String),
     Login(String),
-    /// It is the database's if the role is [`PUBLIC`]. A value may be a secret, so only its digest
-    /// is kept.
+    /// A role's setting, or the database's if the role is [`PUBLIC`]. A value may be a secret, so
+    /// only its digest is kept.
     Setting {
         role: String,
         name: String,
@@ -81,6 +85,7 @@ pub(crate) enum Fact {
 }
 
 impl Fact {
+    /// Returns the role that has this fact. For a membership, that is the member.
     fn role(&self) -> &String {
         match self {
             Self::NoInherit(role)
@@ -100,13 +105,13 @@ impl Fact {
         }
     }
 
-    /// Whether only `untorn init` changes it. The daemon's role could use it to become another
-    /// role.
+    /// Whether only `untorn init` may change this fact. With the power to change it, the daemon's
+    /// role could become another role.
     fn is_left_to_init(&self) -> bool {
         matches!(self, Self::Setting { .. } | Self::OwnsDatabase(_))
     }
 
-    /// Whether revoking it locks the role out.
+    /// Whether this fact lets the role log in or connect.
     fn admits(&self) -> bool {
         matches!(self, Self::Connect(_) | Self::Login(_))
     }
@@ -115,7 +120,7 @@ impl Fact {
 /// One server's roles, as one of its databases sees them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Roles {
-    /// Equal for the databases of one server.
+    /// Identifies the server, whose databases all share their roles.
     cluster: String,
     database: String,
     /// The comment on the roles that untorn creates.
@@ -128,7 +133,7 @@ pub struct Roles {
     /// At a replica: the members of untorn's role, and a hosted service's own roles.
     administrators: BTreeSet<String>,
     locale: Locale,
-    /// The names of those settings that need no privilege.
+    /// The names of the settings that any role may change.
     user_settings: BTreeSet<String>,
     /// The grantees of CREATE on the database.
     creators: BTreeSet<String>,
@@ -194,7 +199,7 @@ impl Roles {
         reachable(roles, self.memberships().map(|(group, member)| (member, group)))
     }
 
-    /// Returns the roles that can log in, or whose privileges such a role can use.
+    /// Returns the ordinary roles that can log in, apart from `except`, together with their groups.
     fn usable(&self, except: &str) -> BTreeSet<String> {
         let logins = self
             .ordinary()
@@ -236,10 +241,11 @@ fn reachable<'a>(
     found
 }
 
-/// The last result of a query that returns a server's roles only if they have changed.
+/// A server's roles, cached until the watcher's fingerprint of them changes.
 #[derive(Default)]
 pub struct PolledRoles {
     fingerprint: Option<String>,
+    /// `None` before the first update.
     pub roles: Option<Arc<Roles>>,
 }
 

@@ -1,4 +1,5 @@
-//! Compares the servers' roles. It is pure.
+//! Compares the servers' roles, and plans the changes that the daemon or `untorn init` makes at the
+//! replica. It is pure.
 //!
 //! A replica's table has the rows of all sources, so a role gets only what all of them give it.
 //!
@@ -15,12 +16,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_pg_client::quote;
 
+/// The state of the roles on all servers. All names of roles are quoted.
 pub(super) struct Planner {
     /// The sources' roles, under the replica's names.
     pub(super) sources: Vec<Roles>,
     pub(super) replica: Roles,
     pub(super) ledger: RoleLedger,
     pub(super) lock_out: LockOut,
+    /// untorn's role at the replica.
     pub(super) writer: String,
     pub(super) stand_ins: StandIns,
     /// The roles that the replica needs, whether or not it has them.
@@ -57,6 +60,8 @@ impl Planner {
     /// Takes a newer reading of the replica, and updates the ledger.
     pub(super) fn observe(&mut self, replica: Roles) {
         let before = std::mem::replace(&mut self.replica, replica);
+        // Remember the logins and CONNECT privileges that have gone since the last reading, so that
+        // they can be granted again when the sources do.
         let lost = before.facts.difference(&self.replica.facts);
         self.ledger.revoked.extend(lost.filter(|fact| fact.admits()).cloned());
         // The revoked facts are updated first, because none of them counts as followed.
@@ -70,8 +75,9 @@ impl Planner {
     fn stays_revoked(&self, fact: &Fact) -> bool {
         let is_public = fact.role() == PUBLIC;
         if self.replica.facts.contains(fact) {
-            // Every new database lets PUBLIC connect. Only granting that again is a decision of
-            // the administrator, and the entry keeps untorn from undoing it.
+            // Every new database lets PUBLIC connect, so that privilege normally follows the
+            // sources. If it is back after a revocation, the administrator has granted it, and the
+            // entry keeps untorn from revoking it again.
             is_public && !self.is_wanted(fact)
         } else {
             is_public || self.replica.has(fact.role())
@@ -116,6 +122,7 @@ impl Planner {
             return false;
         }
 
+        // The role must be ordinary on every server that has it.
         let mut servers = self.sources.iter().chain([&self.replica]);
         servers.all(|server| server.is_ordinary(role) || !server.has(role))
     }
@@ -153,6 +160,7 @@ impl Planner {
             Fact::Connect(_) => {
                 sources.all(|source| has(source) || source.facts.contains(&public_connect()))
             }
+            // A source that lacks the group, or the role that logs in, has no say.
             Fact::Member { group: role, .. } | Fact::Login(role) => {
                 sources.all(|source| has(source) || !source.has(role))
             }
@@ -165,7 +173,7 @@ impl Planner {
     }
 
     /// Returns the sources' roles that the replica has or needs, with their groups and members. The
-    /// others may belong to other databases.
+    /// sources' other roles may serve other databases, and are not followed.
     pub(super) fn relevant(&self) -> BTreeSet<String> {
         let mut known = self.named.clone();
         let mut edges = Vec::new();
@@ -214,10 +222,11 @@ impl Planner {
         self.replica.setting(role, name).is_some_and(|own| !self.ledger.followed.contains(own))
     }
 
-    /// Returns what the relevant roles have at any source, and lack at the replica.
+    /// Returns the facts that the relevant roles have at any source, and lack at the replica.
     pub(super) fn missing(&self, relevant: &BTreeSet<String>) -> BTreeSet<&Fact> {
         let privileged = self.replica.privileged();
-        // The other predefined roles give access to the server, not to replicated objects.
+        // Predefined roles other than `ALL_DATA` give access to the server, not to replicated
+        // objects.
         let may_join = |group: &String| {
             ALL_DATA.contains(&&**group) || relevant.contains(group) && !privileged.contains(group)
         };
@@ -251,6 +260,7 @@ impl Planner {
         let closes_database = changes.contains(&Change::Revoke(public_connect()));
         changes.extend(self.grants(&relevant, closes_database));
 
+        // Of the roles that no source has, only those that untorn has created are dropped.
         let only_at_replica = self
             .replica
             .ordinary()
@@ -272,6 +282,8 @@ impl Planner {
     /// Returns the grants of missing facts. `closes_database` is whether PUBLIC is losing CONNECT.
     fn grants(&self, relevant: &BTreeSet<String>, closes_database: bool) -> Vec<Change> {
         let is_closed = !self.replica.facts.contains(&public_connect());
+        // A role's CONNECT privilege follows only if untorn has taken CONNECT from PUBLIC, or if
+        // the first set-up finds the database closed.
         let follows_connect = closes_database
             || self.ledger.revoked.contains(&public_connect())
             || (self.is_first && is_closed);
@@ -287,6 +299,7 @@ impl Planner {
                 Fact::Connect(_) | Fact::Login(_) => false,
                 _ => self.is_expressible(fact) && !self.is_overridden(fact),
             };
+            // untorn may always give back what it has revoked itself.
             if may_grant || self.ledger.revoked.contains(fact) {
                 grants.push(Change::Grant(fact.clone()));
             }
@@ -294,10 +307,11 @@ impl Planner {
         grants
     }
 
-    /// Grants CONNECT to untorn and the replica's own users, who have relied on that of PUBLIC.
+    /// Grants CONNECT to untorn's role and the replica's own users, who would otherwise be locked
+    /// out when PUBLIC loses it.
     fn connect_grants_for<'a>(&'a self, mut users: Vec<&'a String>) -> Vec<Change> {
-        // Only the replica's administrator can have given a role REPLICATION, as for the way back,
-        // even if a source has a role of that name.
+        // REPLICATION never follows, so a role that has it counts as the replica's own, even if a
+        // source has a role of that name.
         users.extend(self.replica.replicators.iter().filter(|role| self.replica.is_ordinary(role)));
         users.retain(|role| self.replica.facts.contains(&Fact::Login((*role).clone())));
         users.push(&self.writer);

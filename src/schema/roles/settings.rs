@@ -1,4 +1,5 @@
-//! The settings of the database and of its roles. Only `untorn init` reads their values.
+//! Copies the settings of a database and of its roles (`ALTER … SET`). A value may be a secret, so
+//! the daemon only compares digests. Only `untorn init` reads the values.
 
 use super::PUBLIC;
 use std::collections::BTreeMap;
@@ -11,7 +12,7 @@ pub(super) const QUERY: &str = include_str!("settings.sql");
 pub struct SettingValues(BTreeMap<String, String>);
 
 impl SettingValues {
-    /// Adds those of a source.
+    /// Adds the values of one source.
     pub async fn read(&mut self, sql: &mut Sql) -> Result<(), Failure> {
         for row in sql.query(QUERY, &[]).await? {
             self.0.insert(row.try_get("digest")?, row.try_get("value")?);
@@ -19,13 +20,15 @@ impl SettingValues {
         Ok(())
     }
 
-    /// Returns the statement that gives a setting the value with this digest.
+    /// Returns the statement that gives a setting the value with this digest, or `None` if no such
+    /// value was read. `altered` is the result of `alter_sql`.
     pub(super) fn set_sql(&self, altered: &str, name: &str, digest: &str) -> Option<String> {
         let value = literal(self.0.get(digest)?);
         if name != "search_path" {
             return Some(format!("{altered} SET {} = {value};", quote(name)));
         }
-        // The server would quote a whole literal as one element of this list.
+        // `search_path` is a list, and the server would take a literal as a single element. So the
+        // value is set in the session for a moment, and stored with `FROM CURRENT`.
         let block = format!(
             "DECLARE former pg_catalog.text := pg_catalog.current_setting('{name}');
              BEGIN

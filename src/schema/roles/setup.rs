@@ -1,4 +1,8 @@
-//! What `untorn init` does with the replica's roles, as their administrator.
+//! Plans the changes that `untorn init` makes to the replica's roles.
+//!
+//! `init` uses the daemon's planner, but connects as an administrator. So it can also copy settings
+//! and the database's owner, make untorn's role a member of the objects' owners, and install
+//! `untorn.change_role` for the daemon's later changes.
 
 use super::plan::Planner;
 use super::settings::{SettingValues, alter_sql};
@@ -39,8 +43,8 @@ impl SetupStep {
 pub struct Setup {
     planner: Planner,
     state: RoleState,
-    /// The roles that the server's other databases use. A source's role of the same name may be
-    /// somebody else, so nothing is changed that would have an effect there.
+    /// The roles that the server's other databases use. A source's role of the same name may be a
+    /// different user, so no change may affect those databases.
     foreign: BTreeSet<String>,
 }
 
@@ -62,11 +66,13 @@ impl Setup {
             !planner.replica.has(role) && (is_first || !state.untorns.contains(role))
         });
         planner.is_first = is_first;
+
         let mut used_elsewhere = BTreeSet::new();
         for row in sql.query(include_str!("used_elsewhere.sql"), &[]).await? {
             used_elsewhere.insert(quote(row.try_get("role")?));
         }
 
+        // The members of such a role can use its privileges in the other database too.
         let foreign = planner.replica.with_members(used_elsewhere);
         Ok(Self { planner, state, foreign })
     }
@@ -92,6 +98,7 @@ impl Setup {
         }
     }
 
+    /// Returns the planned changes that `init` makes itself.
     fn changes(&self) -> impl Iterator<Item = Change> {
         self.planner.changes().into_iter().filter(|change| match change {
             Change::Create(_) => true,
@@ -140,6 +147,8 @@ impl Setup {
             .changes()
             .filter(|change| change.fact().is_some_and(|fact| !fact.is_left_to_init()));
         let mut steps: Vec<SetupStep> = changes.map(|change| self.step(&change)).collect();
+
+        // untorn's role runs the sources' definitions, and so must leave any privileged group.
         let privileged = replica.privileged();
         for (group, member) in replica.memberships() {
             if member == writer && privileged.contains(group) {
@@ -218,7 +227,7 @@ impl Setup {
         changes.map(|change| self.step(&change)).collect()
     }
 
-    /// Whether untorn's role may become a member of this one.
+    /// Whether untorn's role may become a member of `role`.
     #[must_use]
     pub fn may_trust(&self, role: &str) -> bool {
         (self.planner.replica.has(role)
@@ -234,15 +243,16 @@ impl Setup {
         for change in self.changes() {
             let Some(Fact::OwnsDatabase(owner)) = change.fact() else { continue };
             let mut step = self.step(&change);
+            // An administrator who is not a superuser must be a member of the new owner.
             step.attempts.push(format!("GRANT {owner} TO CURRENT_USER; {}", step.shown));
             steps.push(step);
         }
         steps
     }
 
-    /// Returns the unquoted names of the roles that can log in at the sources. Each comes with
-    /// whether it may get that login here: a role that untorn has not created for this database may
-    /// be somebody else's.
+    /// Returns the unquoted names of the roles that can log in at the sources. The value is whether
+    /// the role may get that login at the replica. It is false for a role that untorn has not
+    /// created, or that another database uses.
     #[must_use]
     pub fn logins(&self) -> BTreeMap<String, bool> {
         let replica = &self.planner.replica;
@@ -266,6 +276,7 @@ impl Setup {
 
     /// Records what the statements have granted, in their transaction.
     pub async fn record(mut self, sql: &mut Sql) -> Result<(), Failure> {
+        // A running daemon may not know the source of the new roles yet, and must not drop them.
         if !self.planner.is_first {
             let created =
                 self.planner.relevant().into_iter().filter(|role| !self.planner.replica.has(role));
@@ -275,7 +286,8 @@ impl Setup {
         self.planner.observe(Roles::read(sql).await?);
         self.planner.forget_dropped();
         self.planner.ledger.save(sql).await?;
-        // What a source had revoked before the set-up is no lock-out, which a promotion would undo.
+        // A promotion undoes the revocations of the last hour. Those of this transaction are not
+        // part of a lock-out, so they are backdated.
         let finish = format!(
             "UPDATE untorn.role_ledger SET revoked_at = '-infinity' WHERE revoked_at = pg_catalog.now();
              ALTER TABLE untorn.role_ledger OWNER TO {}",
@@ -287,8 +299,11 @@ impl Setup {
 }
 
 impl Planner {
+    /// Returns the statements that install `untorn.change_role`, or `None` if it is up to date.
     pub(super) fn function_sql(&self) -> Option<String> {
         let Planner { replica, writer, .. } = self;
+        // The function recognizes the roles that untorn has created by their comment. The sources'
+        // roles that already existed are listed in its body.
         let mut adopted = self.relevant();
         adopted.retain(|role| replica.is(role, Class::Ordinary));
         let adopted: Vec<String> = adopted.iter().map(|role| literal(role)).collect();

@@ -11,9 +11,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_pg_client::quote;
 
-/// The replica's name for each role that has another one there.
+/// Maps a source's role to its stand-in at the replica. Both names are quoted.
 pub(crate) type StandIns = BTreeMap<String, String>;
 
+/// PostgreSQL truncates longer identifiers.
 const NAME_BYTES_MAX: usize = 63;
 
 /// Names a stand-in for each role that is ordinary at a source, and privileged at the replica.
@@ -55,12 +56,14 @@ pub(super) fn rename(source: &Roles, stand_ins: &StandIns) -> Roles {
     }
 }
 
-/// Splits the statements of an owner, a privilege or a policy into tokens, and says which are
-/// roles.
+/// Splits the SQL of an owner, a privilege or a policy into tokens. Each token comes with whether
+/// it names a role.
 fn with_roles(sql: &str) -> impl Iterator<Item = (&str, bool)> {
     let mut depth = 0;
     let mut is_in_list = false;
     tokens(sql).map(move |token| {
+        // Roles are the quoted names in a list after one of these keywords. Names in parentheses
+        // belong to a column list or a policy's expression.
         match token {
             "(" => depth += 1,
             ")" => depth -= 1,
@@ -88,7 +91,8 @@ pub(crate) fn named_roles<'a>(
 impl RoleState {
     /// Returns a source's objects with the replica's roles.
     pub(crate) fn translate(&self, mut schema: Schema) -> Schema {
-        // At a promoted replica, untorn's role there owns what a superuser did.
+        // If the source is a promoted replica, its own untorn role owns the superusers' objects.
+        // Those objects belong to this replica's untorn role.
         if self.untorns.iter().any(|role| *role != self.writer) {
             for object in
                 schema.0.values_mut().filter(|object| self.untorns.contains(&object.owner))
@@ -133,6 +137,7 @@ impl RoleState {
         Schema(schema.0.into_iter().map(translate).collect())
     }
 
+    /// Returns the role's stand-in, or the role itself if it has none.
     pub(super) fn at_replica<'a>(&'a self, role: &'a str) -> &'a str {
         self.stand_ins.get(role).map_or(role, String::as_str)
     }

@@ -41,6 +41,7 @@ pub struct RoleState {
     pub(crate) revocations: Vec<String>,
     #[serde(skip)]
     pub(crate) differences: Vec<Difference>,
+    /// Whether planned changes remain to be made.
     has_changes: bool,
 }
 
@@ -51,7 +52,7 @@ impl RoleState {
         Self { writer: quote(writer), ..Self::default() }
     }
 
-    /// Whether it was made for this role of untorn.
+    /// Whether this state was computed for the untorn role of this unquoted name.
     #[must_use]
     pub fn is_for(&self, writer: &str) -> bool {
         self.writer == quote(writer)
@@ -78,8 +79,8 @@ impl RoleState {
         )
     }
 
-    /// Whether a migration may create a missing role. On a source's server, a user has just dropped
-    /// it.
+    /// Whether a migration may create a missing role. If the replica shares a source's server, a
+    /// role can be missing only because a user has just dropped it.
     pub(crate) fn may_create(&self, role: &str) -> bool {
         !self.are_shared && !self.untorns.contains(role)
     }
@@ -95,7 +96,8 @@ impl RoleState {
 }
 
 impl Planner {
-    /// Records the access that a role keeps for as long as a change is not made.
+    /// Records the surplus access that remains while a change is not made. `usable` has the roles
+    /// whose privileges some login can use.
     fn add_excess(&self, state: &mut RoleState, change: &Change, usable: &BTreeSet<String>) {
         let Change::Revoke(fact) = change else { return };
         match fact {
@@ -103,7 +105,8 @@ impl Planner {
                 state.excess.insert(group.clone());
             }
             Fact::BypassRls(role) if usable.contains(role) => state.has_excess_bypass = true,
-            // Without the function, it may be the lock-out before a switchover, which must go on.
+            // Without `untorn.change_role`, the daemon cannot revoke a login. The revocation may be
+            // the lock-out before a switchover, which must not be held up.
             Fact::Login(_) if self.replica.function.is_some() => state.has_excess_login = true,
             _ => return,
         }
@@ -152,7 +155,7 @@ impl Planner {
         // A member of a group also has the privileges of that group's groups.
         state.excess = self.replica.with_groups(state.excess);
         let bypasses = |role: &String| self.replica.facts.contains(&Fact::BypassRls(role.clone()));
-        // A member gets that attribute with SET ROLE.
+        // BYPASSRLS is not inherited, but a member can get it with SET ROLE.
         state.has_excess_bypass |= state.excess.iter().any(bypasses);
         self.add_lacking(&mut state, &usable);
         self.add_notes(&mut state, &usable);
@@ -169,9 +172,10 @@ impl Planner {
         state
     }
 
-    /// Whether an application may depend on a setting or the owner, and `untorn init` is meant to
-    /// copy it. The settings that need a privilege configure the server, and a hosted replica may
-    /// refuse them.
+    /// Whether an application may depend on this setting or database owner after a promotion.
+    ///
+    /// This holds only for a replica whose roles `untorn init` has set up. Settings that need a
+    /// privilege do not count: they configure the server, and a hosted replica may refuse them.
     fn matters_after_promotion(&self, fact: &Fact) -> bool {
         let mut servers = self.sources.iter().chain([&self.replica]);
         self.replica.function.is_some()
@@ -193,12 +197,15 @@ impl Planner {
     /// Adds the harmless differences, and records whether `untorn.change_role` is needed but
     /// missing.
     fn add_notes(&self, state: &mut RoleState, usable: &BTreeSet<String>) {
-        // Only another database would remove these, so a failing comparison would help nobody.
+        // The locale can be changed only by creating another database, so it does not fail the
+        // comparison.
         for (object, cause) in self.locale_differences() {
             let object = object.to_owned();
             let note = Difference { object, cause, sql: None, harmless: true, incomplete: None };
             state.differences.push(note);
         }
+
+        // List the access that only the replica's administrator has given to a source's role.
         let gives_access = |fact: &&Fact| matches!(fact, Fact::Member { .. } | Fact::BypassRls(_));
         for fact in self.replica.facts.difference(&self.ledger.followed).filter(gives_access) {
             if self.is_changeable(fact) && self.is_at_source(fact.role()) {
@@ -210,6 +217,8 @@ impl Planner {
                 state.differences.push(Difference { harmless: true, ..note });
             }
         }
+
+        // The function is needed once there is followed access that a source could revoke.
         state.lacks_function = self.replica.function.is_none()
             && self
                 .ledger

@@ -1,8 +1,8 @@
-//! The part of a timeline that outlasts its stream and its process.
+//! The part of a source's `Timeline` that survives a restart of the stream or the process.
 //!
-//! A stream resumes after its checkpoint, and a server that has taken over may send other
-//! transactions from there. So the schema after each transaction is kept until a later one is
-//! durably reported.
+//! A stream resumes after its checkpoint, and after a failover the server may send different
+//! transactions from there. So the schema after each transaction is kept, as a *milestone*, until a
+//! later transaction is durably reported.
 
 use crate::catalog::Catalog;
 use serde::{Deserialize, Serialize};
@@ -15,13 +15,13 @@ const MILESTONES_MAX: usize = 256;
 /// The schema from one transaction until the next.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Milestone<C> {
-    /// The end of that transaction in the WAL.
+    /// The WAL position at which the transaction that led to this schema ends.
     pub(super) end: u64,
     /// The schema, if it is known.
     pub(super) catalog: Option<C>,
-    /// A note fits this schema if it was begun at or after this position, and has seen these
-    /// transactions.
+    /// A note can be applied to this schema only if it was begun at or after this WAL position.
     pub(super) read_at: u64,
+    /// The XIDs of the transactions that such a note must also have seen.
     pub(super) recent: Vec<u32>,
     /// The total of the fingerprints of a reading that showed the same schema.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -43,7 +43,8 @@ impl<C> Past<C> {
         self.milestones.iter().filter_map(|milestone| milestone.catalog.as_ref())
     }
 
-    /// Replaces each catalog. A schema without a replacement becomes unknown.
+    /// Converts each catalog, for example to its stored form. A schema for which `replace` returns
+    /// `None` becomes unknown.
     pub fn map<D>(&self, mut replace: impl FnMut(&C) -> Option<D>) -> Past<D> {
         let convert =
             |Milestone { end, catalog, read_at, recent, total }: &Milestone<C>| Milestone {
@@ -83,6 +84,7 @@ impl<C> Past<C> {
     /// Forgets the schemas before the one at this WAL position.
     pub(super) fn forget_before(&mut self, position: u64) {
         let reached = self.milestones.partition_point(|milestone| milestone.end <= position);
+        // The last milestone that was reached is still the schema at `position`.
         self.milestones.drain(..reached.saturating_sub(1));
     }
 
