@@ -2,6 +2,10 @@
 //!
 //! It validates and limits requests, checks that a reader's position belongs to the tablet's
 //! history, and tracks the long polls in progress.
+//!
+//! A *poll* is a request for records that waits if there are none yet. A *history* names one
+//! sequence of a tablet's records. A tablet that is restored from a backup reuses positions for
+//! other records, so a position has a meaning only together with its history.
 
 use crate::limits::{CDC_POLLS_MAX, CDC_READER_BYTES_MAX, LONG_POLL_MS_MAX};
 use parking_lot::{Mutex, MutexGuard};
@@ -52,6 +56,9 @@ impl CdcService for CdcHandler {
         let (history, shared_end) =
             self.log.history(&request.tablet, &request.history).map_err(status)?;
         let after = request.after.map(OpId::from).unwrap_or_default();
+
+        // A reader of an earlier history may continue as long as it has read only records that the
+        // current history shares. A reader that names no history is not checked.
         let is_same_history = request.history.is_empty()
             || request.history == history
             || shared_end.is_some_and(|end| after <= end);
@@ -70,6 +77,7 @@ impl CdcService for CdcHandler {
             return Ok(Response::new(empty));
         }
 
+        // `_poll` keeps this poll registered until the call returns or is canceled.
         let (_poll, superseded) = self.polls.begin(&request.tablet, &request.reader)?;
         let read = self.log.read(ReadChanges {
             tablet: request.tablet,
@@ -89,6 +97,7 @@ impl CdcService for CdcHandler {
             _ = superseded => return Err(Status::aborted(
                 "superseded by a newer poll from the same reader")),
         };
+
         let response = pb::GetCdcRecordsResponse {
             records: page.records,
             upto: Some(page.upto.into()),
@@ -218,6 +227,8 @@ impl Polls {
         let key = (tablet.to_owned(), reader.to_owned());
         let (cancel, superseded) = oneshot::channel();
         let mut table = self.lock();
+
+        // A poll that replaces an older one does not grow the table, so the limit does not apply.
         if table.newest.len() >= CDC_POLLS_MAX && !table.newest.contains_key(&key) {
             return Err(Status::resource_exhausted(format!(
                 "{CDC_POLLS_MAX} polls are already in progress; try again later"
@@ -225,6 +236,8 @@ impl Polls {
         }
         table.started += 1;
         let id = table.started;
+
+        // Replacing an entry drops its sender, which cancels the older poll.
         table.newest.insert(key.clone(), (id, cancel));
         drop(table);
         Ok((Poll { polls: self.clone(), key, id }, superseded))

@@ -2,6 +2,14 @@
 //!
 //! All tablets in a directory share one journal, so one sync covers a group of calls on all of
 //! them.
+//!
+//! fjall appends each write to that journal, and inserts it into the keyspace's *memtable*. A full
+//! memtable is *sealed*, and fjall's background worker then *flushes* it to a level-0 *table file*.
+//! *Compaction* merges those files and drops deleted data. Much of this module makes writes wait
+//! for that worker, so that memory use and the number of files stay bounded.
+//!
+//! fjall's journal is a local file. It is unrelated to the journal on a server that
+//! `open_journaled` uses.
 
 use super::engine::{Engine, TabletOptions, Worker, start};
 use super::fragments::{FragmentSizes, FragmentedStore};
@@ -75,6 +83,8 @@ fn failed(what: &str) -> impl FnOnce(fjall::Error) -> StoreFailed + '_ {
 }
 
 impl LsmStore {
+    /// Opens or creates the keyspaces of one tablet. `index` is the tablet's place among those in
+    /// the directory, and `written_bytes` is the counter that they share.
     fn open(
         directory: &Arc<Path>,
         database: &Database,
@@ -120,9 +130,11 @@ impl LsmStore {
         })
     }
 
-    /// Waits until few enough bytes are unflushed. fjall's single worker seals full memtables,
-    /// flushes them to table files and compacts those, one task at a time. Writes do not wait for
-    /// it, so a sustained writer must. The tablets' worker has its own thread and may sleep.
+    /// Waits until at most `unflushed_bytes_max` bytes are unflushed.
+    ///
+    /// fjall's single worker seals, flushes and compacts, one task at a time. fjall accepts writes
+    /// even if that worker is far behind, so sustained writes would exhaust memory. Sleeping here
+    /// is safe, because the tablets' write worker has its own thread.
     fn wait_for_table_files(&self) -> Result<(), StoreFailed> {
         while self.database.write_buffer_size() > self.unflushed_bytes_max {
             self.ensure_sealed_memtable()?;
@@ -131,10 +143,12 @@ impl LsmStore {
         Ok(())
     }
 
-    /// Seals the largest memtable if none is sealed. fjall seals a full memtable only when it is
-    /// written to, so with too much in memory and nothing sealed, a write could wait forever: for a
-    /// memtable that a crash left full, for those of a tablet that is no longer served, or for many
-    /// nearly full ones (each keeps the size limit that it was created with).
+    /// Seals the largest memtable if none is sealed, so that fjall's worker has something to flush.
+    ///
+    /// fjall seals a full memtable only when it is written to, so a write could otherwise wait
+    /// forever. The memory may be held by a memtable that a crash left full, by a tablet that is no
+    /// longer served, or by many nearly full memtables (each keeps the size limit that it was
+    /// created with).
     fn ensure_sealed_memtable(&self) -> Result<(), StoreFailed> {
         let names = self.database.list_keyspace_names();
         let opened =
@@ -153,15 +167,16 @@ impl LsmStore {
         Ok(())
     }
 
-    /// Compacts until few enough level-0 files remain. fjall compacts once per new table file and
-    /// leaves the rest for the next one. If that is not enough, files accumulate until it blocks
-    /// writes; then no new file arrives, and it would stall forever. An empty ingestion triggers
-    /// another compaction, at the cost of an empty file until the next restart. (Compacting here,
-    /// concurrently with its worker, is not an option: two concurrent compactions may lose newer
-    /// rows.)
+    /// Has fjall compact the keyspace until few enough level-0 files remain.
+    ///
+    /// fjall runs only one compaction per new table file. If that is not enough, files accumulate
+    /// until fjall blocks writes. No new file can arrive then, so the store would stall forever.
     fn compact_backlog(&self, space: &Keyspace) -> Result<(), StoreFailed> {
         while space.l0_table_count() >= STORE_UNMERGED_FILES_MAX {
             let compactions = self.database.compactions_completed();
+            // An empty ingestion makes fjall's worker compact again, at the cost of an empty file
+            // until the next restart. This thread must not do the compaction itself, because two
+            // concurrent compactions may lose newer rows.
             let requested = space.start_ingestion().and_then(|empty| empty.finish());
             requested.map_err(self.storage_error("cannot compact table files"))?;
             while self.database.compactions_completed() == compactions {
@@ -171,6 +186,7 @@ impl LsmStore {
         Ok(())
     }
 
+    /// Sleeps for one poll interval while fjall's worker makes progress.
     fn wait_for_worker(&self) -> Result<(), StoreFailed> {
         std::thread::sleep(FLUSH_POLL_INTERVAL);
         // This fails if fjall's worker has failed and will write nothing more.
@@ -357,6 +373,8 @@ impl Store for LsmStore {
     }
 
     fn reclaim_space(&self) -> Result<(), StoreFailed> {
+        // A major compaction rewrites a whole keyspace, so it is put off while the directory
+        // receives many writes.
         let total_written = self.written_bytes.load(Relaxed);
         let written_before = self.written_at_last_check.swap(total_written, Relaxed);
         let is_busy = total_written - written_before > RECLAIM_BUSY_BYTES;
@@ -432,8 +450,10 @@ pub fn open_storage(directory: &Path, names: &[&str]) -> Result<Vec<Storage>, St
     Ok(open_stores(directory, names)?.into_iter().map(Journaled::without_journal).collect())
 }
 
-/// Takes over a [journal](super::journal), and replays it into an empty directory, which is dropped
-/// once it is no longer used. Must not be called on an asynchronous runtime's thread.
+/// Takes over a [journal](super::journal), and replays it into the empty directory `scratch`. Must
+/// not be called on an asynchronous runtime's thread.
+///
+/// `is_fenced` is set when a write fails because another process has taken the journal over.
 pub fn open_journaled(
     scratch: impl AsRef<Path> + Send + 'static,
     journal: Box<dyn TransactionLog>,
@@ -441,6 +461,9 @@ pub fn open_journaled(
 ) -> Result<Storage, StoreFailed> {
     let store = open_stores(scratch.as_ref(), &["staging"])?.swap_remove(0);
     let store = Journaled::replay(store, journal, is_fenced)?;
+
+    // `compact` returns once the store and its clones have been dropped. Its thread owns `scratch`,
+    // so that a temporary directory exists for as long as it is used.
     let compact = store.compactor();
     let thread = std::thread::Builder::new().name("journal".into()).spawn(move || {
         compact();
@@ -509,7 +532,8 @@ fn is_half_created(directory: &Path) -> bool {
     directory.join("0.jnl").exists() && !has_version && !has_data
 }
 
-/// Makes one attempt to open the store. The outer error is final, and the inner one may not be.
+/// Makes one attempt to open the store. The outer error means that fjall panicked, and is final.
+/// The inner error is fjall's own, and the caller decides whether to retry.
 fn try_open_database(directory: &Path) -> Result<fjall::Result<Database>, StoreFailed> {
     let open = || {
         Database::builder(directory)

@@ -3,6 +3,9 @@
 //!
 //! A row passes through a tablet as bytes: it is encoded once when its provisional record is
 //! written, copied into its version when it is applied, and decoded when it is read.
+//!
+//! `keys.rs` defines the key under which each value is stored. The encoding (postcard) has no
+//! names, so the order of fields and variants is part of the stored format.
 
 use crate::limits::VALUE_UNSPLIT_BYTES_MAX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -28,7 +31,7 @@ impl Serialize for Raw<'_> {
     }
 }
 
-/// See [`super::keys::KeyKind::Binding`].
+/// The transaction log that a tablet belongs to. See [`super::keys::KeyKind::Binding`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Binding {
     pub log_id: String,
@@ -38,7 +41,7 @@ pub struct Binding {
     pub owner: Epoch,
 }
 
-/// See [`super::keys::KeyKind::Watermark`].
+/// How far a tablet has stored one stream. See [`super::keys::KeyKind::Watermark`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Watermark {
     /// The highest position stored.
@@ -47,7 +50,7 @@ pub struct Watermark {
     pub puller: Epoch,
 }
 
-/// See [`super::keys::KeyKind::Applied`].
+/// How far a tablet has applied the transaction log. See [`super::keys::KeyKind::Applied`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AppliedThrough {
     pub position: LogPosition,
@@ -66,7 +69,8 @@ pub struct StoredWrite<'a> {
 }
 
 impl StoredWrite<'_> {
-    /// Whether it deletes a row by its key, with or without a schema version.
+    /// Whether this write deletes a row by its key. Unlike `StoredOp::is_delete`, this excludes a
+    /// `Remove` that identifies the row by its contents.
     #[must_use]
     pub fn is_delete(&self) -> bool {
         match self.op {
@@ -91,6 +95,7 @@ impl StoredWrite<'_> {
 /// The operation of a stored write. Rows are postcard-encoded [`Row`]s.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StoredOp<'a> {
+    /// Inserts or replaces a complete row.
     Put(#[serde(borrow)] Raw<'a>),
     /// Puts a row whose unchanged cells must be filled.
     Fill {
@@ -105,6 +110,9 @@ pub enum StoredOp<'a> {
     /// Deletes all of the stream's rows in the table.
     Truncate,
     /// Deletes one row with these contents. The key identifies the contents, not a particular row.
+    ///
+    /// With an ordinary key, this is a plain delete. Its row then only names the schema version or,
+    /// in a local table, supplies the key's values.
     Remove(#[serde(borrow)] Raw<'a>),
     /// Like `Put`, for a key that did not exist at the source.
     Insert(#[serde(borrow)] Raw<'a>),
@@ -118,7 +126,8 @@ impl StoredOp<'_> {
     }
 }
 
-/// See [`super::keys::KeyKind::Provisional`].
+/// Some writes of a branch, which wait for their transaction's decision. See
+/// [`super::keys::KeyKind::Provisional`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ProvisionalRecord<'a> {
     /// Writes of one batch.
@@ -148,7 +157,7 @@ impl<'a> ProvisionalRecord<'a> {
     }
 }
 
-/// See [`super::keys::KeyKind::Run`].
+/// The provisional records of many small branches in one value. See [`super::keys::KeyKind::Run`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StoredRun<'a> {
     /// For each branch, the position at which it opened and the end offset of its record in
@@ -159,7 +168,7 @@ pub struct StoredRun<'a> {
     pub records: Raw<'a>,
 }
 
-/// See [`super::keys::KeyKind::Chunk`].
+/// Writes of a large transaction that arrived before its end. See [`super::keys::KeyKind::Chunk`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Chunk<'a> {
     /// The sub-transaction that wrote it.
@@ -168,7 +177,8 @@ pub struct Chunk<'a> {
     pub writes: Vec<StoredWrite<'a>>,
 }
 
-/// See [`super::keys::KeyKind::Version`].
+/// One version of a row. Its table, row key, time and stream are part of the storage key; see
+/// [`super::keys::KeyKind::Version`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoredVersion<'a> {
     /// The decision's position; 0 for copied rows.
@@ -194,6 +204,8 @@ impl StoredVersion<'_> {
 
 /// The encoding of a version after its position. Few versions have an XID, and those without one
 /// use no space for it.
+///
+/// The row must remain the last field, because scans take it from the end of the stored value.
 #[derive(Serialize, Deserialize)]
 enum StoredRow<'a> {
     Deleted,
@@ -227,7 +239,8 @@ impl<'de: 'a, 'a> Deserialize<'de> for StoredVersion<'a> {
     }
 }
 
-/// See [`super::keys::KeyKind::TableSwitch`].
+/// A change that makes a copy of a table part visible, or hides the part. See
+/// [`super::keys::KeyKind::TableSwitch`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StoredSwitch {
     /// The hybrid time from which the switch is visible.
@@ -236,7 +249,7 @@ pub struct StoredSwitch {
     pub base: Option<HybridTime>,
 }
 
-/// See [`super::keys::KeyKind::Copying`].
+/// A copy that has started and is not visible yet. See [`super::keys::KeyKind::Copying`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ActiveCopy {
     /// The hybrid time at which the copied rows are stored.
@@ -249,7 +262,7 @@ pub struct ActiveCopy {
     pub tracks_xids: bool,
 }
 
-/// See [`super::keys::KeyKind::PendingFill`].
+/// A write whose unchanged cells wait for a copy. See [`super::keys::KeyKind::PendingFill`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingFill<'a> {
     /// The decision's log position.
@@ -264,7 +277,8 @@ pub struct PendingFill<'a> {
     pub xid: u32,
 }
 
-/// See [`super::keys::KeyKind::PendingRemoval`].
+/// A delete by contents that has not found its row yet. See
+/// [`super::keys::KeyKind::PendingRemoval`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingRemoval {
     /// The decision's log position.
@@ -273,9 +287,10 @@ pub struct PendingRemoval {
     pub xid: u32,
 }
 
-/// See [`super::keys::KeyKind::Hold`].
+/// The progress of a PostgreSQL replica's holds and rebuilds. See [`super::keys::KeyKind::Hold`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HoldState {
+    /// Whether a hold is in progress, so that decisions must not become visible.
     pub is_held: bool,
     /// The entry at which the last hold began or ended.
     pub changed_at: LogPosition,
@@ -287,14 +302,14 @@ pub struct HoldState {
     pub needs_reset: bool,
 }
 
-/// See [`super::keys::KeyKind::HeldDecision`].
+/// A decision that is queued until a hold ends. See [`super::keys::KeyKind::HeldDecision`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum HeldWork {
     Commit { transaction: TransactionId, time: HybridTime, branches: Vec<BranchId> },
     Switch { stream: SourceTabletId, table: TableId, switch: TableSwitch },
 }
 
-/// See [`super::keys::KeyKind::HeldWrites`].
+/// Some writes of a queued commit. See [`super::keys::KeyKind::HeldWrites`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HeldWrites<'a> {
     pub stream: SourceTabletId,
@@ -302,7 +317,7 @@ pub struct HeldWrites<'a> {
     pub writes: Vec<StoredWrite<'a>>,
 }
 
-/// See [`super::keys::KeyKind::Wal`].
+/// One record of the tablet's change stream. See [`super::keys::KeyKind::Wal`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StoredWal<'a> {
     /// The total size of all earlier records, in bytes.

@@ -29,14 +29,18 @@ pub struct FragmentSizes {
 /// The value that is stored in place of a large value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct FragmentHeader {
+    /// The value's ID, which is part of its fragments' keys.
     id: u64,
+    /// The number of fragments.
     fragments: u32,
+    /// The size of the whole value.
     bytes: u64,
 }
 
 impl FragmentHeader {
     /// The size of the tag and the three fields.
     const ENCODED_BYTES: usize = 1 + 8 + 4 + 8;
+
     fn encode(self) -> Vec<u8> {
         [
             &[HEADER_TAG][..],
@@ -55,6 +59,7 @@ impl FragmentHeader {
         Some(Self { id: u64::from_be_bytes(*id), fragments: u32::from_be_bytes(*fragments), bytes })
     }
 
+    /// Deletes the fragments and the entry that locates them, but not the header itself.
     fn delete(self, space: Space, batch: &mut StoreBatch) {
         for number in 0..self.fragments {
             batch.delete(space, keys::fragment(self.id, number));
@@ -95,6 +100,7 @@ impl<T: AsRef<[u8]>> AsRef<[u8]> for Value<T> {
     }
 }
 
+/// A snapshot of a `FragmentedStore`, which reassembles large values as they are read.
 pub struct FragmentedView<V>(V);
 
 impl<V: Read> Read for FragmentedView<V> {
@@ -114,6 +120,7 @@ impl<V: Read> Read for FragmentedView<V> {
     }
 }
 
+/// Reassembles the large value if `value` is a header. Returns any other value unchanged.
 #[inline]
 fn resolve<R: Read>(
     read: &R,
@@ -152,6 +159,7 @@ type Headers = FxHashMap<(Space, Vec<u8>), FragmentHeader>;
 pub struct FragmentedStore<S> {
     store: S,
     sizes: FragmentSizes,
+    /// All stored headers, so that a write finds the fragments that it replaces without a read.
     headers: Arc<Mutex<Headers>>,
     next_id: Arc<AtomicU64>,
 }
@@ -172,6 +180,9 @@ impl<S: Store> FragmentedStore<S> {
                     .ok_or_else(missing_fragment)?;
                 let header = FragmentHeader::decode(header).ok_or_else(missing_fragment)?;
                 next_id = next_id.max(header.id + 1);
+
+                // The entry names the key that should have this header. If the key does not, a
+                // crash interrupted the write, and nothing refers to the fragments.
                 let stored =
                     store.get(space, key)?.and_then(|value| FragmentHeader::decode(value.as_ref()));
                 if stored == Some(header) {
@@ -210,6 +221,8 @@ impl<S: Store> FragmentedStore<S> {
         // Write the entry that locates the fragments first, in case the header is never written.
         let mut batch = StoreBatch::default();
         batch.put(space, keys::large_value(header.id), [&header.encode(), key].concat());
+
+        // Each fragment is a batch of its own, so the store never buffers the whole value.
         for (fragment, number) in fragments.zip(0..) {
             batch.put(space, keys::fragment(header.id, number), fragment.to_vec());
             self.store.write(std::mem::take(&mut batch))?;
@@ -256,6 +269,9 @@ impl<S: Store> Store for FragmentedStore<S> {
         if headers.is_empty() && !batch.changes.iter().any(is_large) {
             return self.store.write(batch);
         }
+
+        // New fragments are written ahead of the batch, but nothing refers to them yet. The headers
+        // and the deletes of old fragments go into one batch, so the write stays atomic.
         let mut rewritten = StoreBatch::default();
         for (space, key, mut value) in batch.changes {
             let location = (space, key);
@@ -288,6 +304,8 @@ impl<S: Store> Store for FragmentedStore<S> {
         if !entries.iter().any(|(_, value)| self.is_large(value)) {
             return self.store.load(space, entries);
         }
+
+        // Large values are written as fragments, and their headers are loaded in their place.
         let mut headers = self.headers.lock();
         let mut replacements = Vec::new();
         for (index, (key, value)) in entries.iter().enumerate() {

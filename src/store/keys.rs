@@ -3,6 +3,10 @@
 //!
 //! Integers are big-endian, so that they sort. The row key inside a version key is self-delimiting
 //! (see [`untorn_core::record::Key`]).
+//!
+//! `format.rs` defines the values. Bounds are pairs `(from, below)`, of which the first is
+//! inclusive and the second exclusive. A *table part* is the rows of one table that come from one
+//! stream, and a copy's *base* is the time at which its rows are stored.
 
 use super::store::Space;
 use untorn_core::mvcc::Truncation;
@@ -75,7 +79,7 @@ pub enum KeyKind {
     Hold = 27,
     /// A decision that waits for the end of a hold, by position and index.
     HeldDecision = 28,
-    /// Writes of such a decision, by position, transaction and number.
+    /// Writes of a held decision, by position, transaction and number.
     HeldWrites = 29,
     /// The schema version of a copy's rows, by table, stream and base.
     CopySchema = 30,
@@ -124,12 +128,14 @@ impl KeyKind {
     }
 }
 
+/// Starts a key with its kind, and reserves `capacity` bytes for the rest.
 fn key(kind: KeyKind, capacity: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + capacity);
     out.push(kind as u8);
     out
 }
 
+/// Returns the key of an alteration. `index` counts the alterations of one log entry.
 #[must_use]
 pub fn alteration(position: LogPosition, index: u32) -> Vec<u8> {
     let mut out = held_from(KeyKind::Alteration, position);
@@ -158,11 +164,13 @@ pub fn schema_record(server: &str, kind: u8, id: u64) -> Vec<u8> {
 #[must_use]
 pub fn parse_schema_record(key: &[u8]) -> Option<(&str, u64)> {
     let (rest, id) = key.get(1..)?.split_last_chunk()?;
+    // Skip the zero byte that ends the name, and the record's kind.
     let (server, _) = rest.split_last_chunk::<2>()?;
     Some((str::from_utf8(server).ok()?, u64::from_be_bytes(*id)))
 }
 
-/// Returns the lower bound of the keys of a held kind at this position.
+/// Returns the prefix, and thus the lower bound, of a kind's keys at a log position. The kind must
+/// be keyed by position first.
 #[must_use]
 pub fn held_from(kind: KeyKind, position: LogPosition) -> Vec<u8> {
     let mut out = key(kind, 20);
@@ -352,6 +360,8 @@ pub fn pending_removals_of(
     let mut from = part_prefix(KeyKind::PendingRemoval, table, stream, 12 + content.len());
     from.extend(time.to_u64().to_be_bytes());
     from.extend(content);
+
+    // A four-byte number follows the content, so five bytes of 0xFF sort after every such key.
     let mut below = from.clone();
     below.extend([0xFF; 5]);
     (from, below)
@@ -375,6 +385,8 @@ fn pending_bounds(kind: KeyKind, table: TableId, stream: SourceTabletId) -> (Vec
 /// Returns the time and content in a [`pending_removal`] key.
 #[must_use]
 pub fn parse_pending_removal(key: &[u8]) -> Option<(HybridTime, &[u8])> {
+    // Skip the kind (1 byte), the table (4) and the stream (4). The last four bytes are the
+    // removal's number.
     let (time, rest) = key.get(9..)?.split_first_chunk::<8>()?;
     let (content, _) = rest.split_last_chunk::<4>()?;
     Some((HybridTime::from_u64(u64::from_be_bytes(*time)), content))
@@ -391,6 +403,7 @@ pub fn content_versions(table: TableId, content: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (from, below)
 }
 
+/// Returns the prefix that all keys of one kind and branch share.
 fn branch(kind: KeyKind, branch: BranchId, extra_capacity: usize) -> Vec<u8> {
     let mut out = key(kind, 20 + extra_capacity);
     out.extend(branch.stream.0.to_be_bytes());
@@ -519,6 +532,8 @@ pub fn row_versions(table: TableId, row: &[u8], time: HybridTime) -> (Vec<u8>, V
 /// Returns a bound after every version of a row key, and before those of the next key.
 #[must_use]
 pub fn past_row(table: TableId, row: &[u8]) -> Vec<u8> {
+    // Times are inverted, so this is the row's last possible key. One more byte sorts just after
+    // it.
     let mut out = version(table, row, HybridTime::MIN, SourceTabletId(u32::MAX));
     out.push(0);
     out
@@ -581,6 +596,7 @@ pub struct VersionKey<'a> {
 impl<'a> VersionKey<'a> {
     /// The size of the time and the stream, which follow the row key.
     const SUFFIX_BYTES: usize = size_of::<u64>() + size_of::<u32>();
+
     /// Whether two version keys differ in nothing but time and stream.
     #[must_use]
     pub fn is_same_row(one: &[u8], other: &[u8]) -> bool {

@@ -110,7 +110,8 @@ pub const READER_INACTIVE_TICKS: u32 = 600;
 /// Default of `replica.history` and `tablet.history`: how long a scan may take, and how far back a
 /// reader may read.
 pub const HISTORY_RETENTION: Duration = Duration::from_secs(600);
-/// Unsynced bytes from which a journal appends an entry. It then usually takes one request.
+/// Buffered bytes at which a journal appends an entry without waiting for a sync. An entry of this
+/// size usually takes one request.
 pub const JOURNAL_ENTRY_BYTES: usize = 512 << 10;
 /// Size from which a journal is compacted. A takeover replays about this much, besides live data.
 pub const JOURNAL_COMPACT_BYTES: usize = 8 << 20;

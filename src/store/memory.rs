@@ -14,6 +14,7 @@ type Map = BTreeMap<(Space, Vec<u8>), Bytes>;
 /// An in-memory store.
 #[derive(Clone, Default, Debug)]
 pub struct MemoryStore {
+    /// The inner `Arc` is shared with views, which makes the map copy-on-write.
     map: Arc<RwLock<Arc<Map>>>,
 }
 
@@ -23,6 +24,7 @@ impl MemoryStore {
     }
 }
 
+/// A snapshot of a `MemoryStore`.
 #[derive(Debug)]
 pub struct MemoryView(Arc<Map>);
 
@@ -60,6 +62,7 @@ impl Read for MemoryStore {
         from: &[u8],
         below: &[u8],
     ) -> impl Iterator<Item = Scanned<Self>> + use<'a> {
+        // The entries are collected, because the iterator cannot borrow from the temporary view.
         let entries: Vec<_> = MemoryView(self.current()).scan(space, from, below).collect();
         entries.into_iter()
     }

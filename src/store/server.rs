@@ -1,4 +1,7 @@
 //! A tablet server, which serves tablets and their change records on one listener.
+//!
+//! With tablet servers, the built-in store runs outside the daemon's process. The daemon calls them
+//! through `GrpcTablet`, and downstream replicas read from their CDC service.
 
 use super::cdc_service::cdc_service;
 use super::grpc::{ServedTablets, tablet_service};
@@ -30,6 +33,8 @@ pub async fn serve(
         routes = routes.add_service(cdc_service(change_log));
     }
 
+    // The server gets a signal of its own, so that this function sees when the shutdown begins and
+    // can limit its duration. Dropping `drain` sends that signal.
     let server = access::serve(listener.into(), routes.into_axum_router(), async {
         let _ = draining.await;
     });
@@ -38,5 +43,7 @@ pub async fn serve(
         result = &mut server => return result,
         () = shutdown => drop(drain),
     }
+
+    // A long poll can outlast the limit, so the timeout is not an error.
     tokio::time::timeout(Duration::from_millis(DRAIN_MS), server).await.unwrap_or(Ok(()))
 }

@@ -1,6 +1,8 @@
-//! The storage interface of a tablet: ordered keys, atomic batches, and one sync. The tablet's
-//! rules are implemented once on top of it. [`super::memory`] and [`super::embedded`] are its two
-//! implementations.
+//! The storage interface of a tablet: ordered keys, atomic batches, and one sync.
+//!
+//! The engine implements the tablet's rules once, on top of this interface. [`super::memory`] and
+//! [`super::embedded`] store the data. The other implementations wrap one of those, for example to
+//! split large values (`fragments.rs`).
 
 use untorn_api::tablet::TabletError;
 
@@ -25,6 +27,7 @@ pub struct StoreBatch {
 }
 
 impl StoreBatch {
+    /// Creates a batch that puts these keys and values.
     #[must_use]
     pub fn of(space: Space, entries: &[(&[u8], &[u8])]) -> Self {
         let mut batch = Self::default();

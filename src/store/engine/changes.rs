@@ -1,4 +1,8 @@
 //! Tablet WALs as a [`ChangeLog`], which the CDC service of a tablet server serves.
+//!
+//! A tablet's WAL lists the changes that it has applied (`parts/wal.rs`). Readers are registered on
+//! the write worker, which owns that state. The records are read on a read worker, and only once
+//! they are durable.
 
 use super::handle::Engine;
 use super::parts::shared::Shared;
@@ -16,9 +20,11 @@ use untorn_api::tablet::change_log::{
 };
 use untorn_core::record::{OpId, SourceTransactionId};
 
-/// The WALs of a set of tablets, each named after its ID in the transaction log (`r3`). Without
-/// [`super::TabletOptions::wal`], a reader must subscribe first, and the code that forwards the
-/// response raises `since` to the newest commit.
+/// The WALs of a set of tablets, each named after its ID in the transaction log (`r3`).
+///
+/// Without [`super::TabletOptions::wal`], a WAL is written only while it has readers, so a reader
+/// must subscribe first. The WAL then lacks earlier commits, so the caller must raise the
+/// response's `since` to the newest commit time.
 pub struct TabletWals<S: Store> {
     tablets: Vec<Engine<S>>,
 }
@@ -73,6 +79,7 @@ async fn wait_for_records<S: Store>(
     let mut ends = tablet.shared.wal.subscribe();
     loop {
         let current = *ends.borrow_and_update();
+        // A reader beyond the end must not wait: the caller rejects its position.
         let is_reader_ahead = current.written < after;
         if current.durable > after || is_reader_ahead {
             return Ok(true);
@@ -100,6 +107,8 @@ impl<S: Store> ChangeLog for TabletWals<S> {
 
     async fn read(&self, request: ReadChanges) -> Result<ChangePage, ChangeLogError> {
         let tablet = self.tablet(&request.tablet)?;
+        // Copied rows are not in the WAL, so a reader that just starts at the beginning would miss
+        // them.
         if request.after == OpId::ZERO && !request.has_subscribed && tablet.shared.has_copies() {
             return Err(ChangeLogError::NeedsCopy(request.tablet));
         }
@@ -111,7 +120,8 @@ impl<S: Store> ChangeLog for TabletWals<S> {
         let need_schemas = request.need_schemas;
         let register_reader = move |state: &mut super::state::TabletState<S>| {
             if !request.peek {
-                // No WAL has been written for this reader.
+                // This WAL is written only for subscribers, so it may lack changes that an unknown
+                // reader needs.
                 if !state.options.wal && !state.wal.readers.has(&reader) {
                     return Ok(FromWal::Trimmed { oldest: state.wal.last() });
                 }
@@ -131,6 +141,9 @@ impl<S: Store> ChangeLog for TabletWals<S> {
         if !wait_for_records(tablet, after, deadline).await? {
             return Ok(ChangePage { records: Vec::new(), upto: request.after, schemas });
         }
+
+        // A position beyond the end cannot come from this WAL. Like a trimmed position, it means
+        // that the reader needs a new copy.
         let current = *tablet.shared.wal.borrow();
         if current.written < after {
             return Err(ChangeLogError::Trimmed {
@@ -208,6 +221,8 @@ fn read_page<S: Store>(
         let (_, value) = entry?;
         let (record, size) = stored_record(value.as_ref())?;
         let index = record.at.map_or(0, |at| at.index);
+
+        // Indexes are consecutive, so a gap means that the reader's next record was trimmed.
         if index != next {
             return Ok(FromWal::Trimmed { oldest: index.saturating_sub(1) });
         }

@@ -1,4 +1,7 @@
 //! The handle through which other code calls a tablet.
+//!
+//! An `Engine` passes closures to the storage's threads (`worker.rs`), and awaits their results.
+//! Its implementations of `TabletLeader` and `Staging` are built on the methods here.
 
 use super::parts::shared::Shared;
 use super::state::TabletState;
@@ -13,6 +16,7 @@ use untorn_core::record::LogPosition;
 
 /// A handle to a tablet in this process. Clones refer to the same tablet.
 pub struct Engine<S: Store> {
+    /// The tablet's index among those that share the storage and its workers.
     pub(super) tablet: usize,
     pub(super) queue: Queue<S>,
     pub(super) shared: Arc<Shared<S>>,
@@ -32,6 +36,9 @@ impl<S: Store> Engine<S> {
     }
 
     /// Waits until the tablet has received the transaction log up to `position`.
+    ///
+    /// A read that did not wait could miss a transaction that other tablets already show
+    /// (rule "one commit"). Fails with `Indeterminate` after `READ_WAIT_MS`.
     pub(super) async fn wait_until_received(&self, position: LogPosition) -> Result {
         if planted(Bug::ReadDoesNotWait) {
             return Ok(());
@@ -58,6 +65,8 @@ impl<S: Store> Engine<S> {
     }
 
     /// Runs a read on a reader thread, concurrently with the write worker.
+    ///
+    /// Scans have their own threads, so that they do not delay key lookups.
     pub(super) async fn read_on_reader<T: Send + 'static>(
         &self,
         is_scan: bool,

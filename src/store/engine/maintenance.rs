@@ -21,11 +21,15 @@ impl<S: Store> Engine<S> {
         let mut last_reclaim = Instant::now();
         loop {
             let started_at = Instant::now();
+            // The safe time may stand still while the sources are idle. The collector adds the time
+            // since its last change, so that old versions still expire.
             let idle = safe_changed_at.elapsed();
             let is_tick_due = last_tick.elapsed() >= CLEANUP_INTERVAL;
             if is_tick_due {
                 last_tick = started_at;
             }
+
+            // Each step is an ordinary call on the write worker, so other calls run between steps.
             let swept = self
                 .call(ReplyWhen::Now, move |state| {
                     if is_tick_due {
@@ -46,6 +50,8 @@ impl<S: Store> Engine<S> {
                 sleep((started_at.elapsed() * PAUSE_FACTOR).max(Duration::from_millis(1))).await;
                 continue;
             }
+
+            // Reclaiming may take seconds, so it runs on the maintenance worker.
             if last_reclaim.elapsed() >= RECLAIM_INTERVAL {
                 let store = self.shared.store.clone();
                 if self.queue.maintain(move || Ok(store.reclaim_space()?)).await.is_err() {

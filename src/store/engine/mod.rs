@@ -124,10 +124,13 @@ impl<S: Store> TabletLeader for Engine<S> {
     }
 
     async fn stage_chunk(&self, chunk: ChunkBatch) -> Result {
+        // No sync is needed yet. The batch that ends the transaction makes its chunks durable, and
+        // detects any that were lost.
         self.call(ReplyWhen::Now, move |state| state.stage_chunk(chunk)).await
     }
 
     async fn drop_chunks(&self, drop: DropChunks) -> Result {
+        // If a crash restores these chunks, the next puller's announcement discards them.
         self.call(ReplyWhen::Now, move |state| state.drop_chunks(drop)).await
     }
 
@@ -138,12 +141,17 @@ impl<S: Store> TabletLeader for Engine<S> {
     async fn copy_rows(&self, mut batch: CopyBatch) -> Result {
         // The rows are encoded and freed on the calling task, not on the worker.
         let rows = load::EncodedRows::of(&mut batch)?;
+
+        // Rows that a crash loses are detected by the next batch's row count. A sync is needed only
+        // if there is no next batch, or if the sender does not count rows.
         let reply_when =
             if batch.last || batch.follows.is_none() { ReplyWhen::Durable } else { ReplyWhen::Now };
         self.call(reply_when, move |state| state.copy_rows(&batch, rows)).await
     }
 
     async fn apply(&self, batch: ApplyBatch) -> Result<Applied> {
+        // No sync is needed, because decisions are resent after a crash. The reply says how far
+        // they are durably applied.
         self.call(ReplyWhen::Now, move |state| state.apply(batch)).await
     }
 
@@ -156,6 +164,7 @@ impl<S: Store> TabletLeader for Engine<S> {
     async fn read_packed(&self, request: ReadRequest) -> Result<PackedRows> {
         self.wait_until_received(request.at.position).await?;
         if let Some(page) = read::cached(&self.shared, &request) {
+            // A cache hit bypasses the workers, which normally check for a failed storage.
             self.queue.check()?;
             return Ok(page);
         }
@@ -164,6 +173,7 @@ impl<S: Store> TabletLeader for Engine<S> {
     }
 
     async fn store_local(&self, batch: LocalBatch) -> Result {
+        // The sync for a transaction's last record covers its earlier records too.
         let mut reply_when = if batch.last { ReplyWhen::Durable } else { ReplyWhen::Now };
         if planted(Bug::LocalCommitBeforeSync) {
             reply_when = ReplyWhen::Now;

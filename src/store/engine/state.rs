@@ -1,4 +1,8 @@
 //! A tablet's in-memory state, and its recovery from disk.
+//!
+//! `TabletState` combines the components in `parts/`. Only the write worker uses it, so it needs no
+//! locks; what readers need is in `Shared`. Most of its methods are in `operations/`. They collect
+//! their changes in a `Step`, which `write_step` stores atomically.
 
 use super::operations::local::PartlyApplied;
 use super::parts::abandoned_copies::AbandonedCopies;
@@ -76,6 +80,7 @@ pub(super) struct TabletState<S> {
     pub(super) shared: Arc<Shared<S>>,
     pub(super) options: TabletOptions,
     pub(super) fencing: Fencing,
+    /// How far the transaction log has been applied and can be read. This may not be durable yet.
     pub(super) received: AppliedThrough,
     /// The received position as of the last successful sync.
     applied: LogPosition,
@@ -96,6 +101,7 @@ pub(super) struct TabletState<S> {
     pub(super) local_run: RunBuilder,
     /// The time of the last applied local commit.
     pub(super) local_applied: HybridTime,
+    /// The progress of a large local transaction, which takes several apply calls.
     pub(super) partly_applied: Option<PartlyApplied>,
 }
 
@@ -117,6 +123,7 @@ impl<S: Store> TabletState<S> {
         // Data that a killed process wrote but did not sync is still readable. It must be durable
         // before any response relies on it.
         store.sync()?;
+
         let cache_bytes = usize::try_from(options.read_cache).unwrap_or(usize::MAX);
         let rows_bytes = cache_bytes / ROW_CACHE_DIVISOR;
         let store = WatchedStore::new(store, cache_bytes - rows_bytes);
@@ -173,6 +180,7 @@ impl<S: Store> TabletState<S> {
         })
     }
 
+    /// Whether applied changes are currently written to the tablet's WAL.
     pub(super) fn keeps_wal(&self) -> bool {
         self.options.wal || !self.wal.readers.is_empty()
     }
@@ -191,6 +199,9 @@ impl<S: Store> TabletState<S> {
     }
 
     /// Writes a step to the store, then updates the in-memory state to match.
+    ///
+    /// The step is emptied for reuse. Lookups see its changes from now on, but they are durable
+    /// only after the next sync.
     pub(super) fn write_step(&mut self, step: &mut Step) -> Result {
         let Step {
             mut batch,
@@ -215,6 +226,7 @@ impl<S: Store> TabletState<S> {
             }
         }
 
+        // A transaction can span several steps, so its branches carry over to the next one.
         step.in_progress = in_progress;
         let remaining = self.shared.runs().prepare_removal(&finished, &mut batch)?;
 
@@ -259,6 +271,7 @@ impl<S: Store> TabletState<S> {
         self.wal.mark_durable();
     }
 
+    /// Returns how far the transaction log has been received, and how far durably.
     pub(super) fn applied(&self) -> Applied {
         let received = self.received.position;
         if planted(Bug::ReceivedCountsAsDurable) {
@@ -267,6 +280,7 @@ impl<S: Store> TabletState<S> {
         Applied { received, applied: self.applied }
     }
 
+    /// Admits a new owner, and returns the positions from which it must continue.
     pub(super) fn announce(
         &mut self,
         log_id: String,
@@ -274,11 +288,13 @@ impl<S: Store> TabletState<S> {
         owner: Epoch,
     ) -> Result<Announced> {
         self.fencing.announce(&self.store, log_id, tablet, owner)?;
+        // If the ID is set already, it is the same one: `announce` has rejected any other.
         let _ = self.shared.id.set(tablet);
         let Applied { received, applied } = self.applied();
         Ok(Announced { watermarks: self.fencing.watermarks(), received, applied })
     }
 
+    /// Admits a puller before it connects, and returns how far its stream is stored.
     pub(super) fn announce_puller(
         &mut self,
         stream: SourceTabletId,
@@ -287,6 +303,8 @@ impl<S: Store> TabletState<S> {
     ) -> Result<StreamWatermark> {
         let Watermark { stored, puller } =
             self.fencing.admit(&self.store, owner, (stream, puller))?;
+
+        // A new connection cannot adopt the chunks of an earlier one.
         self.chunks.discard_unadopted(&self.store, stream)?;
         self.writers.check(&self.schemas, stream)?;
         Ok(StreamWatermark { stream, stored, puller })

@@ -54,11 +54,15 @@ impl Worker {
 
 /// Sends a call's response once the sync that covers it has succeeded or failed.
 type Reply = Box<dyn FnOnce(Result<(), TabletError>) + Send>;
+/// A call for the write worker. It returns a `Reply` if its response must wait for a sync.
 type Job<S> = Box<dyn FnOnce(&mut TabletState<S>) -> Option<Reply> + Send>;
+/// A call for one of the other workers, which sends its own response.
 type SideJob = Box<dyn FnOnce() + Send>;
 
+/// When the write worker responds to a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReplyWhen {
+    /// As soon as the call has run. A crash may still undo its writes.
     Now,
     /// Once everything written so far is durable. Rejections wait too, because "the tablet has
     /// stored up to 7" is also a promise.
@@ -102,12 +106,14 @@ impl Poison {
         }
     }
 
+    /// Waits for the first failure, and returns its cause.
     async fn wait(&self) -> String {
         let mut receiver = self.0.subscribe();
         let recorded =
             receiver.wait_for(Option::is_some).await.map(|cause| cause.clone().unwrap_or_default());
         match recorded {
             Ok(cause) => cause,
+            // The channel cannot close, because `self` owns a sender.
             Err(_) => std::future::pending().await,
         }
     }
@@ -129,8 +135,10 @@ impl Drop for PanicGuard {
 
 /// The job queues of one storage's workers.
 pub(super) struct Queue<S> {
+    /// The write worker's calls, each with the index of its tablet.
     jobs: mpsc::Sender<(usize, Job<S>)>,
     reads: mpsc::Sender<SideJob>,
+    /// One queue per scan worker. A tablet always uses the same one.
     scans: Arc<[mpsc::Sender<SideJob>]>,
     maintenance: mpsc::Sender<SideJob>,
     poison: Poison,
@@ -153,6 +161,7 @@ fn side_worker(name: String, poison: &Poison) -> (mpsc::Sender<SideJob>, Worker)
     let (sender, mut queue) = mpsc::channel::<SideJob>(TABLET_QUEUE);
     let guard = PanicGuard(poison.clone());
     let work = Box::pin(async move {
+        // The guard moves into the future, so that a panic in a job drops it.
         let _guard = guard;
         while let Some(job) = queue.recv().await {
             job();
@@ -205,6 +214,8 @@ impl<S: Store> Queue<S> {
     }
 
     /// Runs a call on a tablet's state.
+    ///
+    /// Once the call is queued, it runs even if the caller stops waiting for the response.
     pub(super) async fn call<T: Send + 'static>(
         &self,
         tablet: usize,
@@ -229,6 +240,7 @@ impl<S: Store> Queue<S> {
         response.await.map_err(|_| stopped())?
     }
 
+    /// Runs a job on the read worker.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> Result<T, TabletError> + Send + 'static,
@@ -244,6 +256,7 @@ impl<S: Store> Queue<S> {
         self.poison.run(read)
     }
 
+    /// Runs a job on the tablet's scan worker.
     pub(super) async fn scan<T: Send + 'static>(
         &self,
         tablet: usize,
@@ -284,6 +297,8 @@ async fn serve<S: Store>(
 ) {
     let mut waiting: Vec<Reply> = Vec::new();
     while let Some(first) = queue.recv().await {
+        // A group takes only calls that are already queued, typically those that arrived during the
+        // previous sync. The worker never waits for more.
         let mut next = Some(first);
         let mut count = 0;
         while let Some((tablet, job)) = next {
@@ -296,6 +311,7 @@ async fn serve<S: Store>(
             // Without a limit, a queue that never empties would postpone the sync forever.
             next = if count < TABLET_GROUP { queue.try_recv().ok() } else { None };
         }
+
         if waiting.is_empty() {
             continue;
         }
@@ -308,6 +324,7 @@ async fn serve<S: Store>(
 
 /// Syncs once for all tablets, which share the storage.
 fn sync_all<S: Store>(tablets: &mut [TabletState<S>]) -> Result<(), TabletError> {
+    // Small local records are still buffered, and their callers are waiting for this sync.
     tablets.iter_mut().try_for_each(TabletState::write_local_run)?;
     let mut synced = tablets.first().map_or(Ok(()), |tablet| tablet.store.sync());
     if planted(Bug::FailedSyncIgnored) {

@@ -1,4 +1,6 @@
 //! The client through which a daemon reads a tablet server's change records.
+//!
+//! `GrpcTablet::change_log` returns it. Each method is one call to the service in `cdc_service.rs`.
 
 use async_trait::async_trait;
 use std::time::Duration;
@@ -23,6 +25,9 @@ impl GrpcChanges {
 }
 
 /// Awaits a response for at most [`CALL_MS`], and converts its error.
+///
+/// The service reports both trimmed records and collected rows as OUT_OF_RANGE, so both become
+/// `TooOld`. Every other failure becomes `Unavailable`.
 async fn await_response<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, ChangeLogError> {

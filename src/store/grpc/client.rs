@@ -1,4 +1,8 @@
 //! The client: a [`TabletLeader`] whose tablet runs in another process.
+//!
+//! Each method is one call to the tablet server (`service.rs`), and is not retried here. If no
+//! response arrives, the call may still have taken effect, so it fails with
+//! `TabletError::Indeterminate` (rule "known outcome").
 
 use super::changes::GrpcChanges;
 use super::error::from_status;
@@ -31,7 +35,9 @@ use untorn_core::record::{Epoch, LocalBatch, PackedRows, ReplicaTabletId, Row, S
 pub struct GrpcTablet {
     client: TabletServiceClient<Channel>,
     changes: CdcServiceClient<Channel>,
+    /// The server's address, for error messages.
     url: String,
+    /// The tablet's name on that server, which every request includes.
     tablet: String,
 }
 

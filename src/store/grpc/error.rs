@@ -1,5 +1,8 @@
 //! Conversions between [`TabletError`] and a gRPC status. The error itself is encoded in the
 //! status's binary details.
+//!
+//! The tablet service encodes errors and its client decodes them. A caller can therefore react to a
+//! remote tablet's error as to a local one, for example by resending from the stored position.
 
 use prost::Message;
 use tonic::{Code, Status};
@@ -43,6 +46,7 @@ fn to_details(error: TabletError) -> Error {
         }
         TabletError::Fenced { epoch } => Error::Fenced(epoch.0),
         TabletError::ChunksLost(reason) => Error::ChunksLost(reason),
+        // The protocol has only one kind of refusal, so all three reach the client as `Refused`.
         TabletError::Refused(why) | TabletError::RefusedCopies(why) => {
             Error::Refused(why.to_string())
         }

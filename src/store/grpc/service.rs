@@ -1,4 +1,8 @@
 //! The gRPC service, which dispatches calls to tablets by name.
+//!
+//! It runs in a tablet server, and `client.rs` is its counterpart. Each handler only converts the
+//! messages and calls the `TabletLeader` method of the same name. Epochs and positions are checked
+//! by the tablet.
 
 use super::error::{malformed, to_status};
 use crate::limits::GRPC_ROWS_BYTES_MAX;

@@ -1,17 +1,21 @@
-//! A journal entry: an LZ4 block of changes, followed by the format number. A change is its space,
-//! its key and its value. Each of the last two follows its 32-bit length, and a deletion has the
-//! highest length.
+//! The encoding of a journal entry: an LZ4 block of changes, followed by the format number.
+//!
+//! A change consists of one byte for its space, then the key, then the value. The key and the value
+//! are each preceded by their length, as a big-endian 32-bit number.
 
 use crate::store::{Space, StoreBatch};
 use bytes::{Buf, BufMut, Bytes};
 
 const FORMAT: u8 = 1;
+/// Takes the place of the value's length in a change that deletes its key.
 const DELETED: u32 = u32::MAX;
 /// The spaces, indexed by the number that stands for them in an entry.
 pub(super) const SPACES: [Space; 3] = [Space::Undecided, Space::Versions, Space::Wal];
 
+/// A space, a key, and the key's new value. `None` deletes the key.
 pub(super) type Change<'a> = (Space, &'a [u8], Option<&'a [u8]>);
 
+/// Appends one change to the uncompressed contents of an entry.
 pub(super) fn push(changes: &mut Vec<u8>, (space, key, value): Change<'_>) {
     changes.put_u8(space as u8);
     push_with_length(changes, key);
@@ -26,6 +30,7 @@ fn push_with_length(changes: &mut Vec<u8>, bytes: &[u8]) {
     changes.extend_from_slice(bytes);
 }
 
+/// Compresses the changes that `push` has collected into an entry.
 pub(super) fn encode(changes: &[u8]) -> Bytes {
     let mut entry = lz4_flex::compress_prepend_size(changes);
     entry.push(FORMAT);

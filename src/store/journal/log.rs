@@ -1,4 +1,8 @@
-//! Blocking calls to the journal's server, which wait out its outages.
+//! Appends a store's batches to its journal on a server, and reads them back after a takeover.
+//!
+//! `Journaled` calls this module from the store's synchronous methods, so every call blocks on a
+//! private runtime. While the server is unreachable, requests are retried indefinitely. Any other
+//! error is permanent, and fails all later calls.
 
 use super::format::{self, Change};
 use crate::limits::{JOURNAL_ENTRY_BYTES, JOURNAL_TRIM_BYTES};
@@ -18,15 +22,19 @@ pub(super) struct Journal {
     log: Box<dyn TransactionLog>,
     /// Taken only when the journal is dropped.
     runtime: Option<Runtime>,
+    /// The epoch that this owner received when it opened the journal.
     epoch: Epoch,
+    /// The position of the last entry that was replayed or appended.
     last: LogPosition,
     /// Complete batches that have not been appended.
     pending: Vec<u8>,
     /// The uncompressed size of the entries since the last compaction began.
     pub(super) bytes: usize,
-    /// Positions about [`JOURNAL_TRIM_BYTES`] apart.
+    /// Positions about [`JOURNAL_TRIM_BYTES`] apart, which divide a trim into short requests.
     trim_points: VecDeque<LogPosition>,
+    /// The first permanent failure, if there has been one.
     failure: Option<StoreFailed>,
+    /// Tells the store's owner that the failure was a takeover by another process.
     is_fenced: Arc<AtomicBool>,
 }
 
@@ -54,9 +62,11 @@ impl Journal {
             is_fenced,
         };
 
-        // The `Ok` keeps `call` from repeating this request. After an outage, it might fence a
-        // daemon that was elected meanwhile.
+        // The `Ok` keeps `call` from retrying. Opening takes the journal over, so a retry after an
+        // outage might fence a daemon that was elected meanwhile.
         let opened = journal.call(async |log| Ok(log.open("staging").await))?.map_err(failed)?;
+
+        // The snapshot has no contents. It only marks where the last complete compaction began.
         let start = journal.call(async |log| log.read_snapshot().await)?;
         journal.epoch = opened.epoch;
         journal.last = start.map(|start| start.position).unwrap_or_default();
@@ -106,6 +116,7 @@ impl Journal {
         Err(self.failure.clone().unwrap_or_else(|| failed("closed")))
     }
 
+    /// Advances `last` past an entry with this uncompressed size.
     fn count_entry(&mut self, bytes: usize) {
         let before = self.bytes / JOURNAL_TRIM_BYTES;
         self.last = self.last.next();
@@ -123,6 +134,8 @@ impl Journal {
         for change in batch {
             format::push(&mut self.pending, change);
         }
+
+        // Entries end only between batches, so a replay never sees a part of one.
         if self.pending.len() < JOURNAL_ENTRY_BYTES { Ok(()) } else { self.flush() }
     }
 
@@ -130,6 +143,7 @@ impl Journal {
     pub(super) fn flush(&mut self) -> Result<(), StoreFailed> {
         let changes = std::mem::take(&mut self.pending);
         if changes.is_empty() {
+            // A sync must report an earlier failure even if it has nothing to append.
             return self.failure.clone().map_or(Ok(()), Err);
         }
 
@@ -151,14 +165,17 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns the position of the last batch so far.
+    /// Flushes the pending batches and restarts the byte count. Returns the last position, up to
+    /// which the compaction will make the entries obsolete.
     pub(super) fn begin_compaction(&mut self) -> Result<LogPosition, StoreFailed> {
         self.flush()?;
         self.bytes = 0;
         Ok(self.last)
     }
 
+    /// Completes a compaction by recording that replays can skip the entries up to `position`.
     pub(super) fn start_replays_after(&mut self, position: LogPosition) -> Result<(), StoreFailed> {
+        // The rewritten values must be durable before their older entries are skipped.
         self.flush()?;
         let epoch = self.epoch;
         let snapshot = Snapshot { position, state: Bytes::new() };

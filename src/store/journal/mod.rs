@@ -25,7 +25,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use untorn_api::txn_log::TransactionLog;
 
-/// Above every key, because the first byte is a [`crate::keys::KeyKind`].
+/// An upper bound for all keys, whose first byte is always a [`crate::keys::KeyKind`].
 const END: &[u8] = &[u8::MAX];
 const COMPACT_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a search for garbage, as a multiple of the time that it took.
@@ -35,6 +35,7 @@ const PAUSE_FACTOR: u32 = 10;
 #[derive(Clone)]
 pub struct Journaled<S> {
     store: S,
+    /// `None` if the local store is itself durable. All calls then pass straight through.
     journal: Option<Arc<Mutex<Journal>>>,
 }
 
@@ -50,7 +51,8 @@ impl<S: Store> Journaled<S> {
         log: Box<dyn TransactionLog>,
         is_fenced: Arc<AtomicBool>,
     ) -> Result<Self, StoreFailed> {
-        // Most keys are deleted soon after they were written, and never reach the store.
+        // The changes are merged in memory first. Most keys are deleted soon after they were
+        // written, so their values need never reach the store.
         let mut changes = BTreeMap::new();
         let mut bytes = 0;
         let mut is_empty = true;
@@ -117,6 +119,7 @@ impl<S: Store> Journaled<S> {
     }
 }
 
+/// Compacts the journal whenever it is mostly garbage. Returns once the journal has been dropped.
 fn run_compactor(store: &impl Store, journal: &Weak<Mutex<Journal>>) {
     let mut next_search = Instant::now();
     let mut searched_at_bytes = 0;
@@ -136,6 +139,7 @@ fn run_compactor(store: &impl Store, journal: &Weak<Mutex<Journal>>) {
                 Err(failure) => Err(failure),
             };
             if let Err(failure) = result {
+                // This thread has no caller to tell, so the store's next sync reports the failure.
                 journal.lock().fail(failure);
             }
         }
@@ -163,6 +167,7 @@ fn is_mostly_garbage(store: &impl Store, journal: &Mutex<Journal>) -> Result<boo
     Ok(true)
 }
 
+/// Appends the current value of every key again, and then deletes the older entries.
 fn compact(store: &impl Store, journal: &Mutex<Journal>) -> Result<(), StoreFailed> {
     let start = journal.lock().begin_compaction()?;
     for space in SPACES {
@@ -175,6 +180,7 @@ fn compact(store: &impl Store, journal: &Mutex<Journal>) -> Result<(), StoreFail
             }
         }
     }
+
     journal.lock().start_replays_after(start)?;
     // The lock is released after each step, so that writes need not wait for all of them.
     while journal.lock().trim_toward(start)? {}
@@ -227,6 +233,8 @@ impl<S: Store> Store for Journaled<S> {
     fn load(&self, space: Space, entries: &[(&[u8], &[u8])]) -> Result<(), StoreFailed> {
         let Some(journal) = &self.journal else { return self.store.load(space, entries) };
 
+        // As in `write`, the lock is held until the store has the entries. A load need not be
+        // atomic, so they are added one by one and may span several journal entries.
         let mut journal = journal.lock();
         for &(key, value) in entries {
             journal.add([(space, key, Some(value))])?;

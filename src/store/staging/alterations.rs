@@ -1,4 +1,8 @@
 //! The part of the staging interface that is about alterations.
+//!
+//! An *alteration* changes a replica's table in place, without a new copy. It carries the table's
+//! *bindings*: the other names of the table and its columns, and the values that older rows lack
+//! (rule "bindings").
 
 use super::TableBindings;
 use async_trait::async_trait;
@@ -10,8 +14,8 @@ use untorn_core::record::LogPosition;
 /// The alterations of tables, and the bindings by which rows with other names reach their columns.
 #[async_trait]
 pub trait StagedAlterations {
-    /// Stores the alterations among these decisions, and returns whether there are any. They are
-    /// durable before the server can make them.
+    /// Durably stores the alterations among these decisions, and returns whether there are any.
+    /// Call it before the replica's server makes them.
     async fn record_alterations(&self, work: &[Decided]) -> Result<bool>;
 
     /// Returns the alterations after one position and up to another, in order.
@@ -24,6 +28,7 @@ pub trait StagedAlterations {
     /// Sets the position whose bindings [`Self::bindings`] and the known schemas use.
     fn bind_through(&self, position: LogPosition);
 
-    /// Returns the same `Arc` while the bindings are unchanged.
+    /// Returns the tables' bindings as of the position that `bind_through` has set. The result is
+    /// the same `Arc` for as long as the bindings are unchanged.
     fn bindings(&self) -> Arc<TableBindings>;
 }

@@ -1,4 +1,7 @@
 //! The part of the staging interface that is about large transactions.
+//!
+//! A source sends a large transaction in numbered *chunks* before it ends. The replica can write
+//! those to its server early, and checks after the commit that it has written the right ones.
 
 use super::{StreamedTransaction, Visited, Visitor};
 use async_trait::async_trait;
@@ -42,8 +45,8 @@ pub trait StagedChunks {
         expected: BTreeSet<BranchId>,
     ) -> Result<bool>;
 
-    /// Whether a branch starts with exactly these chunks: all of them up to the last one, and no
-    /// others.
+    /// Whether the chunks that were written early are exactly those with which the branch starts.
+    /// They are not if one of them belongs to a subtransaction that was rolled back afterward.
     async fn begins_with(
         &self,
         branch: BranchId,

@@ -1,4 +1,8 @@
 //! The part of the staging interface that is about copies.
+//!
+//! A *table part*, the rows of one table from one stream, is copied as a unit. A *switch* is the
+//! decision that makes a part's copy visible, or hides the part. The replica then reads the
+//! resulting rows, writes them to its server, and deletes them here.
 
 use async_trait::async_trait;
 use untorn_api::tablet::{ReadPage, ReadRequest, Result};
@@ -14,6 +18,7 @@ pub type PartSwitchAt = (TableId, SourceTabletId, SwitchAt);
 pub struct CopyId {
     pub table: TableId,
     pub stream: SourceTabletId,
+    /// The time at which the copied rows are stored, which distinguishes the attempts.
     pub base: HybridTime,
 }
 
@@ -33,7 +38,8 @@ pub trait StagedCopies {
     /// new copy has.
     async fn is_replacing_visible(&self) -> Result<bool>;
 
-    /// Returns the schema version of a copy, unless version 0.1.0 made it.
+    /// Returns the schema version of a copy's rows. Returns `None` for a copy made by untorn 0.1.0,
+    /// which does not store it.
     async fn schema_of_copy(&self, copy: CopyId) -> Result<Option<u32>>;
 
     /// Returns the streams that have ever had a part of this table.

@@ -1,4 +1,7 @@
 //! The part of the staging interface that is about direct copies.
+//!
+//! A direct copy sends its rows from the source straight to the replica's server. The store has
+//! only a placeholder for them, and the writes that the stream has made during the copy.
 
 use super::{CopyId, PartSwitchAt};
 use async_trait::async_trait;
@@ -8,7 +11,7 @@ use untorn_core::record::LogPosition;
 /// What is known about direct copies, whose rows are loaded into the server without being staged.
 #[async_trait]
 pub trait StagedDirectCopies {
-    /// Returns the direct copies that these switches make visible, each with that position.
+    /// Returns the direct copies that these switches make visible, each with its switch's position.
     async fn direct_copies_of(
         &self,
         switches: Vec<PartSwitchAt>,
@@ -18,8 +21,8 @@ pub trait StagedDirectCopies {
     /// `through`.
     async fn needs_copy(&self, copy: CopyId, through: LogPosition) -> Result<bool>;
 
-    /// Returns the next keys that were written or deleted on top of a visible copy, or none at the
-    /// end.
+    /// Returns a page of the keys that were written or deleted on top of a visible copy, up to
+    /// `position`. `after` is the last key of the previous page. An empty page marks the end.
     async fn changed_keys(
         &self,
         copy: CopyId,

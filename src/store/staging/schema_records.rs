@@ -1,4 +1,7 @@
 //! The part of the staging interface that is about schema records.
+//!
+//! There is one map from IDs to bytes for each source server and `RecordKind`. The store does not
+//! interpret the bytes.
 
 use crate::keys;
 use async_trait::async_trait;

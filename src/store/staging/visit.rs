@@ -24,6 +24,7 @@ impl Visited {
     }
 }
 
+/// Boxes a function, and erases the type of its result.
 fn visitor<T: Send + 'static>(
     visit: impl FnOnce(&mut [StagedWrites<'_>]) -> Result<T> + Send + 'static,
 ) -> Visitor {
@@ -34,8 +35,8 @@ fn visitor<T: Send + 'static>(
 }
 
 impl dyn Staging + '_ {
-    /// Reads the writes of decisions; see [`super::StagedTransactions::visit_writes`]. Deletes do
-    /// not name their schema versions.
+    /// Reads the writes of decisions; see [`super::StagedTransactions::visit_writes`]. Every delete
+    /// by key is passed as a plain `StoredOp::Delete`.
     pub async fn read_staged<T: Send + 'static>(
         &self,
         work: Arc<[Decided]>,
@@ -51,7 +52,8 @@ impl dyn Staging + '_ {
         self.read_versioned(work, from, end, max_bytes, visit).await
     }
 
-    /// Like [`Self::read_staged`], before [`StagedWrites::forget_delete_versions`].
+    /// Like [`Self::read_staged`], but a delete that names its schema version remains a
+    /// `StoredOp::Remove`. See [`StagedWrites::forget_delete_versions`].
     pub async fn read_versioned<T: Send + 'static>(
         &self,
         work: Arc<[Decided]>,

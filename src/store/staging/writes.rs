@@ -1,4 +1,7 @@
 //! The part of the staging interface that is about decided transactions.
+//!
+//! A decision only names its transaction's branches. A PostgreSQL replica reads their writes with
+//! `visit_writes`, applies them to its server, and then calls `delete_applied`.
 
 use super::{Visited, Visitor};
 use crate::format::{StoredOp, StoredWrite};
@@ -11,10 +14,15 @@ use untorn_core::record::{BranchId, Epoch, LogPosition, SourceTabletId, TableId,
 /// The position at which reading resumes within a list of decisions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Cursor {
+    /// The index in the list of decisions.
     pub decision: usize,
+    /// The index among that decision's branches.
     pub(crate) branch: usize,
+    /// The number of the provisional record within that branch.
     pub(crate) record: u32,
+    /// The index among the chunks that this record refers to.
     pub(crate) chunk: usize,
+    /// A branch that was written early, and the number of its last chunk that the server has.
     written: Option<(BranchId, u64)>,
 }
 
@@ -32,10 +40,12 @@ impl Cursor {
         Self { written: Some((branch, chunks)), ..self }
     }
 
+    /// Returns the cursor at the start of the next decision.
     pub(crate) fn next(self) -> Self {
         Self { written: self.written, ..Self::at(self.decision + 1) }
     }
 
+    /// Whether the server already has this chunk.
     pub(crate) fn is_written(&self, branch: BranchId, chunk: u64) -> bool {
         self.written
             .is_some_and(|(written_branch, through)| written_branch == branch && chunk <= through)

@@ -4,6 +4,9 @@
 //! that writes its last version or in a later one, never earlier (after a crash in between, the
 //! branch is applied again and produces the same versions). `received` advances only in the very
 //! last step, so no reader sees a partial transaction.
+//!
+//! A *branch* is one stream's share of a transaction. This module handles batches and transactions,
+//! and `apply_write.rs` handles each write. Both run on the write worker.
 
 use crate::engine::parts::branch::StoredBranch;
 use crate::engine::parts::copies::TablePart;
@@ -25,6 +28,7 @@ impl<S: Store> TabletState<S> {
     /// transaction may make it stop before the batch's end.
     pub(crate) fn apply(&mut self, mut batch: ApplyBatch) -> Result<Applied> {
         self.fencing.admit_decisions(&self.store, batch.owner)?;
+        // A repeated batch and a gap are both rejected. The error says where to resume.
         if batch.follows != self.received.position {
             return Err(TabletError::ApplyOutOfOrder {
                 received: self.received.position,
@@ -47,8 +51,11 @@ impl<S: Store> TabletState<S> {
         Ok(self.applied())
     }
 
+    /// Applies as much of the batch as one call should. Only a large local transaction makes that
+    /// less than the whole batch.
     fn apply_batch_prefix(&mut self, batch: &mut ApplyBatch) -> Result {
-        // An owner that has just started may send fewer decisions than the previous one did.
+        // An owner that has just started may not have resent the partly applied transaction yet.
+        // Finishing an empty batch could advance the WAL's end into that transaction.
         let is_behind = self.partly_applied.is_some() && batch.work.is_empty();
         if is_behind {
             return Ok(());
@@ -63,7 +70,10 @@ impl<S: Store> TabletState<S> {
         self.collector().collect(batch.safe)
     }
 
+    /// Applies all of the batch's decisions, and advances the received position.
     fn apply_work(&mut self, batch: &ApplyBatch) -> Result {
+        // The WAL is trimmed in proportion to its growth, which includes the earlier calls for a
+        // large local transaction.
         let wal_before = self.partly_applied.map_or(self.wal.at(), |part| part.wal_before);
         let mut step = Step::default();
         for decided in &batch.work {
@@ -82,6 +92,8 @@ impl<S: Store> TabletState<S> {
                 // The switch reads pending entries that earlier decisions may have added to this
                 // step.
                 self.write_step(step)?;
+
+                // A switch has no Write records, so the WAL's readers must take a new copy.
                 if self.keeps_wal() && self.changes_rows(part, *switch, batch.one_writer) {
                     self.wal.recopy(step)?;
                 }
@@ -101,6 +113,7 @@ impl<S: Store> TabletState<S> {
                 self.commit(applying, branches, tablets)
             }
             Work::Discard { branches } => self.discard_aborted(step, branches),
+            // Only a PostgreSQL replica acts on these, through the staging interface.
             Work::Hold(_) | Work::Alter(_) => Ok(()),
             Work::Left { stream, retained } => self.remove_stream(step, *stream, retained),
         }
@@ -150,14 +163,17 @@ impl<S: Store> TabletState<S> {
             )?;
         }
 
+        // Readers are woken only once the store has every version up to the new position.
         self.write_step(&mut step)?;
         self.received = received;
         self.shared.received.send_replace(received.position);
         Ok(())
     }
 
-    /// Whether a switch changes the visible rows. Without a common clock, a table part is hidden
-    /// before its first row arrives.
+    /// Whether a switch changes the visible rows.
+    ///
+    /// Without a common clock (`one_writer`), every table part is hidden before its first row
+    /// arrives. So hiding a part changes rows only if a copy of it is visible.
     fn changes_rows(
         &self,
         (table, stream): TablePart,
@@ -284,6 +300,7 @@ impl<S: Store> TabletState<S> {
         present: &[(BranchId, StoredBranch)],
         is_included: &dyn Fn(&Self, TablePart) -> bool,
     ) -> Result {
+        // `each_write` borrows this clone, which leaves `self` free for the closure to change.
         let shared = Arc::clone(&self.shared);
         let truncating: Vec<_> = present
             .iter()
@@ -351,6 +368,9 @@ impl<S: Store> TabletState<S> {
                 if !is_included(self, (write.table, id.stream)) {
                     return Ok(());
                 }
+
+                // A delete by content wrote its version under the key of the row that it chose, so
+                // that version has to be searched for.
                 if write.op.is_delete() && Key::is_content(write.key.0) {
                     self.undo_removals(step, time, id.stream, write)?;
                 } else if !matches!(write.op, StoredOp::Truncate) {
@@ -376,6 +396,8 @@ fn check_positions(batch: &ApplyBatch) -> Result {
             );
             return Err(TabletError::Refused(message.into()));
         }
+
+        // One log entry can have several decisions, so a position may repeat.
         min_position = *position;
     }
 

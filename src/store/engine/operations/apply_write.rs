@@ -90,7 +90,8 @@ impl<S: Store> TabletState<S> {
 
         // The row to fill from may be in the step that has not been written yet.
         self.write_step(applying.step)?;
-        // With a common clock, no recopy starts automatically.
+        // Without a common clock (`one_writer`), a recopy will supply a column that the earlier row
+        // lacks. With a common clock, no recopy starts automatically, so that is an error.
         let on_missing =
             if applying.one_writer { MissingColumn::AwaitCopy } else { MissingColumn::Reject };
         if !applying.one_writer
@@ -106,6 +107,9 @@ impl<S: Store> TabletState<S> {
             stream,
             write,
         )?;
+
+        // If the copy in progress may still supply or change the values, the write is recorded as a
+        // pending fill, and is filled again later (see `unfilled.rs`).
         let is_final = found.as_ref().is_some_and(|found| found.is_final);
         if !is_final {
             applying.has_pending_fill = true;
@@ -118,6 +122,8 @@ impl<S: Store> TabletState<S> {
         Ok(found.map(|found| found.row))
     }
 
+    /// Records a truncation. No version is deleted here: readers ignore the stream's older
+    /// versions, and garbage collection removes them later.
     fn apply_truncation(
         &mut self,
         applying: &mut ApplyContext<'_>,
@@ -126,6 +132,8 @@ impl<S: Store> TabletState<S> {
         let ApplyContext { time, position, xid, .. } = *applying;
         let stream = applying.branch.stream;
         let truncation = Truncation { time, position, xid };
+
+        // This stream's rows disappear, so other streams that collided with them may continue.
         self.writers
             .clear_keys(&mut applying.step.batch, stream, |(table, _)| *table == write.table);
         if self.is_in_wal((write.table, stream)) {
@@ -142,7 +150,7 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
-    /// Writes the version for a put or a delete.
+    /// Writes the version for a put, or for a delete if `row` is `None`, and its WAL record.
     fn write_version(
         &mut self,
         applying: &mut ApplyContext<'_>,
@@ -159,11 +167,14 @@ impl<S: Store> TabletState<S> {
         } else {
             WriteEffect::Normal
         };
+
         if self.lookup().is_in_copy((write.table, stream), (time, xid)) {
             // The copy already reflects this write: it contains the row, or lacks it.
             if matches!(effect, WriteEffect::KeepsOther(_)) {
                 return Ok(());
             }
+
+            // The copied row has the copy's older time, so another stream's version could hide it.
             if several_writers && row.is_some() {
                 self.reinsert_copied_row(applying, stream, write)?;
             }
@@ -180,6 +191,8 @@ impl<S: Store> TabletState<S> {
             }
         }
 
+        // Readers take a key's newest version from any stream, so this delete would also hide the
+        // other stream's row. That row is written again at the delete's time.
         if let WriteEffect::KeepsOther(other) = effect {
             return self.reinsert_other_row(applying, other, write);
         }
@@ -214,6 +227,9 @@ impl<S: Store> TabletState<S> {
     ) -> Result {
         let ApplyContext { transaction, time, several_streams, one_writer, .. } = *applying;
         let stream = applying.branch.stream;
+
+        // With a common clock, a transaction can be applied after a newer truncation. `commit` then
+        // adds deletes for its rows to the WAL (see `truncate.rs`).
         if !one_writer && row.is_some() && self.is_truncated_later(applying, write) {
             applying.is_late = true;
         }

@@ -1,4 +1,8 @@
-//! Copies, whose rows become versions immediately and become visible later.
+//! Receiving the copy of a table part: the rows of one table that come from one stream.
+//!
+//! The rows become versions immediately, all at one time, the copy's *base*. Decisions called
+//! *switches* start the copy and later make it visible. Rows and decisions arrive independently, so
+//! the rows may overtake the start. A copy is *complete* once all of its rows have arrived.
 //!
 //! While a copy is in progress, the stream's changes to the table are applied at times after the
 //! copy's base. The cells that they leave unchanged may have to wait for the copied rows
@@ -24,6 +28,7 @@ impl<S: Store> TabletState<S> {
         self.fencing.admit_owner(&self.store, copy.owner)?;
         let part = (copy.schema.table, copy.stream);
         self.fencing.check_not_removed(copy.stream)?;
+
         let row_count = rows.len();
         self.loader.add(copy, rows)?;
         self.schemas.register(&self.store, std::slice::from_ref(&copy.schema))?;
@@ -50,6 +55,8 @@ impl<S: Store> TabletState<S> {
             return Ok(());
         }
 
+        // Drop the snapshots of abandoned attempts. The copy in progress keeps its snapshot,
+        // because these rows may belong to a newer attempt whose start has not been received.
         self.discard_snapshots(
             batch,
             (table, stream),
@@ -104,8 +111,8 @@ impl<S: Store> TabletState<S> {
     fn complete(&mut self, part: TablePart, base: HybridTime) -> Result {
         let (table, stream) = part;
         let active_base = self.copies.base(part);
-        // A newer attempt has started, or the batch is late and the table part has been switched
-        // since this copy started.
+        // Ignore an outdated copy: either a newer attempt has started, or the table part has been
+        // switched since this copy started.
         if active_base.is_some_and(|active| active > base)
             || self.shared.truncations().is_past(table, stream, base)
         {
@@ -125,7 +132,8 @@ impl<S: Store> TabletState<S> {
 
     /// Resolves everything that was waiting for a copy whose rows have all arrived.
     fn resolve_pending(&mut self, step: &mut Step, part: TablePart, base: HybridTime) -> Result {
-        // This precedes marking the copy complete, so that after a crash it resumes with the copy.
+        // Removals are resolved before the copy is marked complete, so that a crash cannot leave a
+        // complete copy whose removals were never tried.
         self.resolve_removals(step, part)?;
         let tracks_xids = match self.copies.get(part) {
             Some(active) if active.base == base => active.tracks_xids,
@@ -163,6 +171,7 @@ impl<S: Store> TabletState<S> {
         }
     }
 
+    /// Starts the copy with this base, and abandons any earlier attempt.
     fn begin_copy(&mut self, step: &mut Step, part: TablePart, base: HybridTime) -> Result {
         let (table, stream) = part;
         let known = self.copies.base(part).is_some_and(|known| known >= base);
@@ -175,6 +184,8 @@ impl<S: Store> TabletState<S> {
         if self.copies.get(part).is_some() {
             self.abandoned.start_sweep(part);
         }
+
+        // The pending removals and reinserts refer to rows that the new copy replaces.
         self.removals.discard_part(&self.store, &mut step.batch, part)?;
         self.discard_reinserts(step, part)?;
 
@@ -199,10 +210,12 @@ impl<S: Store> TabletState<S> {
         }
 
         match base {
+            // Cells that were filled from the old visible rows must now agree with the copy.
             Some(base) if self.copies.base(part) == Some(base) => {
                 self.refill_from_copy(step, part, base, (time, position))?;
             }
             Some(_) => {}
+            // The part is being hidden, so the rows that these entries wait for no longer matter.
             None => {
                 self.removals.discard_part(&self.store, &mut step.batch, part)?;
                 self.discard_reinserts(step, part)?;
@@ -217,8 +230,7 @@ impl<S: Store> TabletState<S> {
         );
         self.discard_snapshots(&mut step.batch, part, switched.cutoff());
 
-        // A copy that completed before this switch was received stays active, because its base is
-        // later.
+        // Only a copy up to the switch's cutoff ends. A copy with a later base stays in progress.
         self.copies.end(&mut step.batch, part, switched.cutoff());
         self.writers.clear_part(&mut step.batch, part);
         self.gc.record_switch(time);

@@ -15,6 +15,9 @@ use untorn_core::record::{BranchId, HybridTime, SourceTabletId, TableId};
 impl<S: Store> TabletState<S> {
     /// Discards a removed stream's undecided branches, except the `retained` ones, and rejects any
     /// further data from it.
+    ///
+    /// `retained` must be sorted. It lists the branches that the transaction log knows and will
+    /// still decide.
     pub(crate) fn remove_stream(
         &mut self,
         step: &mut Step,
@@ -34,8 +37,8 @@ impl<S: Store> TabletState<S> {
         self.chunks.discard_unadopted(&self.store, stream)?;
         let tables: BTreeSet<TableId> = self.schemas.all().map(|schema| schema.table).collect();
         for table in tables {
-            // Delete what the switch that hid this part retained for the next copy, and what a
-            // copier has sent since.
+            // Hiding the part kept its pending fills for a next copy, and a copier may have sent
+            // rows since. No copy will become visible now, so this state is deleted.
             let part = (table, stream);
             self.discard_pending_fills(step, part)?;
             self.loader.discard(part, HybridTime::MAX);

@@ -1,4 +1,12 @@
 //! Local tables: storing their provisional records, and applying their transaction log entries.
+//!
+//! Local tables are written on the replica, and have no source. A transaction first stores its
+//! writes here, as a branch of the pseudo-stream `SourceTabletId::LOCAL`. Its commit arrives later
+//! through `apply.rs`. Aborts are not sent one by one: a *horizon* entry aborts all uncommitted
+//! transactions below an ID.
+//!
+//! A transaction with several records is *large*. It is applied one record per call, so that other
+//! calls can run in between.
 
 use crate::engine::parts::keyspace::put_one;
 use crate::engine::parts::row_cache::RowVersion;
@@ -20,6 +28,7 @@ use untorn_core::record::{
 /// The progress of a large transaction that is applied one record per call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PartlyApplied {
+    /// How many records have been applied.
     records: u32,
     /// The end of the WAL before the transaction.
     pub(crate) wal_before: WalPosition,
@@ -31,6 +40,7 @@ struct LocalCommit {
     transaction: LocalTransactionId,
     position: LogPosition,
     time: HybridTime,
+    /// How many provisional records the transaction has stored on this tablet.
     records: u32,
 }
 
@@ -41,6 +51,7 @@ impl<S: Store> TabletState<S> {
         LocalBatch { transaction, follows, last, writes }: LocalBatch,
     ) -> Result {
         self.fencing.admit_decisions(&self.store, transaction.node)?;
+        // A horizon has already ended this transaction, so a late record could never commit.
         if transaction < self.local_gc.horizon.ended_below {
             return Err(TabletError::Refused("the transaction has ended".into()));
         }
@@ -52,6 +63,7 @@ impl<S: Store> TabletState<S> {
             return Ok(());
         }
 
+        // Only a transaction's last record waits for a sync, so a crash may have lost earlier ones.
         let mut has_lost_records = record_count < follows;
         if planted(Bug::LostRecordsUnnoticed) {
             has_lost_records = false;
@@ -65,6 +77,9 @@ impl<S: Store> TabletState<S> {
         let stored: Vec<_> = writes.iter().map(stored_write).collect();
         let writes = stored.len() as u64;
         let record = ProvisionalRecord::Writes(stored);
+
+        // A transaction's only record can share a key with others (see `parts/runs.rs`). It stays
+        // buffered until the sync that its reply waits for.
         let is_only_record = last && follows == 0;
         let may_join_run = is_only_record && self.shared.runs().can_start_at(id);
         let bytes_in_run =
@@ -78,6 +93,7 @@ impl<S: Store> TabletState<S> {
                 bytes
             }
         };
+
         self.branches.change(id, |branch| {
             branch.records = record_count + 1;
             branch.writes += writes;
@@ -97,6 +113,7 @@ impl<S: Store> TabletState<S> {
         self.write_with_runs(changes, new_runs)
     }
 
+    /// Returns `None` unless the decision commits a local transaction that wrote to this tablet.
     fn local_commit(&self, Decided { position, work }: &Decided) -> Option<LocalCommit> {
         let Work::Local(LocalItem::Committed { transaction, time, records }) = work else {
             return None;
@@ -138,6 +155,8 @@ impl<S: Store> TabletState<S> {
         if batch.work[index - 1].position < commit.position {
             batch.work.truncate(index);
             batch.through = LogPosition(commit.position.0 - 1);
+
+            // The safe read point may depend on the decisions that were just cut off.
             batch.safe = None;
         }
     }
@@ -163,6 +182,7 @@ impl<S: Store> TabletState<S> {
             .is_some_and(|branch| branch.records == commit.records)
     }
 
+    /// Applies one transaction log entry about local tables.
     pub(crate) fn apply_local(
         &mut self,
         step: &mut Step,
@@ -189,6 +209,8 @@ impl<S: Store> TabletState<S> {
         }
     }
 
+    /// Applies a commit's remaining records, and deletes its branch. `all` has every tablet that
+    /// the transaction wrote to, with its number of records.
     fn apply_commit(
         &mut self,
         step: &mut Step,
@@ -211,6 +233,7 @@ impl<S: Store> TabletState<S> {
         self.end_local(step, commit.time, all.iter().map(|(tablet, _)| *tablet))
     }
 
+    /// Turns the writes of one provisional record into versions.
     fn apply_local_record(&mut self, step: &mut Step, commit: LocalCommit, number: u32) -> Result {
         let LocalCommit { transaction, position, time, .. } = commit;
         let record =
@@ -243,6 +266,7 @@ impl<S: Store> TabletState<S> {
         Ok(())
     }
 
+    /// Records that a table was dropped. Garbage collection deletes its rows later.
     fn apply_drop(
         &mut self,
         step: &mut Step,
@@ -252,6 +276,7 @@ impl<S: Store> TabletState<S> {
     ) -> Result {
         self.local_gc.apply_drop(&mut step.batch, table, time)?;
         if self.keeps_wal() {
+            // The WAL's readers see the drop as a truncation.
             let truncate = StoredWrite { table, key: Raw(&[]), op: StoredOp::Truncate };
             self.wal.write(step, &self.schemas, WalTransaction::Local(time), &truncate, None)?;
         }
@@ -273,6 +298,7 @@ impl<S: Store> TabletState<S> {
         self.wal.advance_end(step)
     }
 
+    /// Discards the records of the transactions that a horizon aborts, and stores its limits.
     fn apply_horizon(&mut self, step: &mut Step, horizon: LocalHorizon) -> Result {
         // Write the step first, so that the branches committed before the horizon are removed.
         self.write_step(step)?;

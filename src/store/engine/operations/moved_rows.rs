@@ -1,5 +1,9 @@
 //! Filling a row whose key changed, before it is stored. Its unchanged cells come from the newest
 //! earlier write of its old key, decided or not (see [`FillRequest`]).
+//!
+//! A source may omit the values that an update did not change. They are normally filled in when the
+//! write is applied. But a row's new key may belong to another tablet, which lacks the old row. So
+//! the puller first asks the old key's tablet for the complete row.
 
 use crate::engine::parts::chunks::{StreamedTransaction, each_in_chunk};
 use crate::engine::parts::copies::TablePart;
@@ -33,6 +37,7 @@ impl<S: Store> TabletState<S> {
         let FillRequest {
             stream, connection, xid, rolled_back, upto, table, from, mut row, ..
         } = request;
+
         let part = (table, stream);
         let tracks_xids = self.copies.get(part).is_some_and(|copying| copying.tracks_xids);
         let is_copied = |state: &Self, branch_xid| {
@@ -43,6 +48,8 @@ impl<S: Store> TabletState<S> {
             return Ok(row);
         }
 
+        // Until the copy's start is received, the tablet cannot tell which earlier writes the copy
+        // replaces. The error makes the caller retry.
         if self.shared.truncations().has_newer_copy(table, stream)
             && self.copies.get(part).is_none()
         {
@@ -53,12 +60,14 @@ impl<S: Store> TabletState<S> {
             return Err(TabletError::Indeterminate(message.into()));
         }
 
+        // The transaction's own chunks have the newest writes.
         let effect = self.staged_row((stream, connection, xid), &rolled_back, table, &from.0)?;
         let is_filled = self.fill_from_effect(part, &from, &mut row, effect)?;
         if is_filled {
             return Ok(row);
         }
 
+        // Next come the stream's undecided branches, latest first. Each may supply only some cells.
         let undecided = self.conflicts.writers_before(
             &self.shared,
             &self.branches,
@@ -72,6 +81,8 @@ impl<S: Store> TabletState<S> {
                 continue;
             };
             let records = stored.records;
+
+            // The copied row already reflects this branch's writes.
             if is_copied(self, stored.xid) {
                 continue;
             }
@@ -125,9 +136,8 @@ impl<S: Store> TabletState<S> {
         }
 
         let Some(earlier) = earlier else {
-            // The table is not visible until a copy that has either not started or is complete.
-            // That copy contains the row under its new key, so the unchanged cells are left for it
-            // to supply.
+            // The old key has no row. If a copy is expected, that copy has the row under its new
+            // key, and will supply the unchanged cells. Otherwise the row has been lost.
             return if self.lookup().expects_copy(part) { Ok(row) } else { Err(missing()) };
         };
         self.schemas.fill_cells(
@@ -169,6 +179,7 @@ impl<S: Store> TabletState<S> {
         }
 
         *effect = match write.op {
+            // A truncation affects every key, so it is matched before the keys are compared.
             StoredOp::Truncate => KeyEffect::Deleted,
             _ if write.key.0 != key => return Ok(()),
             StoredOp::Delete | StoredOp::Remove(_) => KeyEffect::Deleted,

@@ -29,6 +29,9 @@ impl<S: Store> TabletState<S> {
         if !is_in_order {
             return Err(TabletError::OutOfOrder { stored: current.stored, follows: batch.follows });
         }
+
+        // Applying cannot reject a decided write that collides with another stream's row, or that
+        // removes a missing row. Such a stream is stopped here instead, at its next batch.
         self.writers.check(&self.schemas, batch.stream)?;
         self.removals.check(&self.lookup(), batch.stream)?;
 
@@ -56,6 +59,8 @@ impl<S: Store> TabletState<S> {
             }
         }
 
+        // A rolled-back branch keeps its records until the decision arrives. The mark tells
+        // conflict checks and fills to ignore its writes meanwhile.
         for opened in batch.rolled_back {
             let id = BranchId { stream: batch.stream, opened };
             if self.branches.roll_back(id) {
@@ -76,6 +81,8 @@ impl<S: Store> TabletState<S> {
         let new_runs = run_builder.write(batch.stream, &mut changes)?;
         self.write_with_runs(changes, new_runs)?;
         self.fencing.set_watermark(batch.stream, watermark);
+
+        // Conflicts come last, because the index reads the new records back.
         let conflicts = if tracks_conflicts {
             self.conflicts.find(&self.shared, &self.branches, &written)?
         } else {
@@ -105,11 +112,14 @@ impl<S: Store> TabletState<S> {
         run_builder: Option<&mut RunBuilder>,
         changes: &mut StoreBatch,
     ) -> Result<Range<u32>> {
+        // Writes up to the watermark are already stored.
         writes.retain(|write| write.at > follows);
         let chunks = &mut self.chunks;
         self.branches.change(id, |branch| {
             let first_record = branch.records;
             branch.xid = adopt.as_ref().map_or(xid, |adopt| adopt.xid);
+
+            // The chunks have the transaction's earlier writes, so their record comes first.
             if let Some(adopt) = &adopt
                 && let Some(record) = chunks.adopt(id.stream, adopt, branch, changes)
             {
@@ -120,6 +130,7 @@ impl<S: Store> TabletState<S> {
                 );
                 branch.records += 1;
             }
+
             if !writes.is_empty() {
                 let rows = encoded_rows(&mut writes)?;
                 let stored = stored_writes(&writes, &rows);
@@ -158,6 +169,7 @@ impl<S: Store> TabletState<S> {
         self.chunks.stage(&self.store, chunk)
     }
 
+    /// Discards the staged chunks of a transaction or subtransaction.
     pub(crate) fn drop_chunks(&mut self, drop: DropChunks) -> Result {
         self.fencing.admit(&self.store, drop.owner, (drop.stream, drop.puller))?;
         let mut batch = StoreBatch::default();

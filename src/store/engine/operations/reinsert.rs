@@ -1,4 +1,12 @@
 //! Keeps a row that moved to another stream visible when its former stream deletes it.
+//!
+//! A row that moves between two source servers is an insert in one stream and a delete in another.
+//! If the delete is applied last, it becomes the key's newest version and hides the row. So the row
+//! is *reinserted*: written again at the delete's time, where a put takes precedence over another
+//! stream's delete.
+//!
+//! If the row is in a copy that is still arriving, a *pending reinsert* is stored, and performed
+//! when the copy is complete.
 
 use super::unfilled::parse_pending_key;
 use crate::engine::parts::copies::TablePart;
@@ -28,6 +36,9 @@ impl<S: Store> TabletState<S> {
         if !self.keeps_wal() {
             return Ok(());
         }
+
+        // The WAL's readers see the tablet as one stream, so they get the remaining row instead of
+        // the delete.
         let transaction = WalTransaction::Decided(applying.transaction);
         self.wal.write(applying.step, &self.schemas, transaction, write, Some(Raw(&row)))
     }
@@ -46,6 +57,7 @@ impl<S: Store> TabletState<S> {
             return Ok(None);
         }
 
+        // The row may be in the step, and lookups read only the store.
         self.write_step(step)?;
         let lookup = self.lookup();
         let part = (table, stream);
@@ -114,6 +126,7 @@ impl<S: Store> TabletState<S> {
         (table, stream): TablePart,
     ) -> Result {
         let (from, below) = keys::pending_reinsert_bounds(table, stream);
+        // The scan borrows this clone, which leaves `self` free to be changed in the loop.
         let store = self.store.clone();
         for entry in store.scan(Space::Undecided, &from, &below) {
             let (pending_key, position) = entry?;

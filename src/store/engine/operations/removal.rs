@@ -39,6 +39,8 @@ impl<S: Store> TabletState<S> {
         let stream = applying.branch.stream;
         let content = write.key.0;
         let xid = applying.xid;
+
+        // The copy's snapshot includes this removal, so removing a row would remove one too many.
         if self.lookup().is_in_copy((table, stream), (applying.time, xid)) {
             return Ok(None);
         }
@@ -69,6 +71,9 @@ impl<S: Store> TabletState<S> {
         if planted(Bug::RemovalNotDeferred) {
             return Ok(None);
         }
+
+        // The removal becomes pending. Its number distinguishes it from the transaction's other
+        // removals of the same content.
         let key = keys::pending_removal(
             (table, stream),
             applying.time,
@@ -99,6 +104,9 @@ impl<S: Store> TabletState<S> {
 
         let table = write.table;
         let content = write.key.0;
+
+        // Which row the removal chose is not recorded. So all of the transaction's versions with
+        // this content are deleted, and applying it again recreates them.
         let (from, below) = keys::content_versions(table, content);
         let store = self.store.clone();
         for entry in store.scan(Space::Versions, &from, &below) {
@@ -111,8 +119,8 @@ impl<S: Store> TabletState<S> {
 
         let (from, below) = keys::pending_removals_of((table, stream), time, content);
         self.removals.discard_range(&store, &mut step.batch, (table, stream), &from, &below)?;
-        // Several removals of the same contents undo the same entries, which must not be counted
-        // twice.
+        // The step is written now. Otherwise the next removal of the same content would find the
+        // same pending entries, and subtract them from the count again.
         self.write_step(step)
     }
 
@@ -129,12 +137,15 @@ impl<S: Store> TabletState<S> {
             let PendingRemoval { position, xid } = decode("a pending removal", value.as_ref())?;
             let (time, content) = keys::parse_pending_removal(pending_key.as_ref())
                 .ok_or_else(|| damaged("pending removal"))?;
+
+            // The search must see the previous removal's delete, or it would choose the same row.
             self.write_step(step)?;
             // If the copy's snapshot includes the removal, the row is not among the copied rows.
             if !self.lookup().is_in_copy(part, (time, xid)) {
                 let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
                 let key = match self.removals.find_live_row(&lookup, part, content, time)? {
                     Some(key) => key,
+                    // The row is in a direct copy, so the replica must find it on its server.
                     None if lookup.placeholder(time, part)?.is_some() => {
                         let nth = pending_key
                             .as_ref()

@@ -1,5 +1,9 @@
 //! Serving the tablet's rows as a copy to a downstream replica, and choosing where that replica's
 //! stream starts.
+//!
+//! `engine/changes.rs` calls this module. A reader first subscribes, which gives it a position in
+//! the tablet's WAL and a time, `since`. If the WAL lacks older changes, the reader also copies
+//! each table page by page, as of `since` or later.
 
 use crate::engine::parts::read;
 use crate::engine::parts::shared::Shared;
@@ -16,7 +20,9 @@ use untorn_core::record::{HybridTime, Key, OpId, TableSchema};
 
 /// The plan for responding to a request for rows.
 pub(crate) enum RowsPlan {
+    /// Respond with these schemas, and no rows.
     Schemas(Vec<Schema>),
+    /// Read one page of this table.
     Page(TableSchema, ReadRequest),
 }
 
@@ -29,7 +35,11 @@ impl<S: Store> TabletState<S> {
     }
 
     /// Subscribes a reader. It starts at the end of the WAL, unless the WAL contains every row.
+    ///
+    /// If `reader` is `None`, no records are retained for the caller.
     pub(crate) fn subscribe(&mut self, reader: Option<&str>) -> Result<SubscribeResponse> {
+        // If this reader caused the WAL to be written, it would get only the rest of the
+        // transaction. The error makes it retry.
         if self.partly_applied.is_some() {
             return Err(TabletError::Indeterminate(
                 "the tablet is applying a large transaction".into(),
@@ -41,6 +51,7 @@ impl<S: Store> TabletState<S> {
         let safe = self.received.safe_time;
         if self.needs_copy() || self.wal.trimmed() > 0 {
             start = OpId::new(TERM, self.wal.last());
+            // The copy must cover every change that the reader will not find after `start`.
             since =
                 self.wal.newest().max(self.shared.last_switch()).max(safe).max(self.local_applied);
             // Write a SafeTime record: while nothing commits there may be no other, and the reader
@@ -48,6 +59,8 @@ impl<S: Store> TabletState<S> {
             let mut step = Step::default();
             self.wal.safe_time(&mut step, safe)?;
             self.write_step(&mut step)?;
+
+            // Retain the versions as of `since` until the reader requests them.
             self.gc.pin(since, safe);
             self.local_gc.pin(since);
         }
@@ -67,6 +80,9 @@ impl<S: Store> TabletState<S> {
     pub(crate) fn plan_rows(&mut self, request: GetRowsRequest) -> Result<RowsPlan> {
         let time = HybridTime::from_u64(request.hybrid_time);
         let safe = self.received.safe_time;
+
+        // The pin is renewed even if the request must be retried. It must wait for the safe time,
+        // because until then more transactions can commit at or before `time`.
         self.local_gc.pin(time);
         if time > safe {
             let message =
@@ -96,6 +112,7 @@ impl<S: Store> TabletState<S> {
         let Some(schema) =
             self.schemas.all().filter(exists).find(|schema| schema.name == request.table)
         else {
+            // An unknown table has no rows on this tablet, so the response is empty.
             if !request.table.is_empty() {
                 return Ok(RowsPlan::Schemas(Vec::new()));
             }
@@ -116,6 +133,7 @@ impl<S: Store> TabletState<S> {
 }
 
 impl RowsPlan {
+    /// Builds the response. Runs on a read worker.
     pub(crate) fn read<S: Store>(self, shared: &Shared<S>) -> Result<GetRowsResponse> {
         let mut response =
             GetRowsResponse { history: shared.histories.current(), ..Default::default() };

@@ -4,12 +4,13 @@
 //! the tablet as a single stream. So if other streams' rows remain, or older rows may still arrive,
 //! the truncation is written as one delete per row.
 //!
-//! With a common clock, a transaction may be applied after a newer truncation. Its rows are visible
-//! between its commit time and the truncation. They are written to the WAL as usual, followed by a
-//! separate transaction at the truncation's time that deletes those that the truncation removes.
-//! That time is after every safe time already written, or the older transaction could not have
+//! With a common clock, a transaction may be *late*: applied after a newer truncation. Its rows are
+//! visible between its commit time and the truncation. They are written to the WAL as usual. A
+//! separate transaction at the truncation's time then deletes them.
+//!
+//! Those deletes are after every safe time already written, or the late transaction could not have
 //! arrived. A reader at safe time therefore sees the same rows as on this tablet, though a reader
-//! of `latest` may see those deletes before the truncation. (Each key belongs to one stream in this
+//! of `latest` may see the deletes before the truncation. (Each key belongs to one stream in this
 //! case, because such sources are sharded by key.)
 
 use crate::engine::parts::branch::StoredBranch;
@@ -42,6 +43,7 @@ impl<S: Store> TabletState<S> {
         write: &StoredWrite<'_>,
         truncation: Truncation,
     ) -> Result {
+        // The scans below must see the earlier transactions that are still in the step.
         self.write_step(applying.step)?;
         let view = self.store.view();
         let mut truncations = self.shared.truncations();
@@ -51,6 +53,9 @@ impl<S: Store> TabletState<S> {
 
         // The truncation may already be stored, if a crash interrupted this transaction.
         Arc::make_mut(&mut truncations).remove(table, stream, truncation);
+
+        // With a common clock, older rows may still arrive, so deletes are always used. Otherwise
+        // one Truncate record is enough, unless another stream has rows in the table.
         let mut row_by_row = !applying.one_writer;
         if !row_by_row {
             each_row(&view, table, time, &truncations, &mut |row| {
@@ -94,6 +99,7 @@ impl<S: Store> TabletState<S> {
         stream: SourceTabletId,
         write: &StoredWrite<'_>,
     ) -> Result<bool> {
+        // Newer versions sort first, so these bounds cover all streams' versions at exactly `time`.
         let from = keys::version(write.table, write.key.0, time, SourceTabletId(0));
         let below = keys::version(write.table, write.key.0, time.previous(), SourceTabletId(0));
         for entry in self.store.scan(Space::Versions, &from, &below) {
@@ -136,6 +142,9 @@ impl<S: Store> TabletState<S> {
             matches!(write.op, StoredOp::Put(_) | StoredOp::Insert(_) | StoredOp::Fill { .. })
                 .then_some(above.time)
         };
+
+        // Different tables may have been truncated at different times. The first pass collects
+        // those times, and the second writes one transaction of deletes for each.
         let mut times = BTreeSet::new();
         for (id, branch) in present {
             self.shared.each_write(*id, branch.records, &mut |write| {
@@ -177,6 +186,9 @@ impl<S: Store> TabletState<S> {
             self.lookup().visible_writer_at(write.table, write.key.0, time, without)
         };
         let before = truncated.previous();
+
+        // The row must be the visible one just before the truncation, and be gone after it. If the
+        // key had a row even without this write, the WAL already has a delete for it.
         Ok(visible(before, None)?.is_some_and(|(_, since)| since == written)
             && visible(before, Some(written))?.is_none()
             && visible(truncated, None)?.is_none())
@@ -198,6 +210,8 @@ fn each_row<V: Read>(
     for entry in view.scan(Space::Versions, &from, &below) {
         let (key, value) = entry?;
         let parsed = version_key(key.as_ref())?;
+
+        // A new key begins, so it is now known whether the previous key has a row.
         if row.as_ref().is_none_or(|(_, live)| live.key != parsed.row) {
             if let Some((_, live)) = row.take().filter(|(chain, _)| chain.has_row()) {
                 visit(live)?;

@@ -1,4 +1,5 @@
-//! Cells that a write leaves unchanged and that must wait for a copy.
+//! Cells that a write leaves unchanged and that must wait for a copy. The source omits their
+//! values, so they are *filled* from an earlier row.
 //!
 //! A write during a copy is filled from the copied row, unless the row has been written since. If
 //! the copied row has not arrived yet, a **pending fill** is recorded, and the cells are filled
@@ -34,6 +35,9 @@ pub(crate) fn parse_pending_key(pending_key: &[u8]) -> Result<(HybridTime, &[u8]
 impl<S: Store> TabletState<S> {
     /// Records a pending fill for a write whose cells depend on the copy in progress, if there is
     /// one.
+    ///
+    /// `filled_from` is the time of the row that the write was filled from for now, or the write's
+    /// own time if there was no such row.
     pub(crate) fn record_pending_fill(
         &self,
         applying: &mut ApplyContext<'_>,
@@ -45,6 +49,9 @@ impl<S: Store> TabletState<S> {
         let stream = applying.branch.stream;
         let time = applying.time;
         let part = (table, stream);
+
+        // Nothing can change the result if no more rows will arrive and the lookup has already used
+        // the copy.
         if !self.copies.is_partial(part) && self.lookup().view(part) == LookupView::Copy {
             return Ok(());
         }
@@ -52,6 +59,9 @@ impl<S: Store> TabletState<S> {
         let mut row = decode_row(row.0)?;
         let source = from.unwrap_or(write.key).0;
         let row_id = |key: &[u8]| (stream, table, key.to_vec());
+
+        // The row's previous write may be pending too, in this transaction (`own`) or in an earlier
+        // one (`stored`).
         let own = applying
             .filling
             .as_ref()
@@ -69,7 +79,8 @@ impl<S: Store> TabletState<S> {
 
         // Cells that an earlier write set and this one omits are newer than the copy too.
         if let Some(earlier) = earlier {
-            // A column that the earlier write lacks has not been written since.
+            // The error for a column that the earlier write lacks is ignored. That column has not
+            // been written since, so its value comes from the copy.
             let _ = self.schemas.fill_cells(
                 table,
                 &mut row,
@@ -79,6 +90,9 @@ impl<S: Store> TabletState<S> {
         }
 
         let row = encode_row(&row)?;
+
+        // If the transaction changes the key several times, keep the key from before the first
+        // change.
         let from = own.map_or_else(|| source.to_vec(), |own| own.from);
         let old_key = if from == write.key.0 { None } else { Some(Raw(&from)) };
         let xid = self.branches.get(applying.branch).map_or(0, |branch| branch.xid);
@@ -122,6 +136,8 @@ impl<S: Store> TabletState<S> {
                 continue;
             }
             let Some(row) = self.refilled_row(&pending, part, base, time, key)? else { continue };
+
+            // The correction is a new version, so reads before the switch keep their results.
             if row != newest.row {
                 let version = StoredVersion { position, row: Some(Raw(&row)), xid: 0 };
                 step.batch.put(
@@ -147,6 +163,7 @@ impl<S: Store> TabletState<S> {
         key: &[u8],
     ) -> Result<Option<Vec<u8>>> {
         let lookup = self.lookup();
+        // If the copy's snapshot includes the write, the copied row is already its result.
         if lookup.is_in_copy(part, (time, pending.xid)) {
             return lookup.copied_row(part, base, key);
         }
@@ -177,6 +194,8 @@ impl<S: Store> TabletState<S> {
     ) -> Result<Vec<u8>> {
         let (table, stream) = part;
         let mut key = key.to_vec();
+
+        // Follow the row's pending fills backward in time, through each key change.
         loop {
             let before =
                 self.lookup().newest_write(LookupView::Copy, time.previous(), None, part, &key)?;
@@ -237,6 +256,7 @@ impl<S: Store> TabletState<S> {
                     None => None,
                 }
             } else {
+                // The row to fill from may be one that an earlier iteration added to the step.
                 self.write_step(step)?;
                 // If there is no row to fill from, the source deleted it before the snapshot, and
                 // the stream will delete it too.
@@ -276,15 +296,16 @@ impl<S: Store> TabletState<S> {
             Ok::<_, TabletError>(filled.filter(|filled| filled.is_final).map(|filled| filled.row))
         };
 
-        // A later write to the old key in the same transaction is a different row.
+        // After a key change, try the old key first. The lookup is as of just before the
+        // transaction, because its later write to the old key would be a different row.
         if pending.from.is_some()
             && let Some(row) = fill(pending.from)?
         {
             return Ok(Some(row));
         }
 
-        // The copy has the row as of this write or a later one. A version is not an earlier write
-        // of its own key.
+        // Otherwise fill from the write's own key. Even after a key change, the copy may have the
+        // row there, as of this write or a later one.
         fill(None)
     }
 }

@@ -1,4 +1,7 @@
 //! Periodic cleanup of inactive WAL readers and of old versions in local tables.
+//!
+//! `engine/maintenance.rs` runs these methods on the write worker. Other calls wait meanwhile, so
+//! long work is divided into steps.
 
 use crate::engine::parts::local_gc::PinnedVersions;
 use crate::engine::state::TabletState;
@@ -16,7 +19,8 @@ impl<S: Store> TabletState<S> {
     pub(crate) fn tick(&mut self) -> Result {
         self.local_gc.tick();
         self.store.pages.tick();
-        // The WAL must not stop in the middle of a transaction.
+        // Removing the last reader can stop the WAL, which must not happen in the middle of a
+        // transaction.
         if self.partly_applied.is_some() {
             return Ok(());
         }
@@ -25,7 +29,8 @@ impl<S: Store> TabletState<S> {
         // If the WAL exists only for its readers, remove those whose next record has been trimmed.
         let trimmed = if self.options.wal { 0 } else { self.wal.trimmed() };
         self.wal.readers.tick(&mut batch, trimmed);
-        // A reader may still request the schemas of records that it has not read yet.
+        // Dropped tables are forgotten only while there are no readers, because a reader may still
+        // request the schemas of records that it has not read yet.
         if self.wal.readers.is_empty() {
             for table in self.local_gc.take_collected_tables(&self.shared) {
                 self.schemas.remove(&mut batch, table);
@@ -39,6 +44,9 @@ impl<S: Store> TabletState<S> {
     pub(crate) fn cleanup_step(&mut self) -> Result<bool> {
         let mut batch = StoreBatch::default();
         let mut has_more_wal = false;
+
+        // Applying trims the WAL only while it is written. What the last reader left is deleted
+        // here.
         if !self.keeps_wal() {
             has_more_wal = self.wal.trim_rest(&mut batch, TRIM_BATCH_RECORDS);
         }
@@ -62,6 +70,8 @@ impl<S: Store> TabletState<S> {
         Ok((Trimmed { pinned_by, ..swept.trimmed }, next.map(Bytes::from)))
     }
 
+    /// Returns which local versions to retain, and a description of the reader or copy that holds
+    /// collection back, if any.
     fn local_retention(&self) -> (LocalRetention, Option<String>) {
         self.local_gc.retention(self.wal.readers.slowest(self.wal.trimmed()))
     }

@@ -1,6 +1,9 @@
 //! Deleting the rows of abandoned copies. Each copy attempt has its own base, so no reader ever
 //! sees these rows, and a copy that restarts repeatedly would fill the disk with them. They are
 //! swept incrementally, with each batch of the next attempt.
+//!
+//! A copy's *base* is the time at which its rows are stored. The sweep's progress is kept only in
+//! memory, and `operations/copy.rs` drives it.
 
 use super::copies::{Copies, TablePart};
 use super::keyspace::version_key;
@@ -43,11 +46,13 @@ impl AbandonedCopies {
         rows: usize,
     ) -> Result {
         let Some(base) = copies.base(part) else { return Ok(()) };
+        // The entry is put back only if the scan stops before the end of the table.
         let Some(from) = self.resume_at.remove(&part) else { return Ok(()) };
         let visible = visible_bases(&shared.truncations(), part);
         let mut batch = StoreBatch::default();
         let (table, part_stream) = part;
         let (_, below) = keys::table_versions(table);
+
         for (scanned, entry) in shared.store.scan(Space::Versions, &from, &below).enumerate() {
             let (key, value) = entry?;
             if scanned >= rows * SCANNED_PER_ROW || batch.bytes >= APPLY_BYTES {
@@ -55,6 +60,9 @@ impl AbandonedCopies {
                 break;
             }
             let VersionKey { time, stream, .. } = version_key(key.as_ref())?;
+
+            // Keep other streams' rows, everything from the current attempt on, and the copies that
+            // readers may see.
             if stream != part_stream || time >= base || visible.contains(&time) {
                 continue;
             }

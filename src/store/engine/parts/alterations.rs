@@ -1,8 +1,8 @@
 //! The changes that a PostgreSQL replica makes to its tables without a copy, and the [`Bindings`]
 //! that result from them.
 //!
-//! They are kept with their log positions. The server's position then says which of them it has
-//! made, so that none is repeated or lost.
+//! Each alteration is stored with its log position. Comparing that with the position of the
+//! replica's server shows whether the server has made it, so none is repeated or lost.
 
 use super::keyspace::{damaged, scan};
 use crate::format::{decode, encode};
@@ -19,7 +19,7 @@ pub type TableBindings = BTreeMap<TableId, Bindings>;
 
 #[derive(Default)]
 pub(crate) struct Alterations {
-    /// By position, and index within that entry.
+    /// The alterations, by log position and index within that log entry.
     all: BTreeMap<(LogPosition, u32), Alteration>,
     /// The position for which `bindings` was last computed.
     through: LogPosition,
@@ -38,8 +38,8 @@ impl Alterations {
         Ok(Self { all, ..Self::default() })
     }
 
-    /// Adds the alterations among these decisions. Up to `durable`, only each table's last one is
-    /// still needed.
+    /// Adds the alterations among these decisions, and removes obsolete ones. `durable` is the
+    /// position that the replica's server has durably applied.
     pub(crate) fn add(
         &mut self,
         batch: &mut StoreBatch,
@@ -100,6 +100,7 @@ impl Alterations {
     /// Sets the position as of which [`Self::bindings`] answers. It may move in either direction.
     pub(crate) fn bind_through(&mut self, position: LogPosition) {
         let before = std::mem::replace(&mut self.through, position);
+        // The bindings can differ only if an alteration lies between the two positions.
         let crossed = (before.min(position).next(), 0)..(before.max(position).next(), 0);
         if self.all.range(crossed).next().is_some() {
             self.compute_bindings();
@@ -110,6 +111,8 @@ impl Alterations {
         let passed = self.all.range(..(self.through.next(), 0));
         // A table's later alteration replaces its earlier ones in the map.
         let bindings = passed.map(|(_, one)| (one.table, one.bindings.clone())).collect();
+
+        // Callers are promised the same `Arc` for as long as the bindings are unchanged.
         if *self.bindings != bindings {
             self.bindings = Arc::new(bindings);
         }

@@ -1,4 +1,8 @@
 //! The in-memory summary of one undecided branch.
+//!
+//! A *branch* is one stream's share of a transaction. Its writes stay on disk, in provisional
+//! records. The summary has what must be known before they are read, and is rebuilt from the
+//! records at startup.
 
 use crate::format::{StoredOp, StoredWrite};
 use untorn_core::record::{Key, TableId};
@@ -41,6 +45,7 @@ impl StoredBranch {
 
     /// Adds the summary of a chunk, or of other writes that were already counted.
     pub(crate) fn absorb(&mut self, other: &Self) {
+        // The other writes follow this summary's, so their truncations' offsets shift.
         self.truncations
             .extend(other.truncations.iter().map(|&(table, before)| (table, self.writes + before)));
         self.writes += other.writes;

@@ -1,5 +1,8 @@
 //! The undecided branches. Each has a small summary in memory, and its writes on disk
 //! (rule "bounded").
+//!
+//! A *branch* is one stream's share of a transaction. It is added with its first provisional
+//! record, and removed when its transaction's decision has been applied.
 
 use super::branch::{ProvisionalTotals, StoredBranch};
 use super::chunks::StagedChunks;
@@ -15,6 +18,7 @@ use untorn_core::record::{BranchId, OpId, SourceTabletId};
 #[derive(Default)]
 pub(crate) struct Branches {
     by_id: BTreeMap<BranchId, StoredBranch>,
+    /// The sums over `by_id`, for the tablet's statistics.
     totals: ProvisionalTotals,
 }
 
@@ -49,6 +53,8 @@ impl Branches {
         Ok((branches, runs))
     }
 
+    /// Adds a stored record of this size to its branch's summary. A branch's records must be passed
+    /// in order, because the summary notes where truncations lie among the writes.
     fn recover_record<S: Store>(
         &mut self,
         store: &S,
@@ -106,6 +112,8 @@ impl Branches {
     }
 
     /// Updates a branch, creating it if it is new and removing it if it has no records.
+    ///
+    /// `update` may only add writes and bytes.
     pub(crate) fn change<T>(
         &mut self,
         id: BranchId,

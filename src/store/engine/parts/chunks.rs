@@ -1,5 +1,5 @@
-//! Chunks of open transactions, which are staged and later either adopted by reference or
-//! discarded.
+//! Chunks: the pieces in which a source sends a large transaction before it has ended. They are
+//! staged here until they are discarded, or *adopted* by the transaction's branch.
 //!
 //! A chunk is written once. The batch that ends its transaction attaches it to a branch by number,
 //! without rewriting it. That batch's sync also makes the chunk durable, because everything goes
@@ -44,6 +44,8 @@ enum WrittenKeys {
 }
 
 impl WrittenKeys {
+    /// Adds the keys of one chunk, if the index is in use. Chunks must be added in ascending order,
+    /// because lookups use a binary search.
     fn record(&mut self, number: u64, writes: &[StoredWrite<'_>]) {
         let Self::Indexed(keys) = self else { return };
         for write in writes {
@@ -143,6 +145,8 @@ impl StagedChunks {
     }
 
     /// Checks that the staged chunks are the ones that an adoption expects.
+    ///
+    /// Chunks are staged without a sync, so a crash of the tablet may have lost the last ones.
     pub(crate) fn check(&self, stream: SourceTabletId, adopt: &Adopt) -> Result {
         if planted(Bug::LostChunksUnnoticed) {
             return Ok(());
@@ -157,6 +161,7 @@ impl StagedChunks {
         Ok(())
     }
 
+    /// Returns the number of a transaction's last chunk, or 0 if it has sent none.
     fn last(&self, id: StreamedTransaction) -> u64 {
         self.transactions.get(&id).map_or(0, |staged| staged.last)
     }
@@ -193,6 +198,8 @@ impl StagedChunks {
                 if planted(Bug::RolledBackChunksCount) {
                     return;
                 }
+
+                // The transaction keeps its entry, because its next chunk must still follow `last`.
                 let Some(staged) = self.transactions.get_mut(&id) else { return };
                 let discarded: Vec<_> =
                     staged.chunks.extract_if(.., |chunk| chunk.sub_xid == sub_xid).collect();
@@ -330,6 +337,7 @@ impl StagedChunks {
         key: &[u8],
     ) -> Result<Vec<u64>> {
         let Some(staged) = self.transactions.get_mut(&id) else { return Ok(Vec::new()) };
+        // The first lookup builds the index from the stored chunks. `stage` then keeps it current.
         if matches!(staged.keys, WrittenKeys::NotIndexed) {
             staged.keys = WrittenKeys::Indexed(FxHashMap::default());
             let (stream, connection, xid) = id;
@@ -341,6 +349,7 @@ impl StagedChunks {
             }
         }
 
+        // `None` means that there is no index, so every chunk is a candidate.
         let indexed_chunks = match &staged.keys {
             WrittenKeys::Indexed(keys) => {
                 Some(keys.get(&key_hash(table, key)).map_or(&[][..], SmallVec::as_slice))

@@ -1,5 +1,11 @@
-//! Tracks which undecided branches of a stream wrote the same keys. This determines which branches
-//! wait for one another (`release = "atomic"`), and which a row is filled from.
+//! Tracks which undecided branches of a stream wrote the same keys. A *branch* is one stream's
+//! share of a transaction.
+//!
+//! The index has two uses. With `release = "atomic"`, a branch must wait for the earlier branches
+//! that it conflicts with. And when a row changes its key, `operations/moved_rows.rs` searches the
+//! old key's writers for the values that the source omitted.
+//!
+//! The index exists only in memory, and is built from the stored records on first use.
 
 use super::branches::Branches;
 use super::keyspace::key_hash;
@@ -24,7 +30,9 @@ pub(crate) struct Conflicts {
 /// branch.
 #[derive(Default, Debug)]
 struct Index {
+    /// The branches that wrote each key, by stream and key hash.
     writers: FxHashMap<(SourceTabletId, u64), KeyWriters>,
+    /// The key hashes of each branch, which locate its entries in `writers` when it is removed.
     keys: BTreeMap<BranchId, Vec<u64>>,
     /// Branches that truncate, or that wrote too many keys to index. They conflict with every other
     /// branch.
@@ -35,6 +43,7 @@ struct Index {
 /// behind a waiting transaction.
 #[derive(Debug)]
 struct KeyWriters {
+    /// Stored apart from the set, so that a single writer needs no allocation.
     latest: BranchId,
     earlier: BTreeSet<BranchId>,
 }
@@ -85,6 +94,8 @@ impl Index {
                 self.wide.insert(branch);
                 continue;
             }
+
+            // Rows of a table without a key are indexed by content, so identical rows conflict.
             let hash = key_hash(write.table, Key::routing_part(write.key.0));
             let writers = match self.writers.entry((branch.stream, hash)) {
                 Entry::Occupied(writers) => writers.into_mut(),
@@ -96,8 +107,9 @@ impl Index {
             };
             if writers.insert(branch) {
                 keys.push(hash);
-                // The row lock serializes a row's writers, so the last one already waits for those
-                // before it. Rows without a key share no lock.
+                // The source's row lock serializes a row's writers. Waiting for the previous writer
+                // is enough, because it waits for those before it. Identical rows without a key
+                // share no lock, so all of their writers count.
                 let limit = if Key::has_content(write.key.0) { usize::MAX } else { 1 };
                 let is_blocking = |other: &BranchId| {
                     *other < branch && branches.get(*other).is_some_and(|other| !other.rolled_back)
@@ -106,6 +118,7 @@ impl Index {
             }
         }
 
+        // A wide branch may have written any key, so it waits for all others of its stream.
         if wide {
             earlier.extend(self.keys.keys().filter(same_stream));
         }
@@ -174,6 +187,8 @@ impl Conflicts {
         branches: &Branches,
         written: &[(BranchId, u32)],
     ) -> Result<Vec<(BranchId, Vec<BranchId>)>> {
+        // If the index is built now, it must omit the new records: a conflict is found only when a
+        // key is first added for its branch.
         let index = self.index(shared, branches, written)?;
         let mut conflicts = Vec::new();
         for &(branch, first_record) in written {

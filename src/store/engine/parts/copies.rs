@@ -2,6 +2,9 @@
 //!
 //! A copy's start and end arrive as decisions, while its rows arrive separately and may overtake
 //! the start. This module stores how far each copy has come. `operations/copy.rs` acts on it.
+//!
+//! A copy is identified by its *base*, the time at which its rows are stored. Methods that take a
+//! batch change the state in memory at once, and the caller must write the batch.
 
 use super::keyspace::{damaged, scan};
 use crate::format::{ActiveCopy, decode, encode};
@@ -24,6 +27,7 @@ pub(crate) fn parse_part(key: &[u8]) -> Result<(TablePart, KeyReader<'_>)> {
 
 #[derive(Default)]
 pub(crate) struct Copies {
+    /// The copies whose start has been received, and that no switch has ended yet.
     running: BTreeMap<TablePart, ActiveCopy>,
     /// The bases of copies whose rows have all arrived but whose start has not been received yet.
     /// Decisions received until then may still belong to the previous copy.
@@ -48,6 +52,8 @@ impl Copies {
             let (part, _) = parse_part(key.as_ref())?;
             copies.early.insert(part, decode("an early copy", value.as_ref())?);
         }
+
+        // Only the staging store of a PostgreSQL replica has this key.
         copies.is_staging =
             store.get(Space::Undecided, &KeyKind::AppliedAtServer.single_key())?.is_some();
         Ok(copies)
@@ -79,6 +85,7 @@ impl Copies {
             .map(|((_, stream), _)| *stream)
     }
 
+    /// Adds or updates a table part's copy in progress.
     pub(crate) fn save(
         &mut self,
         batch: &mut StoreBatch,
@@ -108,6 +115,7 @@ impl Copies {
         part: TablePart,
         base: HybridTime,
     ) -> Result {
+        // A late batch of an older attempt must not replace the record of a newer one.
         if self.early.get(&part).is_none_or(|arrived| *arrived < base) {
             let (table, stream) = part;
             batch.put(Space::Undecided, keys::early_copy(table, stream), encode(&base)?);
@@ -139,6 +147,7 @@ impl Copies {
         self.awaited.extend_from_slice(parts);
     }
 
+    /// Whether a copy that a later log entry requests will supply this part's missing rows.
     pub(crate) fn is_awaited(&self, part: TablePart) -> bool {
         self.awaited.contains(&part)
     }

@@ -1,4 +1,10 @@
 //! Epoch checks for writers (rule "fencing"), and each stream's watermark.
+//!
+//! The *owner* is the process that owns the transaction log, and a *puller* is the task that reads
+//! one stream. Each has an epoch, which rises with a takeover. The tablet stores the highest epochs
+//! that it has seen and rejects lower ones, so a replaced process can change nothing.
+//!
+//! A stream's *watermark* is its last stored position, together with its puller's epoch.
 
 use super::keyspace::{damaged, put_one, scan};
 use crate::format::{Binding, Watermark, decode, encode};
@@ -13,6 +19,7 @@ const REMOVED_STREAM_EPOCH: Epoch = Epoch(u64::MAX);
 
 #[derive(Default)]
 pub(crate) struct Fencing {
+    /// The transaction log that the tablet belongs to. `None` until the first announcement.
     binding: Option<Binding>,
     watermarks: BTreeMap<SourceTabletId, Watermark>,
     /// Whether an owner has announced itself since this process started.
@@ -74,8 +81,8 @@ impl Fencing {
         Ok(())
     }
 
-    /// Fences out owners with a lower epoch. A tablet that no owner has announced itself to is not
-    /// bound to a log yet, and returns a retryable error.
+    /// Rejects an owner with a lower epoch than the stored one, and stores a higher epoch. Returns
+    /// a retryable error if the tablet is not bound to a transaction log yet.
     pub(crate) fn admit_owner<S: Store>(&mut self, store: &S, owner: Epoch) -> Result {
         let Some(binding) = &mut self.binding else {
             return Err(unannounced());
@@ -110,6 +117,7 @@ impl Fencing {
         self.admit_puller(store, stream, puller)
     }
 
+    /// Like `admit_owner`, for a stream's puller. Returns the stream's watermark.
     fn admit_puller<S: Store>(
         &mut self,
         store: &S,
@@ -164,7 +172,8 @@ impl Fencing {
     }
 }
 
-/// An owner announces itself when it gets this error, so the call only has to be retried.
+/// Returns the error for a call that precedes the owner's announcement. The owner reacts by
+/// announcing itself, so the call only has to be retried.
 fn unannounced() -> TabletError {
     TabletError::Indeterminate("no owner has announced itself yet".into())
 }

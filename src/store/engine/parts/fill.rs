@@ -1,4 +1,5 @@
-//! Filling cells that the source omitted because they did not change.
+//! Filling cells that the source omitted because they did not change. PostgreSQL does that for
+//! large values that it stores out of line (TOAST), but a version must be a complete row.
 //!
 //! They are taken from the same stream's newest earlier write of the key: in this transaction,
 //! otherwise in an earlier one, otherwise the copied row.
@@ -73,7 +74,9 @@ impl<S: Store> Lookup<'_, S> {
         Ok(filled.map(|filled| filled.row))
     }
 
-    /// Returns references to a key's row, if the part's newest copy is direct and complete.
+    /// Returns a stand-in for the copied row with this key, if the part's newest copy is direct and
+    /// complete. That row is on the replica's server, so each cell is only a reference to it (see
+    /// `placeholder.rs`).
     fn direct_row(
         &self,
         time: HybridTime,
@@ -98,6 +101,8 @@ impl<S: Store> Lookup<'_, S> {
         let (_, stream) = part;
         let key = placeholder::key(stream);
         let found = self.newest_write(LookupView::Copy, time, None, part, &key.0)?;
+
+        // While a new copy is in progress, the lookup may find an earlier copy's placeholder.
         let is_newest =
             |found: &EarlierRow| self.copies.base(part).is_none_or(|base| base == found.time);
         Ok(found.filter(is_newest))
@@ -116,6 +121,8 @@ impl<S: Store> Lookup<'_, S> {
     ) -> Result<Option<FilledRow>> {
         let StoredOp::Fill { row, from } = write.op else { return Ok(None) };
         let table = write.table;
+
+        // If the write changed the row's key, the earlier values are under the old key.
         let key = from.unwrap_or(write.key).0;
         let part = (table, stream);
         let copied = self.direct_row(time, part, key)?;
@@ -128,10 +135,14 @@ impl<S: Store> Lookup<'_, S> {
                 Err(missing_row(stream, table, key))
             };
         };
+
+        // The result is not final if the earlier row itself waits for the copy. For a row that this
+        // transaction wrote, `filling` knows that even if the row has been deleted since.
         let waits =
             |filling: &FillContext| filling.waiting.contains_key(&(stream, table, key.to_vec()));
         let is_final = self.is_final(part, key, base.time)?
             && !(base.time == time && filling.is_some_and(waits));
+
         let mut row = decode_row(row.0)?;
         self.schemas.fill_cells(table, &mut row, &decode_row(&base.row)?, on_missing)?;
         if row.cells.contains(&Cell::Unchanged) {

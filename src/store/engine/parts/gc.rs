@@ -1,11 +1,13 @@
-//! Garbage collection of versions that no reader can see any more. A sweep over all keys advances a
-//! little with every apply call that writes, and continues in the background (`maintenance.rs`) as
-//! long as there is enough garbage. After a full round, truncations with no older version left are
-//! deleted.
+//! Garbage collection of versions that no reader can see any more.
 //!
-//! The horizon is the safe read point of `keep_age` ago, so the newest safe read point is never
-//! before it. While a source is idle, the newest point stays the same and eventually becomes the
-//! horizon. Reads before the horizon are rejected as soon as it advances
+//! The *sweep* scans the versions of all replicated tables in short steps, and one complete pass is
+//! a *round*. It advances with every apply call that writes, and in the background
+//! (`maintenance.rs`) while there is enough garbage. After a round, truncations that no longer hide
+//! any version are deleted.
+//!
+//! The *horizon* is the oldest read point that can still be read: the safe read point of `keep_age`
+//! ago. While a source is idle, the newest safe read point stays the same and eventually becomes
+//! the horizon. Reads before the horizon are rejected as soon as it advances
 //! ([`untorn_api::tablet::TabletError::TooOld`]), and only then are versions deleted.
 
 use super::copies::Copies;
@@ -50,6 +52,7 @@ struct SafePoint {
 /// The progress of garbage collection.
 #[derive(Default, Debug)]
 pub(crate) struct GcState {
+    /// The minimum number of versions to retain for a key that is not deleted.
     keep_versions: usize,
     /// The key at which the sweep resumes. Empty at the start of a round.
     cursor: Vec<u8>,
@@ -67,9 +70,9 @@ pub(crate) struct GcState {
     written: u64,
     /// How many of the written versions the horizon has passed.
     expired: u64,
-    /// How many of those the last complete round covered.
+    /// The value of `expired` at the start of the last complete round.
     swept: u64,
-    /// How many versions remained after that round.
+    /// How many versions remained after the last complete round.
     remaining: u64,
     /// The time up to which collection was complete when this process started.
     swept_at_startup: HybridTime,
@@ -129,6 +132,7 @@ impl GcState {
             self.written = 1;
         }
 
+        // Only a sample of the points is kept: about `HORIZON_STEPS` per retention period.
         let point = SafePoint { at: safe, written: self.written };
         let is_next_step = self.points.back().is_none_or(|last| {
             safe.time.micros().saturating_sub(last.at.time.micros()) > keep_micros / HORIZON_STEPS
@@ -168,6 +172,7 @@ impl GcState {
 
     /// Whether the sweep should continue even without writes.
     fn is_due(&self, horizon: ReadPoint) -> bool {
+        // The garbage is estimated: each version that the horizon has passed may have replaced one.
         let unswept = self.expired - self.swept;
         let has_enough_garbage =
             unswept > 0 && unswept.saturating_mul(ROUND_THRESHOLD_DIVISOR) >= self.remaining;
@@ -191,6 +196,9 @@ impl GcState {
         let start = KeyKind::Version.single_key();
         // Local tables sort last, and have their own collector (`local_gc`).
         let (below, _) = keys::table_versions(TableId::FIRST_LOCAL);
+
+        // A seek must not skip any of the newest `keep_versions`, because `collectable` counts
+        // them.
         let steps_before_seek = STEPS_BEFORE_SEEK.max(self.keep_versions);
         let mut from =
             if self.cursor.is_empty() { start } else { std::mem::take(&mut self.cursor) };
@@ -219,6 +227,9 @@ impl GcState {
                 bytes += value.as_ref().len();
                 let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
                 versions.stamps.push(version.stamp(parsed.time, parsed.stream));
+
+                // A frequently written key has many versions after the horizon, which readers still
+                // need. Skip them by starting a new scan at the horizon.
                 if parsed.time > horizon.time && versions.stamps.len() == steps_before_seek {
                     from = keys::version(
                         versions.table,
@@ -250,6 +261,8 @@ impl GcState {
         } else {
             collectable(versions.table, &versions.stamps, horizon, self.keep_versions, truncations)
         };
+
+        // `dropped` has ascending indexes into `stamps`, so one pass matches them up.
         let mut dropped = dropped.into_iter();
         self.round.remaining += (versions.stamps.len() - dropped.len()) as u64;
         let mut next = dropped.next();
@@ -261,6 +274,7 @@ impl GcState {
                 );
                 next = dropped.next();
             } else if !truncations.is_empty() {
+                // The oldest retained version determines which truncations are still needed.
                 let oldest =
                     self.round.oldest.entry((versions.table, stamp.stream)).or_insert(stamp.time);
                 *oldest = stamp.time.min(*oldest);
@@ -272,7 +286,7 @@ impl GcState {
 /// One pass of the sweep over all keys.
 #[derive(Default, Debug)]
 struct SweepRound {
-    /// The horizon at the start of the round.
+    /// The horizon at the start of the round, or `None` before its first step.
     horizon: Option<ReadPoint>,
     /// How many written versions that horizon had passed.
     expired: u64,
@@ -283,8 +297,10 @@ struct SweepRound {
 }
 
 impl SweepRound {
-    /// Whether no version that a truncation removes remains or can still arrive. Everything at or
-    /// before the horizon was decided before the round started.
+    /// Whether a truncation can be deleted after this round, because it hides no remaining version.
+    ///
+    /// The truncation must also be at or before the round's horizon. Everything up to there was
+    /// decided before the round started, so no older version can still arrive.
     fn is_obsolete(&self, table: TableId, stream: SourceTabletId, truncation: Truncation) -> bool {
         let is_expired = |horizon: ReadPoint| {
             truncation.time <= horizon.time && truncation.position <= horizon.position
@@ -314,6 +330,8 @@ pub(crate) struct GarbageCollector<'a, S> {
 
 impl<S: Store> GarbageCollector<'_, S> {
     /// Advances the horizon if it is due, and continues the sweep.
+    ///
+    /// Called after each batch of decisions, with that batch's safe read point.
     pub(crate) fn collect(&mut self, safe: Option<ReadPoint>) -> Result {
         let written = std::mem::take(&mut self.gc.new);
         let Some(keep_micros) = self.keep_micros() else { return Ok(()) };
@@ -355,6 +373,7 @@ impl<S: Store> GarbageCollector<'_, S> {
     /// time to count from.
     fn keep_micros(&self) -> Option<u64> {
         let keep_age = self.keep_age?;
+        // A staging store deletes versions when its server has them, not when they are old.
         if self.safe_time == HybridTime::MIN || self.copies.is_staging() {
             return None;
         }
@@ -371,6 +390,9 @@ impl<S: Store> GarbageCollector<'_, S> {
         let idle_micros = u64::try_from(idle.as_micros()).unwrap_or(u64::MAX);
         let now = self.safe_time.micros().saturating_add(idle_micros);
         let current = self.shared.horizon();
+
+        // A downstream replica's copy holds the horizon back, until it has sent no request for a
+        // whole retention period.
         let pinned = &mut self.gc.pinned;
         let safe = self.safe_time.micros();
         pinned.retain(|_, requested_at| requested_at.micros().saturating_add(keep_micros) >= safe);
@@ -435,7 +457,8 @@ impl<S: Store> GarbageCollector<'_, S> {
             batch.delete(Space::Undecided, keys::truncation(table, stream, truncation));
         }
 
-        // Readers need a truncation until the store has lost the versions that it hides.
+        // Readers need a truncation until the versions that it hides have been deleted, so the
+        // batch is written first.
         self.shared.store.write(std::mem::take(batch))?;
         for (table, stream, truncation) in obsolete {
             self.shared.change_truncations(|all| all.remove(table, stream, truncation));

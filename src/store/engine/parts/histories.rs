@@ -24,6 +24,7 @@ pub(crate) struct Histories {
     oldest_first: Vec<History>,
 }
 
+/// Returns the name under which readers know a history.
 fn name(history: u64) -> String {
     format!("{history:016x}")
 }
@@ -47,11 +48,13 @@ impl Histories {
         Ok(Self { oldest_first: all })
     }
 
+    /// Returns the current history's name, which is empty if the WAL has no history.
     pub(crate) fn current(&self) -> String {
         self.oldest_first.last().map_or_else(String::new, |history| name(history.id))
     }
 
-    /// Returns the last index that this WAL shares with an earlier history.
+    /// Returns the last index that this WAL shares with an earlier history. Returns `None` for the
+    /// current history, and for an unknown one.
     pub(crate) fn end_of(&self, earlier: &str) -> Option<u64> {
         let earlier = u64::from_str_radix(earlier, 16).ok()?;
         let (_current, ended) = self.oldest_first.split_last()?;

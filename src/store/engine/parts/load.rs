@@ -20,6 +20,7 @@ const ESTIMATED_ROW_BYTES: usize = 160;
 /// The rows of one batch, in their stored form.
 #[derive(Default)]
 pub(crate) struct EncodedRows {
+    /// Each row's version key, followed by its value.
     bytes: Vec<u8>,
     /// The end offsets of each row's key and value.
     ends: Vec<(usize, usize)>,
@@ -63,6 +64,7 @@ impl EncodedRows {
         self.ends.len()
     }
 
+    /// Returns each row's version key and value.
     fn entries(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let starts = std::iter::once(0).chain(self.ends.iter().map(|(_, end)| *end));
         starts
@@ -71,8 +73,8 @@ impl EncodedRows {
     }
 }
 
-/// Whether a transaction's version is stored under this key. Readers see it before the copy becomes
-/// visible.
+/// Whether a transaction's version is stored under this key. A copied row must not overwrite such a
+/// version, because readers see it before the copy becomes visible.
 fn is_decided<S: Store>(store: &S, key: &[u8]) -> Result<bool> {
     let Some(value) = store.get(Space::Versions, key)? else { return Ok(false) };
     let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
@@ -94,6 +96,7 @@ struct ReceivedRows {
 /// Buffers the rows of the copies in progress.
 #[derive(Default)]
 pub(crate) struct CopyLoader {
+    /// The copies, by table, stream and base (the time at which their rows are stored).
     copies: BTreeMap<(TableId, SourceTabletId, HybridTime), ReceivedRows>,
     /// The number of buffered bytes.
     bytes: usize,
@@ -106,6 +109,9 @@ impl CopyLoader {
         let table = copy.schema.table;
         let stream = copy.stream;
         let base = copy.base;
+
+        // A copy at a time of the source's clock reuses its base when it restarts, so only the row
+        // count shows the restart.
         let is_restart = copy.at_source_time && copy.follows == Some(0);
         let rows_so_far = match self.copies.get(&(table, stream, base)) {
             Some(received) if !is_restart => received.count,
@@ -116,16 +122,20 @@ impl CopyLoader {
         if let Some(follows) = copy.follows
             && follows != rows_so_far
         {
+            // The previous batch is sent again if its response was lost.
             let is_duplicate = count > 0 && follows + count == rows_so_far;
             if is_duplicate {
                 return Ok(());
             }
+
+            // The error's positions carry row counts here.
             return Err(TabletError::OutOfOrder {
                 stored: OpId::new(0, rows_so_far),
                 follows: OpId::new(0, follows),
             });
         }
 
+        // The first batch of an attempt makes all earlier attempts obsolete.
         if rows_so_far == 0 {
             self.discard((table, stream), base);
         }
@@ -151,6 +161,7 @@ impl CopyLoader {
         if self.bytes == 0 || (!force && self.bytes < store.load_bytes()) {
             return Ok(());
         }
+
         let mut entries = Vec::new();
         for received in self.copies.values() {
             for (key, value) in received.unwritten.iter().flat_map(EncodedRows::entries) {

@@ -1,5 +1,13 @@
 //! Garbage collection for local tables, according to [`untorn_core::mvcc::LocalRetention`]. The
 //! sweep runs in short steps, when there may be enough garbage and for `untorn trim`.
+//!
+//! Local tables are written on the replica, and have no source. A *round* is one pass of the sweep
+//! over all of their keys. A version is *pinned* if it is due for collection, but a snapshot, a
+//! copy or a reader of the change stream may still need it.
+//!
+//! Reads before the *floor* are rejected for all keys. A frequently written key can also lose
+//! versions after the floor, because of `max_versions`. It then gets a *stub*: a marker at
+//! `HybridTime::MIN` that makes a read of those versions fail, instead of finding no row.
 
 use super::keyspace::{damaged, scan, version_key};
 use super::local_read::LocalReadLimits;
@@ -27,6 +35,7 @@ const LATE_ROUND_THRESHOLD_DIVISOR: u64 = 1_024;
 
 #[derive(Default, Debug)]
 pub(crate) struct LocalGcState {
+    /// The retention limits that the transaction log last announced.
     pub(crate) horizon: LocalHorizon,
     /// The time at which each dropped table was dropped.
     pub(crate) dropped: BTreeMap<TableId, HybridTime>,
@@ -49,7 +58,7 @@ pub(crate) struct SweepStats {
     stubs: u64,
     /// The latest time at which a retained version or stub was superseded.
     newest_remaining: HybridTime,
-    /// The oldest pinned time during the round.
+    /// The oldest pinned time at the start of the round.
     pinned: HybridTime,
 }
 
@@ -65,7 +74,8 @@ impl LocalGcState {
                 KeyReader(&key.as_ref()[1..]).u32().ok_or_else(|| damaged("dropped table"))?;
             dropped.insert(TableId(table), decode("a table's drop time", value.as_ref())?);
         }
-        // There is no record of how far the dropped tables' rows have been collected.
+        // There is no record of how far the dropped tables' rows have been collected, so all of
+        // those tables count as unreadable.
         let limits = LocalReadLimits { from, emptied: dropped.clone() };
         Ok((Self { horizon, dropped, ..Self::default() }, limits))
     }
@@ -103,7 +113,7 @@ impl LocalGcState {
         self.written += 1;
     }
 
-    /// Retains the rows as of this time for a while.
+    /// Retains the rows as of this time, for `READER_IDLE_TICKS` after the last such call.
     pub(crate) fn pin(&mut self, time: HybridTime) {
         self.copies.insert(time, 0);
     }
@@ -140,11 +150,16 @@ impl LocalGcState {
         (LocalRetention { pinned, aged, max_versions: max_versions as usize }, pinned_by)
     }
 
+    /// Whether there may be enough garbage to start a round.
     fn is_due(&self, retention: &LocalRetention) -> bool {
+        // Without statistics, a round starts as soon as the transaction log has set a horizon.
         let Some(last) = &self.last else { return self.horizon != LocalHorizon::default() };
         let is_enough = |versions: u64, divisor: u64| {
             versions > 0 && versions.saturating_mul(divisor) >= last.scanned
         };
+
+        // Each new version may have replaced one, and the versions that were pinned in the last
+        // round may be free if the pin has moved.
         let unpinned = if retention.pinned > last.pinned { last.trimmed.pinned } else { 0 };
         let remaining = self.written + last.trimmed.recent + last.trimmed.pinned + last.stubs;
         let has_all_expired = retention.floor() >= last.newest_remaining;
@@ -195,7 +210,8 @@ impl LocalGcState {
         collected
     }
 
-    /// Runs one sweep step from a key, and returns the key to resume from.
+    /// Runs one sweep step from a key, which is empty for the first step. Also returns the key to
+    /// resume from, or `None` at the end.
     pub(crate) fn step<S: Store>(
         &self,
         shared: &Shared<S>,
@@ -222,7 +238,8 @@ impl LocalGcState {
         Ok((sweep.swept, next))
     }
 
-    /// Makes unreadable what the retention policy gives up. Returns the oldest readable time.
+    /// Makes reads fail at the times, and in the dropped tables, whose versions the retention
+    /// policy allows to be deleted. Returns the oldest readable time.
     fn raise_read_limits<S>(
         &self,
         shared: &Shared<S>,
@@ -243,6 +260,7 @@ impl LocalGcState {
 /// What a sweep does with a long sequence of pinned versions, none of which it can delete.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PinnedVersions {
+    /// Seek past them, which leaves the counts incomplete.
     Skip,
     /// Scan all of them, to report exact counts to users.
     Count,
@@ -264,16 +282,22 @@ struct Sweep<'a, S> {
 struct KeyChain {
     table: TableId,
     row: Vec<u8>,
+    /// How many versions are newer than the next one to be scanned.
     newer: usize,
     /// The time at which the next older version was superseded.
     replaced: Option<HybridTime>,
+    /// The time of the oldest version that is retained.
     oldest_remaining: Option<HybridTime>,
+    /// The number of pinned versions.
     pinned: u64,
+    /// The times of the versions to delete, newest first.
     garbage: Vec<HybridTime>,
     has_stub: bool,
 }
 
 impl<S: Store> Sweep<'_, S> {
+    /// Sweeps from a key until the step's budget is used. Returns the key to resume from, or `None`
+    /// at the end.
     fn run(
         &mut self,
         mut from: Vec<u8>,
@@ -289,6 +313,7 @@ impl<S: Store> Sweep<'_, S> {
                 let parsed = version_key(key.as_ref())?;
                 if parsed.table != chain.table || parsed.row != chain.row {
                     self.finish_key(&chain)?;
+                    // A step ends only between keys, because a key's versions are judged together.
                     if self.swept.scanned >= STEP_VERSIONS || bytes >= STEP_BYTES {
                         return Ok(Some(key.as_ref().to_vec()));
                     }
@@ -308,6 +333,9 @@ impl<S: Store> Sweep<'_, S> {
                 self.swept.scanned += 1;
                 bytes += size;
                 self.classify_version(&mut chain, parsed.time, value.as_ref(), size)?;
+
+                // No version after the pinned time can be deleted, so a long sequence of them is
+                // skipped by starting a new scan at that time.
                 if self.pinned_versions == PinnedVersions::Skip
                     && chain.pinned == STEPS_BEFORE_SEEK
                     && parsed.time > self.retention.pinned
@@ -326,6 +354,7 @@ impl<S: Store> Sweep<'_, S> {
         }
     }
 
+    /// Decides whether a key's next older version is garbage, and updates the counts.
     fn classify_version(
         &mut self,
         chain: &mut KeyChain,
@@ -379,6 +408,8 @@ impl<S: Store> Sweep<'_, S> {
     /// first, so that no reader falls back to an older row however many batches this takes.
     fn finish_key(&mut self, chain: &KeyChain) -> Result {
         let version = |time| keys::version(chain.table, &chain.row, time, SourceTabletId::LOCAL);
+        // A read between the floor and the oldest remaining version passes the general check. Only
+        // a stub can tell it that its version has been collected.
         let needs_stub = chain.oldest_remaining.is_some_and(|oldest| oldest > self.floor);
         if needs_stub && (chain.has_stub || !chain.garbage.is_empty()) {
             self.swept.stubs += 1;

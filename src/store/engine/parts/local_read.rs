@@ -3,6 +3,9 @@
 //! If a key has lost versions that are newer than the oldest readable time, a **stub** at
 //! [`HybridTime::MIN`] follows its remaining versions. A read that reaches the stub has requested a
 //! time that was garbage-collected.
+//!
+//! Local tables are written on the replica, and have no source. `local_gc.rs` deletes their old
+//! versions and writes the stubs.
 
 use super::keyspace::version_key;
 use super::page_cache::{RowReader, Scan, ScanOutput};
@@ -31,6 +34,7 @@ const USUAL_ROW_BYTES: usize = 192;
 /// What can no longer be read. The worker updates this *before* it deletes a version.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct LocalReadLimits {
+    /// The oldest time at which local tables can be read.
     pub(crate) from: HybridTime,
     /// Dropped tables whose rows are being collected, and when they were dropped.
     pub(crate) emptied: BTreeMap<TableId, HybridTime>,
@@ -61,6 +65,8 @@ pub(crate) fn read<S: Store>(
     };
     match rows {
         LocalRows::Keys { keys, with_rows } => {
+            // The count is taken before the view, so that the cache can reject a version that a
+            // concurrent write has outdated.
             let steps = shared.rows.lock().steps();
             let reader = open()?;
             let mut page = PackedRows::default();
@@ -75,6 +81,8 @@ pub(crate) fn read<S: Store>(
         LocalRows::Range { range, max_rows: usize::MAX, max_bytes }
             if range.from.0.is_empty() && range.below.is_none() =>
         {
+            // Only the time determines what is visible in a local table. Clearing the position
+            // keeps it out of the cache's comparison of read points.
             let at = ReadPoint { position: LogPosition(0), ..at };
             let after = range.after.as_ref().map_or(&[][..], |after| &after.0);
             shared.store.pages.read(
@@ -132,12 +140,14 @@ fn too_old(requested: HybridTime, oldest: HybridTime) -> TabletError {
 
 impl RowVersion {
     fn packed<'a>(&'a self, key: &'a Key, with_row: bool) -> PackedRow<'a> {
-        // A writer only needs to know whether the row exists.
+        // A writer only needs to know whether the row exists. Empty bytes mean a delete, so an
+        // existing row is replaced by `[0, 0]`, the encoding of a row without cells.
         let row = if with_row || self.row.is_empty() { &self.row[..] } else { &[0, 0] };
         PackedRow { key: &key.0, row, time: self.time }
     }
 }
 
+/// Reads one local table as of the time `at`, in a snapshot of the store.
 struct LocalReader<V> {
     view: V,
     table: TableId,
@@ -157,8 +167,12 @@ impl<V: Read> RowReader for LocalReader<V> {
                     .as_ref()
                     .is_some_and(|visible| VersionKey::is_same_row(visible.as_ref(), key.as_ref()));
                 if time > self.at {
+                    // The page cache must read this key again for a later reader.
                     found.changed.add(row);
                 }
+
+                // Stepping over a few irrelevant versions is cheaper than starting a new scan.
+                // After too many, seek to the next row, or to this row's visible version.
                 if is_older || time > self.at {
                     steps += 1;
                     if steps > STEPS_BEFORE_SEEK {
@@ -198,6 +212,7 @@ impl<V: Read> LocalReader<V> {
         let newest = match cached {
             Some(newest) => newest,
             None => {
+                // The cache may only contain a key's newest version, so that one is read first.
                 let Some(newest) = self.version_at(key, HybridTime::MAX)? else { return Ok(None) };
                 cache.lock().insert_if_current(steps, (self.table, key.into()), newest.clone());
                 newest
@@ -206,6 +221,7 @@ impl<V: Read> LocalReader<V> {
         if newest.time > self.at { self.version_at(key, self.at) } else { Ok(Some(newest)) }
     }
 
+    /// Reads a key's newest version at or before a time, bypassing the cache.
     fn version_at(&self, key: &[u8], at: HybridTime) -> Result<Option<RowVersion>> {
         let (from, below) = keys::row_versions(self.table, key, at);
         let Some(entry) = self.view.scan(Space::Versions, &from, &below).next() else {
@@ -220,6 +236,8 @@ impl<V: Read> LocalReader<V> {
     }
 
     /// Returns the row of a key's visible version, or `None` for a delete.
+    ///
+    /// Fails with `TooOld` if the version is a stub.
     fn row<'v>(&self, key: &[u8], time: HybridTime, value: &'v [u8]) -> Result<Option<&'v [u8]>> {
         let mut is_collected = time == HybridTime::MIN;
         if planted(Bug::CollectedIsAbsent) {
@@ -231,6 +249,7 @@ impl<V: Read> LocalReader<V> {
         Ok(decode::<StoredVersion<'_>>("a version", value)?.row.map(|row| row.0))
     }
 
+    /// Returns the oldest time at which a key with a stub can be read, for the error message.
     fn oldest_remaining(&self, key: &[u8]) -> Result<HybridTime> {
         let from = keys::before_rows(self.table, key);
         let stub = keys::version(self.table, key, HybridTime::MIN, SourceTabletId(0));

@@ -1,4 +1,12 @@
 //! Looking up the earlier writes that the write being applied depends on.
+//!
+//! The write worker uses these lookups to fill unchanged cells, to choose one of several identical
+//! rows, and to find out which stream wrote a key. They read the store, so they do not see the
+//! changes in a `Step` that has not been written.
+//!
+//! A copy in progress complicates them. Its rows are stored at one time, its *base*, but its
+//! snapshot may also include transactions that were decided after the base. Those are recognized by
+//! their XIDs, and must not be applied on top of the copy.
 
 use super::copies::{Copies, TablePart};
 use super::keyspace::version_key;
@@ -18,7 +26,7 @@ use untorn_core::record::{HybridTime, LogPosition, SourceTabletId, TableId};
 pub(crate) enum LookupView {
     /// The rows that readers currently see.
     Visible,
-    /// The rows of that copy and the writes after its base, falling back to the visible rows.
+    /// The copy's rows and the writes after its base, falling back to the visible rows.
     Copy,
 }
 
@@ -47,6 +55,7 @@ impl<'a, S> Lookup<'a, S> {
 impl<S: Store> Lookup<'_, S> {
     /// Whether the copy in progress is known to include the transaction with this time and XID.
     pub(crate) fn is_in_copy(&self, part: TablePart, (time, xid): (HybridTime, u32)) -> bool {
+        // An XID of 0 means that none was recorded.
         if xid == 0 {
             return false;
         }
@@ -107,6 +116,10 @@ impl<S: Store> Lookup<'_, S> {
     }
 
     /// Returns the newest row that a stream wrote under a key, at or before a time.
+    ///
+    /// Returns `None` if there is no such row, or if an earlier transaction deleted or truncated
+    /// it. Versions at exactly `time` count as writes of the transaction being applied, and
+    /// `filling` has the rows that this transaction wrote and then deleted.
     pub(crate) fn newest_write(
         &self,
         view: LookupView,
@@ -116,11 +129,14 @@ impl<S: Store> Lookup<'_, S> {
         key: &[u8],
     ) -> Result<Option<EarlierRow>> {
         let truncations = self.shared.truncations();
+        // Earlier versions are judged as of just before this transaction, with every decision
+        // applied so far.
         let before = ReadPoint { position: LogPosition(u64::MAX), time: time.previous() };
         let (from, below) = keys::row_versions(table, key, time);
         let deleted_in_transaction = || {
             filling.and_then(|filling| filling.deleted.get(&(stream, table, key.to_vec())).cloned())
         };
+
         for entry in self.shared.store.scan(Space::Versions, &from, &below) {
             let (found, value) = entry?;
             let found = version_key(found.as_ref())?;
@@ -128,6 +144,8 @@ impl<S: Store> Lookup<'_, S> {
                 continue;
             }
             let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
+
+            // The copied row already reflects a write that the copy's snapshot includes.
             if view == LookupView::Copy
                 && self.is_in_copy((table, stream), (found.time, version.xid))
             {
@@ -141,6 +159,9 @@ impl<S: Store> Lookup<'_, S> {
                 }
                 continue;
             }
+
+            // This version is from an earlier transaction, so a row that the current transaction
+            // wrote and deleted is newer.
             if let Some(row) = deleted_in_transaction() {
                 return Ok(Some(EarlierRow { row, time, xid: 0 }));
             }
@@ -157,7 +178,9 @@ impl<S: Store> Lookup<'_, S> {
                         xid: version.xid,
                     }));
                 }
+                // A truncation has removed this version, and with it all older ones.
                 VersionStatus::Removed(_) => return Ok(None),
+                // A replaced or hidden version counts as never written, so the search continues.
                 VersionStatus::Superseded => {}
             }
         }
@@ -239,6 +262,8 @@ impl<S: Store> Lookup<'_, S> {
             if !stamp.deleted && visibility == VersionStatus::Valid {
                 return Ok(Some(parsed.row.to_vec()));
             }
+
+            // The row is deleted or truncated, so its older versions are skipped.
             resolved = parsed.row.to_vec();
         }
         Ok(None)

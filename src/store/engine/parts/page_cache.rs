@@ -58,6 +58,7 @@ impl ScanOutput {
         }
     }
 
+    /// Whether a limit has been reached. Also stores the answer in `rows.more`.
     #[inline]
     pub(crate) fn is_full(&mut self) -> bool {
         self.rows.more = self.rows.len() >= self.max_rows || self.rows.bytes() >= self.max_bytes;
@@ -65,6 +66,7 @@ impl ScanOutput {
     }
 }
 
+/// The keys whose cached rows may be outdated, up to `CHANGED_KEYS_MAX`.
 #[derive(Default)]
 pub(crate) struct ChangedKeys {
     keys: BTreeSet<ByteView>,
@@ -80,6 +82,7 @@ impl ChangedKeys {
         }
     }
 
+    /// Whether fetching the changed keys one by one is cheaper than reading the whole page again.
     fn is_small_for(&self, rows: &PackedRows) -> bool {
         !self.has_overflowed
             && self.keys.len() <= CHANGED_KEYS_TOLERATED.max(rows.len() / ROWS_PER_SEEK)
@@ -103,6 +106,7 @@ struct Range {
 }
 
 impl Range {
+    /// Returns the bounds of the range's version keys.
     fn versions(&self, table: TableId) -> (Vec<u8>, Vec<u8>) {
         let (first, end) = keys::table_versions(table);
         let from = if self.after.is_empty() { first } else { keys::past_row(table, &self.after) };
@@ -110,7 +114,9 @@ impl Range {
     }
 }
 
+/// A cached or reserved range of keys. Its start is its key in `Pages::tables`.
 struct Page {
+    /// The last key of the range, or `None` if it extends to the end of the table.
     through: Option<ByteView>,
     /// `None` while a reader has reserved the page.
     cached: Option<CachedRows>,
@@ -123,6 +129,7 @@ impl Page {
     }
 }
 
+/// The rows of a page, with the read point and the truncations that they were read with.
 struct CachedRows {
     rows: Arc<PackedRows>,
     at: ReadPoint,
@@ -132,10 +139,14 @@ struct CachedRows {
 }
 
 impl CachedRows {
+    /// Whether the rows were read at or before the scan's read point. Only then can they be brought
+    /// up to date for it.
     fn is_before(&self, scan: &Scan) -> bool {
         self.at.position <= scan.at.position && self.at.time <= scan.at.time
     }
 
+    /// Whether there has been no truncation or switch since the rows were read. The truncations are
+    /// copy-on-write, so comparing the pointers is enough.
     fn has_truncations_of(&self, scan: &Scan) -> bool {
         Arc::ptr_eq(&self.truncations, &scan.truncations)
     }
@@ -162,11 +173,13 @@ struct Refreshed {
 struct Pages {
     /// Each table's pages, by the key that each starts after. Pages do not overlap.
     tables: BTreeMap<TableId, BTreeMap<ByteView, Page>>,
+    /// The memory that the cached rows use, excluding reserved pages.
     bytes: usize,
     ticks: u64,
 }
 
 pub(crate) struct PageCache {
+    /// The lock is never held while the store is read.
     pages: Mutex<Pages>,
     capacity_bytes: usize,
 }
@@ -205,8 +218,11 @@ impl PageCache {
             let page =
                 self.pages.lock().release(scan.table, &start, refreshed, self.capacity_bytes);
             let (rows, through) = page?;
+
+            // A cached page may start before the requested key, or exceed the requested size.
             let mut rows = PackedRows::following(rows, &after, max_bytes);
             match through {
+                // This page has no more rows, but the table goes on: continue with the next page.
                 Some(through) if rows.is_empty() => after = through,
                 through => {
                     rows.more |= through.is_some();
@@ -221,6 +237,9 @@ impl PageCache {
     pub(crate) fn row(&self, scan: &Scan, key: &[u8]) -> Option<PackedRows> {
         let pages = self.pages.try_lock()?;
         let key = ByteView::from(key);
+
+        // A page excludes the key that it starts after, so the candidate is the last page that
+        // starts strictly before this key.
         let (_, page) = pages.tables.get(&scan.table)?.range::<ByteView, _>(..&key).next_back()?;
         let cached = page.cached.as_ref()?;
 
@@ -305,9 +324,13 @@ impl Pages {
         if let Some((start, page)) =
             covering.filter(|(_, page)| page.through.as_ref().is_none_or(|last| after < last))
         {
+            // Taking the rows reserves the page. Its entry stays, and collects the keys that are
+            // written from now on.
             let cached = page.cached.take_if(|cached| cached.is_before(scan))?;
             self.bytes -= cached.bytes();
             let changed = std::mem::take(&mut page.changed);
+
+            // Inserts make a patched page grow. An oversized page is read again, which splits it.
             let is_reusable = cached.has_truncations_of(scan)
                 && changed.is_small_for(&cached.rows)
                 && cached.rows.bytes() <= 2 * SCAN_PAGE_BYTES;
@@ -341,12 +364,16 @@ impl Pages {
         capacity_bytes: usize,
     ) -> Result<(Arc<PackedRows>, Option<ByteView>)> {
         let pages = self.tables.entry(table).or_default();
+        // The reader's view may lack the keys that were written during the reservation, so they
+        // remain marked as changed. Keys beyond the page's new end are dropped.
         let meanwhile = pages.remove(start).map(|reserved| reserved.changed).unwrap_or_default();
         let Refreshed { cached, through, mut changed } = refreshed?;
         changed.has_overflowed |= meanwhile.has_overflowed;
         changed.keys.extend(meanwhile.keys);
         changed.keys.retain(|key| through.as_ref().is_none_or(|through| key <= through));
         let result = (Arc::clone(&cached.rows), through.clone());
+
+        // A full cache rejects the page instead of evicting another. `tick` frees idle pages.
         if changed.is_small_for(&cached.rows) && self.bytes + cached.bytes() <= capacity_bytes {
             self.bytes += cached.bytes();
             pages.insert(

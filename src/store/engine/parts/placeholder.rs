@@ -1,4 +1,5 @@
-//! The row that stands for all rows of a direct copy, which are stored on the replica's server.
+//! The row that stands for all rows of a direct copy. Such a copy goes from the source straight to
+//! a PostgreSQL replica's server, so this store never has its rows.
 //!
 //! The placeholder is the copy's only row here, so switches, truncations and cleanup treat it as
 //! they would treat the copied rows. A cell that a write leaves unchanged is filled from it with a
@@ -29,7 +30,7 @@ pub(crate) fn refer_to(placeholder: &mut Row, key: &[u8]) {
     }
 }
 
-/// Returns the key and the column index that a cell refers to.
+/// Returns the key and the column index that a cell refers to, or `None` for an ordinary value.
 #[must_use]
 pub fn reference(cell: &Cell) -> Option<(&[u8], usize)> {
     let Cell::Text(text) = cell else { return None };
@@ -37,7 +38,8 @@ pub fn reference(cell: &Cell) -> Option<(&[u8], usize)> {
     Some((key, u16::from_be_bytes(*index).into()))
 }
 
-/// Follows the content in a [`removal_key`], and sorts after the origin of every row.
+/// The marker that follows the content in a [`removal_key`]. It makes the key sort after those of
+/// all rows with that content.
 pub(crate) const REMOVAL: &[u8] = b"~";
 
 /// Returns the key of a transaction's nth removal of a copied row.

@@ -57,12 +57,16 @@ pub(crate) fn page_of_each_stream<S: Store>(
         VersionReader::open(shared, request, shared.truncations(), None)?;
     let (from, below) = bounds(request);
     let mut page = PageBuilder::up_to(request.max_bytes);
+
+    // `finished_streams` has the streams whose newest visible version of the row key `current` has
+    // been found.
     let mut current = Vec::new();
     let mut finished_streams = Vec::new();
     for entry in view.scan(Space::Versions, &from, &below) {
         let (key, value) = entry?;
         let VersionKey { row: key, time, stream, .. } = version_key(key.as_ref())?;
         if key != current {
+            // A page ends only between keys, so that all rows of a key are on the same page.
             if page.is_full() {
                 break;
             }
@@ -71,6 +75,8 @@ pub(crate) fn page_of_each_stream<S: Store>(
         }
         let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
         let stamp = version.stamp(time, stream);
+
+        // Each version gets its own chain, so that one stream's version cannot hide another's.
         let mut chain = Chain::new(table, at, &truncations);
         if !finished_streams.contains(&stream) && chain.offer(&stamp) == Offer::Best {
             finished_streams.push(stream);
@@ -107,6 +113,9 @@ pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Res
     let scan = Scan { table, at, truncations: shared.truncations() };
     let max_bytes = max_bytes.min(PAGE_BYTES);
     let open = || VersionReader::open(shared, request, Arc::clone(&scan.truncations), None);
+
+    // A cached page tracks only changes of single keys. It would miss a truncation or switch that
+    // takes effect after its read point, so such a scan bypasses the cache.
     if key.is_none() && scan.truncations.are_all_visible(table, at) {
         return shared.store.pages.read(&scan, &after.unwrap_or_default().0, max_bytes, open);
     }
@@ -175,6 +184,7 @@ impl Sink for ScanOutput {
     }
 }
 
+/// Collects decoded rows into a page of about `max_bytes`.
 pub(super) struct PageBuilder {
     pub(super) page: ReadPage,
     pub(super) bytes: usize,
@@ -217,6 +227,7 @@ pub(super) struct VersionReader<V> {
     pub(super) table: TableId,
     pub(super) at: ReadPoint,
     pub(super) truncations: Arc<Truncations>,
+    /// If set, the versions of all other streams are ignored.
     only: Option<SourceTabletId>,
 }
 
@@ -253,10 +264,10 @@ impl SeekPolicy {
 impl<V: Read> VersionReader<V> {
     /// Takes a view of the store, and checks that it still has the read point's versions.
     ///
-    /// The order matters. The truncations are taken before the view, so one that is
-    /// garbage-collected later has removed nothing that the view still contains. They include those
-    /// of the read point, because its position has been received. The horizon is checked after the
-    /// view is taken, so it covers everything deleted before that.
+    /// The order matters. The caller takes the truncations before this view, because garbage
+    /// collection removes a truncation after the versions that it hides. In the opposite order, a
+    /// reader could see those versions without their truncation. The horizon is checked after the
+    /// view is taken, so that it covers every version that is missing from the view.
     fn open<S: Store<View = V>>(
         shared: &Shared<S>,
         &ReadRequest { table, at, .. }: &ReadRequest,
@@ -279,6 +290,8 @@ impl<V: Read> VersionReader<V> {
         let table = self.table;
         let at = self.at;
         let truncations = &*self.truncations;
+
+        // These variables describe the current key, and survive a seek within its versions.
         let mut row: Vec<u8> = Vec::new();
         let mut chain: Option<Chain<'_>> = None;
         let mut best: Option<Best<V::Slice>> = None;
@@ -290,6 +303,8 @@ impl<V: Read> VersionReader<V> {
             for entry in self.view.scan(Space::Versions, &from, below) {
                 let (key, value) = entry?;
                 let VersionKey { row: row_key, time, stream, .. } = version_key(key.as_ref())?;
+
+                // A new key begins, so the previous key's visible version is now known.
                 if chain.is_none() || row_key != row {
                     let is_full = emit_row(&row, chain.take(), best.take(), sink)?;
                     if is_full {
@@ -306,6 +321,8 @@ impl<V: Read> VersionReader<V> {
                 if self.only.is_some_and(|only| only != stream) {
                     continue;
                 }
+
+                // The version is too new. After many of those, seek to the read point's time.
                 if time > at.time {
                     sink.changes_later(&row);
                     if steps > seeks.step_limit {
@@ -315,12 +332,15 @@ impl<V: Read> VersionReader<V> {
                     }
                     continue;
                 }
+
                 let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
                 let stamp = version.stamp(time, stream);
                 let row_bytes = version.row.map_or(0, |row| row.0.len());
                 match chain.offer(&stamp) {
                     Offer::Best => best = Some(Best { value, row_bytes, stamp }),
+                    // The version's time is old enough, but it was decided after the read point.
                     Offer::Skipped if stamp.position > at.position => sink.changes_later(&row),
+                    // All older versions are irrelevant, so seek to the next key.
                     Offer::Done if steps > seeks.step_limit => {
                         seeks.record_seek();
                         from = keys::past_row(table, &row);
@@ -344,6 +364,7 @@ fn emit_row(
     sink: &mut impl Sink,
 ) -> Result<bool> {
     let Some(best) = best else { return Ok(false) };
+    // The best version may be a delete, or a truncation may have removed it.
     if !chain.is_some_and(|chain| chain.has_row()) {
         return Ok(false);
     }

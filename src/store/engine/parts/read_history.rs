@@ -1,4 +1,7 @@
 //! Reading each key's history, up to a read point.
+//!
+//! `read.rs` calls this module for requests that set `history`. They return all retained versions
+//! of a key, including deletes, instead of only the visible row.
 
 use super::keyspace::version_key;
 use super::read::{PageBuilder, VersionReader};
@@ -11,6 +14,9 @@ use untorn_core::mvcc::{KeyEvent, VersionMeta, history};
 use untorn_core::record::Key;
 
 /// Adds the versions of the keys within the bounds to a page, each key's newest first.
+///
+/// A scan of several keys never splits a key's history. With `is_single_key`, only the newest
+/// versions that fit are returned, and the page's `more_after` says that older ones exist.
 pub(super) fn read<V: Read>(
     reader: &VersionReader<V>,
     (from, below): (&[u8], &[u8]),
@@ -46,6 +52,8 @@ pub(super) fn read<V: Read>(
         versions.push((version.stamp(time, stream), value));
     }
 
+    // The last key is still buffered. Emitting it may overwrite `more_after`, which must survive if
+    // the history was cut short above.
     let truncated_at = out.page.more_after.take();
     emit_history(reader, &row, &mut versions, out)?;
     out.page.more_after = truncated_at.or(out.page.more_after.take());
@@ -64,6 +72,7 @@ fn emit_history<V: Read>(
     let mut removed_from = None;
     for event in history(reader.table, &chain, reader.at, &reader.truncations) {
         match event {
+            // The removal is emitted with the next event, which is the version that it removed.
             KeyEvent::Removed(by) => removed_from = Some(by),
             KeyEvent::Version(index) => {
                 let Some(stamp) = chain.get(index) else { continue };

@@ -1,4 +1,8 @@
-//! Pending removals of rows without a key. See `operations/removal.rs` for the rule.
+//! Finds the row that a delete removes in a table without a key.
+//!
+//! Such a delete, a *removal*, names only the row's content, which several rows may share. A
+//! removal that cannot be matched to a row yet is stored as *pending*, and counted here. See
+//! `operations/removal.rs` for the rules.
 
 use super::copies::{TablePart, parse_part};
 use super::keyspace::scan;
@@ -47,6 +51,7 @@ impl Removals {
 
     /// Rejects a stream that removed a row that the tablet does not have.
     pub(crate) fn check<S: Store>(&self, lookup: &Lookup<'_, S>, stream: SourceTabletId) -> Result {
+        // A pending removal is an error only if no copy can still deliver its row.
         let pending = self.pending.keys().find(|(table, part_stream)| {
             *part_stream == stream && !lookup.expects_copy((*table, stream))
         });
@@ -77,6 +82,8 @@ impl Removals {
         let hint = (table, content.to_vec());
         let last = self.last.get(&hint).map(|last| keys::past_row(table, last));
 
+        // Search after the last removed row first. That is only a hint, so fall back to all rows
+        // with this content.
         let mut found = None;
         if let Some(from) = &last {
             found = lookup.first_live_key(part, from, &below, at)?;
@@ -89,6 +96,7 @@ impl Removals {
         }
 
         if let Some(found) = &found {
+            // Hints only save time, so all of them can be dropped at the limit.
             if self.last.len() >= REMOVAL_HINTS_MAX {
                 self.last.clear();
                 self.missed.clear();
@@ -112,6 +120,7 @@ impl Removals {
         self.discard_range(store, batch, part, &from, &below)
     }
 
+    /// Discards a table part's pending removals whose storage keys are within the bounds.
     pub(crate) fn discard_range<S: Store>(
         &mut self,
         store: &S,
@@ -120,7 +129,7 @@ impl Removals {
         from: &[u8],
         below: &[u8],
     ) -> Result {
-        // Removed rows may exist again.
+        // The caller may have undone removals, so a search that found no row could now succeed.
         self.missed.clear();
         for entry in store.scan(Space::Undecided, from, below) {
             let (key, _) = entry?;
@@ -130,6 +139,7 @@ impl Removals {
         Ok(())
     }
 
+    /// Counts one pending removal less. The caller deletes its stored entry.
     pub(crate) fn resolve_one(&mut self, part: TablePart) {
         if let Some(count) = self.pending.get_mut(&part) {
             *count -= 1;

@@ -1,5 +1,9 @@
 //! A size-limited cache of the newest version of keys in local tables. A cached version is read on
 //! the caller's task, whereas a store lookup searches each of the store's files on another thread.
+//!
+//! The write worker inserts every version that it writes, and readers insert those that they had to
+//! look up. A reader's version may be outdated by then, so a count of the worker's writes (`steps`)
+//! guards its insert.
 
 use byteview::ByteView;
 use quick_cache::Weighter;
@@ -16,10 +20,11 @@ pub(crate) type RowKey = (TableId, ByteView);
 #[derive(Clone)]
 pub(crate) struct RowVersion {
     pub(crate) time: HybridTime,
-    /// Empty for a delete.
+    /// The encoded row, which is empty for a delete.
     pub(crate) row: ByteView,
 }
 
+/// Weighs entries by their memory use, so that the cache's capacity is in bytes.
 #[derive(Clone)]
 struct ByBytes;
 
@@ -37,6 +42,7 @@ pub(crate) struct RowCache {
 
 impl RowCache {
     pub(crate) fn new(capacity_bytes: usize) -> Self {
+        // The number of entries is only an estimate. The limit is the capacity in bytes.
         let entries = capacity_bytes / (2 * ENTRY_OVERHEAD_BYTES);
         let lifecycle = DefaultLifecycle::default();
         Self {

@@ -7,8 +7,9 @@
 //! companion key lists the remaining branches, so that a crash restores no decided one. The newest
 //! runs are also cached in memory.
 //!
-//! A branch that waits for a long time would keep its entire run on disk. So when a run is evicted
-//! from memory with few branches remaining, they get individual keys and the run is deleted.
+//! A branch that waits for a long time would keep its entire run on disk. So a run that is evicted
+//! from memory with few branches remaining is *dissolved*: those branches get individual keys, and
+//! the run is deleted.
 
 use super::keyspace::{branch_of, scan};
 use crate::format::{ProvisionalRecord, Raw, StoredRun, StoredWrite, decode, encode};
@@ -30,6 +31,7 @@ const IN_MEMORY_SLACK: usize = 64;
 pub(crate) enum StoredRecord<T> {
     /// Stored under its own key.
     Standalone(T),
+    /// A slice of a run's records, which has no envelope of its own.
     InRun(Bytes),
 }
 
@@ -104,6 +106,7 @@ impl Run {
         self.branches.last().map_or(0, |(_, end)| *end as usize)
     }
 
+    /// Returns the opening position and the record's byte range for each remaining branch.
     fn remaining(&self) -> impl Iterator<Item = (OpId, Range<usize>)> {
         let opened = self.branches.iter().map(|(opened, _)| *opened).enumerate();
         opened
@@ -119,14 +122,17 @@ pub(crate) struct Runs {
     runs: BTreeMap<BranchId, Run>,
     /// Branches with more than one record.
     continued: BTreeSet<BranchId>,
-    /// The runs cached in memory, oldest first.
+    /// The eviction queue: the runs cached in memory, oldest first. It may still list deleted runs.
     in_memory: VecDeque<BranchId>,
     bytes_in_memory: usize,
 }
 
 impl Runs {
-    /// Locates a branch's record. A branch that was removed may reappear with other writes, and
-    /// then has its own key.
+    /// Returns the ID of the run that has a branch's first record, the run, and the branch's index
+    /// in it.
+    ///
+    /// A branch that was removed from its run is not found. If it reappears with other writes,
+    /// those have their own key.
     fn find(&self, branch: BranchId) -> Option<(BranchId, &Run, usize)> {
         let (&id, run) =
             self.runs.range(branch..).next().filter(|(id, _)| id.stream == branch.stream)?;
@@ -163,12 +169,15 @@ impl Runs {
         self.continued.insert(branch);
     }
 
+    /// Caches the records of a run that was read from the store.
     fn keep_in_memory(&mut self, id: BranchId, records: Bytes, max_bytes: usize) {
+        // The lock was released during the read, so the run may be deleted or cached by now.
         let Some(run) = self.runs.get_mut(&id).filter(|run| run.records.is_none()) else { return };
         self.bytes_in_memory += records.len();
         run.records = Some(records);
         self.in_memory.push_back(id);
-        // Limit the cache even if all runs are read, as may happen after a restart.
+        // `evict` enforces the limit only when records are written. This looser limit bounds the
+        // cache when many runs are read without any write, as may happen after a restart.
         while self.bytes_in_memory > 2 * max_bytes {
             if self.evict_oldest().is_none() {
                 break;
@@ -243,8 +252,9 @@ impl Runs {
             if !is_mostly_decided {
                 continue;
             }
-            // The individual keys are written first, because they sort first. A reader may see part
-            // of the batch, and looks for them if the run is missing.
+            // A concurrent reader may see only a part of this batch, and looks for the individual
+            // keys if the run is missing. They sort before the run's key, so they are written
+            // before the run is deleted.
             for (opened, record) in run.remaining() {
                 let record =
                     ProvisionalRecord::decode_from_run(records.get(record).unwrap_or_default())?;
@@ -277,6 +287,7 @@ impl Runs {
         removed: &[BranchId],
         batch: &mut StoreBatch,
     ) -> Result<BTreeMap<BranchId, RemainingBranches>> {
+        // The changes are made to copies. The runs in memory change only once the batch is stored.
         let mut touched = BTreeMap::new();
         for (id, run, index) in removed.iter().filter_map(|branch| self.find(*branch)) {
             touched.entry(id).or_insert_with(|| run.remaining.clone()).remove(index);
@@ -323,6 +334,7 @@ impl Runs {
 /// Collects the records of one batch that will be stored in runs.
 #[derive(Default)]
 pub(crate) struct RunBuilder {
+    /// For each branch, the position at which it opened and its byte range in `records`.
     branches: Vec<(OpId, Range<usize>)>,
     records: Vec<u8>,
 }
@@ -358,7 +370,8 @@ impl RunBuilder {
         stream: SourceTabletId,
         changes: &mut StoreBatch,
     ) -> Result<Vec<(BranchId, Run)>> {
-        // The branches were added in the order in which their transactions ended.
+        // The branches were added in the order in which their transactions ended, but runs are
+        // searched by the position at which a branch opened.
         self.branches.sort_unstable_by_key(|(opened, _)| *opened);
         let mut runs = Vec::new();
         let last = self.branches.last().map(|(opened, _)| *opened);
@@ -371,6 +384,7 @@ impl RunBuilder {
             if !ends_run {
                 continue;
             }
+
             let id = BranchId { stream, opened };
             let stored =
                 StoredRun { branches: std::mem::take(&mut branches), records: Raw(&records) };
@@ -409,6 +423,8 @@ pub(crate) fn record_in_run<S: Store>(
     if records.len() < record.end {
         return Err(TabletError::Poisoned("a run of provisional records is too short".into()));
     }
+
+    // Neighboring branches are usually decided together, so the whole run is cached.
     runs.lock().keep_in_memory(id, records.clone(), store.run_bytes_in_memory());
     Ok(Some(records.slice(record)))
 }

@@ -48,6 +48,7 @@ impl Schemas {
         Ok(())
     }
 
+    /// Deletes all schema versions of a table.
     pub(crate) fn remove(&mut self, batch: &mut StoreBatch, table: TableId) {
         let versions = self.by_version.extract_if((table, 0)..=(table, u32::MAX), |_, _| true);
         for ((_, version), _) in versions {
@@ -93,6 +94,8 @@ impl Schemas {
             if *cell != Cell::Unchanged {
                 continue;
             }
+
+            // Columns may have been added or dropped between two versions, which shifts indexes.
             let old_index = if same_schema {
                 Some(index)
             } else {
@@ -103,6 +106,7 @@ impl Schemas {
                 None if on_missing == MissingColumn::Reject => {
                     return Err(missing_column(table, index, base.schema_version));
                 }
+                // The remaining cases supply a temporary value, which the next copy replaces.
                 None if new.zip(old).is_some_and(|(new, old)| is_renamed(new, old, index)) => {
                     base.cells.get(index).unwrap_or(&Cell::Null)
                 }

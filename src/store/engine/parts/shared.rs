@@ -1,4 +1,8 @@
 //! The tablet state that readers use concurrently with the write worker.
+//!
+//! Readers hold no lock while they read the store, so they rely on the order of the worker's
+//! updates. The worker publishes what a reader needs before it advances `received`, and raises the
+//! limits for reads before it deletes anything.
 
 use super::alterations::Alterations;
 use super::chunks::each_in_chunk;
@@ -33,10 +37,12 @@ pub(crate) struct Shared<S> {
     pub(crate) histories: Histories,
     /// The tablet's ID, once it is bound to a transaction log.
     pub(crate) id: OnceLock<ReplicaTabletId>,
-    /// The worker updates this *before* `received` passes a truncation's position.
+    /// The truncations and table switches, which determine the versions that are valid. The worker
+    /// adds each of them *before* `received` passes its position.
     truncations: RwLock<Arc<Truncations>>,
     /// The oldest retained read point. The worker advances it *before* it deletes older versions.
     horizon: RwLock<ReadPoint>,
+    /// The counterpart of `horizon` for local tables.
     pub(crate) local_limits: RwLock<LocalReadLimits>,
     /// Only the worker changes the runs, but readers may cache their records.
     runs: Mutex<Runs>,
@@ -44,6 +50,7 @@ pub(crate) struct Shared<S> {
 }
 
 impl<S> Shared<S> {
+    /// Returns a snapshot of the truncations and switches, which later changes do not affect.
     pub(crate) fn truncations(&self) -> Arc<Truncations> {
         Arc::clone(&self.truncations.read())
     }
@@ -64,6 +71,7 @@ impl<S> Shared<S> {
     /// Updates the truncations and switches that readers see.
     pub(crate) fn change_truncations<T>(&self, change: impl FnOnce(&mut Truncations) -> T) -> T {
         let mut truncations = self.truncations.write();
+        // If a reader or a cached page still has the old value, this changes a copy.
         change(Arc::make_mut(&mut truncations))
     }
 
@@ -128,6 +136,7 @@ impl<S: Store> Shared<S> {
         branch: BranchId,
         number: u32,
     ) -> Result<Option<StoredRecord<S::Slice>>> {
+        // Most branches have one record, so this saves a lookup of a key that does not exist.
         if number > 0 && !self.runs().is_continued(branch) {
             Ok(None)
         } else {
@@ -168,7 +177,7 @@ fn recover_truncations<S: Store>(store: &S) -> Result<Truncations> {
         let ((table, stream), mut rest) = parse_part(key.as_ref())?;
         let time = HybridTime::from_u64(rest.u64().ok_or_else(|| damaged("truncation"))?);
         let position = LogPosition(rest.u64().ok_or_else(|| damaged("truncation"))?);
-        // Most truncations have no XID.
+        // The key describes the truncation. The value is its XID, and is empty if it has none.
         let xid = if value.as_ref().is_empty() {
             0
         } else {

@@ -1,4 +1,8 @@
 //! The changes of one atomic step, and the context of the transaction being applied.
+//!
+//! An operation collects its changes in a `Step`, and `TabletState::write_step` stores them. One
+//! step may cover many small transactions, and a large transaction takes several steps. Lookups
+//! read only the store, so the step is also written before a lookup that depends on it.
 
 use super::row_cache::{RowKey, RowVersion};
 use crate::store::StoreBatch;
@@ -12,15 +16,17 @@ use untorn_core::record::{
 #[derive(Default)]
 pub(crate) struct Step {
     pub(crate) batch: StoreBatch,
+    /// The branches whose provisional records the step deletes.
     pub(crate) finished: Vec<BranchId>,
     pub(crate) truncations: Vec<(TableId, SourceTabletId, Truncation)>,
+    /// Tracked only for tables with several writers; see `writers.rs`.
     pub(crate) unwritten: UnwrittenRows,
     pub(crate) switches: Vec<(TableId, SourceTabletId, SwitchAt)>,
     /// The new end of the tablet's WAL, if the step advances it.
     pub(crate) wal_end: Option<WalPosition>,
     /// The time of the last local commit that the step completes.
     pub(crate) local_applied: Option<HybridTime>,
-    /// The step's versions in local tables.
+    /// The step's versions in local tables, for the row cache.
     pub(crate) local_rows: Vec<(RowKey, RowVersion)>,
     /// The branches being applied, if their effect depends on the stored rows. Recovery after a
     /// crash must know that they were partially written.
@@ -31,7 +37,9 @@ pub(crate) struct Step {
 pub(crate) struct ApplyContext<'a> {
     pub(crate) step: &'a mut Step,
     pub(crate) transaction: TransactionId,
+    /// The commit time, which all of the transaction's versions share.
     pub(crate) time: HybridTime,
+    /// The position of the decision in the transaction log.
     pub(crate) position: LogPosition,
     /// The branch whose writes are being applied. Set before its first write.
     pub(crate) branch: BranchId,
@@ -40,7 +48,7 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) xid: u32,
     /// Whether the transaction wrote to this tablet through more than one stream.
     pub(crate) several_streams: bool,
-    /// Whether each key may have only one writer.
+    /// Whether only one stream may have a row under each key, because the sources share no clock.
     pub(crate) one_writer: bool,
     /// Set when a write fills cells from another key, or removes one of several identical rows.
     pub(crate) filling: Option<FillContext>,

@@ -5,6 +5,10 @@
 //! written in or before the step that deletes its provisional records, and [`KeyKind::WalEnd`]
 //! advances in that step. After a crash, anything beyond it is a partial transaction, which is
 //! deleted and rewritten when the transaction is applied again.
+//!
+//! Despite its name, the tablet does not recover from this WAL. Only downstream readers use it,
+//! through `engine/changes.rs`. A transaction appears as its Write records, followed by an Applying
+//! record and a Commit record.
 
 use super::schemas::Schemas;
 use super::step::{Step, WalPosition};
@@ -41,7 +45,8 @@ pub(crate) struct WalEnds {
 /// The worker's state of the WAL.
 #[derive(Default, Debug)]
 pub(crate) struct TabletWal {
-    /// The position that the next record follows.
+    /// The position that the next record follows. It is ahead of `end` while a transaction is
+    /// incomplete, or its step has not been written.
     at: WalPosition,
     /// The end of the last complete transaction in the store.
     end: WalPosition,
@@ -62,8 +67,9 @@ pub(crate) struct TabletWal {
 pub(crate) enum WalTransaction {
     /// A transaction from the transaction log, with the same ID on all of its tablets.
     Decided(TransactionId),
-    /// The deletes that a truncation at this time causes for that transaction's rows on this
-    /// tablet. They form a separate transaction on each tablet (see `operations/truncate.rs`).
+    /// The deletes of a transaction's rows that a newer, already applied truncation causes. The
+    /// fields are that transaction, the truncation's time, and this tablet. The deletes form a
+    /// separate transaction on each tablet (see `operations/truncate.rs`).
     Removed(TransactionId, HybridTime, ReplicaTabletId),
     /// A local commit or drop, identified by its unique time.
     Local(HybridTime),
@@ -121,6 +127,7 @@ pub(crate) fn key_record(schema: &TableSchema, key: &Key, row: Option<&Row>) -> 
     }
 }
 
+/// Finds the latest commit time by scanning all stored records.
 fn newest_commit<S: Store>(store: &S) -> Result<HybridTime> {
     let (from, below) = KeyKind::Wal.bounds();
     let mut newest = 0;
@@ -160,6 +167,8 @@ impl TabletWal {
             }
             None => wal.end,
         };
+
+        // Records beyond the stored end belong to a transaction that will be applied again.
         let mut partial = StoreBatch::default();
         for entry in store.scan(Space::Wal, &keys::wal(wal.end.index + 1), &below) {
             let (key, _) = entry?;
@@ -169,6 +178,8 @@ impl TabletWal {
         store.write(partial)?;
         wal.readers = WalReaders::recover(store)?;
         wal.readers.record_safe_time(wal.end.index, safe_time, wal.trimmed.index);
+
+        // The store was synced when the tablet was opened, so all remaining records are durable.
         wal.ends.send_replace(WalEnds { written: wal.end.index, durable: wal.end.index });
         Ok(wal)
     }
@@ -198,6 +209,7 @@ impl TabletWal {
         self.trimmed.index
     }
 
+    /// Adds a record with the next index to the batch. It is not served until the end passes it.
     fn append(&mut self, batch: &mut StoreBatch, record: Record) -> Result {
         let index = self.at.index + 1;
         let at = Some(cdc::OpId { term: TERM, index });
@@ -215,6 +227,8 @@ impl TabletWal {
     pub(crate) fn rewind(&mut self) {
         self.at = self.end;
         self.records = 0;
+
+        // The abandoned records may have included Schema records.
         self.written_schemas.clear();
     }
 
@@ -235,6 +249,8 @@ impl TabletWal {
     }
 
     /// Appends the Write record for a write that became a version.
+    ///
+    /// `row` is the complete row, with its unchanged cells filled, or `None` if there is none.
     pub(crate) fn write(
         &mut self,
         step: &mut Step,
@@ -251,6 +267,8 @@ impl TabletWal {
             return Err(TabletError::Refused(message.into()));
         };
         let table = schema.name.clone();
+
+        // A reader needs a table's Schema record before the first Write record that uses it.
         if self.written_schemas.insert((schema.table, schema.version)) {
             self.append(&mut step.batch, Record::Schema(schema_record(schema)))?;
         }
@@ -323,9 +341,11 @@ impl TabletWal {
         self.advance_end(step)
     }
 
-    /// Trims the records that every reader has acknowledged and those that exceed `max_bytes`, in
-    /// proportion to what was written since `before`. If a first reader `needs_copy` anyway,
-    /// nothing is retained for it.
+    /// Trims the records that every reader has acknowledged, and those that exceed `max_bytes`. The
+    /// work is limited in proportion to what was written since `before`.
+    ///
+    /// Without readers, the records are retained so that a first reader can start at the beginning.
+    /// `needs_copy` says that such a reader would need a copy anyway, so nothing is retained.
     pub(crate) fn trim<S: Store>(
         &mut self,
         step: &mut Step,
@@ -370,6 +390,7 @@ impl TabletWal {
 
     /// Returns the total size of the records up to an index, including those already trimmed.
     fn bytes_through<S: Store>(&self, store: &S, index: u64) -> Result<u64> {
+        // Each record stores the total size of its predecessors, so the next record has the answer.
         let Some(value) = store.get(Space::Wal, &keys::wal(index + 1))? else {
             return Ok(self.end.bytes);
         };

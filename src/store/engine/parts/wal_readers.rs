@@ -1,4 +1,9 @@
 //! The readers of the tablet's WAL, and their positions.
+//!
+//! The WAL is the stream of applied changes that downstream replicas read (`wal.rs`). Their
+//! positions determine how far it can be trimmed, and survive a restart. *Transient* readers, the
+//! console's subscriptions, are kept only in memory and expire when idle. Idle time is counted in
+//! *ticks* of the background maintenance, about one per second.
 
 use super::keyspace::scan;
 use crate::format::{decode, encode};
@@ -21,6 +26,7 @@ struct ReaderState {
     idle_ticks: u32,
 }
 
+/// A SafeTime record: the WAL up to `index` has everything that committed up to `time`.
 #[derive(Debug)]
 struct SafeTimeRecord {
     index: u64,
@@ -55,7 +61,7 @@ impl WalReaders {
         self.readers.contains_key(reader)
     }
 
-    /// Returns the index that all readers have acknowledged.
+    /// Returns the index that all readers have acknowledged, or `None` if there are no readers.
     pub(crate) fn acknowledged(&self) -> Option<u64> {
         self.readers.values().map(|reader| reader.acknowledged).min()
     }
@@ -63,6 +69,7 @@ impl WalReaders {
     /// Records that a reader has everything up to `index`, and registers the reader if it is new.
     pub(crate) fn acknowledge<S: Store>(&mut self, store: &S, reader: &str, index: u64) -> Result {
         match self.readers.get_mut(reader) {
+            // An acknowledgment never moves a reader back, but it shows that the reader is active.
             Some(known) if known.acknowledged >= index => known.idle_ticks = 0,
             _ => self.retain_after(store, reader, index)?,
         }
@@ -126,6 +133,7 @@ impl WalReaders {
             .filter(|(_, reader)| reader.acknowledged >= trimmed)
             .min_by_key(|(_, reader)| reader.acknowledged)?;
 
+        // The records are only a sample, so the time may be too early. That merely retains more.
         let passed =
             self.safe_times.iter().take_while(|record| record.index <= slowest.acknowledged);
         let safe_time = passed.last().map_or(HybridTime::MIN, |record| record.time);

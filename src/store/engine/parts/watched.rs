@@ -1,4 +1,7 @@
 //! A store wrapper that notifies the page cache of every version that is written or deleted.
+//!
+//! The engine makes all writes through this wrapper, so no operation has to invalidate cached pages
+//! itself. `page_cache.rs` explains how readers and writers cooperate.
 
 use super::page_cache::PageCache;
 use crate::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
@@ -44,6 +47,8 @@ impl<S: Store> Store for WatchedStore<S> {
         if batch.changes.iter().all(|(space, ..)| *space != Space::Versions) {
             return self.store.write(batch);
         }
+
+        // The keys are collected first, because the write consumes the batch.
         let versions = batch.changes.iter().filter(|(space, ..)| *space == Space::Versions);
         let written = self.pages.writing(versions.map(|(_, key, _)| &key[..]));
         self.store.write(batch)?;

@@ -1,9 +1,12 @@
 //! Enforcing one writer per key when there is no common clock.
 //!
-//! The order in which two servers wrote a key is unknown, so the second of two streams with a row
-//! under one key stops with an explicit error. Decided transactions are still applied completely,
-//! but nothing more is accepted from that stream until the other server's row is deleted. A row
-//! that moves between two servers, in one transaction or in two, is a delete on one of them.
+//! Without such a clock, the order in which two servers wrote a key is unknown. If two streams both
+//! have a row under one key (a *double write*), the second stream stops with an explicit error. Its
+//! decided transactions are still applied completely, but nothing more is accepted from it until
+//! one of the two rows is deleted.
+//!
+//! A row may still move between two servers, in one transaction or in two, because the old server's
+//! delete resolves the double write.
 
 use super::copies::{TablePart, parse_part};
 use super::keyspace::{damaged, scan};
@@ -30,7 +33,8 @@ pub(crate) struct DoubleWrite {
 }
 
 impl DoubleWrite {
-    /// Returns the stream whose row remains when this stream deletes its own.
+    /// Returns the stream whose row remains when `stream` deletes its own, or `None` if `stream` is
+    /// not one of the two.
     fn other_than(self, stream: SourceTabletId) -> Option<SourceTabletId> {
         if stream == self.first {
             Some(self.second)
@@ -63,6 +67,7 @@ pub(crate) struct Writers {
 /// The effect of a write on other streams' rows with the same key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteEffect {
+    /// The write needs no special treatment.
     Normal,
     /// The write is a delete, and this other stream's row stays visible.
     KeepsOther(SourceTabletId),
@@ -126,6 +131,9 @@ impl Writers {
     ) -> Result<WriteEffect> {
         let stream = applying.branch.stream;
         let id = (write.table, write.key.0.to_vec());
+
+        // Find the stream and time of the key's current row. The step comes first, because the
+        // store does not have its writes yet.
         let current = match applying.step.unwritten.get(&id) {
             Some(current) => *current,
             None => lookup.visible_writer_at(write.table, write.key.0, HybridTime::MAX, None)?,
@@ -148,6 +156,8 @@ impl Writers {
                 return Ok(WriteEffect::KeepsOther(other));
             }
             return Ok(match others {
+                // The row has moved to the other stream, and a delete removes only its own stream's
+                // row.
                 Some((other, time)) if time < applying.time => WriteEffect::KeepsOther(other),
                 // Within one transaction, a put overrides another stream's delete.
                 Some(_) => WriteEffect::Normal,
@@ -160,6 +170,8 @@ impl Writers {
             });
         }
 
+        // A put over another stream's row is a double write. Its transaction is already decided, so
+        // the put is applied, and `check` rejects the stream's next batch.
         if let Some((first, _)) = others
             && self.double_writes.len() < TWICE_WRITTEN_KEYS
             && !self.double_writes.contains_key(&id)

@@ -1,4 +1,7 @@
 //! Access to the [alterations](crate::engine::parts::alterations) of a PostgreSQL replica's tables.
+//!
+//! Alterations are stored through the write worker. They are also kept in memory, so the other
+//! methods need only a lock.
 
 use crate::engine::Engine;
 use crate::engine::parts::alterations::TableBindings;
@@ -21,6 +24,8 @@ impl<S: Store> StagedAlterations for Engine<S> {
         if altering.is_empty() {
             return Ok(false);
         }
+
+        // The server's position tells `add` which older alterations can be deleted.
         let durable = self.applied_at_server().await?;
         let record = move |state: &mut TabletState<S>| {
             let mut batch = StoreBatch::default();

@@ -26,6 +26,7 @@ use untorn_core::record::{BranchId, LogPosition, SourceTabletId, TableId};
 #[async_trait]
 impl<S: Store> StagedCopies for Engine<S> {
     async fn apply_to_copies(&self, mut work: Vec<Decided>) -> Result<bool> {
+        // The sort is stable, so the commits of one log entry keep their order.
         work.sort_by_key(|decided| (decided.position, rank_in_entry(&decided.work)));
         self.call(ReplyWhen::Now, move |state| state.apply_to_copies(&work)).await
     }
@@ -132,7 +133,8 @@ impl<S: Store> TabletState<S> {
                         self.copies.running().any(|(_, stream)| stream == branch.stream)
                     };
                     if branches.iter().any(copied) {
-                        // Double writes are detected on the server, which has the rows.
+                        // `one_writer` is false, because keys that two streams have written are
+                        // detected on the server, which has the rows.
                         let applying = ApplyContext::new(
                             &mut step,
                             *transaction,
@@ -200,14 +202,21 @@ impl<S: Store> TabletState<S> {
         let mut step = Step::default();
         let mut skipped_bytes = 0;
         let mut next = None;
+
+        // An empty `from` sorts first, and so starts at the beginning of the table.
         for entry in self.store.scan(Space::Versions, &from.max(first), &below) {
             let (key, _) = entry?;
             let key = key.as_ref();
+
+            // Skipped keys count too, because other calls wait for the whole scan.
             if skipped_bytes + step.batch.bytes >= DROPPED_AT_ONCE_BYTES {
                 next = Some(key.to_vec());
                 break;
             }
             let VersionKey { time, stream, .. } = version_key(key)?;
+
+            // If the server has applied a switch after this version, the version has been either
+            // transferred or replaced.
             if truncations.switched_since(table, stream, time, through) {
                 step.batch.delete(Space::Versions, key.to_vec());
             } else {

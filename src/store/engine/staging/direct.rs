@@ -1,4 +1,7 @@
 //! What the staging store knows about direct copies. See [`placeholder`].
+//!
+//! A direct copy's rows go straight to the replica's server. This store has one placeholder row for
+//! them, and the versions that the stream has written during the copy.
 
 use crate::engine::handle::Engine;
 use crate::engine::parts::keyspace::version_key;
@@ -26,6 +29,8 @@ impl<S: Store> StagedDirectCopies for Engine<S> {
         let read = move || {
             let mut found = Vec::new();
             for (table, stream, switch) in switches {
+                // A switch without a base hides its part. Otherwise the copy is direct exactly if
+                // it has a placeholder.
                 let Some(base) = switch.base else { continue };
                 let key = keys::version(table, &placeholder::key(stream).0, base, stream);
                 if shared.store.get(Space::Versions, &key)?.is_some() {
@@ -41,10 +46,15 @@ impl<S: Store> StagedDirectCopies for Engine<S> {
         let CopyId { table, stream, base } = copy;
         let check = move |state: &mut TabletState<S>| {
             let known = state.shared.truncations();
+            // An abandoned copy has lost its snapshot. A copy is also finished with once the server
+            // has applied a switch after its base.
             let is_known = known.snapshot(table, stream, base).is_some();
             if !is_known || known.switched_since(table, stream, base, through) {
                 return Ok(false);
             }
+
+            // The server may still have to apply a switch that was received. Without one, the copy
+            // can become visible only if its stream has not been removed.
             Ok(known.is_past(table, stream, base)
                 || state.fencing.check_not_removed(stream).is_ok())
         };
@@ -77,6 +87,9 @@ impl<S: Store> StagedDirectCopies for Engine<S> {
 
                 let stored: StoredVersion<'_> = decode("a version", value.as_ref())?;
                 let version = stored.stamp(key.time, stream);
+
+                // Position 0 is the placeholder. Writes that the copy already includes, or that a
+                // truncation has removed, are not `Valid`.
                 if (LogPosition(1)..=position).contains(&version.position)
                     && truncations.status(table, &version, at) == VersionStatus::Valid
                 {

@@ -1,4 +1,5 @@
-//! The decisions that a PostgreSQL replica must not apply before a hold ends.
+//! The decisions that a PostgreSQL replica must not apply before a hold ends. During a *hold*,
+//! readers stay at the last consistent point (rule "hold").
 //!
 //! They are moved to a queue on disk, together with their writes, and then count as applied. So a
 //! hold costs no memory here or in the transaction leader, however long it lasts.
@@ -22,6 +23,7 @@ impl HoldState {
     /// Returns the newest position that readers may see, given the decisions up to `received`.
     #[must_use]
     pub fn consistent_through(&self, received: LogPosition) -> LogPosition {
+        // The entry that began the hold is itself held back.
         if self.is_held { LogPosition(self.changed_at.0.saturating_sub(1)) } else { received }
     }
 
@@ -61,6 +63,7 @@ impl<S: Store> HoldQueue for Engine<S> {
 
     async fn record_rebuild(&self, position: LogPosition) -> Result<HoldState> {
         let begin = move |hold: &mut HoldState| {
+            // An owner may report the same rebuild again, which must not reset the server again.
             if hold.rebuild_at < position {
                 hold.rebuild_at = position;
                 hold.needs_reset = true;
@@ -156,12 +159,14 @@ pub(super) fn read_items<S: Store>(
             }
             _ => None,
         };
+
+        // A commit's values are numbered without gaps, so the first missing one ends the decision.
         let Some(value) = value else {
             at = at.next();
             continue;
         };
         bytes += value.as_ref().len();
-        // The stream is part of the value.
+        // The stream here is a dummy. `decode_items` takes the real one from the value.
         let decision = at.decision;
         let stream = SourceTabletId::default();
         items.push(StagedItem { decision, stream, stored: StagedValue::Held(value) });
@@ -201,6 +206,9 @@ impl<S: Store> TabletState<S> {
                         self.queue_writes(decided, &mut batch)?;
                         HeldWork::Commit { transaction, time, branches }
                     }
+
+                    // Only commits, and switches that show or hide rows, are replayed from the
+                    // queue.
                     Work::TableSwitch { switch: TableSwitch::Started { .. }, .. }
                     | Work::Discard { .. }
                     | Work::Left { .. }
@@ -219,6 +227,8 @@ impl<S: Store> TabletState<S> {
             }
         }
 
+        // `queued_through` advances in the last batch. After a crash before that, the decisions are
+        // queued again under the same keys.
         self.change_hold(batch, |hold| {
             hold.update(work);
             hold.queued_through = hold.queued_through.max(through);
@@ -231,6 +241,8 @@ impl<S: Store> TabletState<S> {
         let Work::Commit { transaction, .. } = decided.work else { return Ok(()) };
         let mut at = Cursor::at(0);
         let mut number = 0;
+
+        // The list has only this decision, so the cursor leaves index 0 after its last write.
         while at.decision == 0 {
             let work = std::slice::from_ref(decided);
             let (items, next) = super::read_items(&self.shared, work, at, work.len(), APPLY_BYTES)?;
@@ -252,6 +264,8 @@ impl<S: Store> TabletState<S> {
         let mut batch = StoreBatch::default();
         let mut bytes = 0;
         let mut next = None;
+
+        // The kinds are in key order, so one resume key serves both.
         'kinds: for kind in [KeyKind::HeldDecision, KeyKind::HeldWrites] {
             let first = kind.single_key();
             let below = keys::held_from(kind, through.next());

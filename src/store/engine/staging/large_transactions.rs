@@ -1,5 +1,8 @@
 //! Support for writing a transaction to the server before it has ended: reading its chunks as they
 //! arrive, and checking whether anything that they depend on is still unapplied.
+//!
+//! A *chunk* is a numbered piece of a large transaction. When the transaction ends, its branch
+//! *adopts* the chunks that were not rolled back, in its first provisional record.
 
 use crate::engine::handle::Engine;
 use crate::engine::parts::chunks::StreamedTransaction;
@@ -33,6 +36,7 @@ impl<S: Store> StagedChunks for Engine<S> {
             let mut progress = before;
             for number in before.through + 1..=newest {
                 progress.through = number;
+                // A chunk is missing if it has been discarded, for example after a rollback.
                 if let Some(value) = shared.store.get(Space::Undecided, &key(number))? {
                     bytes += value.as_ref().len();
                     values.push(value);
@@ -41,10 +45,12 @@ impl<S: Store> StagedChunks for Engine<S> {
                     break;
                 }
             }
+
             progress.count += values.len();
             let mut staged = Vec::new();
             for value in &values {
                 let Chunk { writes, .. } = decode("a chunk", value.as_ref())?;
+                // The transaction has no decision yet, so the index is a dummy.
                 let mut item = StagedWrites { decision: 0, stream, writes };
                 item.forget_delete_versions();
                 staged.push(item);
@@ -61,6 +67,7 @@ impl<S: Store> StagedChunks for Engine<S> {
         expected: BTreeSet<BranchId>,
     ) -> Result<bool> {
         self.call(ReplyWhen::Now, move |state| {
+            // Unless the stream is stored up to `upto`, an unexpected branch may still arrive.
             let is_stored = state.fencing.watermark(stream).stored >= upto;
             Ok(is_stored
                 && state.branches.up_to(stream, upto).all(|branch| expected.contains(&branch)))

@@ -1,6 +1,9 @@
 //! Implements [`Staging`] for a PostgreSQL replica, whose rows are stored on its server.
 //! Provisional records are stored here by the usual rules, read when their transactions are
 //! decided, and deleted once the server has them durably.
+//!
+//! This file implements `StagedTransactions`, and each submodule implements one of the other
+//! traits. Their methods are documented in the crate's `staging` module.
 
 mod alterations;
 mod copies;
@@ -32,6 +35,7 @@ use untorn_core::record::{BranchId, Epoch, HybridTime, LogPosition, SourceTablet
 
 /// A provisional record or chunk in its stored form.
 struct StagedItem<T> {
+    /// The index of the item's decision in the list that is being read.
     decision: usize,
     stream: SourceTabletId,
     stored: StagedValue<T>,
@@ -40,6 +44,7 @@ struct StagedItem<T> {
 enum StagedValue<T> {
     Record(StoredRecord<T>),
     Chunk(T),
+    /// Writes from the queue of a hold.
     Held(T),
 }
 
@@ -62,6 +67,8 @@ impl<S: Store> StagedTransactions for Engine<S> {
         let shared = Arc::clone(&self.shared);
         let is_small = is_small(&shared, work.get(from.decision..end).unwrap_or_default());
         let read = move || {
+            // The writes of held decisions have moved to the hold's queue. The first decision
+            // determines where this whole call reads from.
             let held_through = held::state(&shared.store)?.queued_through;
             let (items, next) = match work.get(from.decision) {
                 Some(first) if first.position <= held_through => {
@@ -156,6 +163,7 @@ fn decode_items<T: AsRef<[u8]>>(items: &[StagedItem<T>]) -> Result<Vec<StagedWri
                 ProvisionalRecord::Writes(writes) | ProvisionalRecord::WithXid(_, writes) => {
                     (stream, writes)
                 }
+                // This record has no writes itself. Its chunks are separate items.
                 ProvisionalRecord::Adopted { .. } => continue,
             },
         };
@@ -235,15 +243,22 @@ fn read_items<S: Store>(
 
 impl<S: Store> TabletState<S> {
     /// Records a switch at `from` for each visible table part that is not being copied again.
+    ///
+    /// The switch keeps the part's base, so the same rows stay visible. Its purpose is to let
+    /// `drop_copied` delete them, which deletes only versions that precede a switch.
     fn mark_transferred(&mut self, from: ReadPoint, uncopied: &[SourceTabletId]) -> Result {
         let truncations = self.shared.truncations();
         let mut bases = BTreeMap::new();
+
+        // A part that was never copied gets the lowest base, so that all of its writes stay valid.
         for schema in self.schemas.all() {
             for &stream in uncopied {
                 bases.insert((schema.table, stream), Some(HybridTime::MIN));
             }
         }
 
+        // Switches come oldest first, so each part ends up with its latest base, or with `None` if
+        // it is hidden.
         for (table, stream, switch) in truncations.switches() {
             bases.insert((table, stream), switch.base);
         }
@@ -286,6 +301,8 @@ impl<S: Store> TabletState<S> {
             }
         }
 
+        // The position advances in the last step, so that it never covers a decision whose records
+        // a crash has left behind.
         let received =
             AppliedThrough { position: through.max(self.received.position), ..self.received };
         step.batch.put(Space::Undecided, KeyKind::Applied.single_key(), encode(&received)?);

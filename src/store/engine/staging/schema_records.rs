@@ -42,6 +42,9 @@ impl<S: Store> SchemaRecords for Engine<S> {
             }
             Ok(records)
         };
+
+        // The read runs on the write worker, and so follows all earlier saves, even canceled ones.
+        // Waiting for a sync ensures that it returns only durable records.
         self.call(ReplyWhen::Durable, load).await
     }
 
@@ -64,6 +67,7 @@ impl<S: Store> SchemaRecords for Engine<S> {
     }
 }
 
+/// Returns the server name and the ID in a record's key.
 fn parse(key: &[u8]) -> Result<(&str, u64)> {
     keys::parse_schema_record(key).ok_or_else(|| damaged("schema record"))
 }
