@@ -1,10 +1,14 @@
-//! The account of the statement that runs on this thread: the values that it holds, and the work
-//! that it has done since it last checked for cancellation.
+//! Tracks the temporary memory and the work of the statement that runs on the current thread.
 //!
-//! The evaluator charges the result of every expression until the expression that uses it has been
+//! The account is thread-local, so any function can use it without receiving a handle. `hold`
+//! *charges* bytes, and fails if the memory pool cannot supply them. A *scope* is a call of
+//! `scoped`, which releases on return all that was charged inside it. `work` counts effort, and
+//! checks for cancellation at intervals.
+//!
+//! The evaluator charges the result of every expression until the parent expression has been
 //! evaluated, so no function can bypass the account. Code that allocates far more than its input
-//! calls [`hold`] first. Rows that operators keep are counted by their [`Budget`]s, from the same
-//! pool.
+//! calls [`hold`] first. Rows that operators keep are counted by their [`Budget`]s, which draw from
+//! the same pool.
 
 use super::errors::{check_size, too_complex};
 use super::run::{Budget, Memory};
@@ -42,6 +46,7 @@ pub fn held() -> usize {
 /// Runs `step`, and then releases what it has charged.
 #[inline]
 pub fn scoped<T>(step: impl FnOnce() -> Result<T>) -> Result<T> {
+    // Each scope counts as work, so any loop that opens scopes can be canceled.
     work(SQL_STEP_WORK)?;
     let before = HELD.get();
     let outcome = step();
@@ -57,8 +62,8 @@ pub fn hold(bytes: usize) -> Result {
     work(bytes)
 }
 
-/// Charges a string that is about to be built, and its copy as a value. Call this if it may be much
-/// longer than the arguments.
+/// Charges a string that is about to be built, and the copy that turns it into a `Value`. A
+/// function calls this if its result may be much longer than its arguments.
 pub fn reserve(bytes: usize) -> Result {
     check_size(bytes)?;
     hold(2 * bytes)
@@ -80,10 +85,12 @@ pub fn hold_parsed(text: &str, separator: u8) -> Result {
 
 /// Sets the total charge. Small totals do not touch the shared pool.
 fn set_held(bytes: usize) -> Result {
+    // The old total is tested too, so that a shrinking charge returns its memory to the pool.
     if HELD.get().max(bytes) >= SQL_UNCOUNTED_BYTES {
         OWNER.with_borrow_mut(|owner| match owner {
             Some((_, budget)) => budget.resize(bytes),
-            // The session then hands the statement to a worker.
+            // A session's thread has no budget. This error makes `try_inline` give up, and the
+            // statement is retried on a worker.
             None if bytes >= SQL_UNCOUNTED_BYTES => too_complex(),
             None => Ok(()),
         })?;

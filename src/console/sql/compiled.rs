@@ -1,4 +1,8 @@
 //! Compiles a statement's text to a plan that can run any number of times.
+//!
+//! `SqlEngine::compile` parses, binds and optimizes the statement. The result also records the
+//! tables, time zone and source catalogs that were used, so that `prepared` can detect a stale plan
+//! before each execution.
 
 use super::bind::{Binder, Bound, Change, Output};
 use super::catalog::{self, Origin};
@@ -24,6 +28,7 @@ use untorn_core::record::TableId;
 pub enum Outcome {
     Planned(Arc<Compiled>),
     Explained(Explanation),
+    /// `CREATE TABLE` or `DROP TABLE`, which needs no plan.
     Definition(Definition),
 }
 
@@ -33,20 +38,27 @@ pub struct Compiled {
     pub plan: Arc<Plan>,
     /// The output expressions. For a query, these are plain columns of the plan.
     pub outputs: Vec<Expr>,
+    /// The write to perform for each row of the plan, or `None` for a query.
     pub change: Option<Change>,
+    /// The time in the `AS OF` clause, as an expression of type `text`.
     pub as_of: Option<Expr>,
+    /// A shortcut that replaces the plan, if the query only fetches one row by its key.
     pub point_lookup: Option<PointLookup>,
+    /// The time zone in which the statement's constants were parsed.
     pub zone: Zone,
     pub sources: Arc<SourceCatalog>,
-    /// The rules by which its functions may have to convert case.
+    /// The case conversion rules of the collations that the statement's functions may have to use.
     pub letters: Vec<Letters>,
     pub warnings: Vec<SqlError>,
-    /// Whether it reads the children of a table. They are looked up again for each run.
+    /// Whether the statement reads a table's children or partitions. Such a statement is compiled
+    /// again for each run, because the set of children may have changed.
     pub reads_children: bool,
-    /// The replicated tables, or `None` if nothing depends on the sources' catalogs.
+    /// The replicated tables that the statement reads, or `None` if the plan does not depend on the
+    /// sources' catalogs.
     replicated: Option<Vec<TableId>>,
+    /// Each relation name in the statement, and what it resolved to.
     used: Vec<(Name, Origin)>,
-    /// Counts the plan for as long as a session keeps it.
+    /// Reserves the plan's memory for as long as a session keeps the plan.
     _budget: Option<Budget>,
 }
 
@@ -56,18 +68,21 @@ pub struct PointLookup {
     pub columns: Vec<Column>,
     /// The key's values, which are constants or parameters.
     pub key: Vec<Expr>,
+    /// For each output column, its index in the stored row.
     pub projection: Vec<usize>,
 }
 
 impl SqlEngine {
-    /// Compiles a statement with the sources' last known catalogs. Only the result shows
-    /// whether the statement depends on them; if so, and they have changed, it compiles again.
+    /// Compiles a statement. `parameters` has the type OIDs that the client declared, with 0 for a
+    /// type that must be inferred.
     pub(super) async fn compile(
         &self,
         text: &str,
         parameters: &[u32],
         context: &Arc<dyn Context>,
     ) -> Result<Outcome> {
+        // Only compiling shows whether a statement depends on the sources' catalogs. The first
+        // attempt uses the cached catalogs, so that other statements never wait for a source.
         let known = self.sources.known();
         let outcome = self.compile_with(text, parameters, context, known.clone()).await;
         let need = match &outcome {
@@ -81,6 +96,8 @@ impl SqlEngine {
         if Arc::ptr_eq(&known, &current) {
             return outcome;
         }
+
+        // The catalogs have changed. Release the first plan's memory before building another.
         drop(outcome);
         self.compile_with(text, parameters, context, current).await
     }
@@ -112,6 +129,7 @@ impl SqlEngine {
     }
 }
 
+/// Parses, binds and optimizes a statement on the current thread.
 fn compile(
     text: &str,
     parameters: Vec<Type>,
@@ -136,13 +154,16 @@ fn compile(
     }
 
     let as_of = as_of.map(|term| as_text(&mut binder, &term)).transpose()?;
+
+    // The outputs of a write are its `RETURNING` list. They read the written row, so the plan
+    // cannot compute them.
     let Bound { plan, outputs } =
         if change.is_some() { bound } else { binder.compute_outputs(bound) };
     let outputs: Vec<_> = outputs.into_iter().map(|output| output.expr).collect();
     let plan = optimize(plan, needed_columns(&outputs, change.as_ref()));
 
-    // `AS OF` reads in a separate transaction, so like a constant it does not affect the
-    // session's.
+    // A query with `AS OF` opens its own transaction. It is classed as `Constant`, because it does
+    // not use the session's transaction.
     let access = if change.is_some() {
         Access::Write
     } else if as_of.is_none() && has_table(&binder.used) {
@@ -192,6 +213,7 @@ fn as_text(binder: &mut Binder<'_>, term: &Term) -> Result<Expr> {
 
 /// Returns whether a statement that failed might compile with newer catalogs of the sources.
 fn may_depend_on_sources(error: &SqlError) -> bool {
+    // These SQLSTATE classes are "insufficient resources" and "program limit exceeded".
     let exceeds_limit = matches!(&error.code.code()[..2], "53" | "54");
     error.code != SqlState::SYNTAX_ERROR && !exceeds_limit
 }
@@ -252,7 +274,8 @@ fn as_point_lookup(plan: &Plan, outputs: &[Expr]) -> Option<PointLookup> {
         projection.push(columns.iter().position(|column| *column == wanted)?);
     }
 
-    // A lookup's result is not counted, so it must not be larger than the stored row.
+    // A lookup's result is not charged to the memory pool. Repeating a column could make the result
+    // much larger than the stored row, so such a query takes the normal path.
     let distinct_columns: HashSet<_> = projection.iter().collect();
     if distinct_columns.len() < projection.len() {
         return None;

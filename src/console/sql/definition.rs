@@ -1,4 +1,8 @@
-//! `CREATE TABLE` and `DROP TABLE`.
+//! Executes `CREATE TABLE` and `DROP TABLE` for local tables, which are the tables that clients
+//! write through the console.
+//!
+//! These statements have no plan. Their names and types are checked at execution, and the
+//! `Database` then makes the change.
 
 use super::SqlEngine;
 use super::bind::Binder;
@@ -52,6 +56,7 @@ impl Prepared for PreparedDefinition {
             Definition::Create { table, columns, key, if_not_exists } => {
                 let worker_context = context.clone();
                 let name = table.last().to_owned();
+                // Checking a default means parsing and binding it, which may need a worker's stack.
                 let columns = self
                     .engine
                     .workers
@@ -106,6 +111,7 @@ fn table_columns(
     Ok(defined)
 }
 
+/// Resolves one column's type and checks its default. `key` names the primary key's columns.
 fn table_column(
     context: &dyn Context,
     table: &str,
@@ -128,6 +134,8 @@ fn table_column(
         default.as_deref(),
     )?;
     let is_key = key.contains(name);
+
+    // A sequence has no definition of its own. A special default marks the column as having one.
     let sequence_default = numbering.map(|numbering| numbering.default_text(table, name));
     Ok(TableColumn {
         name: name.clone(),
@@ -193,6 +201,7 @@ async fn drop_all(
     let mut notices = Vec::new();
     for name in names {
         match catalog::find(context, name) {
+            // A table that is named twice is dropped once.
             Ok(Origin::Table(table)) if tables.contains(&table) => {}
             Ok(Origin::Table(table)) => tables.push(table),
             Ok(_) => {

@@ -19,6 +19,8 @@ pub fn unsupported<T>(what: impl Display) -> Result<T> {
     Err(unsupported_error(what))
 }
 
+/// Fails because the statement exceeds a limit on its size or depth. `try_inline` recognizes this
+/// error, and leaves the statement to a worker thread, where the limits are higher.
 pub fn too_complex<T>() -> Result<T> {
     Err(SqlError::new(
         SqlState::STATEMENT_TOO_COMPLEX,
@@ -27,6 +29,7 @@ pub fn too_complex<T>() -> Result<T> {
     .with_hint("Split it into several statements."))
 }
 
+/// Fails if a computed value of this size would exceed the limit for a single value.
 pub fn check_size(bytes: usize) -> Result {
     if bytes > SQL_VALUE_BYTES_MAX {
         return fail(
@@ -49,6 +52,7 @@ pub fn bad_input(code: SqlState, type_name: impl Display, text: &str) -> SqlErro
     SqlError::new(code, format!("invalid input syntax for type {type_name}: \"{}\"", excerpt(text)))
 }
 
+/// Returns the error for a failure that indicates a bug in the engine.
 pub fn internal(what: impl Display) -> SqlError {
     SqlError::new(SqlState::INTERNAL_ERROR, format!("the query engine failed: {what}"))
         .with_hint("Please report this statement.")

@@ -1,4 +1,7 @@
-//! `EXPLAIN`: a plan's operators, and how each table is read. Nothing is estimated.
+//! Formats a plan for `EXPLAIN`: one line for each operator, indented as in PostgreSQL.
+//!
+//! The output shows how each table is read and joined. It has no costs or row counts, because the
+//! engine keeps no statistics.
 
 use super::compiled::Compiled;
 use super::expr::{Expr, Op};
@@ -32,6 +35,8 @@ impl Explanation {
                 &format!("{:?} on {}.{}", change.verb, change.table.schema, change.table.name),
             );
         }
+
+        // If a line for a write was added above, the plan is indented beneath it.
         explanation.add_plan(explanation.lines.len(), &compiled.plan);
         explanation
     }
@@ -61,6 +66,7 @@ impl Explanation {
         }
     }
 
+    /// Adds the plan of every subquery in an expression.
     fn add_subqueries(&mut self, depth: usize, expr: &Expr) {
         if let Op::Subquery(_, subquery) = &expr.op {
             self.add_line(
@@ -80,6 +86,7 @@ impl Explanation {
     }
 }
 
+/// Returns the label of an operator's line.
 fn operator(node: &Node) -> String {
     let label = match node {
         Node::Scan(scan) => {

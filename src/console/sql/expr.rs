@@ -1,4 +1,8 @@
 //! Bound expressions, whose names and types have been resolved.
+//!
+//! The binder builds them from `syntax::Term`s, and `run::evaluate` computes their values. The
+//! methods here mostly tell the optimizer which columns an expression reads, and whether it is safe
+//! to move.
 
 use super::functions::Overload;
 use super::plan::Plan;
@@ -18,6 +22,7 @@ pub struct Column {
     /// Unique within the statement, so it can also identify a column of an outer query.
     pub id: u32,
     pub ty: Type,
+    /// The type modifier, such as the packed length of `varchar(10)`, or -1 if there is none.
     pub modifier: i32,
 }
 
@@ -30,14 +35,19 @@ pub struct Expr {
     pub modifier: i32,
 }
 
+/// What an `Expr` does with its arguments.
 #[derive(Clone, PartialEq)]
 pub enum Op {
     Constant(Value),
+    /// A parameter, by its zero-based index.
     Parameter(usize),
+    /// A column of the input row or of an outer query, by its ID.
     Column(u32),
     Call(&'static Overload),
     /// The next value of a sequence.
     NextVal(Sequence),
+    /// Converts the argument to the expression's type and modifier. An explicit cast truncates a
+    /// string that is too long, where other casts fail.
     Cast {
         is_explicit: bool,
     },
@@ -49,6 +59,7 @@ pub enum Op {
     And,
     Or,
     Not,
+    /// `IS TRUE` or `IS FALSE`, or `IS NULL` for `None`.
     Is(Option<bool>),
     /// The arguments are alternating conditions and results, followed by the `ELSE` result.
     Case,
@@ -87,6 +98,7 @@ pub enum SubqueryKind {
 
 pub struct Subquery {
     pub plan: Arc<Plan>,
+    /// The value to compute for each row of the plan.
     pub output: Expr,
     /// The columns of outer queries that the subquery reads.
     pub outer_refs: ColumnIds,
@@ -94,6 +106,7 @@ pub struct Subquery {
 
 impl PartialEq for Subquery {
     fn eq(&self, other: &Self) -> bool {
+        // Plans cannot be compared, so two subqueries differ even if their text is the same.
         std::ptr::eq(self, other)
     }
 }
@@ -106,6 +119,7 @@ pub enum Comparison {
     LessOrEqual,
     Greater,
     GreaterOrEqual,
+    /// `IS DISTINCT FROM`, which treats NULL as an ordinary value.
     Distinct,
 }
 
@@ -123,6 +137,7 @@ impl Comparison {
         })
     }
 
+    /// Returns whether the operands' type must have an ordering, and not just equality.
     pub fn needs_order(self) -> bool {
         !matches!(self, Self::Equal | Self::NotEqual | Self::Distinct)
     }
@@ -158,6 +173,7 @@ impl Expr {
         Self::new(op, BOOL, args)
     }
 
+    /// Returns the column if the expression is only a column reference.
     pub fn column(&self) -> Option<Column> {
         if let Op::Column(id) = self.op {
             Some(Column { id, ty: self.ty, modifier: self.modifier })
@@ -221,7 +237,8 @@ impl Expr {
             || self.args.iter().any(Self::is_volatile)
     }
 
-    /// For an `OR`, returns the conditions that all its branches have. They may be join keys.
+    /// For an `OR`, returns the conditions that occur in every branch. For example,
+    /// `(a = b AND x) OR (a = b AND y)` implies `a = b`, which can serve as a join key.
     pub fn common_conjuncts(&self) -> Vec<Self> {
         if self.op != Op::Or {
             return Vec::new();
@@ -230,7 +247,8 @@ impl Expr {
         let [first, rest @ ..] = &*self.args else { return Vec::new() };
 
         let mut common = first.clone().conjuncts();
-        // The caller evaluates these conditions in addition to the `OR`.
+        // The caller evaluates these conditions in addition to the `OR`, and a volatile condition
+        // must not be evaluated twice.
         common.retain(|condition| !condition.is_volatile());
         common.truncate(SQL_COPIED_CONDITIONS_MAX);
         for branch in rest {

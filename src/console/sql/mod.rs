@@ -7,6 +7,9 @@
 //!
 //! A statement passes through `syntax`, `bind` (with `catalog`, `functions` and `types`),
 //! `optimize`, and then `run` on a `worker` thread.
+//!
+//! Sessions enter through the `Engine` trait. `compiled` drives the steps up to the plan, and
+//! `prepared` runs that plan for each execution.
 
 mod account;
 mod bind;
@@ -58,7 +61,8 @@ fn try_inline<T>(statement: &str, work: impl FnOnce(usize) -> Result<T>) -> Opti
 }
 
 impl SqlEngine {
-    /// Creates the engine. `memory_bytes` limits the memory of all statements together.
+    /// Creates the engine. `memory_bytes` limits the memory of all statements together. `servers`
+    /// are the sources whose catalogs supply collations, user-defined types and inheritance.
     pub fn new(memory_bytes: usize, servers: Vec<PostgresTabletConfig>) -> Result<Self> {
         let memory = Arc::new(run::Memory::new(memory_bytes)?);
         let workers = Arc::new(worker::Workers::new(memory.clone()));
@@ -76,7 +80,8 @@ impl Engine for SqlEngine {
             None => self.workers.on_large_stack(|| parse(SQL_DEPTH_MAX)),
         };
         match outcome {
-            // Errors other than syntax errors are reported when the statement's turn comes.
+            // As in PostgreSQL, only a syntax error is reported in advance. Any other error recurs
+            // when the statement is prepared.
             Err(error) if error.code != SqlState::SYNTAX_ERROR => Ok(()),
             outcome => outcome,
         }

@@ -1,5 +1,13 @@
 //! The optimizer: pushes conditions down to the tables, finds key lookups, orders joins, and prunes
 //! unused columns.
+//!
+//! It runs on each statement's plan, and separately on each subquery in an expression. There are no
+//! statistics, so it follows fixed rules. `push_down` carries a list of conditions toward the
+//! leaves, and each operator takes the conditions that it can use. `prune` then removes the columns
+//! that nothing reads.
+//!
+//! An *outer row* is the current row of an enclosing query, or of a lateral join's left side. A
+//! plan that reads an outer row runs once for each such row.
 
 use super::catalog::Origin;
 use super::expr::{Column, ColumnIds, Comparison, Expr, Op};
@@ -27,7 +35,8 @@ fn take(conditions: &mut Vec<Expr>, predicate: impl Fn(&Expr) -> bool) -> Vec<Ex
     conditions.extract_if(.., |condition| predicate(condition)).collect()
 }
 
-/// Removes and returns the conditions that can be evaluated before these columns are available.
+/// Removes and returns the conditions that read none of `columns`. Volatile conditions stay,
+/// because moving them would change how often they are evaluated.
 fn take_without(conditions: &mut Vec<Expr>, columns: &[Column]) -> Vec<Expr> {
     take(conditions, |condition| !condition.reads_any(columns) && !condition.is_volatile())
 }
@@ -39,7 +48,7 @@ fn equality_sides(condition: &Expr, predicate: impl Fn(&Expr, &Expr) -> bool) ->
     }
 
     let [left, right] = &*condition.args else { return None };
-    // A key is not evaluated for each pair of rows, which a volatile function would notice.
+    // A volatile condition must be evaluated for each pair of rows, so it cannot become a key.
     if condition.is_volatile() {
         return None;
     }
@@ -83,6 +92,8 @@ fn push_down(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
             filtered(push_down(inputs.remove(0), pushed).then(node), conditions)
         }
         Node::Join(join) => push_into_join(join, inputs.remove(0), inputs.remove(0), conditions),
+        // This is a table with its children. Each scan gets a copy of the conditions, and so may
+        // become a key lookup.
         Node::Union
             if conditions.len() <= SQL_COPIED_CONDITIONS_MAX
                 && inputs.iter().all(|input| matches!(input.node, Node::Scan(_))) =>
@@ -94,7 +105,8 @@ fn push_down(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
             let key = take_full_key(&scan, &mut conditions);
             filtered(Plan::new(Node::Scan(Scan { key, ..scan }), Vec::new()), conditions)
         }
-        // No condition passes any other operator, but its inputs may have their own.
+        // Conditions stay above all other operators: filtering before a `LIMIT`, for example, would
+        // change the result. The inputs may still contain filters to push down.
         node => {
             let inputs = inputs.into_iter().map(|input| push_down(input, Vec::new()));
             filtered(Plan::new(node, inputs.collect()), conditions)
@@ -102,8 +114,8 @@ fn push_down(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
     }
 }
 
-/// Filters a plan. If the conditions read an outer row, the plan would run once per outer row; it
-/// is then run only once, and materialized into an index.
+/// Puts a filter on a plan. If the conditions read an outer row but the plan does not, the plan's
+/// rows are stored in an index, so that the plan runs only once.
 fn filtered(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
     let columns = plan.columns.clone();
     let is_local =
@@ -111,6 +123,9 @@ fn filtered(plan: Plan, mut conditions: Vec<Expr>) -> Plan {
     if conditions.iter().all(is_local) || !plan.outer_refs().is_empty() {
         return plan.filter(conditions);
     }
+
+    // Conditions on the plan's own columns apply before the index is built. Equalities with the
+    // outer row become the index's keys, and the rest is checked after each lookup.
     let local = take(&mut conditions, |condition| is_local(condition) && !condition.is_volatile());
     let keys =
         take_keys(&mut conditions, |inner, outer| is_local(inner) && !outer.reads_any(&columns));
@@ -137,6 +152,7 @@ fn take_full_key(scan: &Scan, conditions: &mut Vec<Expr>) -> Option<Vec<Expr>> {
         rest.remove(index);
         key.push(value);
     }
+
     *conditions = rest;
     (!key.is_empty()).then_some(key)
 }
@@ -159,11 +175,13 @@ fn flatten(plan: Plan, members: &mut Vec<Plan>, conditions: &mut Vec<Expr>) {
     }
 }
 
-/// Joins the members in the order in which they were written, but prefers a member that has a join
-/// key to those already joined.
+/// Builds the inner join of all `members`. They are joined in the order in which they were written,
+/// except that a member is preferred if an equality links it to those already joined. This avoids
+/// cross products.
 fn join_all(members: Vec<Plan>, mut conditions: Vec<Expr>) -> Plan {
     let mut unjoined: Vec<Column> =
         members.iter().flat_map(|member| &member.columns).copied().collect();
+
     // Each member first gets the conditions that need no other member.
     let mut waiting = Vec::new();
     for member in members {
@@ -181,10 +199,14 @@ fn join_all(members: Vec<Plan>, mut conditions: Vec<Expr>) -> Plan {
                 .any(|condition| equality_sides(condition, is_join_key(&joined, member)).is_some())
         };
         let next = waiting.remove(waiting.iter().position(is_linked).unwrap_or(0));
+
+        // Each condition is applied at the first join that has all its columns.
         unjoined.retain(|column| !joined.has(column.id) && !next.has(column.id));
         let ready = take_without(&mut conditions, &unjoined);
         joined = hash_join(JoinKind::Inner, joined, next, ready);
     }
+
+    // Only volatile conditions remain.
     joined.filter(conditions)
 }
 
@@ -196,6 +218,7 @@ fn is_join_key(left: &Plan, right: &Plan) -> impl Fn(&Expr, &Expr) -> bool {
     move |first, second| reads_only(first, left, right) && reads_only(second, right, left)
 }
 
+/// Joins two plans. The equalities between the two sides become the hash keys.
 fn hash_join(kind: JoinKind, left: Plan, right: Plan, mut conditions: Vec<Expr>) -> Plan {
     let keys = take_keys(&mut conditions, is_join_key(&left, &right));
     // If one side reads an outer row, the join runs repeatedly. The other side is then
@@ -220,16 +243,19 @@ fn push_into_join(mut join: Join, left: Plan, right: Plan, mut conditions: Vec<E
     } else {
         take_without(&mut conditions, &right.columns)
     };
+    // For an inner join, `WHERE` and `ON` are equivalent.
     if join.kind == JoinKind::Inner {
         join.conditions.append(&mut conditions);
     }
 
     // A join condition cannot move into a side whose unmatched rows the join keeps.
     let to_right = match join.kind {
+        // A lateral right side can read the left row, so it can check every join condition.
         _ if join.is_lateral => std::mem::take(&mut join.conditions),
         JoinKind::Full => Vec::new(),
         _ => take_without(&mut join.conditions, &left.columns),
     };
+
     let left = push_down(left, to_left);
     let right = push_down(right, to_right);
     let joined = if join.is_lateral {
@@ -246,9 +272,12 @@ fn prune(plan: &mut Plan, needed: &mut ColumnIds) {
     match &mut plan.node {
         Node::Map(columns) => columns.retain(|(column, _)| needed.contains(&column.id)),
         Node::Group(_, aggregates) => aggregates.retain(|(column, _)| needed.contains(&column.id)),
+        // The next iteration reads these columns by position, so none may be removed.
         Node::Recursive { columns, .. } => needed.extend(columns.iter().map(|column| column.id)),
         _ => {}
     }
+
+    // The output is trimmed first, so that columns that only this node reads are not passed on.
     plan.columns.retain(|column| needed.contains(&column.id));
     for expr in plan.node.exprs() {
         expr.add_reads(needed);

@@ -1,5 +1,8 @@
 //! Query plans: trees of operators. Each operator passes on the columns of its inputs, and adds its
 //! own.
+//!
+//! The binder builds a plan, `optimize` rewrites it, and `run` executes it. Expressions refer to
+//! columns by ID instead of by position, so operators can be reordered without rewriting them.
 
 use super::catalog::Origin;
 use super::expr::{Column, ColumnIds, Expr};
@@ -16,11 +19,15 @@ pub struct Plan {
     pub columns: Vec<Column>,
 }
 
+/// An operator. Its inputs are in the enclosing `Plan`.
 #[derive(Clone)]
 pub enum Node {
+    /// Literal rows, each with one expression per column.
     Values(Vec<Column>, Arc<[Vec<Expr>]>),
     Scan(Scan),
+    /// Keeps the rows for which all conditions are true.
     Filter(Vec<Expr>),
+    /// Adds computed columns to each row.
     Map(Vec<(Column, Expr)>),
     /// For each input row, the rows of set-returning functions side by side, with an optional
     /// ordinality column.
@@ -38,14 +45,16 @@ pub enum Node {
     /// Runs the first input, then repeats the second until it returns no rows. With `keys`,
     /// duplicate rows are removed.
     Recursive {
+        /// The ID of the work table. It comes from the same counter as column IDs.
         work: u32,
         columns: Vec<Column>,
         keys: Option<Vec<Expr>>,
     },
     /// The work table: the rows from the previous iteration of a [`Node::Recursive`].
     WorkTable(u32, Vec<Column>),
-    /// Materializes its input once per statement, and returns the rows for which the first key of
-    /// each pair equals the second.
+    /// Stores its input in a hash table, once per execution, and returns the rows that match the
+    /// current outer row. Each pair is a key of the stored row and the outer value that the key
+    /// must equal. Without pairs, all rows are returned.
     Index(Vec<[Expr; 2]>),
 }
 
@@ -62,10 +71,11 @@ pub struct Scan {
 
 #[derive(Clone)]
 pub struct Join {
-    /// Never `Right`.
+    /// Never `Right`: the binder swaps the sides of a right join.
     pub kind: JoinKind,
     /// The join keys, as pairs for the left and right side.
     pub keys: Vec<[Expr; 2]>,
+    /// The other conditions that a pair of rows must satisfy.
     pub conditions: Vec<Expr>,
     /// Whether the right side reads the left side's current row.
     pub is_lateral: bool,
@@ -86,6 +96,7 @@ pub struct SortKey {
     pub nulls_first: bool,
 }
 
+/// A call of an aggregate function, with its `DISTINCT`, `ORDER BY` and `FILTER` clauses.
 #[derive(Clone, PartialEq)]
 pub struct Aggregate {
     pub kind: AggregateKind,
@@ -95,11 +106,14 @@ pub struct Aggregate {
     pub filter: Option<Expr>,
 }
 
+/// A call with an `OVER` clause.
 #[derive(Clone)]
 pub struct Window {
+    /// The column that receives the result.
     pub column: Column,
     /// The window function, or `None` if the call is an aggregate.
     pub function: Option<WindowFunction>,
+    /// The call's arguments and filter. Its `kind` is ignored if `function` is set.
     pub call: Aggregate,
     pub partition: Vec<Expr>,
     pub order: Vec<SortKey>,
@@ -123,6 +137,7 @@ impl Aggregate {
 }
 
 impl Node {
+    /// Returns the expressions that this node evaluates, without those of its inputs.
     pub fn exprs(&self) -> Vec<&Expr> {
         match self {
             Self::Values(_, rows) => rows.iter().flatten().collect(),
@@ -202,6 +217,7 @@ impl Plan {
         if keys.is_empty() { self } else { self.then(Node::Sort(keys)) }
     }
 
+    /// Joins two plans. The optimizer later extracts the join keys from `conditions`.
     pub fn join(self, kind: JoinKind, right: Self, conditions: Vec<Expr>) -> Self {
         let is_lateral = right.outer_refs().iter().any(|id| self.has(*id));
         Self::new(
@@ -237,6 +253,9 @@ impl Plan {
         }
 
         defined.extend(self.node.defined().iter().map(|column| column.id));
+
+        // A work table is tracked like an outer column. Its rows change with each iteration, so the
+        // result of a plan that reads it must not be cached.
         match self.node {
             Node::WorkTable(work, _) => {
                 read.insert(work);

@@ -1,4 +1,8 @@
 //! Runs a query or a write, and returns its rows to the session.
+//!
+//! Each execution first checks that the plan is still valid, and then takes one of three paths. A
+//! lookup of one row runs in the session's task. A write runs to completion on a worker thread. Any
+//! other query runs on a worker thread, and streams its rows through a channel.
 
 use super::account;
 use super::compiled::{Compiled, Outcome, PointLookup};
@@ -38,6 +42,7 @@ struct Invocation {
     compiled: Arc<Compiled>,
     parameters: Vec<Option<Bytes>>,
     context: Arc<dyn Context>,
+    /// The session's transaction, or `None` if the statement reads no table or has `AS OF`.
     transaction: Option<Arc<dyn Transaction>>,
 }
 
@@ -47,7 +52,8 @@ struct Batch {
     budget: Budget,
 }
 
-/// Keeps each batch counted until the session asks for the next.
+/// Turns batches into a query result. The memory of each batch stays reserved until the session
+/// asks for the next batch.
 fn result_from_batches(
     batches: impl Stream<Item = Result<Batch>> + Send + 'static,
     tag: Option<String>,
@@ -67,6 +73,7 @@ fn shortened(error: SqlError) -> SqlError {
     SqlError { message: error.message[..end].to_owned(), ..error }
 }
 
+/// Parses the client's parameter values, which are in text format. `None` is NULL.
 fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<Value>> {
     let types = &compiled.description.parameters;
     if texts.len() < types.len() {
@@ -88,6 +95,8 @@ fn parse_parameters(texts: &[Option<Bytes>], compiled: &Compiled) -> Result<Vec<
                 "invalid byte sequence for encoding \"UTF8\": 0x00",
             );
         }
+
+        // The scope releases the memory used for parsing. Only the value stays charged.
         let value = account::scoped(|| compiled.zone.parse(Type(*ty), utf8(text)?))?;
         account::hold(value.bytes())?;
         values.push(value);
@@ -111,7 +120,8 @@ impl PreparedQuery {
     async fn current_plan(&self, context: &Arc<dyn Context>) -> Result<Arc<Compiled>> {
         let compiled = self.compiled.lock().clone();
         if compiled.reads_children && self.description.access != Access::Constant {
-            // The snapshot must not contain a child that is newer than the plan.
+            // Take the snapshot before looking up the table's children. In the other order, the
+            // snapshot could contain a new child that the plan does not read.
             context.transaction()?;
         }
 
@@ -196,6 +206,7 @@ impl PreparedQuery {
     }
 }
 
+/// Fetches one row by its key, and returns the selected columns without parsing them.
 async fn look_up(
     point: &PointLookup,
     parameters: &[Value],
@@ -204,6 +215,7 @@ async fn look_up(
     let value = |expr: &Expr| match &expr.op {
         Op::Parameter(index) => parameters[*index].clone(),
         Op::Constant(value) => value.clone(),
+        // This cannot occur: a point lookup's key has only parameters and constants.
         _ => Value::Null,
     };
     let key_values: Vec<_> = point.key.iter().map(value).collect();
@@ -259,9 +271,11 @@ impl Invocation {
     /// Starts the query and waits for its first rows. As in PostgreSQL, an error is delivered in
     /// the row stream, unless the query only computes constants.
     async fn query(self) -> Result<QueryResult> {
+        // PostgreSQL folds constants while planning, so it reports their errors before any output.
         let is_folded = self.compiled.plan.has_only_constants();
-        // `None` marks the end of the rows, so that a thread that dies is not mistaken for one that
-        // has finished.
+
+        // The channel holds one batch, so a slow client makes the worker wait. `None` marks the end
+        // of the rows, so that a thread that dies is not mistaken for one that has finished.
         let (sender, mut batches) = mpsc::channel::<Result<Option<Batch>>>(1);
         let guard = self.engine.workers.clone().start(move |worker| {
             let send = |batch| sender.blocking_send(Ok(Some(batch))).is_ok();
@@ -289,6 +303,7 @@ impl Invocation {
         let (env, compiled) = self.begin(worker)?;
         let columns: Vec<_> = compiled.outputs.iter().filter_map(Expr::column).collect();
         for chunk in env.run(&compiled.plan)? {
+            // The batches' budgets take over the accounting for this chunk.
             env.set_in_flight(&compiled.plan, None)?;
             for slice in chunk?.slices(SQL_CHUNK_ROWS) {
                 let mut budget = env.budget();

@@ -3,6 +3,9 @@
 //! A column's default indicates that it has a sequence. The highest reserved value of each sequence
 //! is stored in a local table, which is written in a separate transaction. So no value is issued
 //! twice, even after a crash, and writers never conflict over a sequence.
+//!
+//! Values are reserved in ranges and then issued from memory. A restart skips the unused part of a
+//! range.
 
 use super::errors::{fail, internal};
 use crate::database::{Change, Database, SEQUENCES, Table, TableColumn};
@@ -37,6 +40,7 @@ impl Numbering {
         }
     }
 
+    /// Recognizes a default that `default_text` has produced. Returns `None` for any other column.
     pub fn of(table: &Table, column: &TableColumn) -> Option<Self> {
         let default = column.default.as_ref()?;
         [Self::Serial, Self::ByDefault, Self::Always]
@@ -49,6 +53,7 @@ fn sequence_name(table: &str, column: &str) -> String {
     format!("{table}_{column}_seq")
 }
 
+/// Identifies a sequence by the table and the index of the column that owns it.
 #[derive(Clone, PartialEq)]
 pub struct Sequence {
     table: Arc<Table>,
@@ -82,8 +87,8 @@ impl Sequence {
         vec![self.table.id.0.to_string().into(), self.column.to_string().into()]
     }
 
-    /// Updates the highest reserved value with `change` (`None` deletes the row), and returns the
-    /// range between the old and the new value.
+    /// Commits a new highest reserved value, and returns the range between the old and the new
+    /// value. `change` maps the old value to the new one, or to `None` to delete the row.
     async fn reserve(
         &self,
         database: &dyn Database,
@@ -98,6 +103,7 @@ impl Sequence {
                     .ok_or_else(|| internal(format_args!("{SEQUENCES} contains an invalid row")))?,
                 None => 0,
             };
+
             let after = change(before);
             let change = match after {
                 Some(after) => {
@@ -107,8 +113,10 @@ impl Sequence {
                 }
                 None => row_key.map(Change::Delete),
             };
+
             match transaction.write(&table, change.into_iter().collect()).await {
-                // The commit of a canceled statement is still in flight.
+                // A canceled statement may have released the sequence's lock while its commit is
+                // still in flight. Retry until that commit has finished.
                 Err(error) if error.code == SqlState::T_R_SERIALIZATION_FAILURE => {
                     tokio::time::sleep(std::time::Duration::from_millis(1)).await
                 }
@@ -157,6 +165,8 @@ struct Reserved {
     last: i64,
 }
 
+/// The lock is held while a new range is committed, so other users of the sequence wait for that
+/// range instead of reserving their own.
 type SharedReserved = Arc<tokio::sync::Mutex<Reserved>>;
 
 /// The reserved range of each sequence, by its table and the index of its column.
@@ -170,8 +180,8 @@ impl Sequences {
         self.ranges.lock().entry((sequence.table.id, sequence.column)).or_default().clone()
     }
 
-    /// Returns a sequence's next value. A statement that has already `taken` many values reserves
-    /// as many again.
+    /// Returns a sequence's next value. `taken` is the number of values that the statement has
+    /// drawn so far. A new range is at least that large, so a bulk insert needs few commits.
     pub async fn next(
         &self,
         database: &dyn Database,
@@ -187,6 +197,7 @@ impl Sequences {
             *reserved = sequence.reserve(database, more).await?;
         }
 
+        // A new range is empty only if the sequence has reached its maximum.
         if reserved.issued >= reserved.last {
             return fail(
                 SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
@@ -221,6 +232,8 @@ impl Sequences {
         }
 
         let mut reserved = self.reserved(sequence).lock_owned().await;
+        // Discard the cached range first, so that it is gone even if the statement is canceled
+        // during the commit.
         *reserved = Reserved::default();
         let last_issued = if is_called { value } else { value - 1 };
         sequence.reserve(database, |_| Some(last_issued)).await?;

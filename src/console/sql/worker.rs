@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
+/// Starts worker threads, and limits how many run at once.
 pub struct Workers {
     threads: Arc<Semaphore>,
     memory: Arc<Memory>,
@@ -27,6 +28,7 @@ pub struct Workers {
 /// A statement's handle to its worker thread.
 pub struct Worker {
     is_canceled: AtomicBool,
+    /// The daemon's runtime, which the thread enters only in `block_on_runtime`.
     runtime: Handle,
     throttle: Mutex<Throttle>,
 }
@@ -46,6 +48,7 @@ pub struct CancelGuard {
 impl Drop for CancelGuard {
     fn drop(&mut self) {
         self.worker.is_canceled.store(true, Ordering::Release);
+        // The thread may be parked in `block_on` or `pause`, and must wake up to see the flag.
         self.thread.unpark();
     }
 }
@@ -62,6 +65,7 @@ fn no_thread(reason: impl std::fmt::Display) -> SqlError {
     .with_hint("Retry when other statements have finished, or close unused cursors and portals.")
 }
 
+/// Returns the error for a worker that ended without a result, as it does after a panic.
 pub fn ended_early() -> SqlError {
     internal("the worker thread exited unexpectedly")
 }
@@ -135,6 +139,7 @@ fn was_contended(before: CpuTimes, now: CpuTimes) -> bool {
     waiting * 10 > running
 }
 
+/// The waker of one `block_on` call.
 struct Unparker {
     is_woken: AtomicBool,
     thread: Thread,
@@ -160,6 +165,7 @@ impl Worker {
     /// Turns throttling off, for parsing and planning: their work is limited, and a statement that
     /// exceeds a limit should fail at once.
     pub fn never_pause(&self) {
+        // This postpones the next check by more than a century.
         self.throttle.lock().next_check += Duration::from_secs(u32::MAX.into());
     }
 
@@ -176,6 +182,7 @@ impl Worker {
     pub fn tick(&self) -> Result {
         let mut throttle = self.throttle.lock();
         if Instant::now() >= throttle.next_check {
+            // The first check only records a baseline. Without `cpu_times`, there are no pauses.
             let before = std::mem::replace(&mut throttle.times, cpu_times());
             if let Some(before) = before
                 && let Some(now) = throttle.times
@@ -210,6 +217,9 @@ impl Worker {
             if let Poll::Ready(outcome) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return Ok(outcome);
             }
+
+            // `park` can return spuriously, and a nested call may have consumed the unpark token.
+            // Only the flag tells whether this future was woken.
             while !unparker.is_woken.swap(false, Ordering::Acquire) {
                 self.check()?;
                 thread::park();

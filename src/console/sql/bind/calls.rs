@@ -1,4 +1,8 @@
 //! Binds calls of scalar, aggregate, window and set-returning functions.
+//!
+//! A scalar call becomes an expression. The other kinds need their own operators, so they are
+//! *collected*: the call is stored in `Binder::collected`, and a reference to its result column
+//! takes its place. `select` later adds the operators that compute these columns.
 
 use super::{Binder, Collected, Output};
 use crate::error::{Result, SqlState};
@@ -19,6 +23,7 @@ const EXPAND_ARRAY: &str = "_pg_expandarray";
 struct ResolvedCall {
     overload: &'static Overload,
     args: Vec<Expr>,
+    /// The name and type of each result column. The name is empty if the function declares none.
     results: Vec<(&'static str, Type)>,
 }
 
@@ -41,11 +46,13 @@ fn text(text: &str) -> Expr {
     Expr::constant(TEXT, text)
 }
 
+/// Builds an `ORDER BY` key. Fails if the expression's type cannot be ordered.
 pub fn sort_key(expr: Expr, order: &Order) -> Result<SortKey> {
     order::check_ordering(expr.ty)?;
     Ok(SortKey { key: expr.key(), descending: order.descending, nulls_first: order.nulls_first })
 }
 
+/// Builds a key for grouping. Fails if the expression's type cannot be tested for equality.
 pub fn group_key(expr: Expr) -> Result<Expr> {
     order::check_equality(expr.ty)?;
     Ok(expr.key())
@@ -94,6 +101,7 @@ impl Binder<'_> {
         Ok(self.row_source(resolved))
     }
 
+    /// Creates the columns for a call's rows, and returns them with their names.
     fn row_source(
         &mut self,
         ResolvedCall { overload, args, results }: ResolvedCall,
@@ -121,6 +129,7 @@ impl Binder<'_> {
         let is_star = call.name == "count"
             && matches!(&call.arguments[..], [Term::Star(name)] if name.parts.is_empty());
         let mut args = if is_star { Vec::new() } else { self.terms(&call.arguments)? };
+        // In `percentile_cont(0.5) WITHIN GROUP (ORDER BY x)`, `x` acts as the second argument.
         if call.is_within_group {
             for order in &call.order {
                 args.push(self.term(&order.term)?);
@@ -136,7 +145,8 @@ impl Binder<'_> {
         }
 
         let resolved = self.resolve_call(&call.name, args)?;
-        // Binding the arguments has collected any such calls that they contain.
+
+        // If a count has grown since `before`, the arguments contain a call of that kind.
         let after = self.call_counts();
         let contains_aggregate = after.aggregates > before.aggregates;
         let contains_window = after.windows > before.windows;
@@ -184,6 +194,7 @@ impl Binder<'_> {
                 self.let_value(value, |binder, value| binder.null_if(value, other))
             }
             (_, 1, Some(ty)) => self.cast(args.remove(0), (ty, -1)),
+            // The function is unknown, and overload resolution reports the error.
             _ => self.call(name, args),
         }
     }
@@ -220,6 +231,7 @@ impl Binder<'_> {
         self.collected.sets.push(call);
         match &outputs[..] {
             [only] => Ok(only.expr.clone()),
+            // The engine has no record values. Build the record's text, which `field` takes apart.
             [value, number] if name == EXPAND_ARRAY && value.expr.ty.category() == 'N' => {
                 let parts =
                     vec![text("("), value.expr.clone(), text(","), number.expr.clone(), text(")")];
@@ -281,6 +293,8 @@ impl Binder<'_> {
         let is_sorted = call.is_distinct
             && order.is_empty()
             && matches!(kind, AggregateKind::Strings | AggregateKind::Array | AggregateKind::Json);
+
+        // `min`, `max` and sorted input need an ordering. Otherwise `DISTINCT` needs only equality.
         if call.is_distinct || matches!(kind, AggregateKind::Extreme(_)) {
             for arg in &args {
                 order::check(arg.ty, is_sorted || !call.is_distinct)?;
@@ -321,6 +335,7 @@ impl Binder<'_> {
             return unsupported("an aggregate of an outer query's columns in a subquery");
         }
 
+        // Both the check above and the search below take linear time for each aggregate.
         self.spend(local.len() / 16 + self.collected.aggregates.len() / 16)?;
         if let Some((column, _)) =
             self.collected.aggregates.iter().find(|(_, existing)| *existing == aggregate)
@@ -340,6 +355,7 @@ impl Binder<'_> {
         qualified.chain(&scope.columns).filter_map(|output| output.expr.column()).collect()
     }
 
+    /// Collects a call with an `OVER` clause, and returns the column of its result.
     fn window_call(
         &mut self,
         call: &Call,
@@ -356,6 +372,7 @@ impl Binder<'_> {
             return too_complex();
         }
 
+        // For a true window function, `Count` is a placeholder that the executor ignores.
         let (kind, function) = match resolved.overload.body {
             Body::Aggregate(kind) => (kind, None),
             Body::Window(function) => (AggregateKind::Count, Some(function)),
@@ -369,6 +386,8 @@ impl Binder<'_> {
         let frame = Frame { with_peers: true, start: None, end: Some(0) };
         let mut bound =
             Window { column, function, call, partition: Vec::new(), order: Vec::new(), frame };
+
+        // The `PARTITION BY` and `ORDER BY` clauses must not contain window calls either.
         let windows_before = self.collected.windows.len();
         self.add_window(&mut bound, window, self.collected.named_windows.len())?;
         if self.collected.windows.len() > windows_before {
@@ -378,8 +397,8 @@ impl Binder<'_> {
         Ok(column.into())
     }
 
-    /// Adds a window's clauses to `bound`. A window may extend one of the first `named` named
-    /// windows, which precede it.
+    /// Adds a window's clauses to `bound`, after those of the window that it extends. Only the
+    /// first `named` entries of the `WINDOW` clause may be extended, which rules out cycles.
     fn add_window(&mut self, bound: &mut Window, window: &syntax::Window, named: usize) -> Result {
         if let Some(base) = &window.base {
             let Some(index) =

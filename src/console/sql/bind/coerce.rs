@@ -1,5 +1,9 @@
 //! Coerces expressions to the types that their context requires. This is also where parameter types
 //! are inferred.
+//!
+//! As in PostgreSQL, a string literal, NULL or an undeclared parameter starts with the type
+//! `unknown`. `resolve_unknown` gives it a type. `convert` also casts expressions that have a type
+//! already. `coerce` also checks that the context allows the cast, and applies a type modifier.
 
 use super::Binder;
 use crate::error::{Result, SqlError, SqlState};
@@ -27,6 +31,7 @@ pub fn common_modifier<'a>(ty: Type, exprs: impl IntoIterator<Item = &'a Expr>) 
 }
 
 impl Binder<'_> {
+    /// Returns a reference to a parameter, with the type that is known for it so far.
     pub(super) fn parameter(&mut self, index: usize) -> Expr {
         if self.parameters.len() <= index {
             self.parameters.resize(index + 1, UNKNOWN);
@@ -36,7 +41,8 @@ impl Binder<'_> {
 
     /// Assigns a type to an expression of unknown type, and leaves any other unchanged.
     pub fn resolve_unknown(&mut self, expr: Expr, ty: Type) -> Result<Expr> {
-        // Catalog names are looked up only when the statement runs.
+        // A literal for `regclass` or a similar type stays text, because the name that it contains
+        // is looked up only when the statement runs.
         let ty = if ty.is_reference() { TEXT } else { ty };
         Ok(match &expr.op {
             _ if expr.ty != UNKNOWN => expr,
@@ -44,6 +50,8 @@ impl Binder<'_> {
                 self.constant(ty, account::scoped(|| self.zone.parse(ty, text))?)?
             }
             Op::Parameter(index) => {
+                // The first use decides the type. Another use may have done so since `expr` was
+                // bound.
                 if self.parameters[*index] == UNKNOWN {
                     self.parameters[*index] = ty;
                 }
@@ -62,9 +70,11 @@ impl Binder<'_> {
 
         order::check_deterministic(expr.ty)?;
         Ok(match &expr.op {
+            // Only the type changes, so the optimizer still sees a plain column or value.
             _ if is_binary_coercible(expr.ty, ty) && expr.is_plain() => {
                 Expr { ty, modifier: -1, ..expr }
             }
+            // A constant is cast now, unless the cast needs the catalog.
             Op::Constant(value) if !ty.is_reference() && !expr.ty.is_reference() => {
                 self.constant(ty, cast(value, expr.ty, ty, self.zone)?)?
             }
@@ -82,6 +92,8 @@ impl Binder<'_> {
         mismatch: &dyn Fn(Type) -> SqlError,
     ) -> Result<Expr> {
         if coercion(expr.ty, ty).is_none_or(|needed| needed > level) {
+            // The source may define casts for its own types, so this need not be the user's
+            // mistake.
             return if [expr.ty, ty].iter().any(|ty| ty.is_user_defined() && !ty.is_enum()) {
                 unsupported(format_args!("casting this column to {ty}"))
             } else {
@@ -90,6 +102,8 @@ impl Binder<'_> {
         }
 
         let expr = self.convert(expr, ty)?;
+
+        // A second cast applies the modifier. An explicit cast without a modifier removes it.
         let is_explicit = level == Coercion::Explicit;
         let keeps_modifier = modifier == expr.modifier || (modifier < 0 && !is_explicit);
         if keeps_modifier {
@@ -127,6 +141,7 @@ impl Binder<'_> {
         // Join ordering tries each condition on each pair of sources.
         let sources = self.scopes.last().map_or(0, |scope| scope.relations.len());
         self.spend(condition.size() * sources * sources / 1_024)?;
+
         let mut conditions = Vec::new();
         for conjunct in condition.conjuncts() {
             conditions.extend(conjunct.common_conjuncts());

@@ -1,5 +1,10 @@
-//! Tracks which of the sources' collations a statement's comparisons and case conversions would
-//! use. A computed column counts as having any collation that the statement has met.
+//! Tracks which collations a source would use for the statement's comparisons and case conversions.
+//!
+//! The console always orders text by bytes, and warns the client if a source would order it
+//! differently. The rules for case conversion are passed on to `functions::letters`.
+//!
+//! The analysis is conservative. Collations are not traced through subqueries and computed columns,
+//! so such a value is assumed to have any collation seen in the statement so far.
 
 use super::Binder;
 use crate::error::{Result, SqlError, SqlState};
@@ -14,13 +19,14 @@ use untorn_core::record::TableId;
 
 #[derive(Default)]
 pub struct Collations {
-    /// The collations of tables' columns, by ID. Empty for the default one.
+    /// The collations of table columns, by column ID. A column can have one for each source. The
+    /// list is empty for the default collation.
     of_columns: FxHashMap<u32, Vec<Collation>>,
-    /// Those of all columns and `COLLATE` clauses so far.
+    /// The collations of all columns and `COLLATE` clauses seen so far.
     met: BTreeSet<Collation>,
-    /// Those by which the statement would order text.
+    /// The collations by which a source would order text in this statement.
     ordering: BTreeSet<Collation>,
-    /// Those by which the statement would classify letters or convert their case.
+    /// The collations by which a source would classify letters or convert their case.
     converting: BTreeSet<Collation>,
     /// Whether a default collation or a type was looked up at the sources.
     pub has_asked_sources: bool,
@@ -40,6 +46,8 @@ impl Collations {
 }
 
 impl Binder<'_> {
+    /// Binds `expr COLLATE name`. Besides the default, only collations that sort by bytes are
+    /// accepted.
     pub(super) fn collate(&mut self, expr: Expr, name: &str) -> Result<Expr> {
         match name {
             "default" => return Ok(expr),
@@ -51,24 +59,29 @@ impl Binder<'_> {
             }
         };
         let expr = self.resolve_unknown(expr, TEXT)?;
+
+        // The clause replaces a nondeterministic collation, so the value becomes an ordinary
+        // string.
         let ty = expr.ty.collated().unwrap_or(expr.ty);
         let modifier = expr.modifier;
         Ok(Expr { modifier, ..Expr::new(Op::Collate, ty, [expr]) })
     }
 
-    /// Adds the collations other than the default that these expressions may have. Returns whether
-    /// one has a `COLLATE` clause, which takes precedence.
+    /// Adds to `found` the collations that these expressions may get from their columns. Returns
+    /// true if an expression has a `COLLATE` clause, which overrides them all.
     fn find_collations(&self, exprs: &[Expr], found: &mut BTreeSet<Collation>) -> bool {
         let known = &self.collations;
         for expr in exprs.iter().filter(|expr| is_collatable(expr.ty)) {
             match &expr.op {
                 Op::Collate => return true,
+                // In PostgreSQL, the type `name` has the collation `C`.
                 _ if expr.ty == NAME => {
                     found.insert(Collation::C);
                 }
                 Op::Column(id) if known.of_columns.contains_key(id) => {
                     found.extend(&known.of_columns[id])
                 }
+                // The value's origin is not tracked, so it may have any collation.
                 Op::Column(_) | Op::Subquery(..) | Op::LetValue | Op::Item => {
                     found.extend(known.met.iter().copied().chain(self.sources.default_collations()))
                 }
@@ -81,6 +94,7 @@ impl Binder<'_> {
         false
     }
 
+    /// Returns the collations under which a source might evaluate an operation on these arguments.
     fn collations_of(&mut self, exprs: &[Expr]) -> BTreeSet<Collation> {
         let mut found = BTreeSet::new();
         if self.find_collations(exprs, &mut found) {
@@ -107,6 +121,7 @@ impl Binder<'_> {
         self.collations.converting.extend(found);
     }
 
+    /// Returns the replicated tables that the statement references.
     pub fn replicated(&self) -> impl Iterator<Item = TableId> {
         self.used.iter().filter_map(|(_, origin)| match origin {
             Origin::Table(table) if !table.is_local => Some(table.id),
@@ -114,13 +129,16 @@ impl Binder<'_> {
         })
     }
 
-    /// Returns whether the source could run the same statement. Local tables, views and the catalog
-    /// have the console's own collation.
+    /// Returns whether the result should match a source's. That is so if the statement reads a
+    /// replicated table, or if it reads no relation but needs a collation or type of the sources.
+    /// Local tables, views and the catalog have the console's own collation.
     fn follows_sources(&self) -> bool {
         self.replicated().next().is_some()
             || (self.used.is_empty() && self.collations.has_asked_sources)
     }
 
+    /// Returns whether a change in the sources' catalogs makes the plan stale. System relations
+    /// count too, because they list the sources' types and partitioned tables.
     pub fn depends_on_sources(&self) -> bool {
         self.follows_sources()
             || self.used.iter().any(|(_, origin)| matches!(origin, Origin::System(_)))

@@ -1,4 +1,8 @@
 //! Binds operators, chiefly comparisons in all their forms.
+//!
+//! Comparisons are not in the function tables. Both sides are converted to one type, and compared
+//! by `Op::Compare`. `BETWEEN`, `IN`, `ANY`, `ALL` and row comparisons are rewritten to such
+//! comparisons, or to lookups in a set. All other operators are bound as function calls.
 
 use super::Binder;
 use super::terms::{array_of, subquery};
@@ -20,7 +24,9 @@ fn comparison_type(left: Type, right: Type) -> Option<Type> {
     }
     Some(match (common([left, right]).ok()?, left, right) {
         (FLOAT4, FLOAT4 | UNKNOWN, FLOAT4 | UNKNOWN) => FLOAT4,
+        // `float4` is compared with any other numeric type in double precision.
         (FLOAT4, ..) => FLOAT8,
+        // As `char(n)`, the strings are compared without their trailing spaces.
         (_, BPCHAR, VARCHAR) | (_, VARCHAR, BPCHAR) => BPCHAR,
         (VARCHAR, ..) => TEXT,
         (ty, ..) if ty.is_string() && left != right && ![left, right].contains(&UNKNOWN) => TEXT,
@@ -41,6 +47,7 @@ impl Binder<'_> {
         }
     }
 
+    /// Binds a binary operator whose operands are already bound.
     pub(super) fn binary(&mut self, operator: &str, left: Expr, right: Expr) -> Result<Expr> {
         let Some(comparison) = Comparison::named(operator) else {
             return self.call(operator, vec![left, right]);
@@ -65,7 +72,8 @@ impl Binder<'_> {
         Ok(Expr::predicate(Op::Compare(comparison), sides))
     }
 
-    /// Binds an expression that uses `value` several times but evaluates it only once.
+    /// Binds an expression that uses `value` several times but evaluates it only once. `bind`
+    /// receives a placeholder for the value, which it may copy freely.
     pub(super) fn let_value(
         &mut self,
         value: Expr,
@@ -104,6 +112,7 @@ impl Binder<'_> {
 
     /// Compares two rows by order: the first unequal pair decides, or else the last pair.
     fn ordered_rows(&mut self, operator: &str, pairs: &[(Expr, Expr)]) -> Result<Expr> {
+        // `(a, b) < (x, y)` becomes `CASE WHEN (a = x) IS NOT TRUE THEN a < x ELSE b < y END`.
         let mut args = Vec::new();
         for (index, (left, right)) in pairs.iter().enumerate() {
             // Each pair is used twice, so nested comparisons would grow the plan exponentially.
@@ -145,6 +154,8 @@ impl Binder<'_> {
 
         let value = self.term(value)?;
         let mut items = self.terms(items)?;
+
+        // As in PostgreSQL, several items that read no column are converted to one common type.
         let is_list = items.len() > 1 && items.iter().all(|item| item.reads().is_empty());
         let types = std::iter::once(&value).chain(&items).map(|expr| expr.ty);
         if is_list && let Ok(ty) = common(types) {
@@ -164,6 +175,7 @@ impl Binder<'_> {
         self.let_value(value, |binder, value| {
             let tests = items.into_iter().map(|item| binder.binary("=", value.clone(), item));
             let tests = tests.collect::<Result<Vec<_>>>()?;
+            // `conjuncts` unwraps an `AND`, so `id IN (1)` can become a key lookup like `id = 1`.
             Ok(Expr::predicate(if tests.len() == 1 { Op::And } else { Op::Or }, tests))
         })
     }
@@ -193,6 +205,7 @@ impl Binder<'_> {
         }
 
         let array = self.term(candidates)?;
+        // In `id = ANY ($1)`, the untyped side becomes an array of the value's type.
         let array = match array.ty {
             UNKNOWN => {
                 let element = comparison_type(value.ty, UNKNOWN).unwrap_or(TEXT);

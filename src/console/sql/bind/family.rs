@@ -1,4 +1,7 @@
 //! Binds a table that has children or partitions at its source, as the union of their scans.
+//!
+//! The replica stores such children as unrelated tables, so the relationship comes from the
+//! sources' catalogs. A *family* is the set of replicated tables that hold the rows of one parent.
 
 use super::scope::Relation;
 use super::{Binder, Output};
@@ -19,6 +22,7 @@ impl Binder<'_> {
         }
 
         let Ok(database) = self.context.database() else { return Ok(None) };
+        // `own` is the parent's own table on the replica, if there is one.
         let (schemas, own) = match catalog::find(self.context, name) {
             Ok(Origin::Table(table)) if !table.is_local => {
                 (vec![table.schema.clone()], Some(table))
@@ -48,6 +52,9 @@ impl Binder<'_> {
     /// IDs, so that a condition on the parent can become a key lookup in each.
     fn union_of(&mut self, name: &Name, family: Family) -> Result<(Plan, Vec<Output>)> {
         self.reads_children = true;
+
+        // `shared` has one column for each of the parent's, and is filled in by the first member.
+        // Columns are matched by name, because a child may order them differently or have more.
         let mut shared: Vec<Option<Column>> = vec![None; family.columns.len()];
         let mut scans = Vec::new();
         for (member, table) in family.members {
@@ -66,11 +73,14 @@ impl Binder<'_> {
                 self.collations.add_column(column, &attribute.collations);
                 columns.push(column);
             }
+
+            // The member lacks one of the parent's columns, or has it with another type.
             if matched < shared.len() {
                 return unsupported(format_args!(
                     "reading {name} while the replica's {member} has other columns"
                 ));
             }
+
             self.spend(columns.len())?;
             self.used.push((name.clone(), origin.clone()));
             let scan = Scan { origin, columns, row_key: None, key: None };

@@ -1,4 +1,7 @@
-//! The `FROM` clause.
+//! Binds the `FROM` clause: tables, subqueries, functions and joins.
+//!
+//! Each item yields a plan for its rows, and a `Scope` with the names that it makes visible. In
+//! this file, `Source` means an item of the clause, and not a source server.
 
 use super::scope::{Relation, Scope, named};
 use super::{Binder, Output};
@@ -14,6 +17,7 @@ use crate::sql::types::INT8;
 #[derive(Default)]
 struct Merged {
     conditions: Vec<Expr>,
+    /// The merged columns that need a cast or `COALESCE`, to be computed after the join.
     computed: Vec<(Column, Expr)>,
     outputs: Vec<Output>,
 }
@@ -26,6 +30,7 @@ impl Binder<'_> {
                 return self.nested(|binder| binder.join(*kind, sides, on, before));
             }
             Source::Table { name, alias, is_only } => {
+                // A `WITH` query hides a table of the same name.
                 let (plan, relation) = match self.cte_named(name)? {
                     Some(cte) => cte,
                     None => self.table(name, *is_only)?,
@@ -42,6 +47,7 @@ impl Binder<'_> {
             Source::Function { call, alias, with_ordinality } => {
                 let bind =
                     |binder: &mut Self| binder.function(call, alias.as_ref(), *with_ordinality);
+                // A function can read the items to its left even without `LATERAL`.
                 let ((plan, relation), _) = self.within(before.clone(), bind)?;
                 (plan, relation, alias)
             }
@@ -50,6 +56,7 @@ impl Binder<'_> {
         Ok((plan, relation.renamed(alias.as_ref())?.into()))
     }
 
+    /// Plans the scan of a relation, including its children unless the query says `ONLY`.
     fn table(&mut self, name: &Name, is_only: bool) -> Result<(Plan, Relation)> {
         if !is_only && let Some(parent) = self.parent(name)? {
             return Ok(parent);
@@ -80,6 +87,7 @@ impl Binder<'_> {
         Ok((Scan { origin, columns, row_key: None, key: None }, relation))
     }
 
+    /// Binds a function call that is used as a table.
     fn function(
         &mut self,
         call: &Call,
@@ -129,6 +137,8 @@ impl Binder<'_> {
         before: &Scope,
     ) -> Result<(Plan, Scope)> {
         let (left, mut left_scope) = self.source(&sides[0], before)?;
+        // Each join copies the visible columns, which takes quadratic time in a long chain of
+        // joins.
         self.spend(before.columns.len() + left_scope.columns.len())?;
         let (right, mut right_scope) =
             self.source(&sides[1], &before.clone().concat(left_scope.clone())?)?;
@@ -156,6 +166,8 @@ impl Binder<'_> {
         let (mut conditions, scope) =
             self.within(scope, |binder| binder.conditions("JOIN conditions", condition))?;
         conditions.extend(merged.conditions);
+
+        // Plans have no right joins. The swap is invisible, because the scope orders the columns.
         let plan = match kind {
             JoinKind::Right => right.join(JoinKind::Left, left, conditions),
             _ => left.join(kind, right, conditions),
@@ -173,7 +185,8 @@ impl Binder<'_> {
     ) -> Result {
         let either = self.unified("JOIN/USING", Op::Coalesce, vec![left.clone(), right.clone()])?;
         merged.conditions.push(self.binary("=", left, right)?);
-        // The value comes from the side that the join never fills with NULLs.
+        // The value comes from the side that the join never fills with NULLs. A full join may fill
+        // either side, so it needs `COALESCE`.
         let expr = match kind {
             JoinKind::Full => either,
             JoinKind::Right => either.args[1].clone(),

@@ -1,4 +1,8 @@
 //! `GROUP BY`, and the rules for which columns a grouped query may read.
+//!
+//! `select` binds its expressions against the ungrouped rows first. It then calls `Binder::group`,
+//! and passes each expression through `Grouping::rewrite`. The grouping operator keeps the first
+//! row of each group, so a column that is constant within a group needs no rewriting.
 
 use super::Binder;
 use super::calls::group_key;
@@ -14,6 +18,7 @@ pub struct Grouping {
     computed: Vec<(Column, Expr)>,
     /// The input columns that may have several values within a group.
     ungrouped: ColumnIds,
+    /// Used to name a column in an error message.
     scope: Scope,
 }
 

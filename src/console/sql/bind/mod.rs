@@ -1,4 +1,11 @@
 //! The binder: resolves names and types as PostgreSQL does, and builds a statement's plan.
+//!
+//! `compiled` creates one `Binder` per statement, and each submodule adds the methods for one part
+//! of the grammar. To *bind* is to turn syntax into its resolved form: a `Term` becomes an `Expr`,
+//! and a `Query` becomes a `Bound`.
+//!
+//! The binder also limits the plan's size and depth, in `spend` and `nested`. After an error, its
+//! scopes are not restored, so it must not be used again.
 
 mod calls;
 mod coerce;
@@ -62,9 +69,11 @@ pub struct Binder<'a> {
     context: &'a dyn Context,
     sources: &'a SourceCatalog,
     collations: collations::Collations,
+    /// Whether the statement reads a table together with its children or partitions.
     pub reads_children: bool,
     /// The time zone in which constants are parsed.
     pub zone: Zone,
+    /// The parameters' types. An undeclared type is `UNKNOWN` until a use determines it.
     pub parameters: Vec<Type>,
     /// The relations that the statement references.
     pub used: Vec<(syntax::Name, Origin)>,
@@ -72,8 +81,11 @@ pub struct Binder<'a> {
     pub budget: Option<Budget>,
     /// The enclosing scopes, outermost first.
     scopes: Vec<Scope>,
+    /// The visible `WITH` queries, outermost first.
     ctes: Vec<with::Cte>,
     collected: Collected,
+    /// The number of volatile calls bound so far. If binding a `WITH` query raises it, that query
+    /// is volatile.
     volatile_calls: usize,
     next_id: u32,
     depth_left: usize,
@@ -81,6 +93,8 @@ pub struct Binder<'a> {
 }
 
 impl<'a> Binder<'a> {
+    /// Creates a binder. A `depth_max` below `SQL_DEPTH_MAX` means that it runs on a session's
+    /// thread, where the limit on nodes is lower too.
     pub fn new(
         text: &'a str,
         context: &'a dyn Context,
@@ -117,7 +131,8 @@ impl<'a> Binder<'a> {
         Column { id: self.new_id(), ty, modifier }
     }
 
-    /// Returns the column that an expression is, or else a new one, which it adds to `computed`.
+    /// Returns a column that holds the expression's value. Unless the expression is a column
+    /// reference, this creates a column and adds it to `computed`.
     fn column_for(&mut self, expr: Expr, computed: &mut Vec<(Column, Expr)>) -> Column {
         if let Some(column) = expr.column() {
             return column;
@@ -127,8 +142,9 @@ impl<'a> Binder<'a> {
         column
     }
 
-    /// Charges nodes to the statement's budget. `WITH` can make a plan far larger and deeper than
-    /// the statement's text.
+    /// Counts nodes against the statement's limits on size and memory. The parser's limits are not
+    /// enough, because `WITH` can make a plan far larger than the statement's text. Callers also
+    /// spend nodes for slow steps, which bounds the planning time.
     fn spend(&mut self, nodes: usize) -> Result {
         let Some(remaining) = self.nodes_left.checked_sub(nodes) else { return too_complex() };
         self.nodes_left = remaining;
@@ -138,7 +154,7 @@ impl<'a> Binder<'a> {
         Ok(())
     }
 
-    /// Creates a constant. A large one is charged as many nodes.
+    /// Creates a constant. Every 64 bytes of its value count as one node.
     fn constant(&mut self, ty: Type, value: Value) -> Result<Expr> {
         account::work(value.bytes())?;
         self.spend(value.bytes() / 64)?;

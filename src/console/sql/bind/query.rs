@@ -1,4 +1,8 @@
 //! Binds complete queries: `VALUES`, set operations and limits.
+//!
+//! `Binder::query` is the entry point for both statements and subqueries. It leaves `SELECT` itself
+//! to `select`. Set operations are built from general operators: both sides are concatenated, and
+//! then grouped by all columns to remove or count duplicates.
 
 use super::calls::{group_key, sort_key};
 use super::coerce::{common_modifier, common_type};
@@ -20,6 +24,7 @@ pub(super) struct Aligned {
     pub outputs: Vec<Output>,
 }
 
+/// Returns the keys by which duplicate result rows are recognized.
 pub(super) fn keys_of(outputs: &[Output]) -> Result<Vec<Expr>> {
     outputs.iter().map(|output| group_key(output.expr.clone())).collect()
 }
@@ -71,6 +76,7 @@ impl Binder<'_> {
         Ok(self.compute_outputs(bound))
     }
 
+    /// Makes every output that has a type a column of the plan.
     pub fn compute_outputs(&mut self, Bound { plan, mut outputs }: Bound) -> Bound {
         Bound {
             plan: self.compute(plan, outputs.iter_mut().map(|output| &mut output.expr)),
@@ -78,6 +84,8 @@ impl Binder<'_> {
         }
     }
 
+    /// Applies `ORDER BY` to a finished query. The clause sees the query's outputs, but not its
+    /// tables.
     fn ordered(&mut self, bound: Bound, order: &[Order]) -> Result<Bound> {
         if order.is_empty() {
             return Ok(bound);
@@ -130,6 +138,7 @@ impl Binder<'_> {
         Ok(Bound { plan: Plan::new(Node::Values(columns, rows), Vec::new()), outputs })
     }
 
+    /// Creates a column whose type can hold all these expressions. `construct` is named in errors.
     fn common_column(&mut self, construct: &str, exprs: &[&Expr]) -> Result<Column> {
         let ty = common_type(construct, exprs.iter().map(|expr| expr.ty))?;
         Ok(self.new_column(ty, common_modifier(ty, exprs.iter().copied())))
@@ -160,6 +169,7 @@ impl Binder<'_> {
         Ok(Aligned { plans, columns, outputs })
     }
 
+    /// Plans `UNION`, `INTERSECT` or `EXCEPT`. With `all`, duplicate rows are kept.
     pub(super) fn combine(
         &mut self,
         operation: SetOperation,
@@ -184,6 +194,7 @@ impl Binder<'_> {
         [left, right]: [Plan; 2],
         keys: Vec<Expr>,
     ) -> Result<Plan> {
+        // Tag each row with its side, so that one grouping can count both sides.
         let is_left = self.new_column(BOOL, -1);
         let left = left.map(vec![(is_left, Expr::constant(BOOL, true))]);
         let right = right.map(vec![(is_left, Expr::constant(BOOL, false))]);
@@ -214,6 +225,8 @@ impl Binder<'_> {
             SetOperation::Except => self.call("-", vec![left_count, right_count.into()])?,
             _ => Expr::new(least, INT8, [left_count, right_count.into()]),
         };
+
+        // `generate_series(1, times)` repeats the row, or drops it if `times` is less than 1.
         let (repeat, _) = self.set_call("generate_series", vec![one, times])?;
         Ok(counted.then(Node::Expand(vec![repeat], None)))
     }

@@ -1,4 +1,7 @@
 //! Scopes: the names that are visible to an expression.
+//!
+//! The binder keeps a stack of scopes, one for each enclosing query. Names are looked up from the
+//! innermost scope outward, which is how a subquery refers to the columns of an outer query.
 
 use super::{Binder, Output};
 use crate::error::{Result, SqlState};
@@ -9,6 +12,7 @@ use crate::sql::syntax::{Alias, Name};
 /// A table, subquery or function in `FROM`, under the name by which expressions refer to it.
 #[derive(Clone)]
 pub struct Relation {
+    /// Empty for a subquery without an alias.
     pub name: String,
     /// The schema, for a table without an alias.
     pub schema: Option<String>,
@@ -36,6 +40,7 @@ impl Relation {
         Self { name: name.to_owned(), schema: None, columns, key: Vec::new() }
     }
 
+    /// Applies an alias such as `AS t (a, b)`. Columns beyond the alias's list keep their names.
     pub fn renamed(mut self, alias: Option<&Alias>) -> Result<Self> {
         let Some(alias) = alias else { return Ok(self) };
         if alias.columns.len() > self.columns.len() {
@@ -104,6 +109,7 @@ impl Scope {
 pub fn named<'a>(columns: &'a [Output], name: &str) -> Result<Option<&'a Output>> {
     let mut found = columns.iter().filter(|column| column.name == name);
     match found.next() {
+        // Two columns with the same expression are not ambiguous, as in `SELECT a, a … ORDER BY a`.
         Some(first) if found.any(|other| other.expr != first.expr) => {
             fail(SqlState::AMBIGUOUS_COLUMN, format!("column reference \"{name}\" is ambiguous"))
         }
@@ -112,6 +118,7 @@ pub fn named<'a>(columns: &'a [Output], name: &str) -> Result<Option<&'a Output>
 }
 
 impl Binder<'_> {
+    /// Finds the innermost relation that `table` or `schema.table` refers to.
     fn relation(&self, qualifiers: &[String]) -> Result<&Relation> {
         let name = qualifiers.join(".");
         for scope in self.scopes.iter().rev() {
@@ -142,6 +149,7 @@ impl Binder<'_> {
         };
         match found {
             Some(column) => Ok(column.expr.clone()),
+            // The name is a table's, as in `SELECT t FROM t`.
             None if self.relation(&name.parts).is_ok() => unsupported("whole-row values"),
             None if qualifiers.is_empty() => {
                 fail(SqlState::UNDEFINED_COLUMN, format!("column \"{name}\" does not exist"))

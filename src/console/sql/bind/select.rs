@@ -1,4 +1,9 @@
 //! Binds one `SELECT`, from `FROM` to `ORDER BY`.
+//!
+//! The expressions are bound first, which collects their aggregate, window and set-returning calls
+//! (see `calls`). Operators are then stacked on the plan of the `FROM` clause: `WHERE`, grouping,
+//! `HAVING`, windows, set-returning functions, the select list, and finally `DISTINCT` and
+//! `ORDER BY`.
 
 use super::calls::{group_key, sort_key};
 use super::scope::{Scope, named};
@@ -48,7 +53,7 @@ fn own_name(term: &Term) -> Option<&str> {
     }
 }
 
-/// Names a term that has no name of its own after its outermost cast or `CASE`.
+/// Returns the name for a term that has no `own_name`: the type of its outermost cast, or `case`.
 fn fallback_name(term: &Term) -> Option<&str> {
     match term {
         Term::Element(sides) => fallback_name(&sides[0]),
@@ -72,6 +77,8 @@ impl Binder<'_> {
             Some(source) => self.source(source, &Scope::default())?,
             None => (Plan::one_row(), Scope::default()),
         };
+
+        // A subquery collects its own calls, so those of the enclosing `SELECT` are set aside.
         let fresh = Collected { named_windows: select.windows.clone(), ..Collected::default() };
         let outer = std::mem::replace(&mut self.collected, fresh);
         let (bound, _) = self.within(scope, |binder| binder.select_from(plan, select, order))?;
@@ -88,6 +95,7 @@ impl Binder<'_> {
             keys.push(self.group_term(term, &mut lists.outputs)?);
         }
 
+        // An aggregate or `HAVING` without `GROUP BY` makes all rows one group.
         let is_grouped =
             !keys.is_empty() || !self.collected.aggregates.is_empty() || select.having.is_some();
         if is_grouped {
@@ -115,6 +123,7 @@ impl Binder<'_> {
     fn add_grouping(&mut self, plan: Plan, keys: Vec<Expr>, lists: &mut Lists) -> Result<Plan> {
         let (grouped, grouping) = self.group(plan, keys)?;
 
+        // The aggregates' arguments are left out, because they read the ungrouped rows.
         let mut exprs: Vec<_> = lists.outputs.iter_mut().map(|output| &mut output.expr).collect();
         exprs.extend(&mut lists.order);
         exprs.extend(&mut lists.distinct);
@@ -136,6 +145,7 @@ impl Binder<'_> {
         Ok(grouped.filter(std::mem::take(&mut lists.having)))
     }
 
+    /// Binds the select list, `HAVING`, `ORDER BY` and `DISTINCT ON`.
     fn lists(&mut self, select: &Select, order: &[Order]) -> Result<Lists> {
         if select.group.len().max(order.len()).max(select.distinct.as_ref().map_or(0, Vec::len))
             > SQL_COLUMNS_MAX
@@ -170,12 +180,15 @@ impl Binder<'_> {
         Ok(Lists { distinct: distinct.collect::<Result<_>>()?, outputs, order, having })
     }
 
+    /// Binds a select list or `RETURNING` list, and expands each `*`.
     pub(super) fn targets(&mut self, targets: &[Target]) -> Result<Vec<Output>> {
         let mut outputs = Vec::new();
         for target in targets {
             let Target { term, alias } = target;
             match term {
                 Term::Star(name) => outputs.extend(self.star(name)?),
+                // The output is named after the subquery's column. If the subquery selects `*`,
+                // that name is known only after binding.
                 Term::Subquery(query) if alias.is_none() => {
                     outputs.push(self.query_as_value(query, SubqueryKind::Scalar)?)
                 }
@@ -220,6 +233,8 @@ impl Binder<'_> {
         let Some(index) = index else {
             return self.term(term).and_then(|expr| self.resolve_unknown(expr, TEXT));
         };
+
+        // The key is a copy of the output's expression, and both must get the same type.
         self.spend(outputs[index].expr.size())?;
         outputs[index].expr = self.resolve_unknown(outputs[index].expr.clone(), TEXT)?;
         Ok(outputs[index].expr.clone())
@@ -233,6 +248,7 @@ impl Binder<'_> {
                 .last()
                 .is_some_and(|scope| scope.columns.iter().any(|column| column.name == name))
         };
+        // Hiding the outputs makes `order_term` resolve the name to the input column.
         let outputs = if matches!(term, Term::Column(name) if is_input(name.last())) {
             &mut []
         } else {
@@ -240,6 +256,9 @@ impl Binder<'_> {
         };
 
         let key = self.scalar_only("GROUP BY", |binder| binder.order_term(term, outputs))?;
+
+        // `scalar_only` misses calls that are reached through an output, as in
+        // `SELECT count(*) … GROUP BY 1`.
         let Collected { aggregates, windows, sets, .. } = &self.collected;
         let mut computed_later: Vec<_> = aggregates.iter().map(|(column, _)| *column).collect();
         computed_later.extend(windows.iter().map(|window| window.column));
@@ -253,6 +272,7 @@ impl Binder<'_> {
         Ok(key)
     }
 
+    /// Adds an operator for each collected window call, preceded by the sort that the call needs.
     fn add_windows(&mut self, mut plan: Plan) -> Plan {
         let mut sorted_by = Vec::new();
         for window in std::mem::take(&mut self.collected.windows) {
@@ -263,7 +283,8 @@ impl Binder<'_> {
                 .map(SortKey::ascending)
                 .chain(window.order.iter().cloned());
             let keys: Vec<_> = keys.collect();
-            // Windows with the same ordering must see peer rows in the same order.
+            // Rows that are already in order are not sorted again. Another sort could reorder ties,
+            // which windows with the same ordering must see in the same order.
             if !sorted_by.starts_with(&keys) {
                 plan = plan.sort(keys.clone());
                 sorted_by = keys;
@@ -275,9 +296,12 @@ impl Binder<'_> {
 
     /// Applies `ORDER BY` early, so that the rows of each set-returning call keep their order.
     fn sort_before_sets(&mut self, plan: Plan, lists: &mut Lists, order: &[Order]) -> Result<Plan> {
+        // Taking the keys out of `lists` keeps `finish` from sorting again.
         let originals = std::mem::take(&mut lists.order);
         let mut keys = originals.clone();
         let plan = self.compute(plan, keys.iter_mut());
+
+        // An output that is also a sort key must show the value that was sorted, even if volatile.
         for output in &mut lists.outputs {
             if let Some(index) = originals.iter().position(|original| *original == output.expr) {
                 output.expr = keys[index].clone();
@@ -307,7 +331,8 @@ impl Binder<'_> {
         plan.map(computed)
     }
 
-    /// Computes the outputs, and adds `DISTINCT` and `ORDER BY`.
+    /// Computes the outputs, and adds `DISTINCT` and `ORDER BY`. `distinct` has the terms of
+    /// `DISTINCT ON`, and is an empty list for a plain `DISTINCT`.
     fn finish(
         &mut self,
         plan: Plan,
@@ -323,6 +348,8 @@ impl Binder<'_> {
             lists.distinct = lists.outputs.iter().map(|output| output.expr.clone()).collect();
         }
 
+        // With `DISTINCT`, every sort key must be an output. With `DISTINCT ON`, the leading sort
+        // keys must be among the `ON` expressions.
         let leading = if is_plain_distinct { lists.order.len() } else { lists.distinct.len() };
         if !lists.order.iter().take(leading).all(|key| lists.distinct.contains(key)) {
             return fail(

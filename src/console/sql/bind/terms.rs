@@ -1,4 +1,7 @@
-//! Binds expressions.
+//! Binds expressions: turns a parsed `Term` into a typed `Expr`.
+//!
+//! `Binder::term` is the entry point. Constants, `CASE`, casts, arrays and subqueries are handled
+//! here. Operators are in `compare`, function calls in `calls`, and column names in `scope`.
 
 use super::{Binder, Bound, Output};
 use crate::error::{Result, SqlState};
@@ -33,6 +36,7 @@ fn number(digits: &str) -> Result<(Type, Value)> {
 }
 
 impl Binder<'_> {
+    /// Binds an expression in the current scope. The result's type may still be `UNKNOWN`.
     pub fn term(&mut self, term: &Term) -> Result<Expr> {
         self.nested(|binder| binder.any_term(term))
     }
@@ -109,6 +113,7 @@ impl Binder<'_> {
         })
     }
 
+    /// Binds an operation whose operands must be boolean. `name` is its keyword, for errors.
     fn logic(&mut self, name: &str, op: Op, terms: &[Term]) -> Result<Expr> {
         let args = terms.iter().map(|term| self.argument_of(name, term, BOOL));
         Ok(Expr::predicate(op, args.collect::<Result<Vec<_>>>()?))
@@ -127,6 +132,8 @@ impl Binder<'_> {
         })
     }
 
+    /// Binds the branches of `CASE`. With an `operand`, each `WHEN` has a value to compare with the
+    /// operand, instead of a condition.
     fn branches(
         &mut self,
         operand: Option<Expr>,
@@ -147,6 +154,8 @@ impl Binder<'_> {
         }
 
         let case = self.unified("CASE", Op::Case, results)?;
+
+        // `Op::Case` expects pairs of a condition and a result, with the `ELSE` result last.
         let mut args = Vec::new();
         for (condition, result) in conditions.into_iter().zip(&case.args[1..]) {
             args.push(condition);
@@ -182,6 +191,7 @@ impl Binder<'_> {
         Ok(Expr { ty: array_of(array.ty)?, ..array })
     }
 
+    /// Binds `array[index]`.
     fn element(&mut self, [array, index]: &[Term; 2]) -> Result<Expr> {
         let array = self.term(array)?;
         if array.ty.element().is_none() {
@@ -194,6 +204,7 @@ impl Binder<'_> {
 
     fn exists(&mut self, query: &Query) -> Result<Expr> {
         let plan = self.query(query)?.plan;
+        // The output is a constant, so the optimizer can prune the subquery's select list.
         let op = subquery(SubqueryKind::Exists, plan, Expr::constant(BOOL, true));
         Ok(Expr::predicate(op, []))
     }

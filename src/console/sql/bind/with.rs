@@ -1,4 +1,10 @@
 //! Binds `WITH` clauses, and the references to their queries, including recursive ones.
+//!
+//! A `WITH` query, or common table expression (CTE), is inlined: each reference plans it again, and
+//! an unreferenced CTE is never bound.
+//!
+//! A recursive CTE has the form `seed UNION step`. Within the step, the CTE's name refers to the
+//! *work table*, which holds the rows of the previous iteration.
 
 use super::query::{Aligned, keys_of};
 use super::scope::Relation;
@@ -13,12 +19,13 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct Cte {
     definition: Arc<syntax::Cte>,
-    /// The number of scopes that are visible to it.
+    /// The length of `Binder::scopes` at the definition. The CTE can see only those scopes.
     scopes: usize,
-    /// The index of the first query of its `WITH` clause.
+    /// The index in `Binder::ctes` at which this CTE's `WITH` clause starts.
     first: usize,
     is_used: bool,
-    /// Whether it is visible only because of `RECURSIVE`, to itself or to an earlier query.
+    /// Whether the name is visible only because of `RECURSIVE`: the binder is inside this CTE, or
+    /// inside an earlier CTE of the same clause.
     is_ahead: bool,
     /// While its recursive term is being bound: the ID and columns of the work table.
     work: Option<(u32, Vec<Output>)>,
@@ -64,6 +71,8 @@ impl Binder<'_> {
             |cte: &Cte| name.parts.len() == 1 && cte.definition.alias.name == name.last();
         self.spend(self.ctes.len() / 16)?;
         let Some(index) = self.ctes.iter().rposition(has_name) else { return Ok(None) };
+
+        // The copy is taken first, so its `is_used` tells whether there was an earlier reference.
         let cte = self.ctes[index].clone();
         self.ctes[index].is_used = true;
         let bound = match &cte.work {
@@ -79,6 +88,7 @@ impl Binder<'_> {
         Ok(Some((bound.plan, relation)))
     }
 
+    /// Plans a scan of a work table. Each reference gets its own column IDs.
     fn work_table(&mut self, work: u32, outputs: &[Output]) -> Bound {
         let columns: Vec<_> = outputs
             .iter()
@@ -96,11 +106,16 @@ impl Binder<'_> {
     fn expand(&mut self, index: usize, cte: &Cte) -> Result<Bound> {
         let hidden_scopes = self.scopes.split_off(cte.scopes);
         let hidden_ctes = self.ctes.split_off(index);
+
+        // `RECURSIVE` makes this CTE and the later ones visible. They are put back with a mark, so
+        // that a reference is rejected instead of resolving to a table of the same name.
         let ahead = hidden_ctes
             .iter()
             .filter(|other| other.first == cte.first && other.definition.is_recursive);
         self.ctes.extend(ahead.map(|other| Cte { is_ahead: true, work: None, ..other.clone() }));
         self.spend(self.ctes.len() / 16)?;
+
+        // Even a single reference may run many times, in a subquery or in a recursive step.
         let may_repeat = hidden_scopes.iter().any(|scope| !scope.relations.is_empty())
             || hidden_ctes.iter().any(|other| other.work.is_some());
         let volatile_calls = self.volatile_calls;
@@ -121,6 +136,8 @@ impl Binder<'_> {
             return Ok(bound);
         }
 
+        // An index belongs to one reference and is built once, so it can serve neither a second
+        // reference nor a plan that depends on an outer row.
         if cte.is_used || !bound.plan.outer_refs().is_empty() {
             return unsupported(
                 "multiple references to a WITH query that calls a volatile function",
@@ -142,6 +159,8 @@ impl Binder<'_> {
 
         let work = self.new_id();
         let seed = self.query(&sides[0]).and_then(|bound| self.finalize(bound))?;
+
+        // While the step is bound, the CTE's name refers to a work table with the seed's columns.
         self.ctes.push(Cte {
             work: Some((work, seed.outputs.clone())),
             is_used: false,
@@ -154,6 +173,7 @@ impl Binder<'_> {
             return self.combine(SetOperation::Union, *all, [seed, step]).map(Some);
         }
 
+        // The step was bound against the seed's types, so the union must not widen them.
         let types: Vec<_> = seed.outputs.iter().map(|output| output.expr.ty).collect();
         let Aligned { plans, columns, outputs } = self.align([seed, step])?;
         if !columns.iter().map(|column| column.ty).eq(types) {

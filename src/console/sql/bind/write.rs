@@ -1,4 +1,7 @@
-//! `INSERT`, `UPDATE` and `DELETE`.
+//! Binds `INSERT`, `UPDATE`, `DELETE` and `TRUNCATE`.
+//!
+//! A write has two parts. An ordinary plan produces the rows to insert, or finds the rows to
+//! change. A `Change` says what to write for each of those rows, and `run::write` carries it out.
 
 use super::scope::{Relation, Scope};
 use super::{Binder, Bound, Output};
@@ -30,8 +33,9 @@ pub struct Change {
     pub table: Arc<Table>,
     /// The table's columns, through which `RETURNING` reads the written row.
     pub columns: Vec<Column>,
+    /// The hidden column with the storage key of the row to change. `None` for an `INSERT`.
     pub row_key: Option<Column>,
-    /// The row to write.
+    /// The row to write, with one expression per table column. Empty if rows are deleted.
     pub values: Vec<Expr>,
     pub conflict: Option<OnConflict>,
     /// True while the rows of an `INSERT` with `OVERRIDING SYSTEM VALUE` are being bound.
@@ -39,10 +43,11 @@ pub struct Change {
 }
 
 pub struct OnConflict {
-    /// The row that was to be inserted.
+    /// The columns of `excluded`, the row that was to be inserted.
     pub excluded: Vec<Column>,
     /// The row to write instead; empty for `DO NOTHING`.
     pub values: Vec<Expr>,
+    /// The `WHERE` clause of `DO UPDATE`.
     pub conditions: Vec<Expr>,
 }
 
@@ -55,6 +60,7 @@ impl Change {
         self.values.iter().chain(on_conflict)
     }
 
+    /// Fails if the column at `index` accepts only `DEFAULT`, because it is `GENERATED ALWAYS`.
     fn check_accepts_value(&self, index: usize) -> Result {
         let column = &self.table.columns[index];
         if self.is_overriding || Numbering::of(&self.table, column) != Some(Numbering::Always) {
@@ -109,6 +115,8 @@ impl Binder<'_> {
             if let Some(alias) = &write.alias {
                 relation = Relation { name: alias.clone(), schema: None, ..relation };
             }
+
+            // `action` sets the actual verb, and fills in the rest.
             let columns = scan.columns.clone();
             let mut change = Change {
                 verb: Verb::Insert,
@@ -140,6 +148,7 @@ impl Binder<'_> {
             Action::Insert { columns, is_overriding, rows, conflict } => {
                 change.is_overriding = *is_overriding;
                 let plan = self.bind_insert(change, columns, rows.as_deref())?;
+                // The override does not extend to the assignments of `ON CONFLICT DO UPDATE`.
                 change.is_overriding = false;
                 change.conflict = conflict
                     .as_ref()
@@ -156,6 +165,7 @@ impl Binder<'_> {
                 })
             }
             Action::Truncate => {
+                // `TRUNCATE` runs as a `DELETE` of every row.
                 change.verb = Verb::Truncate;
                 self.scan_target(change, scan, relation, None)
             }
@@ -242,6 +252,8 @@ impl Binder<'_> {
         if assignments.is_empty() {
             return Ok(Vec::new());
         }
+
+        // The whole row is written, so the columns without an assignment keep their old values.
         let mut row: Vec<_> = change.columns.iter().copied().map(Expr::from).collect();
         let indexes =
             change.indexes_of(assignments.iter().map(|(name, _)| name), SqlState::SYNTAX_ERROR)?;
@@ -251,6 +263,8 @@ impl Binder<'_> {
         Ok(row)
     }
 
+    /// Plans the rows of an `INSERT`, and sets `change.values`. `names` is the column list, which
+    /// may be empty. `query` is `None` for `DEFAULT VALUES`.
     fn bind_insert(
         &mut self,
         change: &mut Change,
@@ -288,6 +302,7 @@ impl Binder<'_> {
             }
         };
 
+        // Build the complete row in the table's column order, with defaults for omitted columns.
         for (index, column) in change.columns.clone().into_iter().enumerate() {
             let given = indexes
                 .iter()
@@ -354,6 +369,7 @@ impl Binder<'_> {
             );
         }
 
+        // `DO UPDATE` sees the existing row under the table's name, and the new row as `excluded`.
         let excluded: Vec<_> =
             change.columns.iter().map(|column| Column { id: self.new_id(), ..*column }).collect();
         let outputs = target

@@ -1,5 +1,11 @@
 //! Name resolution for relations, and an emulation of PostgreSQL 15's `pg_catalog` and
 //! `information_schema`.
+//!
+//! The binder calls `find` to resolve a relation's name. A `Catalog` is built only when a running
+//! statement reads a system relation or calls a catalog function. It invents the OIDs that clients
+//! expect, and presents each primary key as an index and a constraint.
+//!
+//! In this module, a *foreign* type is a user-defined type of a source.
 
 mod references;
 mod rows;
@@ -20,6 +26,7 @@ pub use system::System;
 
 const PG_CATALOG: &str = "pg_catalog";
 const INFORMATION_SCHEMA: &str = "information_schema";
+/// The schema of the daemon's own views.
 const VIEWS: &str = "untorn";
 /// The OID of the only role.
 const USER_OID: i64 = 10;
@@ -43,7 +50,7 @@ pub struct Attribute {
     pub name: String,
     pub ty: Type,
     pub modifier: i32,
-    /// The collations at the sources, unless it has their default one.
+    /// The column's collations at the sources. Empty if the column uses the default collation.
     pub collations: Vec<Collation>,
     pub is_key: bool,
     pub not_null: bool,
@@ -157,8 +164,8 @@ pub fn missing_relation(name: &Name) -> SqlError {
     SqlError::missing(SqlState::UNDEFINED_TABLE, "relation", name)
 }
 
-/// Resolves a relation name. The database is consulted only if necessary, because on a standby that
-/// fails with an error that explains why.
+/// Resolves a relation name. System relations and views are found even on a standby, where the
+/// database is unavailable.
 pub fn find(context: &dyn Context, name: &Name) -> Result<Origin> {
     let relation = name.last();
     let mut database = None;
@@ -182,12 +189,14 @@ pub fn find(context: &dyn Context, name: &Name) -> Result<Origin> {
         }
     }
 
+    // Without the database, the table may well exist. Report why the database is unavailable.
     match database {
         Some(Err(error)) => Err(error),
         _ => Err(missing_relation(name)),
     }
 }
 
+/// A table or view in a `Catalog`.
 pub struct Relation {
     /// The three OIDs after this one are reserved: one for its index, one for its constraint, and a
     /// spare.
@@ -205,6 +214,7 @@ impl Relation {
         self.oid + 2
     }
 
+    /// Returns the name of both the primary key constraint and its index.
     fn key_name(&self) -> String {
         format!("{}_pkey", self.origin.name())
     }
@@ -214,6 +224,7 @@ impl Relation {
         (1..).zip(&self.attributes)
     }
 
+    /// Returns the primary key's columns, with their attribute numbers.
     pub fn key(&self) -> impl Iterator<Item = (usize, &Attribute)> {
         self.numbered().filter(|(_, attribute)| attribute.is_key)
     }
@@ -227,6 +238,7 @@ impl Relation {
         format!("{}.{}", quoted(self.origin.schema()), quoted(self.origin.name()))
     }
 
+    /// Returns the `CREATE INDEX` statement for the primary key. `table` must already be quoted.
     pub fn index_definition(&self, table: &str) -> String {
         let columns: Vec<_> = self.key().map(|(_, column)| quoted(&column.name)).collect();
         format!(
@@ -242,13 +254,16 @@ pub struct Catalog {
     context: Arc<dyn Context>,
     relations: BTreeMap<i64, Relation>,
     schemas: BTreeMap<String, i64>,
-    /// The user-defined types of replicated columns, ordered by type name.
+    /// The user-defined types of replicated columns, ordered by type name. A type's OID is
+    /// `FOREIGN_OID` plus its index.
     foreign_types: Vec<(String, Type)>,
 }
 
 /// Chooses the OID for a name. Clients cache OIDs across statements, so an OID is derived from the
 /// name, not from which other objects exist.
 fn oid_for(name: &str, is_taken: impl Fn(i64) -> bool) -> i64 {
+    // The range starts above the fixed OIDs, and 28 bits of the hash keep it within `int4`. Steps
+    // of four leave room for a table's index and constraint.
     let first = (1 << 20) + i64::from(crc32fast::hash(name.as_bytes()) >> 4) * 4;
     (first..).step_by(4).find(|oid| !is_taken(*oid)).unwrap_or(first)
 }
@@ -268,6 +283,7 @@ fn number_relations(
             }
         };
         let mut attributes = origin.attributes(sources);
+        // A column with a nondeterministic collation has an internal type. Show its built-in type.
         for attribute in &mut attributes {
             attribute.ty = attribute.ty.collated().unwrap_or(attribute.ty);
         }
@@ -291,6 +307,7 @@ fn number_schemas(names: impl Iterator<Item = String>) -> BTreeMap<String, i64> 
 impl Catalog {
     pub fn new(context: Arc<dyn Context>, sources: &SourceCatalog) -> Self {
         let database = context.database().ok();
+        // A partitioned table can be queried even if only its partitions are on the replica.
         let parents =
             database.iter().flat_map(|database| sources.partitioned(&**database)).map(Arc::new);
         let tables = database
@@ -347,6 +364,7 @@ impl Catalog {
             .collect()
     }
 
+    /// Finds a relation in the first of these schemas that has the name.
     fn lookup(&self, schemas: &[String], name: &str) -> Option<&Relation> {
         let named: Vec<_> =
             self.relations.values().filter(|relation| relation.origin.name() == name).collect();
@@ -370,6 +388,7 @@ impl Catalog {
         )
     }
 
+    /// Implements `format_type`. As in PostgreSQL, OID 0 is printed as `-`.
     pub fn type_name(&self, oid: i64, modifier: i32) -> String {
         match usize::try_from(oid - FOREIGN_OID) {
             Ok(index) => {

@@ -1,4 +1,7 @@
 //! Converts between names and OIDs, for `regclass`, `regtype` and the other OID alias types.
+//!
+//! A value of such a type, called a *reference* here, is stored as an OID but read and printed as a
+//! name. The evaluator calls these methods for casts from and to text.
 
 use super::{ARRAY_FUNCTIONS, Catalog, FOREIGN_OID, RECEIVE_OID, USER_OID, missing_relation};
 use crate::error::{Result, SqlError, SqlState};
@@ -31,6 +34,7 @@ impl Catalog {
         let name = match ty {
             _ if oid == 0 => Some("-".to_owned()),
             REGTYPE => Some(self.type_name(oid, -1)),
+            // The OID may be that of a relation, or of its primary key's index.
             REGCLASS => self.owner(oid).map(|relation| {
                 let name = if relation.oid == oid {
                     quoted(relation.origin.name())
@@ -48,14 +52,18 @@ impl Catalog {
                 .iter()
                 .find(|(_, number)| **number == oid)
                 .map(|(name, _)| quoted(name)),
+            // The session's user is the only role.
             REGROLE => Some(quoted(&self.context.user())),
             _ => procedures().find(|(number, _)| *number == oid).map(|(_, name)| name),
         };
+
+        // As in PostgreSQL, an OID that names no object is printed as a number.
         name.unwrap_or_else(|| oid.to_string())
     }
 
     /// Parses a value of `regclass` or a similar type, and returns its OID.
     pub fn parse_reference(&self, ty: Type, text: &str) -> Result<i64> {
+        // A number is accepted as the OID itself, whether or not the object exists.
         if let Ok(number) = text_form::parse(OID, text) {
             return Ok(number.int());
         }
@@ -85,6 +93,7 @@ impl Catalog {
                     .map(|(number, _)| number)
                     .ok_or_else(|| missing(SqlState::UNDEFINED_FUNCTION, "function"))
             }
+            // The remaining type is `regrole`.
             _ if name.last() == self.context.user() => Ok(USER_OID),
             _ => Err(missing(SqlState::UNDEFINED_OBJECT, "role")),
         }
@@ -97,6 +106,7 @@ impl Catalog {
             Ok((ty, _)) => return Ok(ty.0.into()),
             Err(error) => error,
         };
+
         for (oid, (known, ty)) in (FOREIGN_OID..).zip(&self.foreign_types) {
             if *known != name.name || name.is_array {
                 continue;

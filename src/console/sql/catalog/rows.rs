@@ -1,4 +1,8 @@
-//! The rows of `pg_catalog`.
+//! Generates the rows of the `pg_catalog` relations from a `Catalog`.
+//!
+//! The table in `system` says which function serves which relation. A row lists only the columns
+//! that vary, and `System::read` supplies defaults for the others. The one-letter codes are those
+//! in the chapter "System Catalogs" of PostgreSQL's manual.
 
 use super::{ARRAY_FUNCTIONS, Attribute, Catalog, FOREIGN_OID, Origin, RECEIVE_OID, Relation};
 use crate::sql::sequence::Numbering;
@@ -14,6 +18,7 @@ macro_rules! row {
 }
 pub(super) use row;
 
+// PostgreSQL's fixed OIDs for two access methods and two collations.
 const HEAP: i64 = 2;
 const BTREE: i64 = 403;
 const DEFAULT_COLLATION: i64 = 100;
@@ -23,6 +28,7 @@ pub(super) fn none(_: &Catalog) -> Vec<Row> {
     Vec::new()
 }
 
+/// Returns a single row, in which every column has its default.
 pub(super) fn one(_: &Catalog) -> Vec<Row> {
     vec![Row::new()]
 }
@@ -31,6 +37,7 @@ pub(super) fn namespaces(catalog: &Catalog) -> Vec<Row> {
     catalog.schemas.iter().map(|(name, oid)| row![oid: oid, nspname: name]).collect()
 }
 
+/// Returns the rows of `pg_class`: all tables and views, and an index for each primary key.
 pub(super) fn classes(catalog: &Catalog) -> Vec<Row> {
     let relations = catalog.relations.values().map(|relation| {
         let (kind, method, identity) =
@@ -60,6 +67,7 @@ pub(super) fn classes(catalog: &Catalog) -> Vec<Row> {
     relations.chain(indexes).collect()
 }
 
+/// Returns the OID of a type's collation, or 0 if the type is not collatable.
 fn collation(ty: Type) -> i64 {
     match ty.element().unwrap_or(ty) {
         NAME => C_COLLATION,
@@ -68,6 +76,7 @@ fn collation(ty: Type) -> i64 {
     }
 }
 
+/// Returns a type's TOAST strategy: `m` for main, `x` for extended, or `p` for plain.
 fn storage(ty: Type) -> &'static str {
     match ty.bytes() {
         _ if ty == NUMERIC => "m",
@@ -93,6 +102,8 @@ pub(super) fn attributes(catalog: &Catalog) -> Vec<Row> {
             ]);
             rows.push(row);
         }
+
+        // `pg_attribute` also lists the columns of each index, which are numbered separately.
         for (number, (_, column)) in (1..).zip(relation.key()) {
             let mut row = attribute(catalog, relation.index_oid(), number, column);
             row.extend(row![attnotnull: false, atthasdef: false, attidentity: ""]);
@@ -118,11 +129,13 @@ fn attribute(catalog: &Catalog, relation_oid: i64, number: usize, column: &Attri
     ]
 }
 
+/// Returns the rows of `pg_attrdef`. `adbin` holds SQL text, which `pg_get_expr` returns unchanged.
 pub(super) fn defaults(catalog: &Catalog) -> Vec<Row> {
     let mut rows = Vec::new();
     for table in catalog.relations.values() {
         for (number, column) in table.numbered() {
             let Some(default) = &column.default else { continue };
+            // Nothing refers to this OID, so it only has to be unique among these rows.
             let oid = FOREIGN_OID * 2 + rows.len() as i64;
             rows.push(row![oid: oid, adrelid: table.oid, adnum: number, adbin: default]);
         }
@@ -137,6 +150,7 @@ pub(super) fn types(catalog: &Catalog) -> Vec<Row> {
             'P' | 'R' => [0, 0],
             _ => [0, RECEIVE_OID + i64::from(ty.0)],
         };
+        // The kinds are pseudo-type, multirange, range and base type.
         let kind = match ty.category() {
             'P' | 'X' => "p",
             'R' if ty.name().contains("multi") => "m",
@@ -199,6 +213,8 @@ pub(super) fn ranges(_: &Catalog) -> Vec<Row> {
     Type::all().filter_map(range).collect()
 }
 
+/// Formats a list with one number for each primary key column. `value` receives the column's
+/// attribute number and the column.
 fn join_key_columns(
     table: &Relation,
     separator: &str,
@@ -262,6 +278,7 @@ pub(super) fn collations(_: &Catalog) -> Vec<Row> {
     ]
 }
 
+/// Returns the session's user as the only row of both `pg_roles` and `pg_user`.
 pub(super) fn role(catalog: &Catalog) -> Vec<Row> {
     vec![row![rolname: catalog.context.user(), usename: catalog.context.user()]]
 }

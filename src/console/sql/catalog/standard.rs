@@ -1,4 +1,7 @@
-//! The rows of `information_schema`.
+//! Generates the rows of the SQL standard's `information_schema` views from a `Catalog`.
+//!
+//! The table in `system` says which function serves which view. `System::read` picks a row's values
+//! by column name, so a row may omit columns, or have some that its view lacks.
 
 use super::rows::{Row, row};
 use super::{Attribute, Catalog, Origin, PG_CATALOG, Relation};
@@ -120,8 +123,10 @@ fn sizes(column: &Attribute) -> Row {
             let (precision, scale) = precision_and_scale(modifier);
             row![numeric_precision: precision, numeric_precision_radix: 10, numeric_scale: scale]
         }
+        // PostgreSQL reports 1 GiB for a string without a declared length.
         (TEXT | VARCHAR | BPCHAR, -1) => row![character_octet_length: 1 << 30],
         (VARCHAR | BPCHAR, modifier) => {
+            // The modifier is the length plus 4, and a character takes up to 4 bytes in UTF-8.
             row![character_maximum_length: modifier - 4, character_octet_length: (modifier - 4) * 4]
         }
         (DATE, _) => row![datetime_precision: 0],
@@ -139,6 +144,7 @@ pub(super) fn constraints(catalog: &Catalog) -> Vec<Row> {
         .collect()
 }
 
+/// Returns the rows of both `key_column_usage` and `constraint_column_usage`.
 pub(super) fn key_columns(catalog: &Catalog) -> Vec<Row> {
     let mut rows = Vec::new();
     for table in catalog.relations_with_key() {

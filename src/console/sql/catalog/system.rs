@@ -1,4 +1,7 @@
 //! The relations of `pg_catalog` and `information_schema`, with PostgreSQL 15's columns.
+//!
+//! `ALL` declares each relation's columns, and names the function that generates its rows. Many
+//! relations are always empty. They exist so that the catalog queries of clients can join them.
 
 use super::rows::Row;
 use super::{Catalog, INFORMATION_SCHEMA, PG_CATALOG, rows, standard};
@@ -17,8 +20,7 @@ pub struct System {
 pub(super) struct SystemColumn {
     pub name: &'static str,
     pub ty: Type,
-    /// The value in rows that omit the column. In a table it is implicitly zero, false or empty, if
-    /// the type has such a value.
+    /// The value in rows that omit the column, or `None` for NULL.
     default: Option<&'static str>,
 }
 
@@ -31,11 +33,15 @@ impl System {
         if self.name.starts_with("pg_") { PG_CATALOG } else { INFORMATION_SCHEMA }
     }
 
+    /// Parses the relation's column list.
     pub(super) fn columns(&self) -> impl Iterator<Item = SystemColumn> {
         self.columns.split(' ').filter_map(|column| column.split_once(':')).map(|(name, rest)| {
             let (ty, default) =
                 rest.split_once('=').map_or((rest, None), |(ty, default)| (ty, Some(default)));
             let ty = Type::named(ty).unwrap_or(TEXT);
+
+            // Without a declared default, a boolean is false. A number is zero in a table, where
+            // PostgreSQL declares such columns `NOT NULL`, but NULL in a view.
             let is_zero =
                 ty.storage() == Storage::Bool || (self.oid != 0 && ty.storage() != Storage::Text);
             let default = match default {

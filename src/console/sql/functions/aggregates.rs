@@ -13,7 +13,10 @@ pub enum AggregateKind {
         is_sample: bool,
         is_stddev: bool,
     },
+    /// The minimum (`Less`) or maximum (`Greater`). Since false sorts before true, these also
+    /// implement `bool_and` and `bool_or`.
     Extreme(Ordering),
+    /// `string_agg`.
     Strings,
     Array,
     Json,

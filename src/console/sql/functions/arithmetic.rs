@@ -1,4 +1,7 @@
 //! Arithmetic operators and mathematical functions. A result that overflows its type is an error.
+//!
+//! All integers are computed as `i64`, and all floats as `f64`. The helpers `integer` and `float`
+//! then check the result against the call's SQL type. `numeric` arithmetic is in `types::numeric`.
 
 use super::Body::{Set, Strict, Unsupported, Volatile};
 use super::{Call, Entry, Rows, ok};
@@ -9,6 +12,8 @@ use crate::sql::types::numeric::{Numeric, Rounding};
 use crate::sql::types::text_form::checked_integer;
 use crate::sql::types::{INT4, Value};
 
+// Shared signatures. `INTEGERS`, `FLOATS` and `NUMERICS` take two arguments, and their singular
+// forms take one.
 const INTEGERS: &str = "int2,int2>int2 int4,int4>int4 int8,int8>int8";
 const FLOATS: &str =
     "float4,float4>float4 float8,float8>float8 float4,float8>float8 float8,float4>float8";
@@ -108,6 +113,8 @@ fn divisor(call: &Call<'_>) -> Result<i64> {
     if call[1].int() == 0 { division_by_zero() } else { Ok(call[1].int()) }
 }
 
+/// Shifts an `int4` with `narrow` or an `int8` with `wide`. Bits that are shifted out are lost
+/// without an error, so the shift must use the type's own width.
 fn shift(call: &Call<'_>, narrow: fn(i32, u32) -> i32, wide: fn(i64, u32) -> i64) -> Result<Value> {
     let number = call[0].int();
     let bits = call[1].int() as u32;
@@ -124,6 +131,7 @@ fn float(call: &Call<'_>, result: f64, may_underflow: bool) -> Result<Value> {
 fn divide_floats(call: &Call<'_>) -> Result<Value> {
     let dividend = call[0].float();
     let divisor = call[1].float();
+    // In PostgreSQL, NaN divided by zero is NaN.
     if divisor == 0.0 && !dividend.is_nan() {
         return division_by_zero();
     }
@@ -141,6 +149,7 @@ fn negate(call: &Call<'_>) -> Result<Value> {
 fn absolute(call: &Call<'_>) -> Result<Value> {
     match &call[0] {
         Value::Float(number) => ok(number.abs()),
+        // The value is an integer or a `numeric`. The test for the other type sees zero.
         number if number.int() < 0 || number.numeric().sign() < 0 => negate(call),
         number => ok(number.clone()),
     }
@@ -154,6 +163,7 @@ fn sign(call: &Call<'_>) -> Result<Value> {
 }
 
 fn rounded(call: &Call<'_>, rounding: Rounding) -> Result<Value> {
+    // An omitted number of places reads as 0.
     ok(call[0].numeric().rounded(call[1].int(), rounding)?)
 }
 
@@ -202,6 +212,7 @@ pub(super) fn zero_step<T>() -> Result<T> {
     fail(SqlState::INVALID_PARAMETER_VALUE, "step size cannot equal zero")
 }
 
+/// Implements `generate_series` for integers. The series ends if the next value would overflow.
 fn series(call: &Call<'_>) -> Result<Rows> {
     let end = call[1].int();
     let step = if call[2].is_null() { 1 } else { call[2].int() };

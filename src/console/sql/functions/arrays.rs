@@ -1,4 +1,7 @@
 //! Functions on one-dimensional arrays.
+//!
+//! An array value is its text, such as `{1,2}`. Each call parses its arguments into `Array`s, and
+//! prints its result again. Subscripts start at the array's lower bound, which need not be 1.
 
 use super::Body::{NonStrict, Set, Strict};
 use super::strings::joined;
@@ -58,9 +61,11 @@ fn element(call: &Call<'_>) -> Result<Value> {
     ok(array.values.get(index).cloned())
 }
 
+/// Implements `array_cat`. The result is NULL only if both arrays are NULL.
 fn concatenate(call: &Call<'_>) -> Result<Value> {
     let mut first = array(call, 0)?;
     let second = array(call, 1)?;
+    // The result has the lower bound of the first array that is not empty.
     if first.values.is_empty() && !call[1].is_null() {
         return second.print();
     }
@@ -80,13 +85,14 @@ fn prepend(call: &Call<'_>) -> Result<Value> {
     array.print()
 }
 
+/// Returns the elements' comparison keys, under which `1.0` and `1.00` are equal.
 fn keys(array: &Array) -> Result<Vec<Value>> {
     order::check_equality(array.element)?;
     array.values.iter().map(|value| account::scoped(|| order::key(array.element, value))).collect()
 }
 
-/// Returns, for each element of the argument at `each`, whether the argument at `within` contains
-/// it.
+/// Tests each element of one array for membership in another. `each` and `within` are the indexes
+/// of the two arguments. A NULL element is never a member.
 fn containment(call: &Call<'_>, each: usize, within: usize) -> Result<Vec<bool>> {
     let within: HashSet<_> = keys(&array(call, within)?)?.into_iter().collect();
     Ok(keys(&array(call, each)?)?
@@ -95,6 +101,7 @@ fn containment(call: &Call<'_>, each: usize, within: usize) -> Result<Vec<bool>>
         .collect())
 }
 
+/// Implements `array_position`. Unlike the containment operators, it can find a NULL.
 fn position(call: &Call<'_>) -> Result<Value> {
     let array = array(call, 0)?;
     let needle = order::key(array.element, &call[1])?;
@@ -108,6 +115,7 @@ fn to_string(call: &Call<'_>) -> Result<Value> {
     let array = array(call, 0)?;
     let separator = call[1].text();
     let null_text = &call[2];
+    // Without a third argument, NULL elements stay NULL, and `joined` skips them.
     let parts = array
         .values
         .iter()
@@ -137,6 +145,7 @@ fn subscripts(call: &Call<'_>) -> Result<Rows> {
     Ok(rows_of(subscripts))
 }
 
+/// Implements `_pg_expandarray`, which returns each element with its position, starting at 1.
 fn expand_array(call: &Call<'_>) -> Result<Rows> {
     let numbered = array(call, 0)?.values.into_iter().zip(1..);
     Ok(Box::new(numbered.map(|(value, number)| Ok(vec![value, Value::Int(number)]))))

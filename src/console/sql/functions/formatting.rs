@@ -1,4 +1,8 @@
 //! `to_char` for timestamps.
+//!
+//! A template such as `YYYY-MM-DD` consists of *patterns*, which stand for fields of the time, and
+//! of literal text. All of PostgreSQL's patterns are recognized, so that an unsupported pattern
+//! causes an error instead of being copied as text.
 
 use super::Body::{Strict, Unsupported};
 use super::time::date_field;
@@ -36,14 +40,17 @@ enum Field {
     Number(i64, usize),
     /// A name, and the width to which it is blank-padded.
     Name(&'static str, usize),
+    /// Text that is already formatted. The `FM` prefix is not supported for it.
     Text(String),
 }
 
-/// Returns a pattern's value for a local time, or `None` if that is not supported.
+/// Returns a pattern's value for a local time, or `None` if the pattern is not supported. `local`
+/// and `utc_offset` are in microseconds.
 fn field(pattern: &str, local: i64, utc_offset: i64) -> Option<Field> {
     let date = |unit| date_field(unit, local.div_euclid(DAY));
     let clock = local.rem_euclid(DAY);
     let name = |names: &'static str, index: i64| names.split(' ').nth(index as usize);
+    // Years BC are not supported.
     let year = |unit| date(unit).filter(|year| *year > 0);
     Some(match pattern {
         "YYYY" => Field::Number(year("year")?, 4),
@@ -97,6 +104,7 @@ fn to_char(call: &Call<'_>) -> Result<Value> {
     let mut out = String::new();
     let mut is_quoted = false;
     while !rest.is_empty() {
+        // Each step may search the whole list of patterns.
         account::work(PATTERNS.len())?;
         if is_quoted {
             rest = copy_literal(rest, &mut is_quoted, &mut out);
@@ -115,10 +123,12 @@ fn to_char(call: &Call<'_>) -> Result<Value> {
         rest = &rest[spelling.len()..];
 
         let reject = || unsupported(format_args!("this use of the to_char pattern {spelling}"));
+        // These suffixes ask for an ordinal or a spelled-out number.
         let has_suffix = ["TH", "th", "SP"].iter().any(|suffix| rest.starts_with(suffix));
         if has_suffix {
             return reject();
         }
+
         let width = |width| if is_fill_mode { 0 } else { width };
         out += &match field(pattern, timestamp + utc_offset, utc_offset) {
             Some(Field::Number(number, digits)) => {

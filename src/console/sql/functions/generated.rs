@@ -1,4 +1,5 @@
-//! Seeded statements, against an engine with little memory. `SEED` selects other statements.
+//! Tests that run randomly generated statements against an engine with little memory. Set the
+//! environment variable `SEED` to generate other statements.
 
 use super::tests::EmptyContext;
 use super::{Body, Overload, resolve};

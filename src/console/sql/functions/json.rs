@@ -1,4 +1,8 @@
 //! Functions that inspect and build `json` and `jsonb` values.
+//!
+//! Both types are kept as text. `json::open` parses one level of a document, and returns its parts
+//! as slices of that text. One function usually serves both types and the variant that returns
+//! `text`, and tells them apart by the call's result type.
 
 use super::Body::{NonStrict, Set, Strict};
 use super::{Call, Entry, Rows, ok, rows_of};
@@ -85,6 +89,7 @@ fn path(call: &Call<'_>) -> Result<Value> {
             return Ok(Value::Null);
         }
         let Some(document) = part else { return Ok(Value::Null) };
+        // A step such as `0` is a key in an object, but an index in an array.
         let index = name.text().parse::<i32>().ok().map(i64::from);
         part = account::scoped(|| child(document, Some(name.text()), index))?;
     }
@@ -104,6 +109,7 @@ fn has(call: &Call<'_>) -> Result<Value> {
     })
 }
 
+/// Implements `@>` and `<@`.
 fn containment(whole: &Value, part: &Value) -> Result<Value> {
     let whole = json::canonical(whole.text(), true)?;
     let part = json::canonical(part.text(), true)?;
@@ -149,6 +155,7 @@ fn any_contains<'a>(documents: impl Iterator<Item = &'a str>, part: &str) -> Res
     Ok(false)
 }
 
+/// Implements `json_typeof`. The document is valid, so its first character determines the type.
 fn kind(call: &Call<'_>) -> Result<Value> {
     ok(match call[0].text().trim_ascii_start().bytes().next() {
         Some(b'{') => "object",
@@ -176,10 +183,12 @@ fn each(call: &Call<'_>) -> Result<Rows> {
     Ok(rows_of(values))
 }
 
+/// Implements `to_json` and `to_jsonb`.
 fn convert(call: &Call<'_>) -> Result<Value> {
     parse(call.ty, &json::from_value(call.type_of(0), &call[0], call.caller.zone)?)
 }
 
+/// Implements `json_build_object` and `jsonb_build_object`.
 fn object(call: &Call<'_>) -> Result<Value> {
     let mut arguments = call.typed_values();
     let mut members = Vec::new();
@@ -196,9 +205,13 @@ fn object(call: &Call<'_>) -> Result<Value> {
         if matches!(name_type, JSON | JSONB) || name_type.element().is_some() {
             return fail(SqlState::INVALID_PARAMETER_VALUE, "keys must not be arrays or JSON");
         }
+
+        // A key must be a JSON string, so numbers and booleans are quoted.
         let name = json::from_value(name_type, name, call.caller.zone)?;
         let name = if name.starts_with('"') { name } else { json::string(&name) };
         members.push(format!("{name} : {}", json::from_value(ty, value, call.caller.zone)?));
     }
+
+    // `json` keeps this spacing, which is PostgreSQL's. Parsing as `jsonb` normalizes it.
     parse(call.ty, &format!("{{{}}}", members.join(", ")))
 }

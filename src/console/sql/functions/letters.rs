@@ -1,7 +1,8 @@
 //! Case conversion and character classes, which depend on a collation.
 //!
-//! The binder finds the rules of all collations that such calls of a statement may be subject to. A
-//! call is answered only if they agree on its text.
+//! The binder does not determine a collation for each call. It lists the rules (`Letters`) of all
+//! collations that might apply anywhere in the statement. A call succeeds if all those rules give
+//! the same result for its text, and is rejected as unsupported otherwise.
 
 use super::Call;
 use crate::error::Result;
@@ -33,6 +34,7 @@ fn convert(call: &Call<'_>, text: &str, by: fn(Letters, &str) -> String) -> Resu
     }
 
     let mut results = letters.iter().map(|letters| by(*letters, text));
+    // The list is empty if no source's collation applies. The console's own rules are `Simple`.
     let first = results.next().unwrap_or_else(|| by(Letters::Simple, text));
     if results.all(|other| other == first) {
         Ok(first)
@@ -41,6 +43,7 @@ fn convert(call: &Call<'_>, text: &str, by: fn(Letters, &str) -> String) -> Resu
     }
 }
 
+/// Converts the argument at `index` to lower case.
 pub(super) fn lower(call: &Call<'_>, index: usize) -> Result<String> {
     convert(call, call[index].text(), |letters, text| match letters {
         Letters::Ascii => text.to_ascii_lowercase(),
@@ -77,15 +80,22 @@ pub(super) fn check_search(call: &Call<'_>, ignores_case: bool) -> Result {
     let is_ascii = text.is_ascii();
     let has_classes =
         || ["\\w", "\\W", "\\s", "\\S", "\\d", "\\D"].iter().any(|class| pattern.contains(class));
+
+    // Classes agree on ASCII text. Other text is a problem if it has a disputed character, or if
+    // the collation's `\w` matches only ASCII.
     let is_class_disputed = !is_ascii
         && has_classes()
         && (DISPUTED.as_ref().is_none_or(|disputed| disputed.is_match(text))
             || (has(Letters::Ascii) && (pattern.contains("\\w") || pattern.contains("\\W"))));
+
+    // Case folding may differ under a language's own rules, under a collation that folds only
+    // ASCII, and for the letters in `FOLDED`.
     let is_case_disputed = ignores_case
         && (has(Letters::Tailored)
             || (has(Letters::Ascii) && !is_ascii && !pattern.is_ascii())
             || (!is_ascii && text.contains(FOLDED))
             || pattern.contains(FOLDED));
+
     if is_class_disputed || is_case_disputed {
         depends_on_collation("this regular expression")
     } else {

@@ -1,4 +1,7 @@
 //! Generates the manual's list of functions and operators.
+//!
+//! This is a test that fails if `docs/reference/sql.md` is out of date. With `UNTORN_BLESS=1`, it
+//! rewrites the list instead.
 
 use super::{Body, ENTRIES};
 use std::collections::{BTreeMap, BTreeSet};

@@ -64,10 +64,13 @@ pub struct Caller {
     pub context: Arc<dyn Context>,
     pub worker: Arc<Worker>,
     pub zone: Zone,
+    /// The case conversion rules of the statement's collations; see the module `letters`.
     letters: Vec<Letters>,
     sources: Arc<SourceCatalog>,
+    /// When the statement started, since the Unix epoch.
     started_at_micros: u64,
     sequences: Arc<Sequences>,
+    /// How many sequence values the statement has drawn. It determines how many are reserved next.
     nextval_calls: AtomicI64,
     catalog: OnceLock<Catalog>,
     patterns: regex::RegexCache,
@@ -96,6 +99,7 @@ impl Caller {
         }
     }
 
+    /// Returns the statement's snapshot of the catalog, which is built on first use.
     pub fn catalog(&self) -> &Catalog {
         self.catalog.get_or_init(|| Catalog::new(self.context.clone(), &self.sources))
     }
@@ -104,6 +108,7 @@ impl Caller {
 /// One function call. `call[0]` is its first argument.
 pub struct Call<'a> {
     pub values: &'a [Value],
+    /// The expressions that produced `values`. They supply the arguments' types.
     pub args: &'a [Expr],
     /// The result type.
     pub ty: Type,
@@ -134,9 +139,11 @@ impl Call<'_> {
     }
 }
 
+/// The output of a set-returning function.
 pub type Rows = Box<dyn Iterator<Item = Result<Vec<Value>>> + Send>;
 type ScalarFn = fn(&Call<'_>) -> Result<Value>;
 
+/// A function's implementation, and how the executor must call it.
 #[derive(Clone, Copy)]
 pub enum Body {
     /// Returns NULL if any argument is NULL.
@@ -176,6 +183,7 @@ pub struct Overload {
     pub name: &'static str,
     parameters: Vec<Type>,
     is_variadic: bool,
+    /// The name and type of each result column. The name is empty if the signature gives none.
     results: Vec<(&'static str, Type)>,
     pub body: Body,
 }
@@ -196,6 +204,7 @@ fn ok(value: impl Into<Value>) -> Result<Value> {
     Ok(value.into())
 }
 
+/// Returns each value as a row with one column.
 fn rows_of(values: Vec<Value>) -> Rows {
     Box::new(values.into_iter().map(|value| Ok(vec![value])))
 }

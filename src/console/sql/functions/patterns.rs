@@ -1,4 +1,8 @@
 //! `LIKE`, and the functions that take regular expressions.
+//!
+//! As in PostgreSQL, the parser turns `LIKE` into the operator `~~`, and `ILIKE` into `~~*`. A
+//! leading `!` negates an operator. Regular expressions are compiled in `regex` and run in
+//! `search`.
 
 use super::Body::Strict;
 use super::letters::lower;
@@ -36,11 +40,14 @@ pub(super) const ENTRIES: &[Entry] = &[
     ),
 ];
 
+/// Returns whether the whole text matches a `LIKE` pattern whose escape character is a backslash.
 fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
     let mut text = text.chars();
     let mut pattern = pattern.chars();
-    // The backtracking point of the last `%`, which consumes one more character whenever the rest
-    // of the pattern does not match.
+
+    // The positions in the text and the pattern just after the latest `%`. After a mismatch, that
+    // `%` consumes one more character, and matching resumes. An earlier `%` never needs a retry,
+    // because the latest one can absorb the same text.
     let mut retry = None;
     for step in 1_u64.. {
         let is_match = match pattern.next() {
@@ -78,7 +85,7 @@ fn like(call: &Call<'_>, text: &str, pattern: &str) -> Result<bool> {
     Ok(false)
 }
 
-/// Rewrites a pattern so that backslash is its escape character.
+/// Implements the `ESCAPE` clause, by rewriting the pattern to use a backslash as its escape.
 fn with_escape(call: &Call<'_>) -> Result<Value> {
     let mut out = String::new();
     let mut chars = call[0].text().chars();
@@ -105,9 +112,9 @@ fn is_match(call: &Call<'_>, case: Case) -> Result<bool> {
     with_regex(call, case, |regex| regex.is_match(call[0].text()))
 }
 
-/// Compiles a pattern for a function that depends on the extent of the match. PostgreSQL takes the
-/// longest match and `regex` the first: they agree on whether there is a match, but not always on
-/// its extent.
+/// Runs a `search` whose result depends on where the match starts and ends. PostgreSQL takes the
+/// longest match, while `regex` takes the first alternative that matches. Syntax for which the two
+/// can differ is rejected.
 fn with_extents(
     call: &Call<'_>,
     case: Case,
@@ -131,9 +138,11 @@ fn substring(call: &Call<'_>, regex: &mut Regex) -> Result<Value> {
     ok(regex.find(text, 0)?.map(|groups| &text[groups.get(group)]))
 }
 
+/// Implements `regexp_replace(text, pattern, replacement, flags)`.
 fn replace(call: &Call<'_>, regex: &mut Regex) -> Result<Value> {
     let text = call[0].text();
     let flags = call[3].text();
+    // The loop below resumes at the end of each match, so an empty match would never advance.
     if flags.contains(|flag| flag != 'g' && flag != 'i')
         || (flags.contains('g') && regex.is_match("")?)
     {
@@ -150,6 +159,7 @@ fn replace(call: &Call<'_>, regex: &mut Regex) -> Result<Value> {
         let matched = groups.whole_match();
         out += &text[end..matched.start];
         end = matched.end;
+
         account::work(call[2].text().len())?;
         let mut chars = call[2].text().chars().peekable();
         while let Some(c) = chars.next() {
@@ -158,6 +168,7 @@ fn replace(call: &Call<'_>, regex: &mut Regex) -> Result<Value> {
                 None | Some('\\') => out.push(c),
                 Some(name) => out += &text[groups.get(name.to_digit(10).unwrap_or(0) as usize)],
             }
+            // References to groups can multiply the text, so the output is charged as it grows.
             if out.len() > reserved {
                 check_size(out.len())?;
                 let more = out.len() - reserved + call[2].text().len();

@@ -1,4 +1,7 @@
 //! Compiles the regular expressions that mean the same in PostgreSQL and in the `regex` crates.
+//!
+//! `translate` rewrites a pattern from PostgreSQL's syntax, and rejects the constructs that have no
+//! exact equivalent. The functions in `patterns` enter through `with_regex`.
 
 use super::Call;
 use super::letters::check_search;
@@ -26,6 +29,7 @@ pub(super) enum Case {
     Insensitive,
 }
 
+/// The patterns that a statement has compiled, so that they are not compiled again for each row.
 #[derive(Default)]
 pub(super) struct RegexCache(Mutex<HashMap<(String, Case), Regex>>);
 
@@ -33,7 +37,8 @@ fn invalid<T>(reason: impl std::fmt::Display) -> Result<T> {
     fail(SqlState::INVALID_REGULAR_EXPRESSION, format!("invalid regular expression: {reason}"))
 }
 
-/// Compiles a call's second argument for `search`, which searches the first.
+/// Compiles the pattern in a call's second argument, and passes it to `search`. The text to search
+/// must be the call's first argument.
 pub(super) fn with_regex<T>(
     call: &Call<'_>,
     case: Case,
@@ -44,6 +49,7 @@ pub(super) fn with_regex<T>(
     if pattern.len() > SQL_PATTERN_BYTES_MAX {
         return invalid("pattern is too long");
     }
+    // Patterns that come from a column may differ in every row.
     if cache.len() > SQL_PATTERNS_MAX {
         cache.clear();
     }
@@ -62,6 +68,7 @@ fn compile(pattern: &str, case: Case) -> Result<Regex> {
     // An escape may stand for a class with hundreds of ranges.
     account::hold(256 * pattern.len() + (8 << 10) * pattern.matches('\\').count())?;
     let syntax = syntax::Config::new().case_insensitive(case == Case::Insensitive);
+    // In PostgreSQL, `.` matches a newline by default.
     compiler.syntax(syntax.dot_matches_new_line(true));
 
     // Memory is charged before compiling, so the limit starts small.
@@ -78,12 +85,15 @@ fn compile(pattern: &str, case: Case) -> Result<Regex> {
 
 /// Returns the pattern in the crates' syntax.
 fn translate(pattern: &str) -> Result<String> {
+    // Of the `(?` constructs, only the non-capturing group is supported. In PostgreSQL, a leading
+    // `***` selects another flavor of regular expression.
     if pattern.replace("(?:", "").contains("(?") || pattern.starts_with("***") {
         return unsupported("options and look-around in regular expressions");
     }
 
     let mut out = String::new();
     let mut chars = pattern.chars().peekable();
+    // Whether the preceding item is something that a quantifier can repeat.
     let mut has_operand = false;
     let mut captures = 0;
     while let Some(c) = chars.next() {
@@ -97,20 +107,23 @@ fn translate(pattern: &str) -> Result<String> {
             if is_bound {
                 translate_bound(&mut chars, &mut out)?;
             }
+            // A question mark after a quantifier makes it non-greedy.
             out.extend(chars.next_if_eq(&'?'));
             continue;
         }
+
         has_operand = !matches!(c, '(' | '|' | '^' | '$');
         match c {
             '\\' => out += &translate_escape(chars.next())?,
             '[' => translate_class(&mut chars, &mut out)?,
+            // In PostgreSQL, a brace is an ordinary character unless a digit follows.
             '{' => out.push_str("\\{"),
             '(' => {
                 let is_plain = chars.next_if_eq(&'?').and_then(|_| chars.next()).is_none();
                 if is_plain {
                     captures += 1;
                 }
-                // Only nine groups can be referred to.
+                // A replacement can refer to only nine groups, and `Groups` has room for no more.
                 out.push_str(if is_plain && captures <= 9 { "(" } else { "(?:" });
             }
             _ => out.push(c),
@@ -160,11 +173,14 @@ fn translate_class(chars: &mut Peekable<Chars<'_>>, out: &mut String) -> Result 
     invalid("brackets [] not balanced")
 }
 
+/// Translates the character after a backslash. `None` means that the pattern ends there.
 fn translate_escape(c: Option<char>) -> Result<String> {
     Ok(match c {
+        // In the crates, `\d` would match the digits of every script.
         Some('d') => "[0-9]".into(),
         Some('D') => "[^0-9]".into(),
         Some(c @ ('s' | 'S' | 'w' | 'W' | 'n' | 'r' | 't')) => format!("\\{c}"),
+        // Other escapes may differ: `\b` is a backspace in PostgreSQL, but a word boundary in Rust.
         Some(c) if c.is_alphanumeric() => {
             return unsupported(format_args!("\\{c} in regular expressions"));
         }

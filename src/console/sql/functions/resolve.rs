@@ -1,4 +1,8 @@
 //! Overload resolution by PostgreSQL's rules ("Type Conversion" in its manual).
+//!
+//! The binder calls `resolve` with a name and the arguments' types. The candidates are the
+//! overloads that accept these types through implicit casts. A series of preferences narrows them
+//! down, and the call is ambiguous if more than one remains.
 
 use super::{Body, ENTRIES, Overload};
 use crate::error::{Result, SqlError, SqlState};
@@ -10,6 +14,7 @@ use crate::sql::types::{
 use rustc_hash::FxHashMap;
 use std::sync::LazyLock;
 
+/// All overloads by name, parsed from the function tables on first use.
 static OVERLOADS: LazyLock<FxHashMap<&str, Vec<Overload>>> = LazyLock::new(|| {
     let mut overloads = FxHashMap::<_, Vec<_>>::default();
     for (names, signatures, body) in ENTRIES.into_iter().flatten() {
@@ -25,6 +30,7 @@ static OVERLOADS: LazyLock<FxHashMap<&str, Vec<Overload>>> = LazyLock::new(|| {
 
 /// Parses a signature.
 fn overload(name: &'static str, signature: &'static str, body: Body) -> Overload {
+    // A misspelled type becomes `FOREIGN`, which the test below detects.
     let ty = |name: &str| Type::named(name.trim_end_matches('.')).unwrap_or(FOREIGN);
     let (parameters, results) = signature.split_once('>').unwrap_or_default();
     let results = results.split(',').map(|result| result.split_once(':').unwrap_or(("", result)));
@@ -37,6 +43,7 @@ fn overload(name: &'static str, signature: &'static str, body: Body) -> Overload
     }
 }
 
+/// An overload whose polymorphic types have been replaced with the concrete types of one call.
 pub struct Resolved {
     pub overload: &'static Overload,
     /// The types that the arguments are cast to.
@@ -66,6 +73,8 @@ impl Overload {
                 ANY if ty == UNKNOWN => TEXT,
                 ANY => ty,
                 ANYNONARRAY if ty.element().is_some() => return None,
+                // The functions with such a parameter, `||` and `quote_literal`, need only its
+                // text.
                 ANYNONARRAY => TEXT,
                 ANYARRAY => element.array()?,
                 ANYELEMENT | ANYENUM => element,
@@ -110,7 +119,8 @@ pub fn is_known(name: &str) -> bool {
     OVERLOADS.contains_key(name)
 }
 
-/// Keeps the candidates that have the most parameters that satisfy `predicate`.
+/// Keeps the candidates for which the most arguments satisfy `predicate`. The predicate receives an
+/// argument's index, its type, and the type that the candidate declares for it.
 fn keep_best(
     candidates: &mut Vec<Resolved>,
     given: &[Type],
@@ -175,6 +185,8 @@ pub fn resolve(name: &str, given: &[Type]) -> Result<Resolved> {
     unique_candidate(candidates, name, given, is_operator)
 }
 
+/// Returns the only remaining candidate. Fails if there are none or several, or if the candidate is
+/// listed as unsupported.
 fn unique_candidate(
     mut candidates: Vec<Resolved>,
     name: &str,

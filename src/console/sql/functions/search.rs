@@ -1,5 +1,9 @@
-//! Searches with a compiled regular expression. The library's own searches cannot be canceled, so
-//! these step through its automata.
+//! Searches text with a compiled regular expression. The searches of `regex_automata` cannot be
+//! canceled, so this module steps through the automata itself, and reports its work as it goes.
+//!
+//! `is_match` uses a lazily built DFA, which is fast but cannot track groups. `find` simulates the
+//! NFA, as a Pike VM does. A *path* is an NFA state with the group offsets recorded on the way to
+//! it. All paths advance together, one byte at a time, in the pattern's order of preference.
 
 use crate::error::Result;
 use crate::limits::{SQL_PATTERN_CACHE_BYTES, SQL_TICK_WORK};
@@ -16,11 +20,13 @@ pub(super) struct Regex {
     cache: Cache,
     /// For each state of the NFA, the last step that reached it.
     reached: Vec<u64>,
+    /// Counts the text positions that all searches have visited, so `reached` never needs clearing.
     step: u64,
     _budget: Option<Budget>,
 }
 
-/// The start and end of a match, and of each of its groups. A value has less than 4 GiB.
+/// The start and end offsets of a match (group 0) and of up to nine groups. They fit in `u32`,
+/// because a value is smaller than 4 GiB.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Groups([u32; 20]);
 
@@ -57,6 +63,7 @@ impl Regex {
     }
 
     pub(super) fn has_groups(&self) -> bool {
+        // The first two slots are the start and end of the whole match.
         self.dfa.get_nfa().group_info().slot_len() > 2
     }
 
@@ -73,6 +80,8 @@ impl Regex {
                 }
             }
         }
+
+        // The DFA reports a match one byte late, so it needs a final step for the end of the input.
         Ok(dfa.next_eoi_state(cache, state).map_err(internal)?.is_match())
     }
 
@@ -82,7 +91,8 @@ impl Regex {
         let text = text.as_bytes();
         let mut found = None;
 
-        // The preferred path is the last of `paths`, and the first of `next`.
+        // `paths` is a stack for the current position, with the most preferred path on top. `next`
+        // collects the paths that have consumed the current byte, with the most preferred first.
         let mut paths = vec![(nfa.start_unanchored(), Groups::default())];
         let mut next = Vec::new();
         for at in from..=text.len() {
@@ -117,13 +127,15 @@ impl Regex {
                     }
                     State::Match { .. } => {
                         found = Some(groups);
-                        // Only the paths in `next` are preferred to this match.
+                        // Drop the less preferred paths. Those already in `next` go on, and may
+                        // replace this match.
                         paths.clear();
                     }
                     State::Fail => {}
                 }
                 account::work(1)?;
             }
+
             if next.is_empty() {
                 break;
             }

@@ -1,4 +1,6 @@
 //! Sequence functions: `nextval`, `setval` and `pg_get_serial_sequence`.
+//!
+//! These functions resolve names and check privileges. The values come from `sql::sequence`.
 
 use super::Body::{Strict, Volatile};
 use super::{Call, Caller, Entry, ok};
@@ -18,6 +20,7 @@ pub(super) const ENTRIES: &[Entry] = &[
 ];
 
 impl Caller {
+    /// Draws a sequence's next value, for `nextval` or for a column's default.
     pub fn next_value(&self, sequence: &Sequence) -> Result<Value> {
         let database = self.context.database()?;
         let taken = self.nextval_calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -44,6 +47,7 @@ fn named_sequence(call: &Call<'_>) -> Result<Sequence> {
     match (found.next(), found.next()) {
         (Some(sequence), None) => Ok(sequence),
         (None, _) => Err(catalog::missing_relation(&name)),
+        // Names are derived, so the columns `a_b.c` and `a.b_c` both have the sequence `a_b_c_seq`.
         _ => fail(
             SqlState::AMBIGUOUS_ALIAS,
             format!("sequence name \"{name}\" is ambiguous; rename one of the tables or columns"),
@@ -52,6 +56,7 @@ fn named_sequence(call: &Call<'_>) -> Result<Sequence> {
 }
 
 fn next(call: &Call<'_>) -> Result<Value> {
+    // The evaluator calls a volatile function even if an argument is NULL.
     if call[0].is_null() { Ok(Value::Null) } else { call.caller.next_value(&named_sequence(call)?) }
 }
 
@@ -61,6 +66,7 @@ fn set(call: &Call<'_>) -> Result<Value> {
     }
     let Caller { context, worker, sequences, .. } = call.caller;
     let sequence = named_sequence(call)?;
+    // Here NULL means that the argument was omitted, and its default is true.
     let is_called = call[2].is_null() || call[2].is_true();
     worker.block_on_runtime(sequences.set(
         &*context.database()?,

@@ -1,4 +1,7 @@
 //! String functions. Positions are in characters, starting at 1.
+//!
+//! A function whose result can be much longer than its arguments calls `reserve`, so that an
+//! oversized result fails the statement instead of exhausting the daemon's memory.
 
 use super::Body::{NonStrict, Strict, Unsupported};
 use super::letters::{lower, upper};
@@ -96,6 +99,7 @@ fn with_separator(call: &Call<'_>) -> Result<Value> {
     }
 }
 
+/// Splits the text after `count` characters. The count is clamped to the text's bounds.
 fn split_after(text: &str, count: i64) -> (&str, &str) {
     match text.char_indices().nth(count.max(0) as usize) {
         Some((offset, _)) => text.split_at(offset),
@@ -115,6 +119,7 @@ fn left(call: &Call<'_>) -> Result<Value> {
 
 fn right(call: &Call<'_>) -> Result<Value> {
     let count = call[1].int();
+    // Zero has no negative form, so `cut` would count from the start and return the whole text.
     if count == 0 {
         return ok("");
     }
@@ -137,10 +142,12 @@ fn substring(call: &Call<'_>) -> Result<Value> {
     ok(rest)
 }
 
+/// Returns an optional argument's text, or a space if the argument was omitted.
 fn or_space(value: &Value) -> &str {
     if value.is_null() { " " } else { value.text() }
 }
 
+/// Returns a test for the characters that a trim function removes.
 fn trimmed(call: &Call<'_>) -> impl Fn(char) -> bool {
     let characters: std::collections::BTreeSet<_> = or_space(&call[1]).chars().collect();
     move |c| characters.contains(&c)
@@ -192,6 +199,7 @@ fn translate(call: &Call<'_>) -> Result<Value> {
     let mut map = std::collections::BTreeMap::new();
     let mut new = call[2].text().chars();
     for old in call[1].text().chars() {
+        // If a character is listed twice, its first occurrence counts.
         map.entry(old).or_insert(new.next());
     }
     let chars = call[0].text().chars().filter_map(|c| *map.get(&c).unwrap_or(&Some(c)));
@@ -209,6 +217,8 @@ fn split_part(call: &Call<'_>) -> Result<Value> {
     if separator.is_empty() {
         return ok(if field.abs() == 1 { text } else { "" });
     }
+
+    // A negative field number counts from the end.
     let index = if field > 0 { field - 1 } else { text.split(separator).count() as i64 + field };
     ok(usize::try_from(index).ok().and_then(|index| text.split(separator).nth(index)).unwrap_or(""))
 }
@@ -219,6 +229,7 @@ fn repeat(call: &Call<'_>) -> Result<Value> {
     ok(call[0].text().repeat(times))
 }
 
+/// Implements `chr`. Code 0 is rejected, because PostgreSQL's text cannot contain it.
 fn character(call: &Call<'_>) -> Result<Value> {
     match u32::try_from(call[0].int()).map(char::from_u32) {
         Ok(Some(c @ '\u{1}'..)) => ok(c.to_string()),
@@ -229,6 +240,7 @@ fn character(call: &Call<'_>) -> Result<Value> {
     }
 }
 
+/// Quotes text as `quote_literal` does, using the `E'…'` form if it contains a backslash.
 fn literal(text: &str) -> Result<String> {
     reserve(text.len() + memchr::memchr2_iter(b'\\', b'\'', text.as_bytes()).count())?;
     let prefix = if text.contains('\\') { "E" } else { "" };
@@ -240,6 +252,7 @@ fn format(call: &Call<'_>) -> Result<Value> {
     let mut chars = call[0].text().chars();
     let mut arguments = call.typed_values().skip(1);
     while let Some(c) = chars.next() {
+        // An ordinary character is treated like `%%`: both copy `c` to the output.
         let kind = if c == '%' { chars.next() } else { Some('%') };
         if kind == Some('%') {
             out.push(c);

@@ -1,4 +1,8 @@
 //! Functions that report on the session and the catalog.
+//!
+//! Most exist because drivers and tools call them when they connect or list tables. Where the
+//! console has no equivalent, as for comments, sizes and temporary schemas, a function returns NULL
+//! or a constant so that the client's query still runs.
 
 use super::Body::{NonStrict, Set, Strict, Volatile};
 use super::{Call, Entry, Rows, ok, rows_of};
@@ -141,6 +145,7 @@ fn is_standby(call: &Call<'_>) -> Result<Value> {
     ok(call.caller.context.setting("in_hot_standby").as_deref() == Some("on"))
 }
 
+/// Implements `current_setting(name, missing_ok)`.
 fn setting(call: &Call<'_>) -> Result<Value> {
     match call.caller.context.setting(call[0].text()) {
         // SQLAlchemy compares each table's access method with this setting.
@@ -153,6 +158,7 @@ fn setting(call: &Call<'_>) -> Result<Value> {
     }
 }
 
+/// Implements `set_config(name, value, is_local)`, which returns the new value.
 fn set(call: &Call<'_>) -> Result<Value> {
     call.caller.context.set(call[0].text(), call[1].text(), call[2].is_true())?;
     setting(call)
@@ -183,6 +189,7 @@ fn index_definition(call: &Call<'_>) -> Result<Value> {
     };
     ok(match usize::try_from(call[1].int() - 1) {
         Ok(index) => key_names(table).get(index).cloned().unwrap_or_default(),
+        // The pretty form omits the schema if the search path finds the table.
         Err(_) if call[2].is_true() => {
             table.index_definition(&catalog.format_reference(REGCLASS, table.oid))
         }
@@ -203,6 +210,7 @@ fn pretty_size(call: &Call<'_>) -> Result<Value> {
     // Counting half units keeps one more bit, with which the result is rounded.
     let mut halves = i128::from(call[0].int()) * 2;
     for unit in ["bytes", "kB", "MB", "GB", "TB"] {
+        // As in PostgreSQL, a unit is used while the rounded number is below 10,240.
         if halves.abs() < 20 * 1_024 - 1 {
             return ok(format!("{} {unit}", (halves + halves.signum()) / 2));
         }
@@ -211,8 +219,9 @@ fn pretty_size(call: &Call<'_>) -> Result<Value> {
     ok(format!("{} PB", (halves + halves.signum()) / 2))
 }
 
-/// Implements the `has_*_privilege` functions for tables and columns. Only local tables are
-/// writable.
+/// Implements the `has_*_privilege` functions for tables and columns. `table_index` says which
+/// argument is the table, since a user name may precede it. The answer is always for the session's
+/// user, and only local tables are writable.
 fn has_privilege(call: &Call<'_>, table_index: usize) -> Result<Value> {
     let catalog = call.caller.catalog();
     let oid = if let Value::Text(name) = &call[table_index] {
@@ -230,6 +239,7 @@ fn has_privilege(call: &Call<'_>, table_index: usize) -> Result<Value> {
     }))
 }
 
+/// Implements `parse_ident`.
 fn identifiers(call: &Call<'_>) -> Result<Value> {
     let invalid = |_| {
         SqlError::new(

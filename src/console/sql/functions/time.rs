@@ -1,4 +1,11 @@
-//! Dates, times and intervals.
+//! Functions and operators for dates, times and intervals.
+//!
+//! A date is a number of days since 2000-01-01, and a timestamp is a number of microseconds since
+//! then. A time of day is in microseconds since midnight. `DAY`, `HOUR` and the like are in
+//! microseconds, while `UNIX_EPOCH` is a date.
+//!
+//! A `timestamptz` is in UTC, and is shifted to local time for calendar calculations.
+//! `Call::zone_of` returns UTC for all other types, so the same code serves `timestamp` too.
 
 use super::Body::{Set, Strict, Unsupported, Volatile};
 use super::{Call, Entry, Rows, ok};
@@ -111,6 +118,7 @@ fn days_later(date: i64, days: i64) -> Result<Value> {
     ok(if is_infinite(date) { date } else { calendar::checked_date(date + days)? })
 }
 
+/// Subtracts the second argument from the first, in days for dates and otherwise in microseconds.
 fn difference(call: &Call<'_>) -> Result<i64> {
     if is_infinite(call[0].int()) || is_infinite(call[1].int()) {
         return fail(
@@ -121,6 +129,7 @@ fn difference(call: &Call<'_>) -> Result<i64> {
     call[0].int().checked_sub(call[1].int()).ok_or_else(|| overflow("interval"))
 }
 
+/// Converts a duration to an interval, in which every full 24 hours become a day.
 fn in_days(micros: i64) -> Result<Value> {
     ok(Interval::new(0, (micros / DAY).into(), (micros % DAY).into())?)
 }
@@ -132,6 +141,7 @@ fn add_interval(call: &Call<'_>, index: usize, interval: Interval) -> Result<Val
         // A time of day wraps around at midnight.
         return ok((call[index].int() + interval.micros % DAY).rem_euclid(DAY));
     }
+    // A date is first converted to a timestamp.
     let timestamp = cast(&call[index], ty, call.ty, Zone::default())?;
     ok(call.zone_of(index).add_interval(timestamp.int(), interval)?)
 }
@@ -152,6 +162,7 @@ fn extract(call: &Call<'_>) -> Result<Value> {
         (TIMESTAMPTZ, "timezone") => {
             ok((!is_infinite(call[1].int())).then(|| Numeric::integer(utc_offset / SECOND)))
         }
+        // Fields are those of the local time, but the epoch is independent of the zone.
         (TIMESTAMPTZ, unit) if unit != "epoch" => {
             field(unit, TIMESTAMPTZ, &(call[1].int() + utc_offset).into())
         }
@@ -166,11 +177,14 @@ fn date_part(call: &Call<'_>) -> Result<Value> {
     cast(&number, NUMERIC, FLOAT8, Zone::default())
 }
 
+/// Extracts a field as a `numeric`. The caller has already applied any time zone.
 fn field(unit: &str, ty: Type, value: &Value) -> Result<Value> {
     let time = value.int();
     if is_infinite(time) {
         // An unknown unit is an error even for an infinite time.
         field(unit, ty, &Value::Int(0))?;
+
+        // Fields that grow with time are infinite too. Cyclic fields, such as the month, are NULL.
         let is_monotonic =
             matches!(unit, "epoch" | "year" | "isoyear" | "decade" | "century" | "millennium");
         if !is_monotonic {
@@ -194,6 +208,8 @@ fn field(unit: &str, ty: Type, value: &Value) -> Result<Value> {
     number.map_or_else(|| unsupported(format_args!("the unit \"{unit}\" for type {ty}")), ok)
 }
 
+/// Extracts an hour or a smaller field, or returns `None` for any other unit. As in PostgreSQL,
+/// milliseconds and microseconds include the whole seconds.
 fn clock_field(unit: &str, micros: i64) -> Option<Numeric> {
     let (digits, scale) = match unit {
         "hour" => (micros / HOUR, 0),
@@ -206,9 +222,10 @@ fn clock_field(unit: &str, micros: i64) -> Option<Numeric> {
     Some(Numeric::scaled(digits.into(), scale))
 }
 
+/// Extracts a calendar field from a date, or returns `None` if `unit` names no such field.
 pub(super) fn date_field(unit: &str, days: i64) -> Option<i64> {
     let (year, month, day) = calendar::civil(days);
-    // A week belongs to the year of its Thursday.
+    // An ISO week belongs to the year of its Thursday. `weekday` is 0 for Monday.
     let thursday = days - calendar::weekday(days) + 3;
     let (iso_year, ..) = calendar::civil(thursday);
 
@@ -236,7 +253,7 @@ fn interval_field(unit: &str, interval: Interval) -> Option<Numeric> {
         "year" => Some(Numeric::integer(interval.months / 12)),
         "month" => Some(Numeric::integer(interval.months % 12)),
         "day" => Some(Numeric::integer(interval.days)),
-        // Here a year has 365.25 days, not twelve times 30.
+        // `length` counts a year as 360 days, but the epoch counts 365.25, which is 126 hours more.
         "epoch" => Some(Numeric::scaled(
             interval.length() + i128::from(interval.months / 12) * i128::from(126 * HOUR),
             6,
@@ -245,6 +262,7 @@ fn interval_field(unit: &str, interval: Interval) -> Option<Numeric> {
     }
 }
 
+/// Implements `date_trunc(unit, time, zone)`, whose zone is optional.
 fn truncate(call: &Call<'_>) -> Result<Value> {
     let unit = unit(call[0].text());
     let time = call[1].int();
@@ -256,6 +274,8 @@ fn truncate(call: &Call<'_>) -> Result<Value> {
     let days = zone.check_history(time)?.to_local(time).div_euclid(DAY);
     let (year, month, _) = calendar::civil(days);
     let first = match (unit.as_str(), micros_of(&unit)) {
+        // Units below a day keep the time's UTC offset. Larger units go back to a local midnight,
+        // whose offset may differ.
         (_, Some(step)) => return ok(time - zone.to_local(time).rem_euclid(step)),
         ("day", _) => days,
         ("week", _) => days - calendar::weekday(days),
@@ -263,6 +283,7 @@ fn truncate(call: &Call<'_>) -> Result<Value> {
         ("quarter", _) => calendar::days(year, month - (month - 1) % 3, 1),
         ("year", _) => calendar::days(year, 1, 1),
         ("decade", _) => calendar::days(year - year.rem_euclid(10), 1, 1),
+        // Centuries and millennia start with a year such as 2001.
         ("century", _) => calendar::days(year - (year - 1).rem_euclid(100), 1, 1),
         ("millennium", _) => calendar::days(year - (year - 1).rem_euclid(1_000), 1, 1),
         _ => {
@@ -275,6 +296,7 @@ fn truncate(call: &Call<'_>) -> Result<Value> {
     ok(zone.to_utc(calendar::timestamp(first, 0)?)?)
 }
 
+/// Implements `date_bin`: rounds a time down to a whole number of strides from the origin.
 fn bin(call: &Call<'_>) -> Result<Value> {
     let stride = call[0].interval();
     let time = call[1].int();
@@ -302,6 +324,7 @@ fn bin(call: &Call<'_>) -> Result<Value> {
     ok(calendar::timestamp(0, start.try_into().map_err(|_| overflow("timestamp"))?)?)
 }
 
+/// Implements `AT TIME ZONE`. The result type tells the direction of the conversion.
 fn at_zone(call: &Call<'_>) -> Result<Value> {
     let zone = Zone::named(call[0].text())?.check_history(call[1].int())?;
     ok(if call.ty == TIMESTAMP {
@@ -311,6 +334,7 @@ fn at_zone(call: &Call<'_>) -> Result<Value> {
     })
 }
 
+/// Implements `to_timestamp`, whose argument is in seconds since 1970.
 fn from_epoch(call: &Call<'_>) -> Result<Value> {
     let micros =
         ((call[0].float() + (UNIX_EPOCH * 86_400) as f64) * SECOND as f64).round_ties_even();
@@ -325,13 +349,15 @@ fn from_epoch(call: &Call<'_>) -> Result<Value> {
 }
 
 fn make_date(call: &Call<'_>) -> Result<Value> {
+    // The date goes through the parser, which checks the range of each field.
     let year = call[0].int().abs();
     let era = if call[0].int() < 0 { " BC" } else { "" };
     let text = format!("{year:04}-{:02}-{:02}{era}", call[1].int(), call[2].int());
     ok(calendar::parse(DATE, &text).map_err(|_| overflow("date field value"))?)
 }
 
-/// Subtracts field by field, borrowing days from the month of the earlier timestamp.
+/// Implements `age`, which subtracts field by field. Days are borrowed from the month of the
+/// earlier timestamp.
 fn age(call: &Call<'_>) -> Result<Value> {
     let sign = difference(call)?.signum();
     let early = call[0].int().min(call[1].int());
@@ -340,6 +366,7 @@ fn age(call: &Call<'_>) -> Result<Value> {
     let late = call.zone_of(0).to_local(late);
     let (early_year, early_month, early_day) = calendar::civil(early.div_euclid(DAY));
     let (late_year, late_month, late_day) = calendar::civil(late.div_euclid(DAY));
+
     let micros = late.rem_euclid(DAY) - early.rem_euclid(DAY);
     let mut months = (late_year - early_year) * 12 + late_month - early_month;
     let mut days = late_day - early_day + micros.div_euclid(DAY);
@@ -370,6 +397,7 @@ fn series(call: &Call<'_>) -> Result<Rows> {
     let times = times.take_while(move |time| match time {
         Ok(time) if step.length() > 0 => *time <= end,
         Ok(time) => *time >= end,
+        // An overflow is passed on to the caller, and `successors` ends after it.
         Err(_) => true,
     });
     Ok(Box::new(times.map(|time| Ok(vec![time?.into()]))))

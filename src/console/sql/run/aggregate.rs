@@ -1,4 +1,11 @@
 //! Computes aggregates, using PostgreSQL's formulas.
+//!
+//! `group` keeps a `State` for each aggregate in each group, and `window` keeps one for the current
+//! frame. Most aggregates update their state row by row. Those with `ORDER BY` or `WITHIN GROUP`
+//! buffer their rows until `finish`.
+//!
+//! A *short* decimal is one whose digits fit in an `i64`. `columnwise` adds these through
+//! `add_short`, which avoids arbitrary-precision arithmetic.
 
 use super::evaluate::{Arguments, Row};
 use super::memory::Budget;
@@ -28,6 +35,7 @@ pub struct State {
     scale: u32,
     /// The sum of other values, or the minimum or maximum.
     value: Value,
+    /// Allocated on first use, so that counts and sums stay small when there are many groups.
     extra: Option<Box<ExtraState>>,
 }
 
@@ -49,6 +57,7 @@ struct BufferedRow {
     arguments: Arguments,
 }
 
+/// Compares the sort keys of two buffered rows.
 fn compare_rows(order: &[SortKey], left: &[Value], right: &[Value]) -> Ordering {
     for (key, (left, right)) in order.iter().zip(left.iter().zip(right)) {
         // The place of NULLs is independent of the direction.
@@ -86,7 +95,8 @@ impl State {
         self.extra.get_or_insert_default()
     }
 
-    /// Adds a number to a sum or a count. Returns false if the digits would overflow.
+    /// Adds a number to a sum or a count. On overflow, returns false and leaves the state
+    /// unchanged, so that the caller can fall back to `add`.
     #[inline]
     pub fn add_short(&mut self, digits: i64, scale: u32) -> bool {
         let common_scale = self.scale.max(scale);
@@ -167,6 +177,7 @@ impl State {
             self.count += 1;
             return Ok(0);
         };
+        // Only `array_agg` and the JSON aggregates keep NULLs.
         if value.is_null() && !matches!(aggregate.kind, AggregateKind::Array | AggregateKind::Json)
         {
             return Ok(0);
@@ -201,6 +212,7 @@ impl State {
         Ok(self.value.bytes().saturating_sub(before))
     }
 
+    /// Appends an element to the text, and returns by how many bytes its allocation has grown.
     fn append(&mut self, separator: &str, part: &str) -> Result<usize> {
         let separator = if self.count > 1 { separator } else { "" };
         let text = &mut self.extra().text;
@@ -210,6 +222,7 @@ impl State {
         Ok(text.capacity() - before)
     }
 
+    /// Updates the sum and the squares. `count` must already include this value.
     fn add_to_variance(&mut self, value: &Value, ty: Type) -> Result {
         let value =
             if let Value::Int(number) = value { &Numeric::integer(*number).into() } else { value };
@@ -221,6 +234,7 @@ impl State {
             Value::Float(number) if count > 1.0 => {
                 ((number * count - sum).powi(2) / (count * (count - 1.0))).into()
             }
+            // The first value has no deviation.
             Value::Float(number) => if number.is_finite() { 0.0 } else { f64::NAN }.into(),
             number => number.numeric().times(number.numeric())?.into(),
         };
@@ -251,12 +265,14 @@ impl State {
     /// Returns the result for the rows so far. A window may add more rows afterwards.
     pub fn current_value(&self, kind: AggregateKind, ty: Type) -> Result<Value> {
         let text = self.extra.as_ref().map_or("", |extra| &extra.text);
+        // A `numeric` sum has two parts: the short values in `digits`, and the others in `value`.
         let sum = || match (&self.value, Numeric::scaled(self.digits, self.scale)) {
             (Value::Numeric(others), short) => short.plus(others),
             (_, short) => Ok(short),
         };
         Ok(match (kind, &self.value) {
             (AggregateKind::Count, _) => self.count.into(),
+            // Every aggregate but `count` is NULL if it has no input.
             _ if self.count == 0 => Value::Null,
             (AggregateKind::Sum, _) if ty == INT8 => {
                 checked_integer(ty, self.digits.try_into().ok())?.into()
@@ -290,6 +306,8 @@ impl State {
             return Ok(if is_stddev { variance.sqrt() } else { variance }.into());
         }
 
+        // `numeric` sums are exact, so the direct formula loses nothing: (count * squares - sum *
+        // sum) / (count * degrees).
         let count = Numeric::integer(self.count);
         let sum = self.value.numeric();
         let numerator = count.times(squares.numeric())?.plus(&sum.times(sum)?.negated())?;
@@ -325,9 +343,11 @@ fn percentile(sorted: &[BufferedRow], is_continuous: bool) -> Result<Value> {
 
     let at = |position: f64| &sorted[position as usize].arguments[1];
     if !is_continuous {
+        // A fraction of 0 gives -1, which the cast to `usize` saturates to the first row.
         return Ok(at((fraction * sorted.len() as f64).ceil() - 1.0).clone());
     }
 
+    // Interpolate linearly between the two nearest values.
     let position = fraction * (sorted.len() - 1) as f64;
     let low = at(position.floor()).float();
     let high = at(position.ceil()).float();

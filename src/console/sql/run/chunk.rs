@@ -1,4 +1,8 @@
 //! Chunks: batches of rows, stored as Arrow columns.
+//!
+//! Operators exchange their rows in this form. Only four Arrow types are used: booleans, 64-bit
+//! integers, 64-bit floats, and strings, which hold all other SQL types in text format. `value_at`
+//! and `build` convert between these arrays and the evaluator's `Value`s.
 
 use super::memory::Budget;
 use crate::database::Values;
@@ -44,8 +48,8 @@ pub fn value_at(ty: Type, array: &dyn Array, row: usize) -> Result<Value> {
     })
 }
 
-/// Builds a column from these values. Only text values can be large, so they are charged to the
-/// budget as they are appended.
+/// Builds a column by calling `value` with each row index in order. Only text can be large, so only
+/// text is charged to the budget.
 pub fn build(
     ty: Type,
     rows: usize,
@@ -81,7 +85,7 @@ pub fn build(
             for value in values {
                 let value = value?;
                 let text = value.as_ref().map(|value| print(ty, value));
-                // The buffer is copied when it grows.
+                // The text counts twice, because the builder copies its buffer when it grows.
                 budget.add(text.as_ref().map_or(0, |text| 2 * text.len()))?;
                 column.append_option(text);
             }
@@ -143,6 +147,7 @@ impl Chunk {
         Ok(Self { rows: rows.len(), columns: columns.collect::<Result<_>>()? })
     }
 
+    /// Returns a range of rows without copying. The slice keeps the whole chunk's memory alive.
     pub fn slice(&self, start: usize, rows: usize) -> Self {
         Self {
             rows,
@@ -172,6 +177,7 @@ impl Chunk {
         Ok(Self { rows: chunks.iter().map(|chunk| chunk.rows).sum(), columns })
     }
 
+    /// Returns, for each text column, the byte offsets at which its values start and end.
     fn offsets(&self) -> impl Iterator<Item = &[i64]> {
         self.columns
             .iter()
@@ -191,7 +197,8 @@ impl Chunk {
         self.offsets().map(longest).sum::<usize>() + 8 * self.columns.len()
     }
 
-    /// Returns how many copies of one of its rows fit in a chunk.
+    /// Returns how many copies of the widest possible row fit in one chunk. Operators that repeat
+    /// input rows, such as joins, use this to size their output.
     pub fn max_repeats(&self) -> usize {
         (SQL_CHUNK_BYTES / self.width().max(1)).clamp(1, SQL_CHUNK_ROWS)
     }
@@ -202,6 +209,7 @@ impl Chunk {
             (0..self.rows).map(|_| Values::with_capacity(columns.len())).collect();
         for column in columns {
             let (_, array) = self.require(column.id)?;
+            // A text column is already in the output format, so its values need no copy.
             let texts = array.as_string_opt::<i64>().map(|texts| {
                 (texts.value_offsets(), Bytes::from_owner(SharedBuffer(texts.values().clone())))
             });

@@ -1,5 +1,8 @@
 //! Vectorized evaluation of the most common conditions and aggregates, which is several times
 //! faster than row by row.
+//!
+//! These shortcuts read Arrow arrays directly, without building a `Value` for each row. The filter
+//! and grouping operators try them first, and all other cases go through `evaluate`.
 
 use super::aggregate::State;
 use super::evaluate::Row;
@@ -18,6 +21,7 @@ use arrow::datatypes::Int64Type;
 fn column<'a>(chunk: &'a Chunk, expr: &Expr) -> Option<&'a ArrayRef> {
     match (&expr.op, &expr.args[..]) {
         (Op::Column(id), _) => chunk.find(*id).map(|(_, array)| array),
+        // All integers are stored as `i64`, so a widening cast changes nothing.
         (Op::Cast { .. }, [inner])
             if expr.ty.is_integer()
                 && inner.ty.is_integer()
@@ -77,6 +81,7 @@ pub fn accumulate(
 
     let argument = match aggregate.args.first() {
         Some(argument) => argument,
+        // This is `count(*)`. Adding zero raises only the state's count.
         None if is_count => return try_add_each(all, |row| add(row, 0, 0)),
         None => return all.collect(),
     };

@@ -1,4 +1,8 @@
 //! Evaluates expressions for one row.
+//!
+//! Operators create a `Row` and call `Row::value`, which walks the expression tree. The binder has
+//! already checked the number and types of all arguments. `AND`, `OR`, `CASE` and `COALESCE`
+//! evaluate only the arguments that they need.
 
 use super::chunk::value_at;
 use super::{Chunk, Env};
@@ -17,6 +21,7 @@ use std::cmp::Ordering;
 use std::collections::HashSet;
 use std::sync::Arc;
 
+/// A short list of values, such as a call's arguments or a row's key.
 pub type Arguments = SmallVec<[Value; 3]>;
 
 /// One row of a chunk, with everything else that an expression can read.
@@ -25,9 +30,12 @@ pub struct Row<'a> {
     env: &'a Env,
     chunk: &'a Chunk,
     index: usize,
-    /// Column values that override those in the chunk.
+    /// Values, by column ID, that override those in the chunk. Writes use them to supply the rows
+    /// that `RETURNING` and `ON CONFLICT` read.
     pub overrides: &'a [(u32, Value)],
+    /// The value of the innermost `Op::Let`.
     let_value: &'a Value,
+    /// The current element of the innermost `ANY` or `ALL`.
     item: &'a Value,
 }
 
@@ -74,6 +82,7 @@ impl<'a> Row<'a> {
         self.env.execution.caller.zone
     }
 
+    /// Returns whether all conditions are true. NULL counts as false.
     pub fn satisfies(&self, conditions: &[Expr]) -> Result<bool> {
         for condition in conditions {
             if !self.value(condition)?.is_true() {
@@ -170,6 +179,7 @@ impl<'a> Row<'a> {
         Ok(Env { outer: outer.into(), ..self.env.clone() })
     }
 
+    /// Evaluates the arguments, and calls a scalar function. `ty` is the result type.
     pub fn call(&self, overload: &Overload, args: &[Expr], ty: Type) -> Result<Value> {
         let values = self.values(args)?;
         match overload.body {
@@ -177,7 +187,8 @@ impl<'a> Row<'a> {
             Body::Strict(run) | Body::NonStrict(run) | Body::Volatile(run) => {
                 let value =
                     run(&Call { values: &values, args, ty, caller: &self.env.execution.caller })?;
-                // A table's value may be larger than the limit, but must not grow.
+                // A stored value may already exceed the limit. So an oversized result is rejected
+                // only if it is also larger than every argument.
                 if value.bytes() > SQL_VALUE_BYTES_MAX
                     && values.iter().all(|argument| argument.bytes() < value.bytes())
                 {
@@ -189,6 +200,8 @@ impl<'a> Row<'a> {
         }
     }
 
+    /// Evaluates and casts an expression. Casts between text and types such as `regclass` are
+    /// handled here, because they need the catalog.
     fn cast(&self, expr: &Expr, to: Type) -> Result<Value> {
         let caller = &self.env.execution.caller;
         match self.value(expr)? {
@@ -248,6 +261,7 @@ impl<'a> Row<'a> {
         Ok(best)
     }
 
+    /// Evaluates `ANY` as an `OR` of the test over all items, or `ALL` as an `AND`.
     fn any(&self, all: bool, test: &Expr, items: &[Value]) -> Result<Value> {
         and_or(!all, &mut items.iter().map(|item| Row { item, ..*self }.value(test)))
     }

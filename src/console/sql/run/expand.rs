@@ -1,4 +1,8 @@
-//! Set-returning functions.
+//! The operator for set-returning functions, such as `unnest` and `generate_series`.
+//!
+//! For each input row, all calls advance in step until the longest has ended, and the shorter ones
+//! are padded with NULLs. Output is produced one chunk at a time, so a long series is never in
+//! memory as a whole.
 
 use super::evaluate::Row;
 use super::memory::Budget;
@@ -16,13 +20,17 @@ struct Expansion {
     calls: Vec<SetCall>,
     /// The calls' columns, followed by the ordinality column if it was requested.
     columns: Vec<Column>,
+    /// The current input chunk.
     chunk: Chunk,
+    /// The most rows that an output chunk may have, given the width of the input rows.
     max_repeats: usize,
-    /// The index in the chunk of the row after the one for which the calls are running.
+    /// The index in `chunk` of the next row to start. The running calls belong to the previous row.
     next_row: usize,
+    /// The remaining rows of each call. Empty between input rows.
     running: Vec<Rows>,
-    /// What the running calls hold.
+    /// Counts the memory that the running calls hold.
     budget: Budget,
+    /// The number of rows returned for the current input row.
     ordinality: i64,
 }
 
@@ -87,6 +95,7 @@ impl Expansion {
             }
         }
 
+        // The width can exceed `columns.len()`, because `advance` always appends the ordinality.
         let width = values.len() / sources.len().max(1);
         let mut value = |_: &Chunk, column: usize, row: usize| {
             Ok(std::mem::take(&mut values[row * width + column]))

@@ -1,4 +1,8 @@
 //! `GROUP BY` and `DISTINCT`. DataFusion determines which group a row belongs to.
+//!
+//! The operator reads its whole input before it returns anything. For each group, it keeps the
+//! first row and the aggregates' states. Groups are returned in the order of their first rows, so
+//! `DISTINCT ON` preserves the order of its sorted input.
 
 use super::aggregate::State;
 use super::evaluate::Row;
@@ -15,7 +19,8 @@ use datafusion_physical_plan::aggregates::order::GroupOrdering;
 struct Groups {
     env: Env,
     aggregates: Vec<(Column, Aggregate)>,
-    /// One state per aggregate for each group. Groups are in the order of their first rows.
+    /// The state of aggregate `a` in group `g` is at `g * aggregates.len() + a`. Groups are
+    /// numbered in the order of their first rows.
     states: Vec<State>,
     budget: Budget,
 }
@@ -23,6 +28,7 @@ struct Groups {
 /// Assigns each distinct key an index, in order of first appearance.
 struct GroupIndexes {
     values: Box<dyn GroupValues>,
+    /// The memory that has been charged for `values` and `by_id` so far.
     bytes: usize,
     /// The index for each of DataFusion's group IDs, which need not be assigned in row order within
     /// a chunk.
@@ -50,6 +56,7 @@ pub fn group(
         groups.read(input, keys, needed)?
     };
 
+    // Append the aggregates' results to the first rows. `done` counts the groups already returned.
     let columns: Vec<_> = aggregates.iter().map(|(column, _)| *column).collect();
     let mut done = 0;
     let zone = env.execution.caller.zone;
@@ -81,11 +88,15 @@ impl Groups {
         let values = new_group_values(schema(keys.iter().map(|key| key.ty)), &GroupOrdering::None)
             .map_err(internal)?;
         let mut indexes = GroupIndexes { values, bytes: 0, by_id: Vec::new(), count: 0 };
+
+        // The needed columns other than aggregates come from each group's first row. They cannot be
+        // recovered from the comparison keys, which lose details such as a number's scale.
         let carried: Vec<_> = needed
             .iter()
             .filter(|wanted| self.aggregates.iter().all(|(column, _)| column != *wanted))
             .copied()
             .collect();
+
         let mut first_rows = ChunkBuffer::new(self.env.budget());
         let mut ids = Vec::new();
         for chunk in input {
@@ -103,9 +114,11 @@ impl Groups {
         Ok(first_rows.drain())
     }
 
+    /// Adds a chunk's rows to all aggregates. `group_of` maps a row's index to its group's.
     fn add(&mut self, chunk: &Chunk, group_of: impl Fn(usize) -> usize) -> Result {
         for (index, (column, aggregate)) in self.aggregates.iter().enumerate() {
             let state_of = |row| group_of(row) * self.aggregates.len() + index;
+            // The vectorized path adds the rows that it can, and returns the others.
             for row in columnwise::accumulate(chunk, aggregate, &mut self.states, state_of) {
                 self.states[state_of(row)].add(
                     aggregate,

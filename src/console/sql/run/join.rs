@@ -1,4 +1,8 @@
 //! Joins: DataFusion's hash join, or a row-by-row join if the right side reads the left one.
+//!
+//! A hash join loads the smaller input, the *built* side, into a hash table. It then streams the
+//! other input, the *probed* side, against that table. Side 0 is the plan's left input, and side 1
+//! is its right input.
 
 use super::chunk::build;
 use super::evaluate::Row;
@@ -22,14 +26,15 @@ use datafusion_physical_plan::joins::{HashJoinExec, PartitionMode};
 use std::fmt;
 use std::sync::Arc;
 
-/// Reads both sides in step until one ends, because tables have no statistics. That side is the
-/// smaller one, and goes into the hash table.
+/// Finds the smaller side by reading both in step until one ends, because tables have no
+/// statistics. Returns that side's index, and the chunks that were read from each side.
 fn find_smaller_side(env: &Env, sides: &mut [Chunks; 2]) -> Result<(usize, [ChunkBuffer; 2])> {
     let mut read = [ChunkBuffer::new(env.budget()), ChunkBuffer::new(env.budget())];
     let mut bytes = [0, 0];
     loop {
         let side = if bytes[0] < bytes[1] { 0 } else { 1 };
         let Some(chunk) = sides[side].next().transpose()? else { return Ok((side, read)) };
+        // The rows are added so that a chunk without columns also counts by its length.
         bytes[side] += chunk.bytes() + chunk.rows;
         read[side].push(chunk)?;
     }
@@ -38,6 +43,9 @@ fn find_smaller_side(env: &Env, sides: &mut [Chunks; 2]) -> Result<(usize, [Chun
 pub fn hash_join(env: &Env, plan: &Plan, join: &Join) -> Result<Chunks> {
     let mut sides = [env.run(&plan.inputs[0])?, env.run(&plan.inputs[1])?];
     let (small, mut read) = find_smaller_side(env, &mut sides)?;
+
+    // A join can repeat one input row throughout an output batch. If such a batch would be too
+    // large, DataFusion is told to produce one row at a time.
     let is_wide = read
         .iter()
         .flat_map(|buffer| &buffer.chunks)
@@ -49,8 +57,8 @@ pub fn hash_join(env: &Env, plan: &Plan, join: &Join) -> Result<Chunks> {
     let [built, probed] = read;
     let [_, rest] = sides;
 
-    // Rows that only now turn out to be wide may be repeated as often as a chunk has rows, so check
-    // that this fits in memory.
+    // The batch size is now fixed, but the unread chunks may have wider rows. For each chunk, a
+    // temporary budget checks that a full batch of its widest row would fit in memory.
     let rest = env.map_chunks(rest, move |env, chunk| {
         if !is_wide {
             env.budget().add(chunk.width() * SQL_CHUNK_ROWS)?;
@@ -98,7 +106,7 @@ pub fn hash_join(env: &Env, plan: &Plan, join: &Join) -> Result<Chunks> {
 }
 
 /// Wraps the conditions that are not join keys, so that DataFusion calls the console's evaluator
-/// for them.
+/// for them. `sides` has the columns of the built side, and then those of the probed side.
 fn filter(
     env: &Env,
     conditions: &[Expr],
@@ -118,6 +126,7 @@ fn filter(
     let mut indexes = vec![ColumnIndex { index: 0, side: JoinSide::Left }];
     let mut columns = Vec::new();
     for (side, all) in [JoinSide::Left, JoinSide::Right].into_iter().zip(sides) {
+        // In each input, the columns come after the join keys.
         for (index, column) in
             (keys.len()..).zip(all).filter(|(_, column)| reads.contains(&column.id))
         {
@@ -139,6 +148,7 @@ fn filter(
 struct Conditions {
     env: Env,
     conditions: Vec<Expr>,
+    /// The columns that the conditions read, each with its index in the batch that `evaluate` gets.
     columns: Vec<(usize, Column)>,
 }
 
@@ -230,6 +240,8 @@ fn join_row(
             left.with_columns(&right.columns, &mut env.budget(), &mut |_, _, _| Ok(Value::Null));
         return Ok(Box::new(std::iter::once(padded)));
     }
+
+    // Attach a copy of the left row to each row of the right side.
     let max_repeats = left.max_repeats();
     Ok(env.map_chunks(split_chunks(found, max_repeats), move |_, mut chunk| {
         chunk.columns.extend(left.take(vec![0; chunk.rows])?.columns);

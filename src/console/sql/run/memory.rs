@@ -1,4 +1,8 @@
 //! The memory pool that all statements share. Nothing spills to disk.
+//!
+//! The pool allocates nothing. It only counts the bytes that operators report through their
+//! `Budget`s, and that DataFusion's operators reserve. A statement fails if its request would
+//! exceed `console.query_memory`.
 
 use super::chunk::array_bytes;
 use super::{Chunk, Chunks};
@@ -15,6 +19,7 @@ use rustc_hash::FxHashMap;
 use std::sync::{Arc, Weak};
 
 pub struct Memory {
+    /// The size of the pool.
     bytes: usize,
     /// The task context for DataFusion's operators.
     pub(super) task: Arc<TaskContext>,
@@ -31,6 +36,7 @@ impl Memory {
             RuntimeEnvBuilder::new().with_disk_manager_builder(no_disk).with_memory_pool(pool);
         let runtime = runtime.build_arc().map_err(internal)?;
         let task = |rows| {
+            // By default, a sort sets memory aside for merging spilled data. Nothing spills here.
             let config =
                 SessionConfig::new().with_batch_size(rows).with_sort_spill_reservation_bytes(0);
             Arc::new(
@@ -55,7 +61,9 @@ impl Memory {
 /// The memory that one operator has reserved. It is released on drop.
 pub struct Budget {
     memory: Arc<Memory>,
+    /// Created on first need, so that a small statement never touches the shared pool.
     reservation: Option<MemoryReservation>,
+    /// The bytes that have been charged, but not yet reserved in the pool.
     uncounted: usize,
 }
 
@@ -69,7 +77,7 @@ impl Budget {
         Self::new(self.memory.clone())
     }
 
-    /// Makes `bytes` the total.
+    /// Grows or shrinks the total charge to `bytes`.
     pub fn resize(&mut self, bytes: usize) -> Result {
         let reserved = self.reservation.as_ref().map_or(0, MemoryReservation::size);
         self.uncounted = 0;
@@ -81,6 +89,7 @@ impl Budget {
     /// pool.
     pub fn add(&mut self, bytes: usize) -> Result {
         self.uncounted = self.uncounted.saturating_add(bytes);
+        // A request larger than the whole pool can never succeed.
         if self.uncounted > self.memory.bytes {
             self.uncounted = 0;
             return Err(self.memory.exhausted());
@@ -102,11 +111,13 @@ impl Budget {
     }
 }
 
-/// The columns of the chunks that a statement's operators have handed to each other. A column is
-/// counted once, until it is dropped or its operator is asked for the next chunk. Whoever keeps it
-/// longer counts it again.
+/// Counts the memory of the chunks that a statement's operators pass to each other.
+///
+/// A column that passes through several operators is counted once. It stops counting when it is
+/// dropped, or when its producer is asked for the next chunk. An operator that keeps the column for
+/// longer must charge it to its own budget.
 pub struct InFlight {
-    /// Each column's operator and size, by its address.
+    /// The counted columns, by the address of their Arrow array.
     columns: FxHashMap<usize, ColumnInFlight>,
     budget: Budget,
 }
@@ -130,6 +141,7 @@ impl InFlight {
             return Ok(());
         }
 
+        // Forget this operator's previous chunk, and all columns that have been dropped.
         self.columns
             .retain(|_, column| column.operator != operator && column.array.strong_count() > 0);
         for (_, array) in chunk.iter().flat_map(|chunk| &chunk.columns) {

@@ -1,5 +1,11 @@
 //! The executor, which runs a plan on its statement's thread. Operators pull chunks of rows from
 //! each other. DataFusion provides sorting, joins, group lookup and memory accounting.
+//!
+//! `Env::run` turns a plan into an iterator of chunks. The simple operators are in this file, and
+//! the others are in the submodules.
+//!
+//! Memory is counted in three ways, all from one pool. A `Budget` counts what an operator keeps,
+//! `InFlight` counts the chunks that pass between operators, and `account` counts temporary values.
 
 mod aggregate;
 mod chunk;
@@ -33,6 +39,7 @@ pub use scan::key_of;
 use std::sync::{Arc, OnceLock};
 pub use write::{Written, write};
 
+/// The output of a running operator.
 pub type Chunks = Box<dyn Iterator<Item = Result<Chunk>> + Send>;
 
 /// The state of one execution of a statement.
@@ -50,7 +57,7 @@ pub struct Execution {
 #[derive(Clone)]
 pub struct Env {
     pub execution: Arc<Execution>,
-    /// The column values of the outer queries' current rows.
+    /// The values of the outer queries' current rows, by column ID.
     outer: Arc<[(u32, Value)]>,
     /// The work tables of the enclosing recursive queries.
     work_tables: Arc<[(u32, Arc<ChunkBuffer>)]>,
@@ -69,6 +76,7 @@ impl Env {
         Self { execution: Arc::new(execution), outer: Arc::new([]), work_tables: Arc::new([]) }
     }
 
+    /// Fails if the statement was canceled, and may pause if CPUs are contended.
     fn tick(&self) -> Result {
         self.execution.caller.worker.tick()
     }
@@ -87,13 +95,19 @@ impl Env {
         self.run_limited(plan, None)
     }
 
-    /// Runs a plan. `max_rows` is the most rows that the caller will consume.
+    /// Runs a plan. `max_rows` is the most rows that the caller will consume. It is only a hint,
+    /// which lets a sort keep fewer rows.
     fn run_limited(&self, plan: &Arc<Plan>, max_rows: Option<usize>) -> Result<Chunks> {
         self.tick()?;
         let mut chunks = account::scoped(|| self.start(plan, max_rows))?;
         let env = self.clone();
         let plan = plan.clone();
+
+        // This wrapper does what all operators need: it checks for cancellation, skips empty
+        // chunks, drops unneeded columns, and counts memory.
         let next = move || {
+            // The consumer has finished with the previous chunk, or now counts it in its own
+            // budget.
             env.set_in_flight(&plan, None)?;
             while let Some(chunk) = account::scoped(|| chunks.next().transpose())? {
                 env.tick()?;
@@ -108,11 +122,13 @@ impl Env {
         Ok(Box::new(std::iter::repeat_with(next).map_while(Result::transpose)))
     }
 
-    /// Counts the chunk that a plan has just returned, in place of its previous one.
+    /// Counts the memory of the chunk that a plan has just returned, and stops counting the plan's
+    /// previous chunk. `None` does only the latter.
     pub fn set_in_flight(&self, plan: &Arc<Plan>, chunk: Option<&Chunk>) -> Result {
         self.execution.in_flight.lock().set(Arc::as_ptr(plan).addr(), chunk)
     }
 
+    /// Starts the plan's top operator. Some operators, such as grouping, read all their input here.
     fn start(&self, plan: &Arc<Plan>, max_rows: Option<usize>) -> Result<Chunks> {
         let input = || self.run(&plan.inputs[0]);
         Ok(match &plan.node {
@@ -142,6 +158,7 @@ impl Env {
         })
     }
 
+    /// Applies `step` to each chunk, and checks for cancellation in between.
     fn map_chunks(
         &self,
         input: Chunks,
@@ -167,6 +184,8 @@ impl Env {
 
     fn filter(&self, input: Chunks, conditions: Vec<Expr>, plan: Arc<Plan>) -> Chunks {
         self.map_chunks(input, move |env, chunk| {
+            // Each condition sees only the rows that passed the earlier ones. Rows are copied once,
+            // at the end.
             let mut passed: Vec<_> = (0..chunk.rows as u32).collect();
             for condition in &conditions {
                 passed = columnwise::filter_rows(env, &chunk, condition, passed)?;
@@ -199,6 +218,8 @@ impl Env {
             return Ok(Box::new(std::iter::empty()));
         }
 
+        // Without `LIMIT`, the hint is `usize::MAX` or overflows to `None`, and a sort keeps all
+        // rows.
         let mut input = self.run_limited(input, remaining.checked_add(to_skip))?;
         Ok(Box::new(std::iter::from_fn(move || {
             if remaining == 0 {
@@ -210,7 +231,8 @@ impl Env {
                 let rows = remaining.min(chunk.rows - start);
                 to_skip -= start;
                 remaining -= rows;
-                // A slice would keep the other rows in memory, uncounted.
+                // Part of a chunk is copied, because a slice would keep the other rows in memory
+                // without counting them.
                 if rows == chunk.rows {
                     Ok(chunk)
                 } else {

@@ -1,5 +1,9 @@
 //! Adapters to and from DataFusion's operators, and sorting with DataFusion. The operators treat
 //! values as opaque payload, next to keys that compare bytewise.
+//!
+//! `Env::feed` turns chunks into an operator's input, and `Env::drive` turns the operator's output
+//! back into chunks. The console computes the comparison keys itself (see `types::order`), so
+//! DataFusion needs to know nothing about PostgreSQL's types.
 
 use super::chunk::{array_bytes, build, data_type};
 use super::evaluate::Row;
@@ -24,12 +28,14 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
+/// Builds an Arrow schema whose fields are named after their indexes.
 pub fn schema(types: impl Iterator<Item = Type>) -> SchemaRef {
     let fields =
         types.enumerate().map(|(index, ty)| Field::new(index.to_string(), data_type(ty), true));
     Arc::new(Schema::new(fields.collect::<Vec<_>>()))
 }
 
+/// Returns a reference to a field of a schema that `schema` has built.
 pub fn field(index: usize) -> Arc<dyn PhysicalExpr> {
     Arc::new(expressions::Column::new(&index.to_string(), index))
 }
@@ -44,6 +50,7 @@ struct Feed {
     env: Env,
     schema: SchemaRef,
     keys: Vec<Expr>,
+    /// The chunks can be read only once, so the first call of `execute` takes them.
     chunks: Mutex<Option<Chunks>>,
 }
 
@@ -93,6 +100,7 @@ impl Env {
         Ok(arrays)
     }
 
+    /// Converts an error of DataFusion, and recovers the original if `wrap_error` produced it.
     pub(super) fn unwrap_error(&self, error: DataFusionError) -> SqlError {
         match error.find_root() {
             DataFusionError::External(inner) => {
@@ -124,8 +132,8 @@ impl Env {
         ))
     }
 
-    /// Runs an operator. `columns` has the index and description of each of its output columns to
-    /// return.
+    /// Runs an operator on the current thread. `columns` selects the columns to return, each by its
+    /// index in the operator's output.
     pub(super) fn drive(
         &self,
         operator: &dyn ExecutionPlan,
@@ -169,6 +177,7 @@ pub fn sort(
             SortOptions { descending: key.descending, nulls_first: key.nulls_first },
         )
     });
+    // There is no ordering only if there are no keys.
     let Some(order) = LexOrdering::new(order) else { return env.run(input) };
     let feed = env.feed(
         env.run(input)?,
@@ -178,6 +187,7 @@ pub fn sort(
 
     let sort =
         SortExec::new(order, feed).with_fetch(max_rows.filter(|rows| *rows <= SQL_TOP_ROWS_MAX));
+    // The output starts with the sort keys, which are skipped.
     env.drive(
         &sort,
         &env.execution.memory.task,

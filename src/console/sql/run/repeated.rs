@@ -1,5 +1,9 @@
 //! Work that recurs within one statement: subqueries, their indexes, and the iterations of
 //! recursive queries.
+//!
+//! A subquery that reads no outer column runs once, and its result is cached. A correlated subquery
+//! runs for each outer row, but the optimizer puts its invariant part under a `Node::Index`. That
+//! part is read into a hash table once, and each run only looks up the matching rows.
 
 use super::evaluate::{Arguments, Row};
 use super::memory::{Budget, ChunkBuffer};
@@ -15,8 +19,8 @@ use rustc_hash::FxHashMap;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// Cached subquery results and indexes, keyed by the addresses of their plans, which outlive an
-/// execution.
+/// The subquery results and indexes of one execution, keyed by the addresses of their plans. The
+/// addresses are stable, because the plans outlive the execution.
 #[derive(Default)]
 pub struct SubqueryCache {
     results: Mutex<FxHashMap<usize, Arc<SubqueryResult>>>,
@@ -31,8 +35,10 @@ pub struct SubqueryResult {
     budget: Budget,
 }
 
+/// The stored input of a `Node::Index`.
 struct Index {
     rows: Chunk,
+    /// The indexes in `rows` of the rows that have each key.
     by_key: HashMap<Arguments, Vec<u32>>,
     budget: Budget,
 }
@@ -82,6 +88,7 @@ impl Env {
             for index in 0..chunk.rows {
                 let value =
                     account::scoped(|| Row::new(self, &chunk, index).value(&subquery.output))?;
+                // The factor allows for the spare capacity of a growing collection.
                 let bytes = 2 * value.bytes();
                 if kind != SubqueryKind::In {
                     result.values.push(value);
@@ -103,6 +110,7 @@ impl Env {
         Ok(result)
     }
 
+    /// Reads all rows of `input`, and indexes them by the first expression of each pair.
     fn index(&self, input: &Arc<Plan>, keys: &[[Expr; 2]]) -> Result<Index> {
         let (rows, budget) = ChunkBuffer::collect(self.run(input)?, self.budget())?;
         let mut index = Index { rows, by_key: HashMap::new(), budget };
@@ -113,6 +121,7 @@ impl Env {
             if !key.iter().any(Value::is_null) {
                 let bytes = key_bytes(&key);
                 let rows = index.by_key.entry(key).or_default();
+                // The key is stored once. Each row adds a `u32` to a vector that may be half empty.
                 index.budget.add(8 + if rows.is_empty() { bytes } else { 0 })?;
                 rows.push(row as u32);
             }
@@ -130,6 +139,7 @@ pub fn look_up(env: &Env, plan: &Arc<Plan>, keys: &[[Expr; 2]]) -> Result<Chunks
     budget.add(key_bytes(&key))?;
     let count = index.by_key.get(&key).map_or(0, Vec::len);
     Ok(Box::new((0..count).step_by(SQL_CHUNK_ROWS).map(move |start| {
+        // This moves the budget into the closure, so the key stays counted for as long as it lives.
         let _held_with_key = &budget;
         let end = count.min(start + SQL_CHUNK_ROWS);
         index.rows.take(index.by_key[&key][start..end].to_vec())
@@ -155,16 +165,21 @@ pub fn scan_work_table(env: &Env, work: u32, columns: &[Column]) -> Chunks {
 /// next.
 struct Recursion {
     env: Env,
+    /// The recursive term, which runs once per iteration.
     step: Arc<Plan>,
     work: u32,
     columns: Vec<Column>,
+    /// The remaining output of the running iteration, or at first of the non-recursive term.
     current: Chunks,
+    /// The rows that the running iteration has returned so far.
     produced: ChunkBuffer,
+    /// The keys by which duplicates are recognized, or `None` for `UNION ALL`.
     keys: Option<Vec<Expr>>,
     seen: HashSet<Arguments>,
     budget: Budget,
 }
 
+/// Starts a recursive query. Iterations run on demand, so a `LIMIT` can end an infinite recursion.
 pub fn recursive(
     env: &Env,
     plan: &Plan,
@@ -196,6 +211,8 @@ impl Recursion {
                 }
                 return Ok(Some(chunk));
             }
+
+            // The iteration has ended. Its rows, if there are any, become the next work table.
             if self.produced.chunks.is_empty() {
                 return Ok(None);
             }

@@ -1,4 +1,8 @@
 //! Scans of tables, views and the catalog.
+//!
+//! Every kind of relation delivers its values in PostgreSQL's text format. They are gathered by
+//! column in a `Page`, which `chunk_of` converts to Arrow arrays. A table is either read in full,
+//! or by one lookup if the optimizer found values for its whole primary key.
 
 use super::chunk::{build, printed};
 use super::{Chunk, Chunks, Env};
@@ -28,7 +32,8 @@ impl Env {
     }
 }
 
-/// Returns a key in text format, or `None` if no row can have that key.
+/// Returns a primary key in text format, or `None` if no row can have that key. `columns` has all
+/// of the table's columns, while `values` has only the key's.
 pub fn key_of(table: &Table, columns: &[Column], values: &[Value]) -> Option<Vec<Bytes>> {
     let key_columns = columns.iter().zip(&table.columns).filter(|(_, defined)| defined.key);
     let mut key = Vec::new();
@@ -51,6 +56,7 @@ pub fn row_key(digits: &str) -> Key {
     Key(from_hex(digits).unwrap_or_default().into())
 }
 
+/// Transposes rows of `width` values into a page.
 fn page_of<'a>(rows: impl Iterator<Item = Vec<Option<&'a [u8]>>>, width: usize) -> Page {
     let mut page = Page { columns: vec![TextColumn::default(); width], ..Page::default() };
     for row in rows {
@@ -62,6 +68,7 @@ fn page_of<'a>(rows: impl Iterator<Item = Vec<Option<&'a [u8]>>>, width: usize) 
     page
 }
 
+/// Builds a page from the columns at `indexes`.
 fn project(rows: &[Values], indexes: &[usize]) -> Page {
     let rows = rows
         .iter()
@@ -102,6 +109,8 @@ pub fn scan(env: &Env, scan: &Scan, needed: &[Column]) -> Result<Chunks> {
     Ok(Box::new(std::iter::once(chunk_of(&env, page, &columns, row_key))))
 }
 
+/// Reads a table one page at a time. `key` is the column for the rows' storage keys, which only
+/// writes need.
 fn full_scan(
     env: Env,
     table: &Table,
@@ -124,6 +133,8 @@ fn chunk_of(env: &Env, page: Page, columns: &[Column], row_key: Option<Column>) 
         .zip(page.columns)
         .map(|(column, texts)| Ok((*column, array_of(env, *column, texts)?)));
     let chunk = Chunk { rows: page.rows, columns: arrays.collect::<Result<_>>()? };
+
+    // A storage key is binary, so it passes through the plan as hexadecimal text.
     chunk.with_columns(row_key.as_slice(), &mut env.budget(), &mut |_, _, row| {
         Ok(page.keys.get(row).map(|key| hex(&key.0)).into())
     })
@@ -157,6 +168,7 @@ fn array_of(env: &Env, column: Column, texts: TextColumn) -> Result<ArrayRef> {
         text.get(start..texts.ends[row])
     };
 
+    // Integers are parsed straight into the array, without a `Value` for each row.
     if column.ty.is_integer() {
         let mut numbers = Vec::with_capacity(texts.ends.len());
         for row in 0..texts.ends.len() {

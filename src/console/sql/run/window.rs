@@ -1,4 +1,8 @@
 //! Window functions, over rows that are sorted by their partition and order keys.
+//!
+//! The operator computes one call. It loads its whole input, because a function may look ahead, and
+//! then visits the rows in order. A row's *frame* is the part of its partition that an aggregate
+//! covers. All ranges in this file are row indexes into the whole input.
 
 use super::aggregate::State;
 use super::evaluate::{Arguments, Row};
@@ -19,6 +23,7 @@ struct WindowEvaluator {
     window: Window,
     rows: Chunk,
     order: Vec<Expr>,
+    /// The current row's partition.
     partition: Range<usize>,
     /// The current row's peer group: the rows that equal it in the window's order.
     peers: Range<usize>,
@@ -30,6 +35,7 @@ struct WindowEvaluator {
     accumulated: Range<usize>,
 }
 
+/// Consumes the input, and returns its rows with an added column for the call's result.
 pub fn window(env: &Env, input: Chunks, window: &Window) -> Result<Chunks> {
     let (rows, budget) = ChunkBuffer::collect(input, env.budget())?;
     let mut evaluator = WindowEvaluator {
@@ -46,6 +52,7 @@ pub fn window(env: &Env, input: Chunks, window: &Window) -> Result<Chunks> {
     };
 
     Ok(Box::new(rows.slices(SQL_CHUNK_ROWS).enumerate().map(move |(index, slice)| {
+        // This moves the budget into the closure, so the rows stay counted while it uses them.
         let _held_until_last_slice = &budget;
         slice.with_columns(
             &[evaluator.window.column],
@@ -73,6 +80,7 @@ impl WindowEvaluator {
 
     /// Returns the window function's value for a row. Rows must be requested in order.
     fn value(&mut self, index: usize) -> Result<Value> {
+        // Both ranges start as `0..0`, so the first row opens a partition and a peer group.
         if index == self.partition.end {
             self.partition = self.equal_range(index, self.rows.rows, &self.window.partition)?;
             self.peer_groups = 0;
@@ -87,6 +95,7 @@ impl WindowEvaluator {
         }
     }
 
+    /// Returns a row's frame, which is clipped to the partition and may be empty.
     fn frame(&self, index: usize) -> Range<usize> {
         let frame = self.window.frame;
         let partition = &self.partition;
@@ -99,6 +108,7 @@ impl WindowEvaluator {
         start..end.max(start)
     }
 
+    /// Returns the aggregate over the rows in `frame`.
     fn aggregate(&mut self, frame: Range<usize>) -> Result<Value> {
         // Rows cannot be removed from a state, so it is reused only while the frame grows.
         if frame.start != self.accumulated.start || frame.end < self.accumulated.end {
@@ -134,6 +144,8 @@ impl WindowEvaluator {
             }
             WindowFunction::CumeDist => Ok(((self.peers.end - start) as f64 / size as f64).into()),
             WindowFunction::Ntile => {
+                // As in PostgreSQL, the number of buckets is evaluated for the partition's first
+                // row.
                 ntile(&argument(0, start)?, (index - start) as i64, size as i64)
             }
             WindowFunction::First => first_at(self.frame(index).next()),
@@ -153,7 +165,8 @@ impl WindowEvaluator {
     }
 }
 
-/// Computes `ntile`. The first buckets get one extra row.
+/// Computes `ntile` for the zero-based `row` of a partition with `rows` rows. If the rows do not
+/// divide evenly, the first buckets get one extra row.
 fn ntile(tiles: &Value, row: i64, rows: i64) -> Result<Value> {
     let Value::Int(tiles) = *tiles else { return Ok(Value::Null) };
     if tiles <= 0 {

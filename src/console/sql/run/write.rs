@@ -1,5 +1,8 @@
 //! Turns a plan's rows into writes. All changes are computed before the first is written, so a
 //! statement never reads its own writes.
+//!
+//! Two types are named `Change`. The binder's describes the whole statement, and a
+//! `database::Change` is the resulting insert, update or delete of one row.
 
 use super::Env;
 use super::chunk::printed;
@@ -25,7 +28,8 @@ type RowWrite = Option<(database::Change, Arguments)>;
 struct Writer<'a> {
     env: &'a Env,
     change: &'a Change,
-    /// The keys of the rows that the statement has already changed.
+    /// The keys of the rows that the statement has already changed: storage keys for `UPDATE` and
+    /// `DELETE`, and the primary key's comparison keys for `ON CONFLICT`.
     touched: HashSet<Arguments>,
     budget: Budget,
 }
@@ -62,6 +66,7 @@ pub fn write(env: &Env, plan: &Arc<Plan>, change: &Change, returning: &[Expr]) -
             writer.budget.add(key_bytes(&values))?;
             changes.push(row_change);
             if !returning.is_empty() {
+                // `RETURNING` reads the new values. A delete has none, so it reads the scanned row.
                 let new = by_column_id(&change.columns, values);
                 let values = account::scoped(|| row.with_overrides(&new).values(returning))?;
                 returned_budget.add(key_bytes(&values))?;
@@ -73,6 +78,7 @@ pub fn write(env: &Env, plan: &Arc<Plan>, change: &Change, returning: &[Expr]) -
     }
 
     let tag = match change.verb {
+        // The 0 is the protocol's obsolete field for the inserted row's OID.
         Verb::Insert => format!("INSERT 0 {}", changes.len()),
         Verb::Update => format!("UPDATE {}", changes.len()),
         Verb::Delete => format!("DELETE {}", changes.len()),
@@ -87,6 +93,7 @@ fn by_column_id(columns: &[Column], values: Arguments) -> Vec<(u32, Value)> {
 }
 
 impl Writer<'_> {
+    /// Converts a complete row to the text format in which it is stored.
     fn texts(&self, values: &[Value]) -> Values {
         self.change
             .columns
@@ -117,6 +124,8 @@ impl Writer<'_> {
         }))
     }
 
+    /// Builds the change for one row of an `INSERT`. Without `ON CONFLICT`, duplicate keys are left
+    /// for the database to reject.
     fn insert(&mut self, row: Row<'_>) -> Result<RowWrite> {
         let Change { table, columns, values, conflict, .. } = self.change;
         let values = row.values(values)?;
@@ -151,6 +160,7 @@ impl Writer<'_> {
             let existing = worker.block_on_runtime(self.env.transaction()?.get(table, &text))?;
             if let Some(old) = existing {
                 let resolved = self.resolve(row, conflict, old, values)?;
+                // A skipped row was not changed, so a later row with this key may still update it.
                 if resolved.is_some() {
                     self.touch(key)?;
                 }
@@ -175,6 +185,7 @@ impl Writer<'_> {
         });
         let mut both = by_column_id(&self.change.columns, old.collect::<Result<_>>()?);
         both.extend(by_column_id(&conflict.excluded, new));
+
         let row = row.with_overrides(&both);
         if conflict.values.is_empty() || !row.satisfies(&conflict.conditions)? {
             return Ok(None);

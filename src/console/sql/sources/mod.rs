@@ -3,6 +3,9 @@
 //!
 //! The catalogs are read while statements need them. If a source cannot be reached, its last
 //! catalog is used.
+//!
+//! `read` queries one server, and `refresh` decides when to do so. This file has the resulting
+//! snapshot, `SourceCatalog`, which answers the binder's questions across all servers.
 
 mod read;
 mod refresh;
@@ -17,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_core::record::{split_table_name, table_name};
 
+/// The properties of a source's collation that affect the console's results.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Collation {
     pub sorts_by_bytes: bool,
@@ -26,6 +30,7 @@ pub struct Collation {
 /// Which letters have a case, and how it is converted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Letters {
+    /// Only ASCII letters have a case, as in the `C` locale.
     Ascii,
     /// Unicode, one character at a time, as the C library does.
     Simple,
@@ -39,18 +44,22 @@ impl Collation {
     pub const C: Self = Self { sorts_by_bytes: true, letters: Letters::Ascii };
 }
 
-/// Each server's name, and its catalog if that was ever read.
+/// An immutable snapshot of all sources' catalogs.
 #[derive(Default, PartialEq)]
 pub struct SourceCatalog {
+    /// Each server's name and catalog. The catalog is `None` until it has been read successfully.
     by_server: Vec<(String, Option<Arc<Server>>)>,
 }
 
+/// One source's catalog.
 #[derive(PartialEq)]
 struct Server {
+    /// The database's default collation.
     collation: Collation,
     /// The types outside the system schemas, by schema and name.
     types: BTreeMap<(String, String), Type>,
-    /// The columns that have such a type or their own collation, by their names on the replica.
+    /// The columns that have a user-defined type or their own collation. The key is the table's
+    /// name on the replica, and the column's name.
     columns: BTreeMap<(String, String), SourceColumn>,
     /// The tables that are parents or children, by OID.
     relatives: BTreeMap<u32, Relative>,
@@ -62,16 +71,21 @@ struct Server {
 struct SourceColumn {
     /// The name of the type, or of a domain's base type.
     type_name: String,
+    /// `None` for a built-in type.
     user_type: Option<Type>,
+    /// `None` if the column has the default collation, or no collation.
     collation: Option<Collation>,
+    /// False if the collation can treat strings with different bytes as equal.
     is_deterministic: bool,
 }
 
+/// A table that takes part in inheritance or partitioning.
 #[derive(PartialEq)]
 struct Relative {
     /// The name on the replica.
     name: String,
-    /// The column names of a partitioned table, which stores no rows.
+    /// The column names if the table is partitioned, and so stores no rows itself. Otherwise
+    /// `None`.
     partitioned: Option<Vec<String>>,
     children: Vec<u32>,
 }
@@ -82,6 +96,7 @@ pub struct Family {
     /// The column names of a partitioned table.
     pub columns: Vec<String>,
     pub members: BTreeMap<String, Arc<Table>>,
+    /// The name of a table that stores some of the parent's rows, but is not replicated.
     missing: Option<String>,
 }
 
@@ -103,7 +118,7 @@ impl SourceCatalog {
         self.servers().map(|server| server.collation)
     }
 
-    /// Returns a column's user-defined type, and its collations unless it has the default one.
+    /// Returns a column's user-defined type, if any, and its non-default collations at the sources.
     pub fn describe(&self, table: &Table, column: &TableColumn) -> (Option<Type>, Vec<Collation>) {
         if table.is_local || self.servers().all(|server| server.columns.is_empty()) {
             return (None, Vec::new());
@@ -111,8 +126,10 @@ impl SourceCatalog {
 
         let key = (table_name(&table.schema, &table.name), column.name.clone());
         let found = self.servers().filter_map(|server| server.columns.get(&key));
+        // During a migration, a source's column may have another type than the replica's.
         let found: Vec<_> = found.filter(|source| source.type_name == column.type_name).collect();
         let ty = match Type::named(&column.type_name) {
+            // A separate type keeps the binder from comparing these strings by their bytes.
             Some(ty) if found.iter().any(|source| !source.is_deterministic) => {
                 let name = ty.to_string();
                 let kind = UserKind::Collated(ty);
@@ -128,8 +145,8 @@ impl SourceCatalog {
         agreed(self.servers().filter_map(|server| server.types.get(&key).copied()))
     }
 
-    /// Describes the partitioned tables that are read through their partitions. A partition's key
-    /// need not be one of the whole table.
+    /// Describes the partitioned tables of which only the partitions are on the replica. They get
+    /// no primary key, because a partition's key need not be unique across the whole table.
     pub fn partitioned(&self, database: &dyn Database) -> Vec<Table> {
         let names: BTreeSet<_> = self.servers().flat_map(|server| server.parents.keys()).collect();
         let mut tables = Vec::new();
@@ -223,12 +240,14 @@ impl Server {
         match (table.filter(|table| !table.is_local), &relative.partitioned) {
             (Some(table), partitioned) => {
                 family.members.insert(relative.name.clone(), table);
-                // With `publish_via_partition_root`, it already has its partitions' rows.
+                // A partitioned table is replicated itself with `publish_via_partition_root`. The
+                // replica's table then already has the rows of all partitions.
                 if partitioned.is_some() {
                     return;
                 }
             }
             (None, None) => family.missing = Some(relative.name.clone()),
+            // A partitioned table stores no rows, so none are missing if it is not replicated.
             (None, Some(_)) => {}
         }
 

@@ -1,4 +1,7 @@
-//! Reads one source's catalog.
+//! Reads the user-defined types, collations and inheritance from one source's catalog.
+//!
+//! `refresh` calls `server`, which opens a new connection each time. Tables are recorded under
+//! their names on the replica, because those are the names that statements use.
 
 use super::{Collation, Letters, Relative, Server, SourceColumn};
 use crate::sql::types::user::{UserKind, UserType};
@@ -9,6 +12,7 @@ use untorn_daemon::config::PostgresTabletConfig;
 use untorn_pg_client::settings::QUALIFIED_NAMES;
 use untorn_pg_client::{Failure, Sql, Target};
 
+/// The fixed OID of the collation `default`, which stands for the database's locale.
 const DEFAULT_COLLATION: u32 = 100;
 
 const TYPES: &str = include_str!("types.sql");
@@ -61,6 +65,7 @@ async fn read_types(sql: &mut Sql, server: &mut Server) -> Result<BTreeMap<u32, 
     for row in sql.query(TYPES, &[]).await? {
         let schema: String = row.try_get("schema_name")?;
         let name: String = row.try_get("type_name")?;
+        // This is `pg_type.typtype`: `e` for an enum, and `c` for a composite type.
         let kind = match row.try_get("kind")? {
             "e" => {
                 let labels: Vec<String> = row.try_get("labels")?;
@@ -144,6 +149,9 @@ async fn read_relatives(
         let oid = row.try_get("table_oid")?;
         let schema = row.try_get("schema_name")?;
         let name = row.try_get("table_name")?;
+
+        // A table that the configuration excludes is recorded too, so that a query of its parent
+        // can report the missing child.
         let relative = Relative {
             name: config.tables.name_of(schema, name).unwrap_or_else(|| table_name(schema, name)),
             children: row.try_get("children")?,
@@ -161,10 +169,14 @@ async fn read_relatives(
 /// built-in one.
 fn collation(provider: &str, locale: &str, ctype: &str) -> Collation {
     let is_c = |locale: &str| matches!(locale.split('.').next(), Some("C" | "POSIX"));
+    // Only the C library has a separate locale for classifying characters.
     let ctype = if provider == "c" { ctype } else { locale };
     let letters = match (provider, ctype.split(['_', '-', '@', '.']).next()) {
+        // Turkish and Azerbaijani have a dotless `i`. ICU also has rules for Lithuanian and Greek.
         (_, Some("tr" | "az")) | ("i", Some("lt" | "el")) => Letters::Tailored,
+        // `PG` is the start of the built-in locale `PG_UNICODE_FAST`.
         ("i", _) | ("b", Some("PG")) => Letters::Full,
+        // The whole name is compared, because `C.UTF-8` does convert letters beyond ASCII.
         _ if matches!(ctype, "C" | "POSIX") => Letters::Ascii,
         _ => Letters::Simple,
     };

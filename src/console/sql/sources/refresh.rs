@@ -1,4 +1,9 @@
 //! Decides when the sources' catalogs are read again, and whether a statement waits for that.
+//!
+//! There is no timer: statements trigger reads by calling `Sources::current`. Catalogs older than
+//! `SQL_CATALOG_REFRESH` are still used while they are read again in the background. A statement
+//! waits if they are older than `SQL_CATALOG_AGE_MAX`, or do not meet its `Need`. After a failed
+//! read, no statement waits, so an unreachable source does not stall every query.
 
 use super::{SourceCatalog, read};
 use crate::daemon::wrong_state;
@@ -12,10 +17,12 @@ use tokio::time::{Instant, timeout};
 use untorn_core::record::TableId;
 use untorn_daemon::config::PostgresTabletConfig;
 
+/// The cache of the sources' catalogs, which all sessions share.
 #[derive(Default)]
 pub struct Sources {
     servers: Vec<PostgresTabletConfig>,
     state: Mutex<State>,
+    /// Held while the catalogs are being read, so that only one read runs at a time.
     reading: tokio::sync::Mutex<()>,
 }
 
@@ -26,18 +33,20 @@ struct State {
     read_at: Option<Instant>,
     /// The replica's tables when the last successful attempt began.
     tables: BTreeSet<TableId>,
-    /// Why the last attempt failed. Statements then do not wait for the next.
+    /// Why the last attempt failed, or `None` if it succeeded.
     failure: Option<String>,
 }
 
 /// How current a statement needs the catalogs.
 #[derive(Clone, Copy)]
 pub enum Need<'a> {
-    /// Newer than these tables.
+    /// The catalogs must have been read after these tables appeared on the replica.
     Tables(&'a [TableId]),
-    /// Newer than every table, because any of them may be a child of a table that it reads.
+    /// Like `Tables`, for all replicated tables. The statement reads a parent, and any new table
+    /// may be one of its children.
     AllTables,
-    /// Just read, because the statement has failed with older ones.
+    /// The catalogs must not be due for a refresh, because the statement has failed to compile with
+    /// the cached ones.
     Latest,
 }
 
@@ -49,6 +58,7 @@ impl Sources {
         Self { servers, state: state.into(), reading: Default::default() }
     }
 
+    /// Returns the cached catalogs, however old they are.
     pub fn known(&self) -> Arc<SourceCatalog> {
         self.state.lock().catalog.clone()
     }
@@ -77,6 +87,8 @@ impl Sources {
             (is_due, is_unfit && state.failure.is_none())
         };
 
+        // `try_lock` only tests whether a read is running. If two statements both start a task, the
+        // second task finds the work done.
         if waits || (is_due && self.reading.try_lock().is_ok()) {
             // The read has its own task, so that a canceled statement does not abandon it.
             let task = tokio::spawn(self.clone().refresh(context.clone(), Instant::now()));
@@ -87,6 +99,8 @@ impl Sources {
 
         let state = self.state.lock();
         match &state.failure {
+            // Old catalogs are usually acceptable, but an unknown child's rows would silently be
+            // missing from the result.
             Some(failure) if matches!(need, Need::AllTables) && lacks_tables(&state) => {
                 Err(wrong_state(format!("the children of a table are not known: {failure}"))
                     .with_hint("Query the children, or use ONLY."))
@@ -98,8 +112,11 @@ impl Sources {
     /// Reads all catalogs, unless another task has just done so. A server that fails keeps its last
     /// catalog.
     async fn refresh(self: Arc<Self>, context: Arc<dyn Context>, asked_at: Instant) {
+        // The tables are listed before the read, so the catalogs are at least as new as this list.
         let tables = table_ids(&*context);
         drop(context);
+
+        // Another task may finish a read while this one waits for the lock.
         let _reading = self.reading.lock().await;
         {
             let state = self.state.lock();
@@ -128,10 +145,12 @@ impl Sources {
         let mut state = self.state.lock();
         match &failure {
             None => state.tables = tables.into_iter().collect(),
+            // Only the first of consecutive failures is logged.
             Some(failure) if state.failure.is_none() => tracing::warn!("the console {failure}"),
             Some(_) => {}
         }
 
+        // Plans compare this `Arc` by address, so replacing it makes them compile again.
         if new != old.by_server {
             state.catalog = Arc::new(SourceCatalog { by_server: new });
         }

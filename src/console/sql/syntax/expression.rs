@@ -1,4 +1,8 @@
-//! Parses operators by precedence.
+//! Parses the operators in an expression, by precedence climbing.
+//!
+//! `term_above` reads one operand (see `primary`), and extends it for as long as the next operator
+//! binds tightly enough. Some syntax is rewritten on the way, as in PostgreSQL: `LIKE` becomes the
+//! operator `~~`, and `AT TIME ZONE` becomes a call of `timezone`.
 
 use super::parser::Parser;
 use super::{Call, Term};
@@ -15,14 +19,18 @@ pub(super) enum Level {
     Not,
     Is,
     Comparison,
+    /// `BETWEEN`, `IN`, `LIKE` and `ILIKE`.
     Pattern,
+    /// Every operator that has no level of its own, such as `||` and `->`.
     Other,
     Sum,
     Product,
     Power,
+    /// `AT TIME ZONE`.
     Zone,
     Collate,
     Sign,
+    /// A cast with `::`, a subscript or a field.
     Suffix,
 }
 
@@ -112,9 +120,12 @@ impl Parser<'_> {
         })
     }
 
+    /// Parses the operator that follows `left` and has this `level`, with any further operands.
     fn infix(&mut self, left: Term, level: Level) -> Result<Term> {
         match level {
             Level::Or | Level::And => {
+                // A chain becomes one flat list, so its length does not count toward the depth
+                // limit.
                 let mut terms = vec![left];
                 while self.level() == Some(level) {
                     self.next += 1;
@@ -140,6 +151,7 @@ impl Parser<'_> {
         }
     }
 
+    /// Parses what follows a binary operator: an operand, or `ANY` or `ALL` with its candidates.
     fn right_side(&mut self, operator: String, left: Term, level: Level) -> Result<Term> {
         if matches!(self.peek(0), "any" | "some" | "all") {
             let all = self.advance() == "all";
@@ -176,6 +188,7 @@ impl Parser<'_> {
         let is_negated = self.eat("not");
         self.reject_clauses(&["similar to", "between symmetric"])?;
         let test = if self.eat("between") {
+            // The lower bound must stop before `AND`, which here is not the logical operator.
             let low = self.term_above(Level::Pattern)?;
             self.expect("and")?;
             Term::Between(Box::new([left, low, self.term_above(Level::Pattern)?]))
@@ -184,7 +197,8 @@ impl Parser<'_> {
                 query @ Term::Subquery(_) => {
                     Term::Any { operator: "=".into(), sides: Box::new([left, query]), all: false }
                 }
-                // The list looks like a row. In `(a, b) IN ((1, 2))`, it is a single item.
+                // `in_parentheses` returns a list as a row, whose fields are the items. The
+                // exception is `(a, b) IN ((1, 2))`, where the row itself is the only item.
                 Term::Row(items)
                     if !matches!(left, Term::Row(_))
                         || matches!(items.first(), Some(Term::Row(_))) =>
@@ -200,6 +214,7 @@ impl Parser<'_> {
                 self.expect("like")?;
                 "~~"
             };
+            // The negation belongs to the operator, so that `NOT LIKE ANY (…)` negates each test.
             let operator = if is_negated { format!("!{operator}") } else { operator.to_owned() };
             return self.right_side(operator, left, Level::Pattern);
         };

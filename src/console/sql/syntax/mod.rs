@@ -1,5 +1,8 @@
 //! The syntax tree and parser. The grammar and operator precedence are PostgreSQL's. The tree
 //! cannot represent anything that the engine would ignore.
+//!
+//! This file has the tree, which the binder consumes. The submodules form a recursive-descent
+//! parser, whose entry points are in `parser`.
 
 mod expression;
 
@@ -27,6 +30,7 @@ impl Name {
         self.parts.last().map_or("", String::as_str)
     }
 
+    /// Returns the part before the last, such as the schema in `schema.table`.
     pub fn qualifier(&self) -> Option<&str> {
         self.parts.iter().rev().nth(1).map(String::as_str)
     }
@@ -40,7 +44,7 @@ impl std::fmt::Display for Name {
 
 #[derive(Clone, Debug)]
 pub struct TypeName {
-    /// `None` for `pg_catalog` too.
+    /// `None` if the name is unqualified, or is qualified with `pg_catalog`.
     pub schema: Option<String>,
     /// As in `pg_type`: `int4`, not `integer`.
     pub name: String,
@@ -61,6 +65,7 @@ pub enum Term {
     Column(Name),
     /// `*` or `table.*`.
     Star(Name),
+    /// An operator's symbol, with one operand for a prefix operator and otherwise two.
     Operator(String, Vec<Term>),
     And(Vec<Term>),
     Or(Vec<Term>),
@@ -68,9 +73,10 @@ pub enum Term {
     /// `IS TRUE`, `IS FALSE` or `IS NULL`.
     Is(Box<Term>, Option<bool>),
     IsDistinct(Box<[Term; 2]>),
+    /// The value, the lower bound and the upper bound.
     Between(Box<[Term; 3]>),
     In(Box<Term>, Vec<Term>),
-    /// The right side is an array or a subquery.
+    /// `left operator ANY (right)`, or `ALL`. The right side is an array or a subquery.
     Any {
         operator: String,
         sides: Box<[Term; 2]>,
@@ -78,6 +84,7 @@ pub enum Term {
     },
     Case {
         operand: Option<Box<Term>>,
+        /// The `WHEN` and `THEN` terms of each branch.
         branches: Vec<[Term; 2]>,
         otherwise: Option<Box<Term>>,
     },
@@ -85,10 +92,13 @@ pub enum Term {
     Call(Box<Call>),
     Subquery(Box<Query>),
     Exists(Box<Query>),
+    /// `ARRAY(subquery)`.
     ArrayOf(Box<Query>),
     Array(Vec<Term>),
     Row(Vec<Term>),
+    /// `array[index]`.
     Element(Box<[Term; 2]>),
+    /// `(record).field`.
     Field(Box<Term>, String),
     Collate(Box<Term>, String),
 }
@@ -99,6 +109,7 @@ pub struct Call {
     pub arguments: Vec<Term>,
     pub is_distinct: bool,
     pub order: Vec<Order>,
+    /// Whether `order` was written in `WITHIN GROUP`, instead of after the arguments.
     pub is_within_group: bool,
     pub filter: Option<Term>,
     pub over: Option<Window>,
@@ -143,9 +154,11 @@ pub struct Query {
 pub struct Cte {
     pub alias: Alias,
     pub query: Query,
+    /// Whether the clause says `RECURSIVE`. The query need not refer to itself.
     pub is_recursive: bool,
 }
 
+/// A query without its `WITH`, `ORDER BY`, `LIMIT` and `OFFSET` clauses.
 #[derive(Debug)]
 pub enum Body {
     Select(Box<Select>),
@@ -163,7 +176,7 @@ pub enum SetOperation {
 
 #[derive(Debug, Default)]
 pub struct Select {
-    /// The `DISTINCT ON` terms; empty for a plain `DISTINCT`.
+    /// The `DISTINCT ON` terms. The list is empty for a plain `DISTINCT`, and `None` without one.
     pub distinct: Option<Vec<Term>>,
     pub targets: Vec<Target>,
     pub from: Option<Source>,
@@ -205,6 +218,7 @@ pub enum JoinKind {
 
 #[derive(Debug)]
 pub enum JoinOn {
+    /// A comma or `CROSS JOIN`.
     Nothing,
     Condition(Term),
     Using(Vec<String>),
@@ -253,6 +267,7 @@ pub enum Action {
     Truncate,
 }
 
+/// An `ON CONFLICT` clause.
 #[derive(Debug)]
 pub struct Conflict {
     pub columns: Vec<String>,

@@ -1,5 +1,12 @@
 //! The parser's entry points and limits, and the parsing of names and type names. The parser never
 //! backtracks far, so it runs in linear time.
+//!
+//! `Parser` is a `TokenCursor`, to which the sibling modules add the grammar. Its methods take
+//! phrases of tokens separated by spaces: `is_at` tests for a phrase, `eat` consumes it if it is
+//! there, and `expect` fails if it is not.
+//!
+//! All later stages recurse over the syntax tree, so `depth_max` limits the tree's height as well
+//! as the parser's own recursion.
 
 use super::{Name, Statement, Term, TypeName};
 use crate::error::{Result, SqlState};
@@ -20,6 +27,8 @@ pub fn parse_expression(text: &str, depth_max: usize) -> Result<Term> {
     Parser::parse_all(text, depth_max, Parser::term)
 }
 
+/// Parses a possibly qualified name from a string value, such as the argument of `nextval`.
+/// Reserved words need no quotes.
 pub fn parse_name(text: &str) -> Result<Name> {
     let parts = account::scoped(|| {
         Parser::parse_all(text, 1, |parser| parser.separated(".", Parser::label))
@@ -36,7 +45,8 @@ fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
     for token in Lexer::new(text) {
         let token = token?;
         check_token(text, token)?;
-        // Short names and types are parsed by callers that expect no failure.
+        // Charge for the tree node that the token will become. Short texts are exempt, because some
+        // callers that parse names and types would mistake a memory error for invalid input.
         if text.len() > SQL_SMALL_BYTES {
             account::hold(SQL_NODE_BYTES)?;
         }
@@ -80,6 +90,7 @@ pub(super) struct Nesting {
 }
 
 impl<'a> Parser<'a> {
+    /// Parses the text with `read`, and fails if anything but semicolons remains.
     fn parse_all<T>(
         text: &'a str,
         depth_max: usize,
@@ -93,9 +104,10 @@ impl<'a> Parser<'a> {
             Ok(parsed)
         });
 
+        // The statement may be valid in PostgreSQL. If so, name the unsupported feature instead.
         if parsed.as_ref().is_err_and(|error| error.code == SqlState::SYNTAX_ERROR) {
             parser.reject_clauses(&OTHER_SYNTAX)?;
-            // The first word may have been taken for a name.
+            // The feature's first word may already have been consumed as a name or an alias.
             parser.next = parser.next.saturating_sub(1);
             parser.reject_clauses(&OTHER_SYNTAX)?;
         }
@@ -108,6 +120,9 @@ impl<'a> Parser<'a> {
         if self.state.depth > self.state.depth_max {
             return too_complex();
         }
+
+        // The subtree's height is measured from zero. The parent then continues with the height of
+        // its tallest child so far.
         let siblings = std::mem::take(&mut self.state.height);
         let inner = read(self)?;
         self.grow()?;
@@ -156,7 +171,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Consumes `words` or their opposite, which is the default. Returns whether it was `words`.
+    /// Consumes one of two optional phrases, such as `DESC` or the default `ASC`. Returns true only
+    /// if `words` was consumed.
     pub fn eat_or_default(&mut self, words: &str, default: &str) -> bool {
         if self.eat(default) {
             return false;
@@ -187,6 +203,7 @@ impl<'a> Parser<'a> {
         if self.is_at_identifier() { Ok(self.advance()) } else { Err(self.unexpected()) }
     }
 
+    /// Parses a name with its qualifiers, and leaves a trailing `.*` for the caller.
     pub fn name(&mut self) -> Result<Name> {
         let mut name = Name { offset: self.position(), parts: vec![self.identifier()?] };
         while !self.is_at(". *") && self.eat(".") {
@@ -195,6 +212,7 @@ impl<'a> Parser<'a> {
         Ok(name)
     }
 
+    /// Parses an optional list of column names in parentheses.
     pub fn column_names(&mut self) -> Result<Vec<String>> {
         self.optional_list(Self::identifier)
     }
@@ -216,6 +234,7 @@ impl<'a> Parser<'a> {
         matches!(self.peek(0), "year" | "month" | "day" | "hour" | "minute" | "second")
     }
 
+    /// Parses a type, and translates the SQL standard's spellings to the names in `pg_type`.
     pub fn type_name(&mut self) -> Result<TypeName> {
         let spelled = self.eat_choice(&SPELLINGS);
         let (schema, mut name) = match spelled {
@@ -233,6 +252,7 @@ impl<'a> Parser<'a> {
 
         let mut modifiers = self.optional_list(Self::integer)?;
         match spelled {
+            // `char` without a length means `char(1)`.
             Some("bpchar") if modifiers.is_empty() => modifiers.push(1),
             Some("float8") => {
                 // The precision of `float(p)` selects the type, and is not a modifier.
@@ -273,7 +293,8 @@ const OTHER_SYNTAX: [&str; 21] = [
     "for read only", "passing", "uescape",
 ];
 
-/// The SQL standard's type names, each listed before its own prefixes.
+/// The SQL standard's type names, with their names in `pg_type`. The first match wins, so
+/// `char varying` must precede `char`.
 const SPELLINGS: [(&str, &str); 18] = [
     ("bigint", "int8"),
     ("bit varying", "varbit"),

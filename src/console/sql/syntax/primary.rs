@@ -1,5 +1,8 @@
 //! Primary expressions: constants, names, calls, and the SQL standard's functions with special
 //! syntax.
+//!
+//! These are the operands between the operators that `expression` parses. Special forms such as
+//! `extract(year FROM x)` become ordinary calls, so the binder needs no cases for them.
 
 use super::expression::{Level, call};
 use super::parser::Parser;
@@ -57,6 +60,7 @@ impl Parser<'_> {
             "true" | "false" => Term::Bool(word == "true"),
             "default" => Term::Default,
             "case" => self.case()?,
+            // These functions are called without parentheses.
             "current_catalog" | "current_date" | "current_role" | "current_schema"
             | "current_time" | "current_timestamp" | "current_user" | "localtime"
             | "localtimestamp" | "session_user" | "user"
@@ -64,6 +68,7 @@ impl Parser<'_> {
             {
                 call(&word, Vec::new())
             }
+            // These function names are reserved words, which `named` would reject.
             "left" | "right" | "current_schema" | "current_timestamp" | "localtimestamp"
                 if is_called =>
             {
@@ -103,7 +108,8 @@ impl Parser<'_> {
         Ok(if self.eat(". *") { Term::Star(name) } else { Term::Column(name) })
     }
 
-    /// Parses a constant such as `date '2026-01-01'`.
+    /// Parses a constant such as `date '2026-01-01'`. Unless a type name and a string come next,
+    /// consumes nothing and returns `None`.
     fn typed_constant(&mut self) -> Result<Option<Term>> {
         let start = self.next;
         let mut type_name = match self.type_name() {
@@ -125,12 +131,15 @@ impl Parser<'_> {
                     "interval field qualifiers, except for a single field after an integer",
                 );
             }
+            // `interval '3' day` becomes `interval '3 day'`.
             text = format!("{text} {}", self.advance());
         }
         Ok(Some(Term::Cast(Box::new(Term::String(text)), type_name)))
     }
 
+    /// Parses the arguments and clauses of a call whose name has been consumed.
     pub fn call_of(&mut self, name: &Name) -> Result<Call> {
+        // Any other schema stays part of the name, so the binder reports an unknown function.
         let is_known_schema =
             matches!(name.qualifier(), None | Some("pg_catalog" | "information_schema"));
         self.call(if is_known_schema { name.last().to_owned() } else { name.to_string() })
@@ -164,6 +173,7 @@ impl Parser<'_> {
         Ok(call)
     }
 
+    /// Parses a window's name, or its definition in parentheses.
     pub fn window(&mut self) -> Result<Window> {
         if !self.is_at("(") {
             return Ok(Window { base: Some(self.identifier()?), ..Window::default() });
@@ -195,13 +205,17 @@ impl Parser<'_> {
         } else {
             (Some(0), Ordering::Equal)
         };
+
+        // As in PostgreSQL, only the sides are compared. `BETWEEN 1 PRECEDING AND 2 PRECEDING` is a
+        // valid frame that is always empty.
         if start.is_some() && end.is_some() && start_side > end_side {
             return fail(SqlState::WINDOWING_ERROR, "frame cannot end before it starts");
         }
         Ok(Frame { with_peers, start, end })
     }
 
-    /// Returns a bound's offset, and on which side of the current row it was written.
+    /// Parses a frame's bound. Returns its offset (`None` if unbounded), and its side of the
+    /// current row: `Less` for `n PRECEDING`, `Greater` for `n FOLLOWING`, and otherwise `Equal`.
     fn frame_bound(
         &mut self,
         unbounded: &str,
@@ -265,11 +279,13 @@ impl Parser<'_> {
     }
 
     fn position_in(&mut self) -> Result<Term> {
+        // The first operand must stop before `IN`, which here is not the operator.
         let part = self.term_above(Level::Pattern)?;
         self.expect("in")?;
         Ok(call("position", vec![self.term()?, part]))
     }
 
+    /// Parses the arguments of `substring`, written with commas or as `text FROM start FOR length`.
     fn substring(&mut self) -> Result<Term> {
         let mut arguments = self.separated(",", Self::term)?;
         let from = self.after("from", Self::term)?;

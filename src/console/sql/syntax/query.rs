@@ -1,4 +1,10 @@
 //! Parses `SELECT`, `VALUES` and set operations.
+//!
+//! A query is an optional `WITH` clause, then *operands* that are combined by `UNION`, `INTERSECT`
+//! or `EXCEPT`, and then `ORDER BY` and the limits. A *source* is an item of a `FROM` clause.
+//!
+//! Recursive calls go through `nested`, and loops that deepen the tree call `grow`. Both enforce
+//! the limit on a statement's depth.
 
 use super::parser::Parser;
 use super::{
@@ -40,6 +46,7 @@ impl Parser<'_> {
         self.query_with(with)
     }
 
+    /// Parses a query whose `WITH` clause, if any, has already been parsed.
     pub fn query_with(&mut self, with: Vec<Arc<Cte>>) -> Result<Query> {
         self.nested(|parser| {
             let first = parser.operand()?;
@@ -85,6 +92,7 @@ impl Parser<'_> {
         }
 
         if matches!(self.peek(0), "order" | "limit" | "offset" | "fetch") {
+            // In `(SELECT … LIMIT 5) ORDER BY x`, the inner clauses must apply first.
             query = query.into_bare();
             query.order = self.list_after("order by", Self::order)?;
             self.limits(&mut query)?;
@@ -128,6 +136,7 @@ impl Parser<'_> {
         let term = self.term()?;
         self.reject_clauses(&["using"])?;
         let descending = self.eat_or_default("desc", "asc");
+        // By default, NULL sorts as if it were greater than every value.
         let nulls_first =
             self.eat_choice(&[("nulls first", true), ("nulls last", false)]).unwrap_or(descending);
         Ok(Order { term, descending, nulls_first })
@@ -138,6 +147,7 @@ impl Parser<'_> {
         let select = if self.eat("select") {
             self.select()?
         } else if self.eat("table") {
+            // `TABLE t` means `SELECT * FROM t`.
             let all =
                 Target { term: Term::Star(Name { parts: Vec::new(), offset: 0 }), alias: None };
             Select {
@@ -165,6 +175,7 @@ impl Parser<'_> {
             select.distinct =
                 Some(if self.eat("on") { self.enclosed_list(Self::term)? } else { Vec::new() });
         }
+        // PostgreSQL allows an empty select list.
         if self.class(0).is_some() && !matches!(self.peek(0), "from" | "where" | ")" | ";") {
             select.targets = self.separated(",", Self::target)?;
         }
@@ -186,8 +197,8 @@ impl Parser<'_> {
         Ok(select)
     }
 
-    /// Returns whether an `AS OF` clause comes next. `of` can also be an alias, in which case no
-    /// time follows.
+    /// Returns whether an `AS OF` clause comes next. The same words can declare an alias named
+    /// `of`, so the token after them must be able to start an expression.
     pub fn is_at_as_of(&self) -> bool {
         let is_time = match self.class(2) {
             Some(Class::Word) => !is_reserved(self.peek(2)) || self.peek(2).starts_with("current_"),
@@ -203,6 +214,7 @@ impl Parser<'_> {
         Ok(Target { term, alias: if is_named { Some(self.label()?) } else { None } })
     }
 
+    /// Parses a comma-separated `FROM` list as a chain of cross joins.
     pub fn sources(&mut self) -> Result<Source> {
         let mut left = self.nested(Self::joined)?;
         while self.eat(",") {
@@ -213,6 +225,7 @@ impl Parser<'_> {
         Ok(left)
     }
 
+    /// Parses a `FROM` item and any `JOIN`s that follow it.
     fn joined(&mut self) -> Result<Source> {
         let mut left = self.source()?;
         while matches!(
@@ -226,6 +239,9 @@ impl Parser<'_> {
             let kind = self.eat_choice(&kinds).unwrap_or(JoinKind::Inner);
             self.eat(if kind == JoinKind::Inner { "inner" } else { "outer" });
             self.expect("join")?;
+
+            // A join that awaits `ON` or `USING` can have another join as its right side, as in
+            // `a JOIN b JOIN c ON x ON y`.
             let right =
                 self.nested(if is_cross || is_natural { Self::source } else { Self::joined })?;
             let on = if is_cross {
@@ -244,6 +260,7 @@ impl Parser<'_> {
         Ok(left)
     }
 
+    /// Parses a table, a function call, a subquery, or a join in parentheses.
     fn source(&mut self) -> Result<Source> {
         let is_lateral = self.eat("lateral");
         if self.eat("(") {

@@ -1,4 +1,8 @@
 //! Parses complete statements, including writes and table definitions.
+//!
+//! `parse_statement` calls `explain` and then `statement`. Queries and expressions are left to the
+//! sibling modules. Clauses that PostgreSQL has but the console lacks are rejected by name, so that
+//! the client does not get a misleading syntax error.
 
 use super::expression::Level;
 use super::parser::Parser;
@@ -18,7 +22,9 @@ const COMMANDS: [&str; 34] = [
     "refresh", "reindex", "revoke", "security", "set", "vacuum",
 ];
 
+/// The constraints that local tables do not support.
 const CONSTRAINTS: [&str; 5] = ["unique", "check", "foreign key", "references", "exclude using"];
+/// The two names of each serial type, and the integer type that stores it.
 const SERIALS: [([&str; 2], &str); 3] = [
     (["smallserial", "serial2"], "int2"),
     (["serial", "serial4"], "int4"),
@@ -31,6 +37,7 @@ impl Parser<'_> {
         if !self.eat("explain") {
             return Ok(false);
         }
+        // A parenthesis starts either a list of options or the query itself.
         let has_list = self.is_at("(")
             && !matches!(self.peek(1), "select" | "with" | "table" | "values" | "(");
         if has_list || self.is_at("verbose") || COMMANDS.contains(&self.peek(0)) {
@@ -66,6 +73,7 @@ impl Parser<'_> {
         Ok(Parsed::Query { query, as_of: self.after("as of", Self::term)? })
     }
 
+    /// Parses `INSERT`, `UPDATE`, `DELETE` or `TRUNCATE`, after any `WITH` clause.
     fn write(&mut self, with: Vec<Arc<Cte>>) -> Result<Write> {
         let verb = self.advance();
         match verb.as_str() {
@@ -78,9 +86,11 @@ impl Parser<'_> {
 
         self.eat("only");
         let table = self.name()?;
+        // `SET` is not a reserved word, so it could be mistaken for an alias.
         let may_omit_as = matches!(verb.as_str(), "update" | "delete") && !self.is_at("set");
         let is_named = self.eat("as") || (may_omit_as && self.is_at_identifier());
         let alias = if is_named { Some(self.identifier()?) } else { None };
+
         let action = match verb.as_str() {
             "insert" => self.insert()?,
             "truncate" if self.is_at(",") => return unsupported("TRUNCATE of several tables"),
@@ -181,6 +191,7 @@ impl Parser<'_> {
         let mut keys = Vec::new();
         self.expect("(")?;
         loop {
+            // A constraint's name is discarded. The primary key is always named after its table.
             self.after("constraint", Self::identifier)?;
             self.reject_clauses(&CONSTRAINTS)?;
             self.reject_clauses(&["like"])?;
@@ -237,6 +248,7 @@ impl Parser<'_> {
                     column.name
                 )));
             }
+
             if self.eat("primary key") {
                 keys.push(vec![column.name.clone()]);
             } else if self.eat("generated") {
@@ -244,6 +256,8 @@ impl Parser<'_> {
             } else if self.eat("not null") {
                 column.not_null = true;
             } else if self.eat("default") {
+                // The default is stored as text. Parsing checks its syntax, and finds where it
+                // ends.
                 let first = self.next;
                 self.term_above(Level::Is)?;
                 column.default = Some(self.text_since(first).to_owned());
@@ -253,6 +267,7 @@ impl Parser<'_> {
         }
     }
 
+    /// Parses the rest of `GENERATED … AS IDENTITY`.
     fn identity(&mut self) -> Result<Numbering> {
         let numbering = if self.eat("always") {
             Numbering::Always

@@ -1,5 +1,8 @@
 //! One-dimensional arrays. They are passed around in text format, and parsed only when their
 //! elements are accessed.
+//!
+//! The syntax itself is implemented in `untorn_core::pg_text::array`. This module adds typed
+//! elements, memory accounting and SQL errors.
 
 use super::text_form::{print, read};
 use super::{INT2VECTOR, OIDVECTOR, TEXT, Type, Value};
@@ -32,6 +35,7 @@ impl Array {
         Self::parse(ty, text, &read)
     }
 
+    /// Parses an array of the array type `ty`, and converts each non-NULL element with `parse`.
     pub fn parse(
         ty: Type,
         text: &str,
@@ -39,6 +43,7 @@ impl Array {
     ) -> Result<Self> {
         account::hold_parsed(text, if matches!(ty, INT2VECTOR | OIDVECTOR) { b' ' } else { b',' })?;
         let (lower, texts) = match ty {
+            // These catalog types are written as `1 2 3`, and their subscripts start at 0.
             INT2VECTOR | OIDVECTOR => {
                 (0, text.split_ascii_whitespace().map(|number| Some(number.to_owned())).collect())
             }
@@ -82,6 +87,7 @@ impl Array {
         Ok(array)
     }
 
+    /// Returns the index of the last element.
     pub fn upper(&self) -> i64 {
         self.lower + self.values.len() as i64 - 1
     }
@@ -112,14 +118,17 @@ pub fn canonical(
     text: &str,
     parse: &dyn Fn(Type, &str) -> Result<Value>,
 ) -> Result<Value> {
+    // This only checks that the parsed form fits in memory. `Array::parse` charges it again.
     account::scoped(|| account::hold_parsed(text, b','))?;
     let multidimensional = TextArray::parse(text, ARRAY_ELEMENTS_MAX)
         .ok()
         .filter(|array| array.dimensions.len() > 1 && ty != BOXES);
     let Some(TextArray { dimensions, elements }) = multidimensional else {
+        // Malformed input also takes this path, which reports the error.
         return Array::parse(ty, text, parse)?.print();
     };
 
+    // The elements are normalized as one flat list, and printed with the original dimensions.
     let Array { element, values, .. } = Array::from_texts(ty, 1, &elements, parse)?;
     let text = |value: &Value| {
         let text = print(element, value).into_owned();
@@ -130,6 +139,7 @@ pub fn canonical(
     Ok(TextArray { dimensions, elements }.print().into())
 }
 
+/// Formats a value as an array element, with quotes and escapes where needed.
 pub fn print_element(ty: Type, value: &Value) -> Result<String> {
     let mut out = String::new();
     let text = (!value.is_null()).then(|| print(ty, value));

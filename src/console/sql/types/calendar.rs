@@ -1,4 +1,7 @@
 //! Parses, prints and range-checks dates and times by their SQL type, with SQL errors.
+//!
+//! The calculations are in `untorn_core::pg_text::calendar`. A date is in days since 2000-01-01, a
+//! timestamp is in microseconds since then, and a time of day is in microseconds since midnight.
 
 use super::zone::Zone;
 use super::{DATE, TIME, TIMESTAMPTZ, Type};
@@ -13,8 +16,8 @@ pub fn overflow(what: &str) -> SqlError {
     SqlError::new(SqlState::DATETIME_FIELD_OVERFLOW, format!("{what} out of range"))
 }
 
-/// Returns the error for input that is not in the supported format, and may be in another of
-/// PostgreSQL's.
+/// Returns the error for input that could not be parsed. PostgreSQL accepts many more formats, so
+/// text that might be valid there is reported as unsupported instead of as invalid.
 pub fn bad_format(ty: Type, text: &str) -> SqlError {
     let words = ["now", "today", "tomorrow", "yesterday", "epoch", "allballs"];
     let has_digits = text.contains(|c: char| c.is_ascii_digit());
@@ -32,10 +35,12 @@ pub fn checked_date(days: i64) -> Result<i64> {
     calendar::checked_date(days).ok_or_else(|| overflow("date"))
 }
 
+/// Returns the timestamp that is `micros` after the start of a date. Fails if it is out of range.
 pub fn timestamp(days: i64, micros: i64) -> Result<i64> {
     calendar::checked_timestamp(days, micros).ok_or_else(|| overflow("timestamp"))
 }
 
+/// Formats a date or a time. A `timestamptz` is printed in UTC.
 pub fn print(ty: Type, time: i64) -> String {
     match ty {
         TIME => calendar::print_time_of_day(time.unsigned_abs()),
@@ -62,6 +67,7 @@ pub fn parse_in(zone: Zone, ty: Type, text: &str) -> Result<i64> {
         DATE => calendar::date(text).map_err(error),
         TIME => Ok(calendar::time(text).map_err(error)?.0),
         _ => match calendar::timestamp(text, ty == TIMESTAMPTZ).map_err(error)? {
+            // The flag says that the text had its own offset, which has been applied.
             (utc, true) => Ok(utc),
             (local, false) => zone.for_type(ty).to_utc(local),
         },

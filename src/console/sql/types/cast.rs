@@ -1,4 +1,7 @@
 //! Casts: which conversions between types are allowed, and how they are performed.
+//!
+//! The binder asks `coercion` whether a cast is allowed, as PostgreSQL consults `pg_cast`. `cast`
+//! converts a value. Lengths and precisions are applied separately, by `modifier::apply`.
 
 use super::array::Array;
 use super::calendar::{self, DAY, is_infinite};
@@ -16,8 +19,11 @@ use crate::sql::errors::{fail, unsupported};
 /// The context of a cast. Each context also allows the casts of those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Coercion {
+    /// Any expression, such as a function's argument.
     Implicit,
+    /// A value that is stored in a column.
     Assignment,
+    /// `CAST` or `::`.
     Explicit,
 }
 
@@ -55,6 +61,7 @@ pub fn coercion(from: Type, to: Type) -> Option<Coercion> {
         | (JSONB, BOOL | INT2 | INT4 | INT8 | NUMERIC | FLOAT4 | FLOAT8) => {
             Some(Coercion::Explicit)
         }
+        // Every type can be cast to and from a string, through its text format.
         _ if to.is_string() => Some(Coercion::Assignment),
         _ if from.is_string() => Some(Coercion::Explicit),
         _ if to.is_true_array() => coercion(from.element()?, to.element()?),
@@ -66,7 +73,8 @@ pub fn is_implicit(from: Type, to: Type) -> bool {
     coercion(from, to) == Some(Coercion::Implicit)
 }
 
-/// Returns whether the cast leaves every value's representation unchanged.
+/// Returns whether the cast leaves every `Value` unchanged. This covers more casts than in
+/// PostgreSQL, because all integers share one representation, as do all floats.
 pub fn is_binary_coercible(from: Type, to: Type) -> bool {
     from == to
         || matches!((from, to), (INT2, INT4 | INT8) | (INT4, INT8) | (FLOAT4, FLOAT8))
@@ -95,6 +103,7 @@ pub fn common(types: impl IntoIterator<Item = Type>) -> Result<Type, [Type; 2]> 
 pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
     match value {
         _ if value.is_null() || is_binary_coercible(from, to) => Ok(value.clone()),
+        // A boolean becomes `t` or `f` as a `name`, but `true` or `false` as any other string.
         Value::Bool(_) if to == NAME => Ok(zone.print(from, value)?.into_owned().into()),
         _ if to.is_string() => parse(to, &as_string(&zone.print(from, value)?, from)),
         Value::Text(text) if from == JSONB && to != JSON => from_jsonb(text, to),
@@ -109,6 +118,7 @@ pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
             }
             _ => zone.parse(to, text),
         },
+        // Dates and times are converted by way of local time.
         Value::Int(time) if from.category() == 'D' => {
             let local = from_datetime(zone.for_type(from).to_local(*time), from, to)?;
             if to == TIMESTAMPTZ { zone.to_utc(local.int()).map(Value::Int) } else { Ok(local) }
@@ -118,7 +128,9 @@ pub fn cast(value: &Value, from: Type, to: Type, zone: Zone) -> Result<Value> {
         Value::Numeric(number) if to.is_integer() => {
             checked_integer(to, number.to_integer()?).map(Value::Int)
         }
+        // The target is a float. PostgreSQL also converts through the text.
         Value::Numeric(number) => parse(to, &number.to_string()),
+        // The only remaining casts are from `interval` to `time`, and from `boolean` to `int4`.
         Value::Interval(interval) => Ok(interval.micros.rem_euclid(DAY).into()),
         Value::Bool(_) | Value::Null => Ok(i64::from(value.is_true()).into()),
     }
@@ -136,9 +148,11 @@ fn as_string(text: &str, from: Type) -> String {
     }
 }
 
+/// Casts a `jsonb` scalar to a boolean or a number.
 fn from_jsonb(text: &str, to: Type) -> Result<Value> {
     match (text, to) {
         ("true" | "false", BOOL) => Ok((text == "true").into()),
+        // Only a JSON number ends with a digit.
         _ if to != BOOL && text.ends_with(|last: char| last.is_ascii_digit()) => {
             cast(&Numeric::parse(text)?.into(), NUMERIC, to, Zone::default())
         }
@@ -189,8 +203,8 @@ fn from_float(number: f64, from: Type, to: Type) -> Result<Value> {
     }
 }
 
-/// Rounds a result to its type's precision. Fails if it has become infinite or zero only through
-/// overflow or underflow.
+/// Rounds a result to its type's precision, and checks for overflow and underflow. `is_finite` and
+/// `is_not_zero` describe the exact result. If the computed result contradicts either, this fails.
 pub fn checked_float(ty: Type, number: f64, is_finite: bool, is_not_zero: bool) -> Result<Value> {
     let number = if ty == FLOAT4 { f64::from(number as f32) } else { number };
     if number.is_infinite() && is_finite {

@@ -1,4 +1,7 @@
 //! Interval arithmetic.
+//!
+//! As in PostgreSQL, an interval keeps months, days and microseconds apart, because months and days
+//! vary in length. `Interval` belongs to `untorn_core`, so the operations are an extension trait.
 
 use super::calendar::{self, DAY, overflow};
 use crate::error::{Result, SqlState};
@@ -8,6 +11,8 @@ pub use untorn_core::pg_text::interval::{Interval, micros_of, unit};
 
 /// The operations of SQL on an [`Interval`], with their errors.
 pub trait SqlInterval: Sized {
+    /// Creates an interval. The parts are `i128`, so that callers can leave overflow checks to this
+    /// function.
     fn new(months: i128, days: i128, micros: i128) -> Result<Self>;
 
     /// Returns the length in microseconds, with 30-day months, by which intervals are compared.
@@ -21,7 +26,7 @@ pub trait SqlInterval: Sized {
     /// the time.
     fn scaled(self, scale: impl Fn(f64) -> f64) -> Result<Self>;
 
-    /// Adds this interval to a timestamp.
+    /// Adds this interval to a timestamp, ignoring time zones. `Zone::add_interval` respects them.
     fn add_to(self, time: i64) -> Result<i64>;
 
     fn parse(text: &str) -> Result<Self>;
@@ -49,11 +54,14 @@ impl SqlInterval for Interval {
     }
 
     fn scaled(self, scale: impl Fn(f64) -> f64) -> Result<Self> {
+        // This follows PostgreSQL's `interval_mul`. Rounding to six decimals keeps a floating-point
+        // error from leaving a result just below a whole day or second.
         let to_micros = |number: f64| (number * 1e6).round_ties_even() / 1e6;
         let months = scale(self.months.into());
         let days = scale(self.days.into());
         let more_days = to_micros(months.fract() * 30.0);
         let seconds = to_micros((days.fract() + more_days - more_days.trunc()) * 86_400.0);
+        // The fractions of the months and of the days can add up to more than a day.
         let carried = (seconds / 86_400.0).trunc();
         let micros =
             (scale(self.micros as f64) + (seconds - carried * 86_400.0) * 1e6).round_ties_even();
@@ -76,6 +84,7 @@ impl SqlInterval for Interval {
         let months = year * 12 + month - 1 + i64::from(self.months);
         let year = months.div_euclid(12);
         let month = months.rem_euclid(12) + 1;
+
         // A month after January 31 is the last day of February.
         let day_of_month = day.min(calendar::days_in_month(year, month));
         let day = calendar::days(year, month, day_of_month) + i64::from(self.days);

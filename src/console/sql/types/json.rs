@@ -1,5 +1,9 @@
 //! `json` and `jsonb`. They are passed around in text format, and the parts of a document are text
 //! as well.
+//!
+//! A `json` value keeps its original spelling. A `jsonb` value is kept in *canonical* form, which
+//! is the text that PostgreSQL would print. The parser is in `untorn_core::pg_text::json`, and this
+//! module adds memory accounting and SQL errors.
 
 use super::array::Array;
 use super::numeric::overflow;
@@ -22,13 +26,15 @@ pub fn open(text: &str) -> Result<Json<'_>> {
     })
 }
 
-/// Calls [`json::canonical`] with the engine's size limit, and converts its errors.
+/// Returns a document as `jsonb` prints it. With `trims`, numbers lose their trailing fractional
+/// zeros, so that equal documents have the same text.
 pub fn canonical(text: &str, trims: bool) -> Result<String> {
     account::hold_parsed(text, b',')?;
     let mut limit = 2 * text.len() + 64;
     let printed = loop {
         match json::canonical(text, trims, limit.min(SQL_VALUE_BYTES_MAX)) {
-            // Exponents are written out.
+            // A number such as `1e3000` is written out in full, so the output can be far longer
+            // than the input. Charge more memory, and retry with a higher limit.
             Err(ParseError::Length) if limit < SQL_VALUE_BYTES_MAX && text.contains(['e', 'E']) => {
                 limit *= 8;
                 account::hold(limit.min(SQL_VALUE_BYTES_MAX))?;
@@ -38,6 +44,7 @@ pub fn canonical(text: &str, trims: bool) -> Result<String> {
     };
 
     printed.map_err(|error| match error {
+        // Parsing again with `open` gives an error with details.
         ParseError::Syntax => open(text)
             .err()
             .unwrap_or_else(|| bad_input(SqlState::INVALID_TEXT_REPRESENTATION, JSON, text)),

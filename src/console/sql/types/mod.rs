@@ -1,4 +1,8 @@
 //! PostgreSQL's types: their values, text formats, ordering and casts.
+//!
+//! This file has `Type` and its properties. The names of the built-in types come from
+//! `tokio_postgres`. Values of a type that the engine does not implement are carried as text, so
+//! they can still be selected.
 
 pub mod array;
 pub mod calendar;
@@ -26,6 +30,7 @@ pub struct Type(pub u32);
 
 pub const BOOL: Type = Type(16);
 pub const BYTEA: Type = Type(17);
+/// The single-byte type `"char"` of the system catalogs.
 pub const CHAR: Type = Type(18);
 pub const NAME: Type = Type(19);
 pub const INT8: Type = Type(20);
@@ -42,6 +47,7 @@ pub const FLOAT8: Type = Type(701);
 /// The type of a string literal or a parameter, until its context determines the type.
 pub const UNKNOWN: Type = Type(705);
 pub const INET: Type = Type(869);
+/// `char(n)`, the blank-padded string type.
 pub const BPCHAR: Type = Type(1042);
 pub const VARCHAR: Type = Type(1043);
 pub const DATE: Type = Type(1082);
@@ -62,14 +68,15 @@ pub const JSONB: Type = Type(3802);
 pub const REGNAMESPACE: Type = Type(4089);
 pub const REGROLE: Type = Type(4096);
 pub const ANYENUM: Type = Type(3500);
-/// A source's type whose definition is not known; see [`user`] for others. It is reported to
-/// clients as `text`.
+/// A source's type whose definition is not known. It is reported to clients as `text`. Types with
+/// known definitions are in [`user`].
 pub const FOREIGN: Type = Type(0);
 
 /// Greater than the OIDs of all built-in types.
 const BUILTIN_END: u32 = 7_000;
 
 struct BuiltinTypes {
+    /// Ordered by OID, for binary search.
     all: Vec<Builtin>,
     by_name: FxHashMap<String, Type>,
 }
@@ -96,6 +103,7 @@ pub enum Storage {
 }
 
 impl Type {
+    /// Finds a built-in type by its name in `pg_type`, such as `int4` or `_text`.
     pub fn named(name: &str) -> Option<Self> {
         BUILTIN_TYPES.by_name.get(name).copied()
     }
@@ -109,6 +117,7 @@ impl Type {
         found.map_or("user-defined", |index| BUILTIN_TYPES.all[index].name())
     }
 
+    /// Returns the type of an array's elements, or `None` if this is not an array type.
     pub fn element(self) -> Option<Self> {
         match Builtin::from_oid(self.0)?.kind() {
             Kind::Array(element) => Some(Self(element.oid())),
@@ -159,7 +168,7 @@ impl Type {
         }
     }
 
-    /// `pg_type.typcategory`.
+    /// Returns the type's `pg_type.typcategory`, which guides overload resolution.
     pub fn category(self) -> char {
         match self {
             BOOL => 'B',
@@ -185,7 +194,7 @@ impl Type {
         matches!(self, BOOL | TEXT | OID | FLOAT8 | TIMESTAMPTZ | INTERVAL)
     }
 
-    /// `pg_type.typlen`.
+    /// Returns the type's `pg_type.typlen`: its size in PostgreSQL, or -1 for a variable size.
     pub fn bytes(self) -> i32 {
         match self {
             BOOL | CHAR => 1,

@@ -1,5 +1,8 @@
 //! Type modifiers: the values in parentheses after a type's name, packed into one number as
 //! PostgreSQL does. -1 means none.
+//!
+//! `resolve` packs a modifier, `printed` and `format_type` display it, and `apply` enforces it on a
+//! value. The modifier of an array applies to each element.
 
 use super::array::Array;
 use super::calendar::is_infinite;
@@ -37,6 +40,7 @@ pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
         (NUMERIC, [precision @ 1..=1_000, scale @ -1_000..=1_000]) => {
             (precision << 16 | scale & SCALE_MASK) + VARHDRSZ
         }
+        // PostgreSQL also reduces a higher precision to microseconds.
         (TIME | TIMESTAMP | TIMESTAMPTZ, [digits @ (0..)]) => *digits.min(&6),
         (VARCHAR | BPCHAR | NUMERIC, _) => {
             return fail(
@@ -49,7 +53,8 @@ pub fn resolve(name: &TypeName) -> Result<(Type, i32)> {
     Ok((if name.is_array { ty.array().ok_or_else(unknown)? } else { ty }, modifier))
 }
 
-/// Parses the type of a table's column: `int8`, `_text`, `numeric(12,2)`.
+/// Parses the stored type of a table's column, such as `int8`, `_text` or `numeric(12,2)`. An
+/// unknown type becomes `FOREIGN`.
 pub fn parse_column_type(type_name: &str) -> (Type, i32) {
     if !type_name.contains('(') {
         // OID alias types such as `regclass` have no meaning outside their own server.
@@ -111,7 +116,8 @@ pub fn format_type(ty: Type, modifier: i32) -> String {
     format!("{name}{}{zone}", printed(ty, modifier))
 }
 
-/// Rounds, truncates or pads a value. Only an explicit cast truncates anything but spaces.
+/// Rounds, truncates or pads a value to fit a modifier. An explicit cast truncates a string that is
+/// too long. Any other cast fails, unless the excess consists of spaces.
 pub fn apply(ty: Type, modifier: i32, value: Value, is_explicit: bool) -> Result<Value> {
     match (&value, ty.element()) {
         _ if modifier < 0 => Ok(value),
@@ -123,6 +129,7 @@ pub fn apply(ty: Type, modifier: i32, value: Value, is_explicit: bool) -> Result
         }
         (Value::Text(text), None) => fit_text(ty, modifier, text, is_explicit),
         (Value::Numeric(number), _) => fit_numeric(modifier, number),
+        // For a time or a timestamp, the modifier is the number of fractional digits to keep.
         (Value::Int(micros), _) if !is_infinite(*micros) => {
             let step = 10_i64.pow(6_u32.saturating_sub(modifier as u32));
             let rounded = (micros.abs() + step / 2) / step * step;
@@ -147,6 +154,7 @@ fn fit_text(ty: Type, modifier: i32, text: &str, is_explicit: bool) -> Result<Va
     Ok((prefix.to_owned() + &" ".repeat(padding)).into())
 }
 
+/// Rounds a number to the modifier's scale, and fails if it then exceeds the precision.
 fn fit_numeric(modifier: i32, number: &Numeric) -> Result<Value> {
     let (precision, scale) = precision_and_scale(modifier);
     let rounded = number.rounded(scale.into(), Rounding::HalfAway)?;

@@ -1,5 +1,9 @@
 //! `numeric`: arbitrary precision, a separate scale for each value, and PostgreSQL's rules for the
 //! scale of a result.
+//!
+//! A finite number is a big integer and a scale, so `1.50` is 150 with scale 2. PostgreSQL instead
+//! stores digits in base 10,000, and calls the exponent of the first such digit the *weight*. The
+//! scales of quotients and square roots depend on that weight, so `leading` reconstructs it.
 
 use crate::error::{Result, SqlError, SqlState};
 use crate::sql::errors::{bad_input, division_by_zero, fail};
@@ -10,6 +14,7 @@ use untorn_core::pg_text::decimal::{Decimal, INTEGER_DIGITS_MAX, SCALE_MAX, spec
 /// PostgreSQL's limit on the scale of a quotient.
 const QUOTIENT_SCALE_MAX: i64 = 1_000;
 
+/// A `numeric` value. `==` distinguishes `1.0` from `1.00`, so use `compare` for SQL equality.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Numeric {
     NegativeInfinity,
@@ -23,9 +28,12 @@ use Numeric::{Finite, Infinity, NaN, NegativeInfinity};
 
 #[derive(Clone, Copy)]
 pub enum Rounding {
+    /// To the nearest value, with ties away from zero.
     HalfAway,
     ToZero,
+    /// Toward negative infinity.
     Down,
+    /// Toward positive infinity.
     Up,
 }
 
@@ -41,9 +49,11 @@ fn shifted(digits: &BigInt, places: u32) -> BigInt {
     }
 }
 
+/// Divides two integers, and rounds the result. The divisor must not be zero.
 fn quotient(dividend: &BigInt, divisor: &BigInt, rounding: Rounding) -> BigInt {
     let truncated = dividend / divisor;
     let rest = dividend % divisor;
+    // This is the sign of the exact quotient, or `NoSign` if there is nothing to round.
     let sign = rest.sign() * divisor.sign();
     let is_away = match rounding {
         Rounding::HalfAway => rest.magnitude() * 2_u32 >= *divisor.magnitude(),
@@ -123,11 +133,13 @@ impl Numeric {
             return Err(overflow());
         }
 
+        // Pad the digits with zeros until `scale` of them follow the decimal point.
         let zeros = (point + scale - digits.len() as i64) as u32;
         let digits = BigInt::parse_bytes(digits.as_bytes(), 10).unwrap_or_default();
         Ok(Finite(shifted(&if is_negative { -digits } else { digits }, zeros), scale as u32))
     }
 
+    /// Fails if the number has more digits before the decimal point than PostgreSQL allows.
     fn checked(self) -> Result<Self> {
         // A decimal digit takes more than three bits, so only huge numbers need an exact count.
         let may_overflow =
@@ -139,8 +151,8 @@ impl Numeric {
         }
     }
 
-    /// Returns the number of digits before the decimal point. For a value below 1, leading zeros
-    /// after the point count negatively.
+    /// Returns the number of digits before the decimal point. Leading zeros after the point count
+    /// negatively, so 0.001 has -2. Zero, NaN and the infinities give `i64::MIN`.
     pub fn integer_digits(&self) -> i64 {
         match self {
             Finite(digits, scale) if self.sign() != 0 => {
@@ -155,6 +167,7 @@ impl Numeric {
         if let Finite(_, scale) = self { Some(*scale) } else { None }
     }
 
+    /// Returns -1, 0 or 1. The sign of NaN is 0.
     pub fn sign(&self) -> i64 {
         match self {
             Finite(digits, _) => digits.sign().cmp(&Sign::NoSign) as i64,
@@ -190,6 +203,7 @@ impl Numeric {
             (Finite(sum, scale), Finite(digits, other)) => {
                 *self = Finite(shifted(sum, other - *scale) + digits, *other)
             }
+            // NaN and the infinities absorb a finite number. Two different such values give NaN.
             (_, Finite(..)) => {}
             (Finite(..), _) => *self = other.clone(),
             (special, _) if special == other => {}
@@ -207,6 +221,7 @@ impl Numeric {
 
     pub fn times(&self, other: &Self) -> Result<Self> {
         let (Finite(left, left_scale), Finite(right, right_scale)) = (self, other) else {
+            // If a factor is NaN or zero, the product of the signs is 0, and the result is NaN.
             return Ok(Self::infinity(self.sign() * other.sign()));
         };
         let scale = left_scale + right_scale;
@@ -236,6 +251,7 @@ impl Numeric {
         self.divided_to(other, scale as u32, Rounding::HalfAway)
     }
 
+    /// Divides, and rounds the quotient to `scale` digits after the decimal point.
     pub fn divided_to(&self, other: &Self, scale: u32, rounding: Rounding) -> Result<Self> {
         match (self, other) {
             (NaN, _) | (_, NaN) => Ok(NaN),
@@ -272,6 +288,7 @@ impl Numeric {
         let Finite(digits, scale) = self else { return Ok(self.clone()) };
         let places = places.clamp(-INTEGER_DIGITS_MAX - 1, SCALE_MAX);
         let Ok(dropped) = u32::try_from(i64::from(*scale) - places) else {
+            // The number has fewer places than requested, so zeros are appended.
             return Ok(Finite(shifted(digits, places as u32 - scale), places as u32));
         };
         let remaining = quotient(digits, &shifted(&1.into(), dropped), rounding);
@@ -286,6 +303,9 @@ impl Numeric {
             );
         }
         let Finite(digits, scale) = self else { return Ok(self.clone()) };
+
+        // As in PostgreSQL, the root gets at least 16 significant digits. It has about
+        // `2 * weight + 1` digits before the decimal point.
         let (weight, _) = leading(digits, *scale);
         let places = (15 - weight * 2).max(i64::from(*scale)).min(QUOTIENT_SCALE_MAX);
         self.square_root_to(places as u32)
@@ -293,6 +313,7 @@ impl Numeric {
 
     pub fn square_root_to(&self, places: u32) -> Result<Self> {
         let Finite(digits, scale) = self else { return Ok(self.clone()) };
+        // The integer root truncates, so it needs at least one extra place for rounding.
         let exact = (places + 1).max(*scale);
         let root = shifted(digits, 2 * exact - scale).magnitude().sqrt();
         Finite(root.into(), exact).rounded(places.into(), Rounding::HalfAway)
@@ -304,6 +325,7 @@ impl Numeric {
         if text.contains('.') { Self::parse(text.trim_end_matches('0')) } else { Ok(self.clone()) }
     }
 
+    /// Rounds to an integer, or returns `None` on overflow. Fails for NaN and the infinities.
     pub fn to_integer(&self) -> Result<Option<i64>> {
         match self.rounded(0, Rounding::HalfAway)? {
             Finite(digits, _) => Ok(i64::try_from(digits).ok()),
@@ -371,6 +393,7 @@ impl std::fmt::Display for Numeric {
                 let scale = *scale as usize;
                 let text = u64::try_from(magnitude)
                     .map_or_else(|_| magnitude.to_string(), |small| small.to_string());
+                // Leading zeros ensure that there is a digit before the decimal point.
                 let text = "0".repeat((scale + 1).saturating_sub(text.len())) + &text;
                 let (integer_part, fraction) = text.split_at(text.len() - scale);
                 let sign = if self.sign() < 0 { "-" } else { "" };

@@ -1,4 +1,9 @@
 //! SQL equality and ordering.
+//!
+//! Stored values do not always compare as SQL requires: `1.0` equals `1.00`, `char(n)` ignores
+//! trailing spaces, and enums sort by position. `key` therefore maps each value to a *comparison
+//! key*, which can be hashed and sorted without knowing the type. The binder calls `check` to
+//! reject the types that have no such key.
 
 use super::array::Array;
 use super::{
@@ -16,6 +21,8 @@ pub fn check(ty: Type, needs_order: bool) -> Result {
             SqlState::UNDEFINED_FUNCTION,
             "could not identify an equality operator for type json",
         ),
+        // The key of `jsonb` is its canonical text, which decides equality but not PostgreSQL's
+        // order.
         JSONB if !needs_order => Ok(()),
         NUMERIC | INTERVAL | UUID | BYTEA | CHAR => Ok(()),
         _ if ty.storage() != Storage::Text || ty.is_string() || ty.is_enum() => Ok(()),
@@ -31,8 +38,8 @@ pub fn check_ordering(ty: Type) -> Result {
     check(ty, true)
 }
 
-/// Rejects a string for which even equality depends on the source's collation. Whatever is computed
-/// from it would inherit that collation.
+/// Rejects a string with a nondeterministic collation, under which different bytes may be equal.
+/// Functions and casts are rejected too, because their results would inherit the collation.
 pub fn check_deterministic(ty: Type) -> Result {
     if ty.collated().is_none() {
         return Ok(());
@@ -65,6 +72,7 @@ pub fn key_type(ty: Type) -> Option<Type> {
 /// Maps a float to an integer key. NaN is the greatest value and equals itself, and zero has no
 /// sign.
 fn float_key(number: f64) -> i64 {
+    // The bits of non-negative floats sort in the same order as their values.
     let magnitude = if number.is_nan() { i64::MAX } else { number.abs().to_bits() as i64 };
     if number < 0.0 { -magnitude } else { magnitude }
 }
@@ -79,6 +87,8 @@ pub fn key(ty: Type, value: &Value) -> Result<Value> {
         Value::Interval(interval) => format!("{:032x}", interval.length() ^ i128::MIN).into(),
         Value::Text(text) if ty == BPCHAR => text.trim_end_matches(' ').into(),
         Value::Text(label) if ty.is_enum() => {
+            // A stored label is unknown if the cached catalog and the replica's rows are out of
+            // step.
             ty.position_of(label, SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE)?.into()
         }
         Value::Text(text) if ty == JSONB => json::canonical(text, true)?.into(),
@@ -96,6 +106,7 @@ fn array_key(array: &Array) -> Result<String> {
             Value::Null => "2".to_owned(),
             Value::Bool(value) => format!("1{}", u8::from(value)),
             Value::Int(number) => format!("1{:016x}", number ^ i64::MIN),
+            // The zero byte ends the element, and sorts before any character of a longer one.
             other => format!("1{}\0", other.text()),
         };
     }

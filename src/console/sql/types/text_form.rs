@@ -1,4 +1,7 @@
 //! Converts values from and to PostgreSQL's text format.
+//!
+//! `parse` checks user input and normalizes it. `read` is for stored values, and skips that work
+//! where it can. Times are in UTC here, and `Zone` has variants for the session's time zone.
 
 use super::array;
 use super::interval::Interval;
@@ -42,6 +45,7 @@ pub fn parse(ty: Type, text: &str) -> Result<Value> {
         INTERVAL => Interval::parse(text)?.into(),
         TEXT | VARCHAR | BPCHAR | UNKNOWN => text.into(),
         NAME => truncated(text).into(),
+        // PostgreSQL writes such a byte as an octal escape, like `\303`.
         CHAR if text.starts_with(|c: char| !c.is_ascii())
             || (text.len() == 4 && text.starts_with('\\')) =>
         {
@@ -55,6 +59,7 @@ pub fn parse(ty: Type, text: &str) -> Result<Value> {
         UUID => scalar::print_uuid(scalar::uuid(text).map_err(input_error(ty, text))?).into(),
         BYTEA => {
             let bytes = scalar::bytea(text).map_err(input_error(ty, text))?;
+            // Each byte becomes two hexadecimal digits, and the text is then copied into a `Value`.
             account::hold(4 * bytes.len())?;
             scalar::print_bytea(&bytes).into()
         }
@@ -97,6 +102,7 @@ fn fits(ty: Type, number: i64) -> bool {
         INT2 => i16::try_from(number).is_ok(),
         INT4 => i32::try_from(number).is_ok(),
         INT8 => true,
+        // `oid` and its alias types are unsigned.
         _ => u32::try_from(number).is_ok(),
     }
 }
@@ -106,6 +112,7 @@ pub fn checked_integer(ty: Type, number: Option<i64>) -> Result<i64> {
     number.filter(|number| fits(ty, *number)).ok_or_else(|| out_of_range(ty))
 }
 
+/// Returns a function that converts a parser's error to the SQL error for this input.
 fn input_error(ty: Type, text: &str) -> impl FnOnce(ParseError) -> SqlError {
     move |error| match error {
         ParseError::Range => SqlError::new(

@@ -1,7 +1,8 @@
-//! The types that a source defines. Their values are kept as text.
+//! The user-defined types of the sources. Their values are kept as text.
 //!
-//! A definition is interned, so that a [`Type`] remains a number. A changed definition is another
-//! type, and plans that use the old one are compiled again.
+//! Each definition is interned in a process-wide list, so that a [`Type`] can remain a plain
+//! number. When a definition changes, for example by a new enum label, it gets a new number. Plans
+//! that use the old definition are then compiled again.
 
 use super::{FOREIGN, Type};
 use crate::error::{Result, SqlError, SqlState};
@@ -13,6 +14,7 @@ use std::sync::Arc;
 /// The number of the first interned type. Clients never see these numbers.
 const FIRST: u32 = 1 << 31;
 
+/// The definition of `Type(FIRST + i)` is at index `i`. Entries are never removed.
 static TYPES: RwLock<Vec<Arc<UserType>>> = RwLock::new(Vec::new());
 
 #[derive(PartialEq, Eq)]
@@ -24,7 +26,7 @@ pub struct UserType {
 
 #[derive(PartialEq, Eq)]
 pub enum UserKind {
-    /// Each label with its position.
+    /// Each label with its position in the enum's sort order, starting at 1.
     Enum(BTreeMap<String, i64>),
     Composite,
     /// A built-in type under a nondeterministic collation, in which different strings may be equal.
@@ -49,6 +51,7 @@ impl UserType {
 }
 
 impl Type {
+    /// Returns the interned definition, or `None` for a built-in type and for `FOREIGN`.
     pub fn definition(self) -> Option<Arc<UserType>> {
         let index = self.0.checked_sub(FIRST)?;
         TYPES.read().get(index as usize).cloned()
@@ -62,7 +65,7 @@ impl Type {
         self.definition().is_some_and(|definition| definition.labels().is_some())
     }
 
-    /// Returns the built-in type, if this stands for one under a nondeterministic collation.
+    /// For a string type under a nondeterministic collation, returns the underlying built-in type.
     pub fn collated(self) -> Option<Self> {
         if let UserKind::Collated(ty) = self.definition()?.kind { Some(ty) } else { None }
     }

@@ -12,8 +12,9 @@ pub enum Value {
     #[default]
     Null,
     Bool(bool),
-    /// An integer, or days or microseconds since 2000, for which the minimum and maximum represent
-    /// the infinities.
+    /// An integer, an OID, a date or a time. Dates count days since 2000, timestamps count
+    /// microseconds since 2000, and times of day count microseconds since midnight. For dates and
+    /// timestamps, `i64::MIN` and `i64::MAX` represent the infinities.
     Int(i64),
     Float(f64),
     Numeric(Numeric),
@@ -22,7 +23,8 @@ pub enum Value {
     Text(Arc<str>),
 }
 
-/// Types are checked before execution, so each accessor sees only its own variant or NULL.
+/// The accessors never fail, because types are checked before execution. For NULL or another
+/// variant, they return zero, NaN or an empty value. Functions rely on this for omitted arguments.
 impl Value {
     pub fn is_null(&self) -> bool {
         matches!(self, Self::Null)

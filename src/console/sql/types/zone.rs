@@ -14,8 +14,9 @@ use crate::values;
 use std::borrow::Cow;
 use untorn_core::pg_text::calendar::print_timestamp;
 
-/// The zones that the time zone database has merged with others that agree since 1970. Some builds
-/// of it, such as Debian's, keep their own earlier history.
+/// The zones that the time zone database has turned into aliases, because their clocks have agreed
+/// with another zone's since 1970. Some builds of the database, such as Debian's, keep the separate
+/// earlier history of these zones.
 const MERGED: &str = "\
     Accra Addis_Ababa Asmara Asmera Bamako Bangui Banjul Blantyre Brazzaville Bujumbura Conakry \
     Dakar Dar_es_Salaam Djibouti Douala Freetown Gaborone Harare Kampala Kigali Kinshasa \
@@ -28,6 +29,7 @@ const MERGED: &str = "\
     Christmas Cocos Comoro Kerguelen Mahe Mayotte Reunion Chuuk Funafuti Majuro Midway Pohnpei \
     Saipan Wake Wallis";
 
+/// A time zone, which is UTC by default. Its methods take times in microseconds since 2000.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Zone(values::Zone);
 
@@ -94,6 +96,9 @@ impl Zone {
         if is_infinite(local) {
             return Ok(local);
         }
+
+        // Offsets are looked up by UTC, which is not known yet. The offsets a day earlier and a day
+        // later are the two candidates, and differ only near a transition.
         let before = self.utc_offset(local - DAY);
         let after = self.utc_offset(local + DAY);
         let is_after_transition = before == after || self.utc_offset(local - after) == after;
@@ -148,7 +153,8 @@ impl Zone {
             _ => text_form::print(ty, value),
         };
 
-        // A short number can have very many digits.
+        // A `numeric` such as `1e-3000` is small in memory but long as text, so the text is
+        // charged.
         let printed_bytes = if matches!(value, Value::Text(_)) { 0 } else { text.len() };
         account::hold(printed_bytes)?;
         Ok(text)
