@@ -1,5 +1,10 @@
-//! Takes a consistent cut for backups. `src/core/coordinator/machine/backup_cut.rs` explains why
-//! reading every server's WAL position twice yields such a cut.
+//! Takes a consistent cut for backups, on request of the admin API.
+//!
+//! A *cut* is a WAL position on each source server, such that a two-phase transaction with a commit
+//! inside the cut also has every PREPARE inside it. This module *marks* every server's WAL twice,
+//! which means that it obtains the WAL's current end. Once the streams have passed the second
+//! marks, the coordinator finds a cut between the two. `src/core/coordinator/machine/backup_cut.rs`
+//! explains why such a cut exists.
 
 use super::leader::{LeaderCommand, LeaderHandle};
 use super::{Inspector, NotLeader};
@@ -63,6 +68,7 @@ pub struct ServerCut {
     pub beyond: WalPoint,
 }
 
+/// A source server whose stream has started, so that it can take part in a cut.
 struct ServerToCut<'a> {
     stream: SourceTabletId,
     name: &'a str,
@@ -94,6 +100,8 @@ impl Inspector {
         let view = self.leader_view()?;
         let streams: Vec<_> = self.streams.iter().collect();
         let servers = self.servers_to_cut(&streams).await?;
+
+        // Check archiving first, so that a misconfigured server fails the command at once.
         if archived {
             let checks = servers.iter().map(|server| server.wal.check_archiving());
             collect_results(join_all(checks).await)?;
@@ -103,6 +111,7 @@ impl Inspector {
         self.until_passed(&servers, &marks(&servers).await?, deadline).await?;
 
         let cut = {
+            // The leader has a single flag for retention, so only one cut can be taken at a time.
             let lock = timeout_at(deadline, view.cut_lock.lock()).await;
             let _lock = lock.map_err(|_| CutError::InProgress)?;
             let _retention = RetentionGuard(&view.leader);
@@ -126,6 +135,8 @@ impl Inspector {
         deadline: Instant,
     ) -> Result<BackupCut, CutError> {
         let time = self.clock.now();
+
+        // Every first mark must precede every second mark, so the two rounds cannot overlap.
         let from = marks(servers).await?;
         let upto = marks(servers).await?;
         for (server, (first, second)) in servers.iter().zip(from.iter().zip(&upto)) {
@@ -134,6 +145,7 @@ impl Inspector {
             }
         }
 
+        // The coordinator can only take into account the transactions that it has received.
         self.until_passed(servers, &upto, deadline).await?;
 
         let bounds = from.into_iter().zip(&upto).map(|(from, upto)| CutBounds {
@@ -145,6 +157,7 @@ impl Inspector {
         let cut = self.query(move |coordinator, _| coordinator.backup_cut(&bounds)).await?;
         let (cut, partial) = cut.ok_or(CutError::TooManyTransactions)?;
 
+        // Both `servers` and `cut` are ordered by stream ID.
         let servers = servers.iter().zip(cut.into_values()).zip(upto);
         let servers = servers.map(|((server, cut), beyond)| ServerCut {
             name: server.name.to_owned(),

@@ -1,4 +1,9 @@
 //! Why a running applier, or one of its tasks, exited.
+//!
+//! Pullers, copiers and executors work in attempts, called *sessions*. A failed session returns a
+//! `SessionError`, and is usually followed by another. An `ExitReason` ends the whole applier. The
+//! conversions here decide which treatment an error of a source, the leader, a tablet or the
+//! transaction log gets.
 
 use untorn_api::leader::LeaderError;
 use untorn_api::source::SourceError;
@@ -32,6 +37,7 @@ impl ExitReason {
     /// transient.
     pub(super) fn from_log_error(error: &LogError) -> Option<Self> {
         match error {
+            // Another owner has written to the log, or has opened it under a higher epoch.
             LogError::Conflict { .. } | LogError::Fenced { .. } => {
                 Some(Self::Fenced(error.to_string()))
             }
@@ -52,7 +58,8 @@ pub(crate) enum SessionError {
     Stop(Problem),
     /// The leader has blocked the stream with an explicit error, and knows when it may resume.
     Blocked(Problem),
-    /// Another puller owns the stream. This one does not take it back while that one is alive.
+    /// Another puller owns the stream. This process does not take the stream back while that puller
+    /// sends heartbeats.
     Fenced(Problem),
     /// A replica tablet lacks a row of this table, so the table must be copied again.
     LacksRow(TableId, Problem),
@@ -108,6 +115,8 @@ impl SessionError {
             | TabletError::RefusedCopies(_)
             | TabletError::WrittenTwice { .. } => Self::Stop(cause),
             TabletError::MissingRow { table, .. } => Self::LacksRow(*table, cause),
+            // The tablet's storage has failed, so the process that contains it must restart
+            // (rule "failed barrier"). For a tablet server, it is enough to wait for that restart.
             TabletError::Poisoned(_) if in_process => {
                 Self::Exit(ExitReason::Failed(cause.to_string()))
             }

@@ -2,6 +2,9 @@
 //!
 //! The operator's commands are methods of [`Inspector`] too, in modules of their own: `backup_cut`,
 //! `positions`, `promotion`, `recopy` and `refusals`.
+//!
+//! If another process is the transaction leader, an inspector knows only this process's own
+//! streams. Methods that need the leader then return an error or an empty result.
 
 use super::host::Clock;
 use super::leader::{LeaderCommand, LeaderHandle};
@@ -31,7 +34,7 @@ use untorn_core::local::{LocalError, Reason};
 use untorn_core::problem::Problem;
 use untorn_core::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
 
-/// How long a scrape waits for a tablet.
+/// How long a request for a tablet's statistics may take.
 const STATS_DEADLINE: Duration = Duration::from_millis(500);
 
 /// The error for a request that only the transaction leader's process can serve.
@@ -48,6 +51,7 @@ impl From<NotLeader> for Problem {
 /// A handle for querying a running applier. Clones are cheap.
 #[derive(Clone)]
 pub struct Inspector {
+    /// `None` if another process leads.
     pub(super) local_leader: Option<LeaderView>,
     pub(super) streams: Streams,
     pub(super) budget: Arc<SharedBudget>,
@@ -62,7 +66,9 @@ pub(super) struct LeaderView {
     pub(super) reader: Reader,
     pub(super) local: LocalTables,
     pub(super) pullers: watch::Receiver<PullerStates>,
+    /// The epoch under which this process owns the transaction log.
     pub(super) epoch: Epoch,
+    /// The queue of decisions for each replica tablet.
     pub(super) queues: Vec<Arc<ApplyQueue>>,
     pub(super) finished: Arc<FinishedCounts>,
     pub(super) log_stall: Arc<super::leader_task::LogStall>,
@@ -87,8 +93,10 @@ impl Inspector {
         Ok(&view.leader)
     }
 
-    /// Checks the sources' tables now instead of at the next poll, and makes the proof that follows
-    /// cover asynchronous commits. Returns at once.
+    /// Has the sources' tables checked now instead of at the next poll. Returns at once.
+    ///
+    /// The sources' WAL is then also flushed, so that `TableChecks::visible_as_of` covers
+    /// asynchronous commits.
     pub fn request_check(&self) {
         for context in self.streams.iter() {
             context.request_check();
@@ -108,6 +116,8 @@ impl Inspector {
     pub fn local_tables(&self) -> Result<LocalTables, LocalError> {
         let view =
             self.leader_view().map_err(|error| Reason::Unavailable.error(error.to_string()))?;
+
+        // Local tables need row versions, which only the built-in store keeps.
         match view.reader.tablets.named().iter().find(|tablet| !tablet.leader.keeps_versions()) {
             None => Ok(view.local.clone()),
             Some(server) => Err(Reason::PostgresReplica.error(format!(
@@ -143,7 +153,10 @@ impl Inspector {
         self.local_leader.as_ref()?.log_stall.current()
     }
 
-    /// Runs a query on the coordinator between two inputs. The query must be quick.
+    /// Runs a query on the coordinator, and passes it the current time.
+    ///
+    /// The query runs in the leader's task and so must be quick. It may see entries that are not
+    /// durable yet.
     ///
     /// # Errors
     /// Another process leads, or the leader has exited.
@@ -176,7 +189,7 @@ impl Inspector {
         self.table_checks.borrow().clone()
     }
 
-    /// Returns why roles have other access at the replica than at the sources.
+    /// Returns the problem if roles' privileges at the replica differ from those at the sources.
     #[must_use]
     pub fn access_problem(&self) -> Option<Problem> {
         self.local_leader.as_ref()?.reader.replica_schema()?.follower()?.access_problem()
@@ -252,6 +265,7 @@ impl Inspector {
         let Some(LeaderView { local, .. }) = &self.local_leader else { return };
         local.set_gauges();
         for (name, stats) in self.tablet_stats().await {
+            // The gauges of an unresponsive tablet are withdrawn, so that they show no stale value.
             let stats = stats.as_ref();
             let records = stats.map_or(WITHDRAWN, |stats| stats.provisional_records as f64);
             let bytes = stats.map_or(WITHDRAWN, |stats| stats.provisional_bytes as f64);
@@ -286,6 +300,7 @@ impl Inspector {
         let mut problems: Vec<_> =
             failures.iter().map(|failure| failure.cause.to_string()).collect();
 
+        // An executor notices a dead tablet server only at its next call, so ask the servers too.
         let are_remote = self.reader().is_some_and(|reader| !reader.tablets.are_in_process());
         if !are_remote {
             return problems;

@@ -123,10 +123,14 @@ pub struct Components {
 /// A running applier. Dropping it aborts all its tasks at once, like a crash; see
 /// [`Applier::drain`] for a clean shutdown.
 pub struct Applier {
+    /// The leader that the pullers report to, in this process or another.
     leader: Arc<dyn TransactionLeader>,
+    /// The leader's tasks; `None` if another process leads.
     local_leader: Option<LocalLeader>,
     inspector: Inspector,
+    /// Set to `true` to ask the tasks in `pullers` to finish.
     draining: watch::Sender<bool>,
+    /// The pullers, the copiers and the table checker.
     pullers: JoinSet<Result<(), ExitReason>>,
 }
 
@@ -153,6 +157,8 @@ impl Applier {
         );
         let all_streams = Streams::new(&streams);
 
+        // Each stream gets a puller, a copier, and a task that starts both for any further streams
+        // that its CDC service announces.
         let mut pullers = JoinSet::new();
         for (index, context) in streams.iter().enumerate() {
             let is_pulled_here = pull.as_ref().is_none_or(|names| names.contains(&context.name));
@@ -187,6 +193,8 @@ impl Applier {
             budget,
             clock: host.clock,
         };
+
+        // Checking tables needs the catalog of a PostgreSQL source, and the coordinator's state.
         let has_postgres_source = streams.iter().any(|stream| stream.source.tables().is_some());
         if has_postgres_source && let Some(view) = inspector.local_leader.clone() {
             let checker = TableChecker::new(view, streams, inspector.clock.clone(), checks);
@@ -285,7 +293,11 @@ async fn run_checks(
     }
 }
 
-/// Pulls the streams that were adopted from a configured stream, each until it is finished.
+/// Runs a puller and a copier for each stream that is adopted from `root`, until that stream is
+/// finished.
+///
+/// An *adopted* stream is not in the configuration. A CDC service has announced it, for example
+/// after splitting a tablet, and the leader lists it in the terms of a configured stream.
 async fn pull_adopted(
     root: Puller,
     streams: Streams,
@@ -308,6 +320,8 @@ async fn pull_adopted(
             let seed = seed.wrapping_add(index as u64);
             let span = context.span();
             let pull = async move {
+                // The copier's branch matches only an error, because the stream must go on when the
+                // copier has nothing more to do.
                 let exit = tokio::select! {
                     exit = Box::pin(puller.run(seed)) => exit,
                     Err(exit) = Box::pin(copier.run(seed)) => Err(exit),
@@ -338,6 +352,8 @@ async fn first_failure(tasks: &mut JoinSet<Result<(), ExitReason>>) -> ExitReaso
             Err(error) => return panicked(error),
         }
     }
+
+    // No task has failed. Callers race this future against others, so it must not complete.
     std::future::pending().await
 }
 

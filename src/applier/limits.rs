@@ -157,14 +157,15 @@ pub const FEED_BYTES_MAX: usize = 256 << 20;
 /// How long a commit retries an unresponsive tablet: longer than a tablet server takes to restart.
 pub const LOCAL_STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a hold for definitions is examined for whether it may be given up.
+/// How often the leader is asked whether a hold has waited too long for a schema change's
+/// definitions.
 pub const SCHEMA_OVERDUE_POLL: Duration = Duration::from_secs(1);
 
 /// How often the table checker polls for something new to check.
 pub const TABLE_CHECK_TICK: Duration = Duration::from_millis(200);
 
-/// How many transactions are named that may lack a part on a removed server. The oldest come first,
-/// and those are the likeliest.
+/// When a server is removed, the maximum number of transactions that are logged as possibly lacking
+/// its part. The oldest are logged, because they are the likeliest to be affected.
 pub const DOUBTFUL_LISTED: usize = 20;
 
 /// How many times the copier checks whether its stream has passed a reading of the publication that
@@ -194,12 +195,13 @@ pub const NOTED_CHANGE_POLL_FIRST: Duration = Duration::from_millis(1);
 /// The longest interval between checks whether a schema change is decided.
 pub const NOTED_CHANGE_POLL_MAX: Duration = Duration::from_millis(16);
 
-/// How long a stream lets its previous schema change become visible, before it adds the next one to
-/// the same hold. That transaction may wait for records that follow.
+/// How long a stream waits for its previous schema change to become visible, before it adds the
+/// next change to the same hold. The wait is bounded because the previous transaction may need
+/// later records of this stream.
 pub const NOTED_CHANGE_WAIT: Duration = Duration::from_millis(200);
 
-/// How long after a change from notes the catalogs are compared, unless that is due anyway.
-/// Migrations come in series.
+/// How long the table checker pauses after a schema change that notes have described, because
+/// another change usually follows. A check that is due anyway still runs.
 pub const NOTED_CHANGES_QUIET: Duration = Duration::from_millis(300);
 
 /// How long after a migration at a source the replica's schema is checked at every tick.

@@ -3,6 +3,10 @@
 //!
 //! This module never queries a source. What it cannot finish is left to `schema_pacer`, which reads
 //! the catalogs.
+//!
+//! A *note* is a message in which a source's event trigger describes a schema change. The stream
+//! *announces* the change to the leader (see `pull::notes`), which begins a *hold*: readers stay at
+//! the last consistent point. The table checker's task runs `follow_notes` to end such holds.
 
 use crate::inspector::LeaderView;
 use crate::limits::{NOTED_CHANGE_POLL_FIRST, NOTED_CHANGE_POLL_MAX, NOTED_CHANGES_QUIET};
@@ -18,8 +22,8 @@ use untorn_api::tablet::schema::{DecidedRows, Readiness, ReplicaSchema, SchemaFo
 use untorn_core::coordinator::{BoundTables, Coordinator, Promise};
 use untorn_core::record::SourceTabletId;
 
-/// Whether the replica is being migrated from notes. Reading the catalogs would then only delay its
-/// rows.
+/// Tells the table checker that the replica is being migrated from notes. The checker then pauses,
+/// because reading the catalogs would only delay the migration.
 #[derive(Default)]
 pub(super) struct NotedActivity {
     /// When the last change became ready to apply, or `None` if its notes were not enough.
@@ -29,6 +33,7 @@ pub(super) struct NotedActivity {
 }
 
 impl NotedActivity {
+    /// Whether a change has just been handled from notes, so that another is likely to follow.
     pub(super) fn is_recent(&self) -> bool {
         self.due_at.lock().is_some_and(|at| at.elapsed() < NOTED_CHANGES_QUIET)
     }
@@ -47,6 +52,7 @@ pub(super) async fn follow_notes(
     streams: &[Arc<StreamContext>],
     activity: &NotedActivity,
 ) {
+    // `select_all` panics on an empty list.
     if streams.is_empty() {
         return;
     }
@@ -74,6 +80,8 @@ async fn wait_for_change(
         // The counts are read first, so that a later announcement is not marked as examined.
         let counts: Vec<u64> = streams.iter().map(|context| context.notes.count()).collect();
         let readiness = try_end_hold(follower, view, streams).await;
+
+        // A stream delays its next announcement until the previous ones have been examined.
         if readiness != Readiness::Undecided {
             for (context, count) in streams.iter().zip(counts) {
                 context.notes.set_examined(count);
@@ -98,13 +106,16 @@ async fn wait_for_change(
 
 /// The part of the transaction log's state that an awaited change depends on.
 struct Awaiting {
+    /// The number of the schema change for which readers are held.
     change: u64,
     decided: DecidedRows,
+    /// How the sources' names for tables and columns map to the replica's (rule "bindings").
     bound: BoundTables,
     streams: Vec<(String, SourceTabletId)>,
 }
 
 impl Awaiting {
+    /// Returns `None` if no change is awaited, or if notes alone cannot end its hold.
     fn of(coordinator: &Coordinator) -> Option<Self> {
         let change = coordinator.awaited_schema_change()?;
         let state = coordinator.state();
@@ -151,10 +162,13 @@ pub(super) async fn advance_notes(
         coordinator.awaited_schema_change().is_none().then(|| coordinator.decided_positions())
     };
     let Some(mut reached) = query_durable(view, settled).await else { return };
-    // Another server may have answered in place of one whose stream is down.
+
+    // Omit the streams that are not running. Their catalog may have been read from a different
+    // server than the one that the stream came from.
     let is_open = |context: &&Arc<StreamContext>| context.progress().state == StreamState::Running;
     reached.retain(|name, _| streams.iter().filter(is_open).any(|context| context.name == *name));
-    // A failed store ends the process.
+
+    // The error can be ignored here, because a failure of the storage ends the process.
     follower.advance_notes(&reached).await.ok();
 }
 
@@ -169,7 +183,8 @@ async fn try_end_hold(
         return Readiness::Unknown;
     };
 
-    // A stream that announces a change after this check gives it another number.
+    // The hold must not end in the middle of an announcement. An announcement that begins after
+    // this check is safe: it changes the awaited number, so that ending `change` has no effect.
     if streams.iter().any(|context| context.is_announcing()) {
         return Readiness::Undecided;
     }
@@ -179,7 +194,8 @@ async fn try_end_hold(
     };
     let published = streams.iter().map(published).collect::<Option<Vec<_>>>();
 
-    // A previous process may also have held readers for a change that its stream has yet to repeat.
+    // If this process has announced nothing, the hold is from a previous process. It must then
+    // stay, because the stream may have yet to resend the change.
     let has_announced = streams.iter().any(|context| context.notes.count() > 0);
     let readiness = follower.catch_up_with_notes(&decided, published.as_deref()).await;
     if readiness == Readiness::Due && has_announced {

@@ -1,8 +1,14 @@
-//! Promotes the replica: reads the sources that still respond, applies everything that is complete,
-//! and hands the rest to the replica, which lists it.
+//! Promotes a PostgreSQL replica, so that applications can write to it. `untorn promote` and
+//! switchovers call this through the admin API.
 //!
-//! The streams continue afterward. What a returning source sends is staged and never applied, so
-//! the list can be completed from it.
+//! A promotion reads the sources that still respond to their end, and applies every complete
+//! transaction. The replica lists the incomplete ones in `untorn.missing`. The streams continue
+//! afterward: what a returning source sends is staged but never applied, and can be added to that
+//! list.
+//!
+//! In the report, a *risk* is a reason why data may be lost. A *gap* is a reason why an application
+//! would not work on the replica. This module also has the background work that keeps the replica
+//! ready for a promotion.
 
 mod losses;
 
@@ -32,12 +38,14 @@ fn leader_problem(error: LeaderError) -> Problem {
     error.to_string().into()
 }
 
-/// Returns a source's response, unless the source counts as gone.
+/// Returns a source's response, or `None` after an error or a timeout. The source then counts as
+/// gone.
 async fn probe<T>(request: impl Future<Output = Result<T, SourceError>>) -> Option<T> {
     timeout(PROMOTION_PROBE_TIMEOUT, request).await.ok()?.ok()
 }
 
-/// Pauses between two checks of a condition.
+/// Pauses between two checks of a condition, or fails if the deadline has passed. `what` names the
+/// activity in the error.
 async fn pause(deadline: Instant, what: &str) -> Result<(), Problem> {
     if Instant::now() >= deadline {
         return Err(format!("timed out {what}; see untorn status, or raise --timeout").into());
@@ -47,6 +55,7 @@ async fn pause(deadline: Instant, what: &str) -> Result<(), Problem> {
 }
 
 impl Inspector {
+    /// Returns `None` unless this process leads and the replica is a PostgreSQL server.
     pub(super) fn promotable(&self) -> Option<&dyn Promotable> {
         self.local_leader.as_ref()?.reader.tablets.named().first()?.leader.promotable()
     }
@@ -70,7 +79,8 @@ impl Inspector {
             Box::pin(self.account_for_rows(replica, request, differences, limit)).await?;
         let is_promoted = !report.promoted_at.is_empty();
 
-        // The rest comes after the promotion, so that it can neither prevent nor delay one.
+        // The remaining work comes after the promotion itself, so that it can neither prevent nor
+        // delay it.
         match request.action() {
             PromoteAction::UpdateMissing => {}
             PromoteAction::Check if is_promoted => {}
@@ -104,7 +114,7 @@ impl Inspector {
         self.promotable()?.known_gaps()
     }
 
-    /// Waits until everything is visible that the sources have committed so far.
+    /// Waits until everything that the sources have committed so far is visible.
     async fn until_caught_up(&self) {
         let now = self.clock.now();
         self.request_check();
@@ -130,6 +140,8 @@ impl Inspector {
             loop {
                 let started_at = Instant::now();
                 replica.update_gaps().await;
+
+                // A slow search is repeated less often, which limits the load that it causes.
                 let pause = GAPS_PAUSE_FACTOR * started_at.elapsed();
                 sleep(pause.clamp(READINESS_POLL_INTERVAL, 10 * READINESS_POLL_INTERVAL)).await;
             }
@@ -141,7 +153,8 @@ impl Inspector {
         }
     }
 
-    /// Does the part of a promotion that concerns the transactions.
+    /// Reads and applies what the sources still have, collects the risks, and passes the request on
+    /// to the replica.
     async fn account_for_rows(
         &self,
         replica: &dyn Promotable,
@@ -166,6 +179,8 @@ impl Inspector {
                 .map_err(leader_problem)?;
         }
 
+        // Read every source that responds up to its end. `read` lists the PostgreSQL servers for
+        // which that succeeds.
         let mut report = Report::default();
         let deadline = || Instant::now() + limit;
         self.read_service_to_now(deadline()).await?;
@@ -183,6 +198,7 @@ impl Inspector {
         }
         let read = self.take_last_round(read, limit).await?;
 
+        // A replica that is already promoted applies nothing more.
         if !is_update {
             let risks = self.apply_remaining(request, &read, examined_at, limit).await?;
             report.risks.extend(risks);
@@ -223,9 +239,12 @@ impl Inspector {
         Ok(risks)
     }
 
-    /// Reads the streams to their end once more, which finds the other branches of what the first
-    /// reading found committed, and has the leader decide those transactions. Returns the names of
-    /// the streams that could be read.
+    /// Takes a last discovery round, among only the servers that respond. Returns the names of the
+    /// streams that could be read.
+    ///
+    /// The first pass may have found a two-phase commit on one server, but have ended before its
+    /// PREPARE on another. Reading the streams to their end once more finds those branches, so that
+    /// the leader can decide the transactions.
     async fn take_last_round(
         &self,
         streams: Vec<Arc<StreamContext>>,
@@ -290,6 +309,8 @@ impl Inspector {
     ) -> Result<Option<Arc<StreamContext>>, Problem> {
         let Some(wal) = context.source.wal() else { return Ok(None) };
         let Some(end) = probe(wal.flush()).await else { return Ok(None) };
+
+        // The server responds, so a stream that waits for its next attempt should try now.
         context.request_retry();
         let mut reached = None;
         let mut advanced_at = Instant::now();
@@ -299,7 +320,8 @@ impl Inspector {
                 return Ok(Some(context));
             }
 
-            // A running stream may be in the middle of a large transaction.
+            // Give up only on a stream that neither advances nor runs. A running stream keeps its
+            // position while it receives a large transaction.
             let may_advance =
                 context.progress().state == StreamState::Running && Instant::now() < deadline;
             if head != reached {
@@ -328,8 +350,9 @@ impl Inspector {
     ) -> Result<(), Problem> {
         let name = &context.name;
         let Some(wal) = context.source.wal() else { return Ok(()) };
-        // A switchover keeps clients away by itself, but only after its check. So its clients are a
-        // risk only at the handover.
+
+        // Connected clients may still write, which is a risk. The exception is a switchover's
+        // preliminary check, because the switchover shuts clients out only after that.
         let is_handover = request.is_switchover && request.action() == PromoteAction::WithoutLoss;
         if !request.is_switchover {
             report
@@ -363,7 +386,8 @@ impl Inspector {
     /// Waits until these servers' tables have been checked after `time`, because a migration may
     /// change rows without sending them. Returns a risk if they are not.
     async fn unchecked_since(&self, servers: &[String], time: HybridTime) -> Option<String> {
-        // Without all servers a check may never finish, and the loss must be accepted anyway.
+        // If a server is gone, do not wait: the check may never finish, and the operator has to
+        // accept a loss anyway.
         let has_all = servers.len() == self.streams.iter().count();
         let deadline =
             Instant::now() + if has_all { PROMOTION_CHECK_TIMEOUT } else { Duration::ZERO };
@@ -383,6 +407,9 @@ impl Inspector {
     /// operator.
     async fn until_applied(&self, action: PromoteAction, deadline: Instant) -> Result<(), Problem> {
         let is_forced = action == PromoteAction::AcceptLoss;
+
+        // Rows are normally held back while the replica grants more access than the sources. A
+        // promotion would lose those rows.
         if is_forced && let Some(replica) = self.promotable() {
             replica.waive_access(deadline.saturating_duration_since(Instant::now()));
         }
@@ -394,7 +421,9 @@ impl Inspector {
 
         let is_stuck =
             || self.apply_failures().iter().any(|failure| is_lasting(failure, action, deadline));
-        // The source of a lost copy may be gone. The report names the table.
+
+        // Do not wait for a copy that the replica has lost, because its source may be gone. The
+        // report names the table.
         let tablets = view.reader.tablets.named();
         let lost = tablets.first().and_then(|only| Some(only.leader.direct_copies()?.lost()));
         let lacks_copy = || lost.as_ref().is_some_and(|lost| !lost.borrow().is_empty());
@@ -405,8 +434,13 @@ impl Inspector {
     }
 
     /// Keeps the replica informed of the sources' sequences. Runs for as long as it is polled.
+    ///
+    /// Logical replication does not carry sequences, and a source may be gone by the time that a
+    /// promotion needs their values.
     pub(super) async fn watch_sequences(&self) {
         join_all(self.streams.iter().map(|context| self.watch_sequences_of(context))).await;
+
+        // The caller would stop its other work if this future completed.
         std::future::pending().await
     }
 
@@ -431,7 +465,8 @@ impl Inspector {
             };
             sleep(SEQUENCES_READ_EVERY).await;
 
-            // The stream or the replica reports a lasting cause, and a promotion's margin grows.
+            // No warning is needed, because the stream or the replica reports any lasting cause.
+            // Older values only make a promotion advance the sequences by a larger margin.
             if let Err(cause) = refresh.await {
                 debug!(stream = context.name, %cause, "could not record the sequences");
             }

@@ -1,4 +1,7 @@
 //! The state that this process's transaction leader publishes to other tasks.
+//!
+//! The leader's task writes `ReadState` and `PullerStates` to watch channels. Readers, the status
+//! and the table checker can therefore look at them without sending it a command.
 
 use crate::limits::PULLER_SILENT_MS;
 use std::collections::BTreeMap;
@@ -54,12 +57,13 @@ impl SchemaVersions {
         self.dropped.contains(&table)
     }
 
+    /// Iterates over all versions of all tables, including dropped tables.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &TableSchema> {
         self.all.iter().flat_map(|versions| versions.iter())
     }
 
-    /// Replaces the versions of these tables. Those of the other tables stay shared with current
-    /// readers.
+    /// Replaces the schema versions of the `changed` tables. The other tables' versions are not
+    /// copied, and stay shared with current readers.
     pub(super) fn update(
         &mut self,
         changed: Vec<(TableId, Vec<TableSchema>)>,
@@ -102,7 +106,7 @@ pub struct PullerStates {
     pub names: BTreeMap<SourceTabletId, String>,
     /// When the leader last received the contents of each stream's publication.
     pub published: BTreeMap<SourceTabletId, HybridTime>,
-    /// The server's flush position that came with them.
+    /// The server's flush position in each stream's last report of its publication.
     pub flushed: BTreeMap<SourceTabletId, OpId>,
     /// Why the markers that the streams carry have no effect.
     pub ignored_markers: Option<String>,
@@ -117,6 +121,8 @@ impl PullerStates {
         now: HybridTime,
     ) {
         self.heartbeat_at.insert(stream, now);
+
+        // A heartbeat proves only that the puller is alive. Its state says whether the source is.
         let is_responding = matches!(
             state,
             StreamState::Running | StreamState::Copying { .. } | StreamState::BackPressure { .. }
@@ -127,9 +133,11 @@ impl PullerStates {
         }
     }
 
-    /// Whether a stream's puller has sent a heartbeat recently. A heartbeat far in the future,
-    /// because the clock was set back, does not count: a live puller sends another within a second,
-    /// and a dead one must not keep its stream until the clock catches up.
+    /// Whether a stream's puller has sent a heartbeat recently.
+    ///
+    /// If the clock was set back, a heartbeat may lie far in the future. It does not count then, or
+    /// a dead puller would keep its stream until the clock caught up. A live puller sends another
+    /// heartbeat within a second.
     #[must_use]
     pub fn is_alive(&self, stream: SourceTabletId, now: HybridTime) -> bool {
         let Some(heartbeat_at) = self.heartbeat_at.get(&stream) else { return false };

@@ -1,4 +1,11 @@
 //! Reads the replica: fixes a read point first, then reads tablet by tablet (rule "one commit").
+//!
+//! A *read point* is a position in the transaction log and a hybrid time. Each tablet waits until
+//! it has the decisions up to that position, so a read never sees part of a transaction.
+//!
+//! The built-in store keeps row versions, and can serve each page separately at the same point. A
+//! PostgreSQL replica has only its current state, and is read through a snapshot that stays open
+//! for the whole scan.
 
 use super::ScanAt;
 use super::leader::LeaderHandle;
@@ -26,6 +33,7 @@ pub(super) const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct Reader {
     pub(super) read_state: watch::Receiver<ReadState>,
     pub(super) tablets: Tablets,
+    /// Used only to learn of the tablets' failures.
     pub(super) queues: Arc<[Arc<super::tablets::ApplyQueue>]>,
 }
 
@@ -95,6 +103,8 @@ fn check_complete(coordinator: &Coordinator, table: String, at: ReadPoint) -> Re
             "table {table} was dropped or renamed at the source, or is no longer replicated"
         )));
     }
+
+    // The remaining checks are for past periods for which the replica has no complete state.
     if let Some((from, until)) = state.holds.around(time) {
         return Err(NotReady::Incomplete(format!(
             "the replica has no consistent state as of {time}: it was held for a copy from \
@@ -137,7 +147,8 @@ impl LeaderHandle {
     ) -> Result<ReadPoint, NotReady> {
         let started_at = Instant::now();
         while let Err(refusal) = self.check_readable(table, at).await {
-            // Even the latest read point that readers know may lag behind the transaction log.
+            // Waiting helps only if the table is complete at the end of the transaction log. Ask
+            // for that end explicitly, because even the `latest` read point may lag behind it.
             let at_the_end = ReadPoint { position: LogPosition(u64::MAX), ..reader.latest()? };
             let should_wait =
                 may_wait && refusal.is_transient() && started_at.elapsed() < VISIBLE_COPY_TIMEOUT;
@@ -247,6 +258,8 @@ impl Reader {
     #[must_use]
     pub fn table_ever(&self, name: &str) -> Option<TableSchema> {
         let schemas = self.schemas();
+
+        // An exact name takes precedence. Searching backward finds the newest version.
         let exact = schemas.iter().rfind(|schema| schema.name == name);
         exact.or_else(|| schemas.iter().rfind(|schema| matches_table(name, &schema.name))).cloned()
     }
@@ -275,7 +288,8 @@ impl Reader {
                 Err(TabletError::Indeterminate(_)) if Instant::now() < deadline => {
                     tokio::time::sleep(READ_RETRY_DELAY).await;
                 }
-                // The tablet may have skipped a write while this read was waiting for it.
+                // While the read waited, the tablet may have skipped a write that a new copy will
+                // supply. There is no read point any more, so the page must not be used.
                 Ok(_) if self.read_state.borrow().latest.is_none() => {
                     return Err(TabletError::Indeterminate(NotReady::Start.to_string().into()));
                 }
@@ -336,19 +350,22 @@ impl Reader {
         Ok(rows)
     }
 
-    /// Like [`Self::scan`] for a replica that stores no old versions. Also returns the position
-    /// that it shows.
+    /// Like [`Self::scan`] for a replica that stores no old versions. Also returns the log position
+    /// that the snapshot shows, which may be later than `at`.
     pub async fn scan_current(
         &self,
         table: &TableSchema,
         at: ReadPoint,
     ) -> Result<(TableScan, LogPosition), TabletError> {
+        // A PostgreSQL replica is always a single tablet.
         let snapshot = self.mapped(0)?.leader.snapshot(table.clone(), at.position, None).await?;
         let position = snapshot.position();
         Ok((TableScan { snapshot: Some(snapshot), ..self.scan(table.table, at, false) }, position))
     }
 
     /// Scans all rows of a table at one read point, tablet by tablet, a page at a time.
+    ///
+    /// With `history`, the scan returns every version up to that point, including deletes.
     #[must_use]
     pub fn scan(&self, table: TableId, at: ReadPoint, history: bool) -> TableScan {
         TableScan {
@@ -369,7 +386,9 @@ pub struct TableScan {
     table: TableId,
     at: ReadPoint,
     history: bool,
+    /// The index of the tablet that is being read.
     tablet: usize,
+    /// The key after which that tablet's next page begins; `None` for its first page.
     after: Option<Key>,
     /// The snapshot of the current tablet, if that tablet stores no old versions.
     snapshot: Option<Box<dyn TabletSnapshot>>,
@@ -412,7 +431,8 @@ impl TableScan {
         Ok(None)
     }
 
-    /// Returns the next rows of a tablet that stores no old versions, or `None` for one that does.
+    /// Returns the next rows from the current tablet's snapshot, and an empty list at its end.
+    /// Returns `None` if the tablet keeps versions, and so needs no snapshot.
     async fn next_from_snapshot(&mut self) -> Result<Option<Vec<VersionedRow>>, TabletError> {
         let tablet = self.reader.mapped(self.tablet)?;
         if tablet.leader.keeps_versions() {

@@ -1,5 +1,8 @@
 //! Handles `untorn recopy`: checks that copies are possible, has the leader log them, and resumes
 //! whatever had stopped for lack of them. The streams' copiers then make the copies.
+//!
+//! A *rebuild* is the largest such request: it takes over the slots and the replica, and copies
+//! everything again.
 
 use crate::inspector::Inspector;
 use crate::leader::{LeaderCommand, RecopyResult};
@@ -30,8 +33,9 @@ impl Inspector {
         stream: Option<&str>,
         table: Option<&str>,
     ) -> Result<RecopyResult, LeaderError> {
-        // Once a CDC service's streams have left, only a copy can resume replication, so check
-        // first that copies work. One tablet's response counts for all.
+        // A new copy of a CDC service abandons its current streams, so check first that the service
+        // can make copies. The first success or lasting error counts for all its tablets. Transient
+        // errors refuse the request only if every tablet has one.
         let mut checks: FuturesUnordered<_> = self
             .streams
             .iter()
@@ -106,12 +110,14 @@ impl Inspector {
         }
 
         for failure in self.apply_failures() {
-            // This problem suggests no command while another untorn is connected to the replica.
+            // The replica belongs to another transaction log. If the problem suggests no command,
+            // that log's daemon is still connected to it.
             if failure.cause.kind == Kind::ReplicaForeign && failure.cause.commands.is_empty() {
                 return Ok(Some(failure.cause.to_string()));
             }
         }
 
+        // A slot that this log did not create may be in use by another installation.
         for context in self.streams.iter() {
             let name = context.name.clone();
             if self.query(move |coordinator, _| coordinator.may_have_slot(&name)).await? {
@@ -150,7 +156,8 @@ fn allow_deletions(
     tables: &BTreeSet<String>,
 ) -> Promise<()> {
     let state = coordinator.state();
-    // The copy of a renamed server would not replace those rows.
+
+    // If a removed server is back under another name, its copy would not replace the old rows.
     let is_renamed = state
         .streams
         .iter()

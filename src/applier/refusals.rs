@@ -1,5 +1,8 @@
 //! Operator actions for a write that the replica refuses: inspect it, retry it after fixing the
 //! cause, or skip its transaction.
+//!
+//! These methods are behind `untorn retry` and `untorn skip`. The latter also skips a transaction
+//! that a CDC service has sent incorrectly, and accepts differences that the status reports.
 
 use super::inspector::{Inspector, NotLeader};
 use super::leader::LeaderCommand;
@@ -121,6 +124,7 @@ impl Inspector {
         retried
     }
 
+    /// Modifies the coordinator, and waits until the change is durable.
     async fn update<T: Send + 'static>(
         &self,
         update: impl FnOnce(&mut Coordinator, HybridTime) -> Promise<T> + Send + 'static,
@@ -149,7 +153,8 @@ impl Inspector {
         Ok(tables)
     }
 
-    /// Accepts the partially visible transactions, if this is the latest of them.
+    /// Accepts the partially visible transactions, if `transaction` is the latest of them. Returns
+    /// whether it is.
     async fn accept_partial(&self, transaction: &str) -> Result<bool, SkipError> {
         let name = transaction.to_owned();
         self.update(move |coordinator, now| coordinator.handle_accept_partial(now, &name)).await
@@ -166,6 +171,8 @@ impl Inspector {
             left_out = left_out.join("; "),
             "an operator skipped a transaction; it is missing from the replica"
         );
+
+        // Any of the service's streams may have stopped at this transaction.
         for context in self.streams.iter() {
             context.request_retry();
         }
@@ -186,6 +193,8 @@ impl Inspector {
         if !is_refused && let Some(skipped) = self.skip_cdc_transaction(transaction).await {
             return Ok(skipped);
         }
+
+        // Nothing is left out in this case. The operator only accepts what readers already see.
         if self.accept_partial(transaction).await? {
             let transaction = TransactionName {
                 transaction: TransactionId::default(),
@@ -203,6 +212,7 @@ impl Inspector {
 
     /// Skips a transaction at the replica tablet that refuses it, and lets that tablet continue.
     async fn skip_refused(&self, transaction: &str) -> Result<Skipped, SkipError> {
+        // The operator may give the source's ID, which can match several transactions.
         let name = transaction.to_owned();
         let matching = move |coordinator: &Coordinator, _: HybridTime| {
             coordinator.explain(&name).iter().map(|found| found.id).collect::<Vec<_>>()
@@ -214,7 +224,8 @@ impl Inspector {
                 continue;
             };
 
-            // The leader has forgotten a transaction that waited for the end of a hold.
+            // Compare the number directly too. If the transaction was queued at the replica during
+            // a hold, the leader has already forgotten it.
             if !matching.contains(&write.transaction)
                 && write.transaction.to_string() != transaction
             {
@@ -225,7 +236,8 @@ impl Inspector {
             let Some(tablet) = tablets.iter().find(|named| named.name == tablet) else { continue };
             let skipped = self.skip_at(tablet, write.transaction).await?;
 
-            // The next attempt may take long, and its remedy must not be followed twice.
+            // Clear the failure now. The next attempt may take long, and the status must not keep
+            // telling the operator to skip this transaction.
             queue.set_failure(None);
             queue.request_retry();
             return Ok(skipped);

@@ -1,4 +1,6 @@
 //! The read point that a client requests.
+//!
+//! `Reader::point` resolves it to a position in the transaction log and a time.
 
 use std::str::FromStr;
 use untorn_core::pg_text::timestamp;
@@ -46,11 +48,14 @@ fn parse_time(text: &str) -> Option<HybridTime> {
 }
 
 impl ScanAt {
-    /// Returns safe time itself if it falls within the requested microsecond, because users copy it
-    /// from `untorn status`.
+    /// Replaces a timestamp with safe time if both are in the same microsecond.
+    ///
+    /// Users copy safe time from `untorn status`. As a timestamp it means the end of its
+    /// microsecond, which would be rejected for being after safe time.
     #[must_use]
     pub fn or_safe(self, safe: Option<HybridTime>) -> Self {
         match (self, safe) {
+            // The first condition recognizes a timestamp: the last hybrid time of a microsecond.
             (Self::Time(time), Some(safe))
                 if time.next().logical() == 0 && time.micros() == safe.micros() =>
             {

@@ -4,6 +4,10 @@
 //! If an event trigger announced the change, readers are held, and it is enough that those rows are
 //! decided: the replica then applies them and the definitions in one transaction. `noted_changes`
 //! does that sooner if the definitions are in the stream.
+//!
+//! The table checker calls `SchemaPacer::step` repeatedly. When a step sees a new version of the
+//! sources' schemas, it records where each server's WAL ends. All rows of the old schema precede
+//! those positions, so later steps wait for them and then migrate the replica.
 
 use crate::host::Clock;
 use crate::inspector::LeaderView;
@@ -29,11 +33,12 @@ pub(super) struct Publications {
 
 /// A version of the sources' schemas.
 struct Version {
+    /// The number that the replica's `SchemaFollower` has given this version.
     number: u64,
-    /// The change for which readers were held when it was read.
+    /// The schema change for which readers were held when this version was read, if any.
     change: Option<u64>,
     seen_at: HybridTime,
-    /// The end of each server's WAL after that time.
+    /// The end of each server's WAL, read after `seen_at`.
     wal: SourcePositions,
     /// The first position of the log that is known to include that WAL.
     position: Option<LogPosition>,
@@ -62,8 +67,8 @@ impl Version {
         Ok(Self { number, change, seen_at, wal, position: None })
     }
 
-    /// Returns a position of the log that has all rows of this version, and the copies that it
-    /// causes.
+    /// Returns a log position that includes all rows written before this version was seen, and the
+    /// copies that the version causes. Returns `None` if there is no such position yet.
     async fn decided_at(
         &mut self,
         view: &LeaderView,
@@ -89,7 +94,8 @@ impl Version {
             return Ok(None);
         }
 
-        // The first position is kept, because a busy replica never reaches the end of the log.
+        // Keep the first position that qualified. A busy replica would never catch up with a target
+        // that moved with the end of the log.
         let position = *self.position.get_or_insert(position);
         Ok(Some(position.max(copied)))
     }
@@ -101,8 +107,9 @@ pub(super) struct SchemaPacer {
     version: Option<Version>,
     /// Set while the replica's schema is behind.
     pending_since: Option<HybridTime>,
-    /// Whether a migration has run since then.
+    /// Whether a migration has run since the schema fell behind.
     has_migrated: bool,
+    /// Why the last step failed.
     error: Option<Problem>,
 }
 
@@ -132,9 +139,10 @@ pub(super) async fn end_hold(view: &LeaderView, change: u64) {
         .ok();
 }
 
-/// Lets readers have rows whose definitions are overdue, unless they would see rows twice or miss
-/// them. Runs for as long as it is polled. It is separate from the pacer, which may be waiting for
-/// a source.
+/// Ends holds that have waited too long for the sources' definitions, unless readers would then see
+/// rows twice or miss them. Runs for as long as it is polled.
+///
+/// This is separate from the pacer, whose step may be blocked by an unresponsive source.
 pub(super) async fn give_up_overdue_holds(view: &LeaderView) {
     let Some(follower) = view.reader.replica_schema().and_then(ReplicaSchema::follower) else {
         return;
@@ -205,15 +213,19 @@ impl SchemaPacer {
         publications: &Publications,
         clock: &Clock,
     ) -> Result<(), Problem> {
+        // The schema counts as behind until it is shown to be current, so also after an error.
         let was_settled = self.pending_since.is_none();
         self.pending_since.get_or_insert_with(|| clock.now());
 
         let change = awaited_change(view).await;
+
+        // The last poll of the catalogs is recent enough only while no change is under way.
         let freshness =
             if was_settled && change.is_none() { Freshness::LastPoll } else { Freshness::Now };
         let (number, is_settled) = follower.version(freshness).await?;
 
-        // Even an unchanged schema may come with a rewritten table.
+        // During a hold, continue even if the schema is unchanged: the migration may have rewritten
+        // a table, and its hold must still be ended.
         if is_settled && change.is_none() {
             let count = follower.builds();
             if count > 0 {
@@ -224,6 +236,8 @@ impl SchemaPacer {
             self.has_migrated = false;
             return Ok(());
         }
+
+        // Keep the recorded WAL positions unless the schema has changed again.
         let is_current = |known: &Version| {
             known.number == number && (change.is_none() || known.change == change)
         };
@@ -239,6 +253,7 @@ impl SchemaPacer {
             follower.catch_up_with_rows(position, number, &publications.tables);
             end_hold(view, change).await;
         } else if view.reader.is_visible(position) {
+            // Without a hold, the migration runs on its own, after the old rows are applied.
             follower.catch_up(number, &publications.tables).await?;
 
             // The timer restarts because the rows may have taken long. It does so only once, so

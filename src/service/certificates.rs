@@ -1,12 +1,15 @@
-//! The certificate files for PostgreSQL servers and the transaction log's server. Their clients
-//! read them without the keyring, which only reports when they expire.
+//! Registers the certificate files for PostgreSQL servers and the transaction log's server with the
+//! keyring, at the daemon's start.
+//!
+//! The clients of those servers read the files themselves. The keyring only reports when the
+//! certificates expire.
 
 use untorn_api::access::{Keyring, Secret};
 use untorn_daemon::config::{DaemonConfig, LeaderConfig, ReplicaConfig, SourceConfig};
 use untorn_pg_client::parameters::Parameters;
 use untorn_txn_log::{EngineConfig, ServerConfig};
 
-/// Adds every such file of a configuration to the keyring.
+/// Adds each certificate file to the keyring, under the configuration key that names it.
 pub(crate) fn watch(config: &DaemonConfig, keys: &mut Keyring) {
     if let SourceConfig::Postgres(source) = &config.source {
         for (i, server) in source.tablets.iter().enumerate() {
@@ -18,6 +21,8 @@ pub(crate) fn watch(config: &DaemonConfig, keys: &mut Keyring) {
             watch_url(&format!("{}[{i}]", replica.key), &server.url, keys);
         }
     }
+
+    // Only a shared transaction log has a server.
     let LeaderConfig::InProcess { log: EngineConfig::Shared(log), .. } = &config.leader else {
         return;
     };
@@ -37,6 +42,9 @@ pub(crate) fn watch(config: &DaemonConfig, keys: &mut Keyring) {
 }
 
 /// Adds the certificates that a PostgreSQL URL or libpq's environment variables name.
+///
+/// `section` is the URL's place in the configuration. An invalid URL is ignored here, and reported
+/// by the client that uses it.
 fn watch_url(section: &str, url: &Secret, keys: &mut Keyring) {
     let environment = |name: &str| std::env::var(name).ok();
     let Ok(parameters) = Parameters::from_url(url.expose(), &environment) else { return };

@@ -1,5 +1,8 @@
 //! Finds everything that would keep a configuration from running, for `untorn check`. All errors
 //! are collected, each with its configuration key and a remedy.
+//!
+//! The check may run beside a daemon with the same configuration. So it never takes over the
+//! transaction log, and does not count that daemon's ports and locks as errors.
 
 mod daemon;
 mod log;
@@ -23,6 +26,7 @@ use untorn_daemon::config::{
 use untorn_daemon::preflight;
 use untorn_txn_log::{EngineConfig, Hazard};
 
+/// The arguments of `untorn check`.
 pub struct CheckOptions<'a> {
     pub config_file: &'a Path,
     /// Whether to connect to the configured servers, and check them too.
@@ -45,8 +49,7 @@ pub struct CheckFindings {
     pub servers: Vec<String>,
     /// A description of the daemon that is running with this configuration, if any.
     pub running_daemon: Option<String>,
-    /// The state of the transaction log. `None` if the log is in use, stored elsewhere, or
-    /// unreadable.
+    /// The state of the transaction log, for the checks of the servers. `None` if it was not read.
     log: Option<Coordinator>,
 }
 
@@ -70,7 +73,8 @@ impl CheckFindings {
         mut configuration: Configuration,
         options: &CheckOptions<'_>,
     ) {
-        // The way back comes first, because the other checks need the current direction.
+        // With `[way_back]`, a switchover may have swapped the source and the replica. Find the
+        // current direction first, because all other checks depend on it.
         if let Configuration::Daemon(config) = &mut configuration
             && config.way_back.is_some()
             && options.connect
@@ -104,6 +108,7 @@ impl CheckFindings {
         }
     }
 
+    /// Connects to the source and replica servers, and runs their preflight checks.
     async fn check_servers(&mut self, config: &DaemonConfig, options: &CheckOptions<'_>) {
         let mut config = config.clone();
         if options.daemon.is_some() {
@@ -123,7 +128,7 @@ impl CheckFindings {
     }
 
     async fn check_daemon(&mut self, url: &Uri, timeout: Duration) {
-        // Waiting would not help after an error.
+        // If errors have been found already, ask once instead of waiting for the daemon.
         let timeout = if self.errors.list().is_empty() { timeout } else { Duration::ZERO };
         match daemon::until_healthy(url, timeout).await {
             DaemonHealth::Healthy(description) => self.running_daemon = Some(description),
@@ -133,8 +138,8 @@ impl CheckFindings {
         }
     }
 
-    /// Tries the logins of the opposite direction, and replaces the configuration with that of the
-    /// current one.
+    /// Tries the logins that a switchover would need, and replaces `config` with the configuration
+    /// of the current direction.
     async fn check_way_back(
         &mut self,
         config: &mut DaemonConfig,
@@ -188,6 +193,8 @@ impl CheckFindings {
             );
         }
 
+        // A process that has locked the directory and listens on a configured port is taken to be
+        // this configuration's own daemon.
         let owner = DataDirOwner::of(data_dir);
         let is_running = ports::check(configuration, owner.as_ref(), &mut self.errors);
         match (owner, unusable) {
@@ -202,6 +209,7 @@ impl CheckFindings {
                 );
                 self.errors.push("data_dir", what, "stop it, or specify another directory");
             }
+            // Another process has locked the directory, but this configuration can share it.
             (Some(_), _) => {}
             // The user who checks a file need not be the one who runs untorn.
             (None, Some(what)) if !connect && data_dir::needs_other_user(data_dir) => {
@@ -209,6 +217,8 @@ impl CheckFindings {
             }
             (None, Some(what)) => self.errors.push("data_dir", what, data_dir::CREATE_DIR_REMEDY),
             (None, None) => {
+                // The log's files are copied for reading, which is safe only while nobody writes
+                // them.
                 if let Configuration::Daemon(config) = configuration {
                     self.check_local_log(config).await;
                 }
@@ -239,9 +249,10 @@ impl CheckFindings {
         self.log = Some(log);
     }
 
-    /// Checks a shared transaction log. Like any other server, its server is contacted with
-    /// `--connect`. It is also contacted whenever the replica allows only one daemon, because this
-    /// might be a second one.
+    /// Checks a shared transaction log.
+    ///
+    /// Its server is normally contacted only with `--connect`. If the replica allows no standbys,
+    /// the server is always contacted, to find out whether another daemon already uses the log.
     async fn check_shared_log(&mut self, configuration: &Configuration, connect: bool) {
         let Configuration::Daemon(config) = configuration else { return };
         let LeaderConfig::InProcess { log: log @ EngineConfig::Shared(_), .. } = &config.leader
@@ -266,7 +277,7 @@ impl CheckFindings {
         if let Some(journal) = &config.staging
             && !self.errors.has("log")
         {
-            // The server's settings have been reported already.
+            // The journal is on the log's server, so its warnings would only repeat the log's.
             let hazards = untorn_txn_log::hazards(journal).await.into_iter().flatten();
             for Hazard { what, remedy, .. } in hazards.filter(|hazard| hazard.is_error) {
                 self.errors.push("replica.staging", format!("{journal}: {what}"), remedy);
@@ -274,6 +285,7 @@ impl CheckFindings {
         }
     }
 
+    /// Reports unsafe settings and missing privileges at a shared log's server.
     async fn check_log_server(&mut self, log: &EngineConfig) {
         match untorn_txn_log::hazards(log).await {
             Ok(hazards) => {
@@ -290,6 +302,7 @@ impl CheckFindings {
         }
     }
 
+    /// Checks a transaction log that is stored in files on this machine.
     async fn check_local_log(&mut self, config: &DaemonConfig) {
         let LeaderConfig::InProcess { log, .. } = &config.leader else { return };
         if log.is_shared() {
@@ -301,6 +314,7 @@ impl CheckFindings {
                 let remedy = "run the untorn version that wrote it, or restore the directory";
                 self.errors.push("data_dir", what, remedy);
             }
+            // This says nothing about the log itself, so it is only a warning.
             Err(LogReadError::CopyFailed(what)) => {
                 self.warnings.push(
                     "data_dir",

@@ -1,4 +1,8 @@
 //! Finds the daemon that a command is meant for.
+//!
+//! Unless the user gives an address, it is taken from the configuration file. Several installations
+//! on one machine may be configured with the same port, so the daemon that answers is then checked
+//! against that file.
 
 use crate::error::ServiceError;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,6 +21,7 @@ pub struct ClientOptions {
     pub config_file: PathBuf,
     /// The daemon's address. Without it, `admin.listen` of the configuration is used.
     pub url: Option<String>,
+    /// The certificate files for an `https` address.
     pub tls: Option<ClientFiles>,
 }
 
@@ -28,7 +33,9 @@ impl ClientOptions {
         }
 
         let file = self.config_file.as_path();
-        // The system-wide file may be missing, or readable only for the service's user.
+
+        // The system-wide file may be missing, or readable only for the service's user. It is then
+        // left out. Any other file must be readable.
         let has_file = file != Path::new(SYSTEM_CONFIG_FILE) || std::fs::File::open(file).is_ok();
         let (config, has_tls) =
             Configuration::for_client(has_file.then_some(file), &config::process_vars())?;
@@ -74,7 +81,7 @@ fn connect_address(listen_address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// A daemon that may not be running.
+/// The address of a daemon, which has not been contacted yet.
 pub struct Daemon {
     pub address: Address,
     /// The installation that the daemon must run. `None` if its address was given, or there is no

@@ -1,5 +1,10 @@
 //! Builds an applier's components from the configuration: its sources, its replica tablets, and its
 //! transaction log or remote leader. This is where the implementation of each interface is chosen.
+//!
+//! `run` calls `components` for a daemon that runs one applier, and `candidacy` for a daemon on a
+//! shared log. The latter is a *candidate*: it alternates between standing by and *terms* as the
+//! leader. Other commands use the smaller functions to get the same settings and logins as the
+//! daemon.
 
 use crate::data_dir::absolute;
 use crate::engines::{log_engine, spawn_worker};
@@ -53,17 +58,22 @@ pub(crate) fn candidacy(
 ) -> Result<CandidateConfig, ServiceError> {
     let open_replica = replica_for_each_term(config)?;
     let tablets = match open_replica {
+        // Each term opens its own tablets, so a standby has none.
         Some(_) => Tablets::new([], false),
         None => tablets(config, keys)?,
     };
 
-    // The candidate needs no sessions of its own while the servers respond to its applier.
+    // The candidate pings the source servers, through sources of its own. Each shares a
+    // `LastResponse` with the applier's source for the same server, so that no extra session is
+    // needed while that server responds to the applier.
     let mut responses = Vec::new();
     let pinged_sources = sources(config, keys, |_, source| {
         let response = LastResponse::default();
         responses.push(response.clone());
         source.relying_on(response)
     })?;
+
+    // The candidate calls this function at the start of each term.
     let components = {
         let config = config.clone();
         move |leadership, tablets| {
@@ -93,8 +103,10 @@ pub(crate) fn candidacy(
     })
 }
 
-/// Returns the function with which each term as leader opens the replica. Returns `None` unless the
-/// staged rows have a journal; the replica is then opened once for all terms.
+/// Returns the function with which each term as leader opens the replica, if the staged rows are in
+/// a journal on the log's server. Another leader may have written to that journal between terms.
+///
+/// Returns `None` for any other replica, which is opened once for all terms.
 fn replica_for_each_term(config: &DaemonConfig) -> Result<Option<OpenReplica>, ServiceError> {
     let ReplicaConfig::Postgres(replica) = &config.replica else { return Ok(None) };
     if config.staging.is_none() {
@@ -187,8 +199,8 @@ pub fn settings(config: &DaemonConfig) -> Settings {
     let transactions_in_budget =
         usize::try_from(config.memory_budget / TRANSACTION_BUDGET_BYTES).unwrap_or(usize::MAX);
 
-    // With a leader listener, a remote puller may have a source, and that source must be of this
-    // transaction log's kind.
+    // An empty `[source]` does not prove that there is no source. If the leader has a listener,
+    // remote pullers may bring their own.
     let pulls_itself = matches!(config.leader, LeaderConfig::InProcess { listen: None, .. });
     let is_without_source = pulls_itself && matches!(config.source, SourceConfig::None);
 
@@ -219,6 +231,7 @@ pub(crate) fn tablet_names(config: &DaemonConfig) -> Vec<(String, Option<Vec<u8>
         }
         ReplicaConfig::Postgres(server) => vec![(server.name(), None)],
         ReplicaConfig::Grpc(tablets) => {
+            // With ranges, a tablet without `from_key` begins at the empty key, which sorts first.
             let by_range = tablets.iter().any(|tablet| tablet.from_key.is_some());
             let named = tablets.iter().map(|tablet| {
                 let first = tablet.from_key.as_deref().unwrap_or_default();
@@ -280,6 +293,8 @@ fn embedded_tablets(config: &DaemonConfig) -> Result<Tablets, ServiceError> {
 /// Returns the options for tablets that retain versions for `history_retention` and may be the
 /// source of a downstream replica.
 pub(crate) fn tablet_options(history_retention: Duration, read_cache: u64) -> TabletOptions {
+    // Each startup begins a new history of the tablets' WAL, whose ID must differ from all earlier
+    // ones.
     let history = Some(rand::rngs::SmallRng::from_os_rng().next_u64());
     TabletOptions {
         history,
@@ -328,6 +343,8 @@ fn postgres_replica(
 ) -> Result<Tablets, ServiceError> {
     let name = replica.name();
     let servers = replica_servers(replica)?;
+
+    // One engine of the built-in store stages the rows until the servers have applied them.
     let opened = embedded::start_on([(&*name, staging)], TabletOptions::default());
     let (engines, workers) = opened.map_err(ServiceError::other)?;
     for worker in workers {
@@ -356,6 +373,8 @@ pub fn source_targets(config: &DaemonConfig) -> Result<Vec<Target>, ServiceError
     targets.collect::<Result<_, _>>().map_err(ServiceError::other)
 }
 
+/// Returns the tracker of the replica's standby, which all sources share, or `None` if no standby
+/// is configured.
 fn replica_standby(config: &DaemonConfig) -> Result<Option<Arc<ReplicaStandby>>, ServiceError> {
     let ReplicaConfig::Postgres(replica) = &config.replica else { return Ok(None) };
     let servers = replica_servers(replica)?;
@@ -396,6 +415,8 @@ pub fn postgres_sources(
             .map_err(|error| ServiceError::other(format!("source.gid_pattern: {error}")))?,
         None => GidPattern::default(),
     };
+
+    // All servers share one record of the gids that they have recently prepared.
     let gid_watch = GidWatch::default();
 
     let mut sources = Vec::new();

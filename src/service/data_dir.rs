@@ -1,4 +1,10 @@
 //! The data directory, and the reserve file in it that lets recovery start on a full disk.
+//!
+//! Recovery must write before it can free any space. So a process deletes the reserve file when it
+//! opens the directory, and creates it again after recovery.
+//!
+//! The rest of this module inspects a directory without changing it, mainly for `untorn check`:
+//! whether it is usable, and which process has locked it.
 
 use crate::error::ServiceError;
 use crate::limits::{DISK_CHECK_INTERVAL, RESERVE_BYTES};
@@ -26,8 +32,9 @@ impl DataDir {
         let failed = |action, error| failed(path, action, &error);
         fs::create_dir_all(path).map_err(|error| failed("create", error))?;
         let handle = fs::File::open(path).map_err(|error| failed("open", error))?;
-        // Some file systems do not support these locks. The transaction log and the tablets have
-        // their own.
+
+        // Continue if the file system does not support this lock. The transaction log and the
+        // tablets have locks of their own.
         let is_ours = lock(&handle).unwrap_or(true);
         let dir = Self { path: path.to_owned(), _lock: handle };
         if !is_ours {
@@ -48,6 +55,7 @@ impl DataDir {
     pub(crate) fn create_reserve(&self) {
         let file = self.path.join("reserve");
         if let Err(error) = allocate_reserve(&file) {
+            // A partial file would take up the last free space.
             let _ = fs::remove_file(&file);
             tracing::warn!(
                 folder = %self.path.display(),
@@ -70,7 +78,7 @@ impl DataDir {
 
     /// Converts an error of the storage engines. For a full disk, it adds advice for the operator.
     pub(crate) fn storage_error(&self, cause: impl fmt::Display) -> ServiceError {
-        // The last phrase is SQLite's.
+        // The engines' errors arrive as text, so they are matched by phrase. The last is SQLite's.
         const DISK_FULL: [&str; 3] = ["No space left", "os error 28", "disk is full"];
 
         let cause = cause.to_string();
@@ -88,8 +96,9 @@ impl DataDir {
 
 fn allocate_reserve(path: &Path) -> io::Result<()> {
     let mut reserve = fs::File::create(path)?;
-    // Writing the file delays the first commits, so that is done only on file systems that cannot
-    // allocate space otherwise.
+
+    // The file must occupy real blocks. Writing zeros delays the first commits, so that is only the
+    // fallback for file systems without `fallocate`.
     if fallocate(&reserve, FallocateFlags::empty(), 0, RESERVE_BYTES as u64).is_err() {
         let block = vec![0_u8; 1 << 20];
         for _ in 0..RESERVE_BYTES / block.len() {
@@ -158,7 +167,8 @@ pub(crate) fn unusable_reason(path: &Path) -> Option<String> {
             None
         }
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            // It would be created along with all its missing parents.
+            // The directory would be created with all its missing parents, so the nearest existing
+            // ancestor must be writable.
             let ancestor = path.ancestors().skip(1).find(|dir| dir.exists())?;
             let error = access(ancestor, Access::WRITE_OK | Access::EXEC_OK)
                 .map_err(io::Error::from)
@@ -181,7 +191,8 @@ pub(crate) fn needs_other_user(path: &Path) -> bool {
 
 /// Returns the free bytes on the directory's disk, if they are fewer than the reserve file needs.
 pub(crate) fn low_free_space(path: &Path) -> Option<u64> {
-    // A file system without a size limit reports zero blocks.
+    // The directory may not exist yet, so its nearest ancestor is used. A file system without a
+    // size limit reports zero blocks.
     let disk = absolute(path)
         .ancestors()
         .find_map(|dir| statvfs(dir).ok())
@@ -200,13 +211,15 @@ impl DataDirOwner {
     /// Returns the process that has locked a directory, if any.
     pub fn of(path: &Path) -> Option<Self> {
         let dir = fs::File::open(path).ok()?;
-        // This lock is released immediately, and a daemon that starts in the meantime waits longer
-        // than that for it.
+
+        // Test the lock by taking it. That does not disturb a daemon that is just starting, because
+        // the lock is released at once, and the daemon waits for it.
         let is_locked = matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock));
         if !is_locked {
             return None;
         }
 
+        // A failed `flock` does not say who has the lock, but Linux lists that by inode.
         let inode = dir.metadata().ok()?.ino().to_string();
         let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
         Some(Self { pid: locking_pid(&locks, &inode) })
@@ -219,6 +232,8 @@ impl DataDirOwner {
         let open_files: Vec<PathBuf> =
             descriptors.flatten().filter_map(|file| fs::read_link(file.path()).ok()).collect();
 
+        // These tables give a socket's inode, but not its process. The process owns the socket if
+        // one of its descriptors links to that inode.
         for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
             let sockets = fs::read_to_string(table).unwrap_or_default();
             for inode in listeners(&sockets, port) {
@@ -257,7 +272,8 @@ fn locking_pid(locks: &str, inode: &str) -> Option<u32> {
 fn listeners(table: &str, port: u16) -> impl Iterator<Item = &str> {
     table.lines().filter_map(move |line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        // State 0A is LISTEN.
+
+        // State 0A is LISTEN. The local address is ADDRESS:PORT in hexadecimal.
         let &[_, local, _, "0A", _, _, _, _, _, inode, ..] = fields.as_slice() else { return None };
         let bound = u16::from_str_radix(local.rsplit(':').next()?, 16).ok()?;
         (bound == port).then_some(inode)

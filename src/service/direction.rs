@@ -1,8 +1,10 @@
-//! Finds out which side of an installation with `[way_back]` is the primary. The servers record
-//! that, so the configuration never changes and the daemon needs no disk.
+//! Finds out which side of an installation with `[way_back]` is the primary.
 //!
-//! One server's answer is enough. It is at most one reversal behind, and that direction has ended
-//! with a promotion, so a daemon that runs it writes nothing.
+//! Each switchover *reverses* the direction of replication. The servers record the number of
+//! reversals, so the configuration file never changes and the daemon needs no disk.
+//!
+//! One server's answer is enough, although it may be one reversal behind. The outdated direction
+//! has ended with a promotion of its replica, so a daemon that runs that direction writes nothing.
 
 use crate::components::replica_servers;
 use crate::error::ServiceError;
@@ -13,7 +15,8 @@ use untorn_daemon::config::{self, Configuration, DaemonConfig, ReplicaConfig};
 use untorn_pg_client::Target;
 use untorn_replica::side::Direction;
 
-/// Returns the logins of untorn's writing role at a PostgreSQL replica. They follow a failover.
+/// Returns the logins of untorn's writing role at a PostgreSQL replica. They are not tied to a
+/// timeline, and so keep working after a failover of the replica's server.
 pub fn writers(config: &DaemonConfig) -> Result<Vec<Target>, ServiceError> {
     let ReplicaConfig::Postgres(replica) = &config.replica else { return Ok(Vec::new()) };
     Ok(replica_servers(replica)?.targets().map(|target| target.clone().on_timeline(None)).collect())
@@ -40,6 +43,8 @@ pub async fn reversals(configured: &DaemonConfig) -> Result<u32, ServiceError> {
     if configured.way_back.is_none() {
         return Ok(0);
     }
+
+    // Ask the servers of both sides, because either side may be down.
     let mut targets = writers(configured)?;
     targets.extend(writers(&after(configured, 1)?)?);
 
@@ -51,6 +56,8 @@ pub async fn reversals(configured: &DaemonConfig) -> Result<u32, ServiceError> {
             Err(error) => errors.push(error.to_string()),
         }
     }
+
+    // A server may have missed the last reversal, so the highest count is the current one.
     counts.into_iter().max().ok_or_else(|| {
         let errors = errors.join("; ");
         ServiceError::other(format!("no server says which side is the primary: {errors}"))

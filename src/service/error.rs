@@ -65,6 +65,7 @@ impl ServiceError {
 impl From<RecoveryError> for ServiceError {
     fn from(error: RecoveryError) -> Self {
         match error {
+            // A read fails with a conflict if its position has been trimmed.
             RecoveryError::Log(LogError::Conflict { .. }) => Self::Trimmed,
             error => Self::other(error),
         }

@@ -19,8 +19,8 @@ pub const WAIT_POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
 /// unchanged tables takes.
 pub const WAIT_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(400);
 
-/// How long a server may take to say which side is the primary. On the day of a failover, one of
-/// them is gone.
+/// How long a server may take to say which side is the primary. It is short because all servers are
+/// waited for, and after a failover one of them is gone.
 pub const DIRECTION_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a daemon checks whether the direction has been reversed, or the replica has failed

@@ -1,4 +1,7 @@
 //! Binds the configured addresses of a daemon or a tablet server.
+//!
+//! Binding is separate from serving, so that a process finds a port in use before it opens its data
+//! directory.
 
 use crate::error::ServiceError;
 use std::net::SocketAddr;
@@ -43,6 +46,7 @@ pub(crate) async fn bind(
     Ok(Listener::with_tls(bound, loaded, &tls.grants))
 }
 
+/// Binds a plain TCP listener. An error names the configuration `key`.
 pub(crate) async fn bind_address(
     key: &'static str,
     address: SocketAddr,

@@ -1,4 +1,7 @@
 //! Reads and verifies the configured transaction log without taking it over.
+//!
+//! This is the basis of the `untorn log` commands. Verifying means replaying the log, and checking
+//! the coordinator's invariants along the way.
 
 use crate::components::settings;
 use crate::direction;
@@ -41,6 +44,7 @@ impl ConfiguredLog {
         Self::new(file, config)
     }
 
+    /// Fails if the configuration has a remote leader, or keeps its log only in memory.
     fn new(file: &Path, config: DaemonConfig) -> Result<Self, ServiceError> {
         match &config.leader {
             LeaderConfig::InProcess { log, .. } if *log != EngineConfig::Memory => Ok(Self {
@@ -58,6 +62,8 @@ impl ConfiguredLog {
     }
 
     /// Replays the entries after the newest snapshot, and passes each of them to `on_entry`.
+    ///
+    /// `on_entry` gets the stored record, the decoded entry, and the state after that entry.
     pub async fn replay<E: From<ServiceError> + From<RecoveryError>>(
         &mut self,
         on_entry: impl FnMut(&LogRecord, &Entry, &Coordinator) -> Result<(), E>,
@@ -78,7 +84,8 @@ impl ConfiguredLog {
 
     /// Replays the transaction log, and returns the result if every invariant holds.
     pub async fn verified(&mut self) -> Result<ReplayedLog, ServiceError> {
-        // A running leader may trim the entries that have yet to be read.
+        // A running leader may trim entries that have yet to be read. The next attempt starts from
+        // its new snapshot.
         for _ in 1..LOG_RACE_ATTEMPTS {
             match self.verified_once().await {
                 Err(ServiceError::Trimmed) => {}
@@ -101,7 +108,9 @@ impl ConfiguredLog {
             }
 
             let owner = coordinator.state().epoch;
-            // The entry that creates the transaction log is started before its owner is set.
+
+            // Only the owner may append (rule "fencing"). The epoch inside the entry may be lower,
+            // because the log's first entry is begun before the owner is set.
             if record.epoch != owner || entry.epoch > owner {
                 broken.push(format!(
                     "it was appended in epoch {}, but epoch {} owns the log",
@@ -112,6 +121,8 @@ impl ConfiguredLog {
         };
 
         let replay = self.replay(check).await?;
+
+        // The last entries may have had only the cheap checks.
         require_invariants(&replay.coordinator, &invariants::all_broken(&replay.coordinator))?;
         Ok(replay)
     }

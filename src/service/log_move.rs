@@ -2,6 +2,9 @@
 //!
 //! The old transaction log is sealed (closed with a final entry that names the
 //! new location) before the new one exists, so the two never accept appends at the same time.
+//!
+//! The new log begins with a snapshot of the old log's state. It keeps the log's ID and epoch, so
+//! the replica tablets accept it as the same log.
 
 use crate::error::ServiceError;
 use crate::log::ConfiguredLog;
@@ -13,6 +16,7 @@ use untorn_applier::{MovedEntry, ReplayedLog, Succession, recover};
 use untorn_core::record::{Epoch, LogPosition};
 use untorn_txn_log as txn_log;
 
+/// The name under which this command owns the old log, and writes its test heartbeat.
 const OWNER: &str = "untorn-log-copy";
 
 pub struct MoveOptions<'a> {
@@ -24,6 +28,7 @@ pub struct MoveOptions<'a> {
     pub force: bool,
 }
 
+/// The result of a successful move.
 pub enum MoveOutcome {
     /// An earlier run has completed the move.
     AlreadyMoved {
@@ -53,6 +58,8 @@ pub async fn move_log(options: &MoveOptions<'_>) -> Result<MoveOutcome, ServiceE
         )));
     }
 
+    // The destination must be empty, unless it has the result of an earlier run: a log with the
+    // same ID that is at least as new as the seal.
     if let Some(existing) = to.engine.inspect().await.map_err(ServiceError::other)? {
         let is_copy = existing.log_id == replay.opened.log_id && from.location != to.location;
         let follows_seal = replay.moved.as_ref().is_some_and(|seal| existing.epoch >= seal.epoch);
@@ -81,6 +88,8 @@ pub async fn move_log(options: &MoveOptions<'_>) -> Result<MoveOutcome, ServiceE
         }
     }
 
+    // Copy the staged rows before the log. Once the new log exists, a daemon can start on it, and
+    // another run of this command considers the move complete.
     if moves_rows {
         staging::copy(&from.config, &to.config).await.map_err(|error| {
             ServiceError::other(format!("{error}; the old log is sealed, so run the command again"))
@@ -105,6 +114,7 @@ pub async fn move_log(options: &MoveOptions<'_>) -> Result<MoveOutcome, ServiceE
 /// Tests write access to the destination, so that missing privileges are detected while the old log
 /// still works.
 async fn try_writing(to: &ConfiguredLog) -> Result<(), LogError> {
+    // Only a log on a server has heartbeats. Writing one does not create a log there.
     let Some(mut heartbeats) = txn_log::watch(&to.location)? else { return Ok(()) };
     heartbeats.put_heartbeat(OWNER, "{}".into()).await?;
     heartbeats.remove_heartbeat(OWNER).await
@@ -112,6 +122,8 @@ async fn try_writing(to: &ConfiguredLog) -> Result<(), LogError> {
 
 /// Takes the log over, which fences its leader, and appends the final entry that names the new
 /// location.
+///
+/// Returns the log's final state, including what the leader has appended since `replay`.
 async fn seal(
     log: &mut ConfiguredLog,
     replay: ReplayedLog,

@@ -1,4 +1,9 @@
 //! `untorn run`: the daemon's lifecycle, from startup to shutdown.
+//!
+//! `run` finds the current direction of replication, and restarts the process when that changes
+//! (see `restart`). `serve` binds the ports, opens the data directory, recovers, and then serves
+//! until a signal arrives. The daemon then *drains*: it stops pulling, and finishes the work in
+//! flight.
 
 #[cfg(feature = "console")]
 mod console;
@@ -67,6 +72,8 @@ pub async fn run(config: DaemonConfig, options: RunOptions) -> Result<(), Servic
         result = Box::pin(serve(&current, options, signals)) => result,
         error = restart.when_outdated(&current) => return Err(error),
     };
+
+    // A failover of the replica's server can end the daemon before `when_outdated` notices it.
     result.map_err(|error| restart.after_failure(&current).unwrap_or(error))
 }
 
@@ -120,8 +127,11 @@ async fn serve(
         started = starting => started.map_err(|error| start_failed(&data_dir, error))?,
         () = signals.terminated() => return Ok(()),
     };
+
+    // `DataDir::open` deleted the reserve file to make room for recovery, which is now over.
     data_dir.create_reserve();
 
+    // Start the background tasks and the listeners that need a running replicator.
     let uses_lsn = matches!(config.source, SourceConfig::Postgres(_));
     let notices = Notices::default();
     let inspect = replicator.inspect(uses_lsn, notices.clone());
@@ -219,6 +229,7 @@ async fn drain(
     servers: Pin<&mut impl Future<Output = io::Result<()>>>,
     signals: &mut Signals,
 ) -> Result<ExitReason, ServiceError> {
+    // The listeners are not spawned, so they respond only while they are polled here.
     tokio::select! {
         exit_reason = replicator.drain() => Ok(exit_reason),
         _ = servers => Ok(ExitReason::Drained),

@@ -15,6 +15,7 @@ pub async fn compare(config_file: &Path) -> Result<Vec<Difference>, ServiceError
     let config = direction::load(config_file).await?;
     let replica = comparable_replica(&config)?;
 
+    // The expected schema is merged from all sources, so read all of them first.
     let mut catalogs = SourceCatalogs::new();
     let mut roles = Vec::new();
     for target in source_targets(&config)? {
@@ -42,6 +43,7 @@ pub async fn compare(config_file: &Path) -> Result<Vec<Difference>, ServiceError
     Ok(all_differences)
 }
 
+/// Returns the replica's configuration, or an error if its schema cannot be compared.
 fn comparable_replica(config: &DaemonConfig) -> Result<&PostgresReplicaConfig, ServiceError> {
     if let ReplicaConfig::Postgres(replica) = &config.replica
         && (replica.servers.len() <= 1 || replica.distribution.is_some())

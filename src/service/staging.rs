@@ -1,7 +1,8 @@
-//! Opens and moves the staged rows of a PostgreSQL replica.
+//! Opens and moves the *staged rows* of a PostgreSQL replica: those that untorn has received from
+//! the sources, and the replica has not applied yet.
 //!
-//! They are stored in the data directory, or in a journal on the transaction log's server. With a
-//! journal, the data directory only provides scratch space.
+//! They are stored in the data directory, or in a journal on the transaction log's server if
+//! `config.staging` is set. With a journal, the data directory only provides scratch space.
 
 use crate::engines::log_engine;
 use crate::error::ServiceError;
@@ -23,6 +24,7 @@ fn scratch(config: &DaemonConfig) -> PathBuf {
 pub(crate) async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ServiceError> + Send + 'static,
 ) -> Result<T, ServiceError> {
+    // `spawn_blocking` would not do, because a runtime waits for those tasks when it shuts down.
     let (reply, result) = oneshot::channel();
     std::thread::Builder::new()
         .spawn(move || reply.send(work()).is_ok())
@@ -41,7 +43,8 @@ pub(crate) fn open(
         let opened = embedded::open_storage(&config.data_dir.join("tablets"), &[&replica.name()]);
         return Ok(opened.map_err(ServiceError::other)?.swap_remove(0));
     };
-    // The previous term's directory may still be open.
+
+    // Each term as leader gets a new directory, because the previous term's may still be open.
     let parent = scratch(config);
     let dir = fs::create_dir_all(&parent).and_then(|()| tempfile::tempdir_in(&parent));
     embedded::open_journaled(
@@ -62,6 +65,8 @@ pub(crate) async fn exists(config: &DaemonConfig) -> Result<bool, LogError> {
 }
 
 /// Locks the scratch space, and deletes what earlier processes have left there.
+///
+/// The lock lasts until the returned file is dropped.
 pub(crate) fn claim_scratch(config: &DaemonConfig) -> Result<File, ServiceError> {
     let path = scratch(config);
     lock_and_empty(&path).map_err(ServiceError::in_file(&path))
@@ -82,7 +87,8 @@ fn lock_and_empty(path: &Path) -> io::Result<File> {
     Ok(lock)
 }
 
-/// Replaces the staged rows of `to`, whose transaction log must not exist yet.
+/// Replaces the staged rows of `to` with those of `from`. The transaction log of `to` must not
+/// exist yet.
 pub async fn copy(from: &DaemonConfig, to: &DaemonConfig) -> Result<(), ServiceError> {
     let from = from.clone();
     let to = to.clone();

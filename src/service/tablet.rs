@@ -1,5 +1,8 @@
 //! `untorn tablet`: a tablet server. It serves its tablets to an applier, and their change records
 //! to downstream consumers.
+//!
+//! A tablet server keeps shards of the built-in store in a process of its own. It decides nothing:
+//! pullers send it provisional records, and the transaction leader sends it decisions.
 
 use crate::components::tablet_options;
 use crate::data_dir::DataDir;
@@ -29,6 +32,8 @@ pub async fn run(config: TabletServerConfig) -> Result<(), ServiceError> {
     let recorder =
         metrics::install().map_err(|error| ServiceError::other(format!("metrics: {error}")))?;
 
+    // Bind the ports first, so that a second server with the same configuration fails before it
+    // touches the data directory.
     let mut keys = Keyring::default();
     let listener = bind("tablet.listen", &config.listen, &mut keys).await?;
     let metrics_listener = match &config.metrics {
@@ -40,6 +45,7 @@ pub async fn run(config: TabletServerConfig) -> Result<(), ServiceError> {
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(data_dir.report_space());
 
+    // Open and recover the tablets. Their WAL has the change records for downstream consumers.
     let names: Vec<&str> = config.names.iter().map(String::as_str).collect();
     let options = TabletOptions {
         wal: true,
@@ -51,12 +57,16 @@ pub async fn run(config: TabletServerConfig) -> Result<(), ServiceError> {
     for worker in workers {
         spawn_worker(worker).map_err(ServiceError::TabletThread)?;
     }
+
+    // `DataDir::open` deleted the reserve file to make room for recovery, which is now over.
     data_dir.create_reserve();
 
     let watched_engine = engines.first().cloned();
     let maintained = engines.clone();
     let maintenance = async {
         join_all(maintained.iter().map(TabletLeader::run_background_work)).await;
+
+        // The end of the background work must not end the `select!` below.
         std::future::pending::<()>().await;
     };
 
@@ -81,6 +91,8 @@ pub async fn run(config: TabletServerConfig) -> Result<(), ServiceError> {
             }
         }
     };
+
+    // After an I/O error, the process must exit and recover from disk (rule "failed barrier").
     let storage_failure = async {
         match watched_engine {
             Some(engine) => engine.failed().await,

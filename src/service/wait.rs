@@ -1,5 +1,9 @@
 //! Waits until a running daemon has caught up, for `untorn status --wait` and the end of a
 //! switchover.
+//!
+//! A status says how long ago the sources were last proved to be visible. The daemon has caught up
+//! once that proof is newer than the start of the wait. Only durations are compared, so the clocks
+//! of the two machines need not agree.
 
 use crate::error::ServiceError;
 use crate::limits::{WAIT_CHECK_INTERVAL_MIN, WAIT_POLL_INTERVAL_MAX, WAIT_POLL_INTERVAL_MIN};
@@ -29,11 +33,12 @@ pub async fn until_running(
         return result;
     }
 
-    // The full text has already been reported.
+    // The first line is enough, because `on_waiting` has already received the full text.
     let missing = last_reported.lines().next().unwrap_or("no response").to_owned();
     Err(ServiceError::TimedOut { timeout, missing })
 }
 
+/// Polls until nothing is missing, and calls `on_missing` after each unsuccessful poll.
 async fn poll(
     fetch_status: impl AsyncFn(StatusRequest) -> Result<Status, ClientError>,
     mut on_missing: impl FnMut(String),
@@ -48,8 +53,8 @@ async fn poll(
         let request_check = now >= next_check_at;
         match fetch_status(StatusRequest { request_check }).await {
             Ok(status) => {
-                // Only a check that begins after the daemon has accepted a request covers
-                // asynchronous commits.
+                // The wait counts from the first response. By then the daemon has accepted the
+                // request for a check, and only checks after that cover asynchronous commits.
                 let Some(accepted_at) = first_response_at else {
                     first_response_at = Some(Instant::now());
                     continue;
@@ -57,11 +62,14 @@ async fn poll(
                 let waited = now - accepted_at;
                 let Some(missing) = status.missing(waited) else { return Ok(status) };
                 if request_check {
-                    // A copy may take hours, and each check queries every source.
+                    // Request checks less often over time: a copy may take hours, and each check
+                    // queries every source.
                     next_check_at = now + (waited / 4).max(WAIT_CHECK_INTERVAL_MIN);
                 }
                 on_missing(missing);
             }
+            // Waiting does not help if the wrong daemon answers. After any other error, the daemon
+            // may still be starting.
             Err(error @ ClientError::OtherInstallation(_)) => return Err(error.into()),
             Err(error) => on_missing(error.to_string()),
         }

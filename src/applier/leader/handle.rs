@@ -1,4 +1,8 @@
 //! The commands and queries that this process's transaction leader accepts.
+//!
+//! One task owns the coordinator (see `leader_task`). All other tasks reach it by sending a
+//! `LeaderCommand` through a `LeaderHandle`. A command that needs an answer carries a channel for
+//! the reply, which is usually sent only once the command's effect is durable.
 
 use crate::local::LocalCommand;
 use tokio::sync::{mpsc, oneshot};
@@ -16,7 +20,8 @@ use untorn_core::record::{
     SourceTransactionId, TableId, TableSchema, TransactionId,
 };
 
-/// Modifies the coordinator, and returns a promise of the function that sends the reply.
+/// A change to the coordinator. It returns a `Promise` with the function that sends the reply, and
+/// the log position that must be durable before that function is called.
 type Update =
     Box<dyn FnOnce(&mut Coordinator, HybridTime) -> Promise<Box<dyn FnOnce() + Send>> + Send>;
 
@@ -37,30 +42,20 @@ pub struct LeaderHandle(mpsc::Sender<LeaderCommand>);
 /// An input of the leader's task.
 pub(crate) enum LeaderCommand {
     /// Gives a puller ownership of a stream.
-    OpenStream {
-        name: String,
-        request: OpenStreamRequest,
-        reply: Reply<StreamOpened>,
-    },
+    OpenStream { name: String, request: OpenStreamRequest, reply: Reply<StreamOpened> },
     /// Reports a run that the replica tablets have stored.
-    Report {
-        report: Report,
-        reply: Reply<Reported>,
-    },
+    Report { report: Report, reply: Reply<Reported> },
     /// Requests the schema of a table with these columns.
     Table {
         stream: SourceTabletId,
         name: String,
         columns: Vec<Column>,
+        /// What the stream says about the table, such as its OID. `None` for a copy.
         relation_info: Option<(SourceTabletId, RelationInfo)>,
         reply: Reply<TableSchema>,
     },
     /// Records a stream's new slot, or a new identity of its server.
-    Slot {
-        puller: PullerId,
-        slot: CreatedSlot,
-        reply: Reply<HybridTime>,
-    },
+    Slot { puller: PullerId, slot: CreatedSlot, reply: Reply<HybridTime> },
     /// Reports a stream's published tables. The reply lists those that may be copied now.
     Published {
         puller: PullerId,
@@ -71,74 +66,42 @@ pub(crate) enum LeaderCommand {
         reply: Reply<Vec<String>>,
     },
     /// Begins copies of these tables. The reply is the base time of their rows.
-    CopyStarted {
-        puller: PullerId,
-        tables: Vec<String>,
-        reply: Reply<HybridTime>,
-    },
+    CopyStarted { puller: PullerId, tables: Vec<String>, reply: Reply<HybridTime> },
     /// Reports that a table's copy is durable.
-    Copied {
-        puller: PullerId,
-        copied: CopyFinished,
-        reply: Reply<()>,
-    },
+    Copied { puller: PullerId, copied: CopyFinished, reply: Reply<()> },
     /// Asks to omit changes that a copy will contain.
-    LeaveOut {
-        puller: PullerId,
-        left_out: LeftOut,
-        reply: Reply<()>,
-    },
+    LeaveOut { puller: PullerId, left_out: LeftOut, reply: Reply<()> },
     /// A replica tablet lacks a row that the stream changes. The reply is the log position at which
     /// the table's new copy is requested.
-    LacksRow {
-        stream: SourceTabletId,
-        table: TableId,
-        reply: Reply<LogPosition>,
-    },
+    LacksRow { stream: SourceTabletId, table: TableId, reply: Reply<LogPosition> },
     /// Passes on a CDC service's notice.
-    Notify {
-        puller: PullerId,
-        notice: Notice,
-        reply: Reply<NoticeResult>,
-    },
+    Notify { puller: PullerId, notice: Notice, reply: Reply<NoticeResult> },
     /// Skips a CDC service's transaction for an operator.
-    Skip {
-        transaction: String,
-        reply: Reply<Option<SkipResult>>,
-    },
+    Skip { transaction: String, reply: Reply<Option<SkipResult>> },
     /// Modifies the coordinator. The reply is sent once the change is durable.
     Update(Update),
     /// Requests new copies of a stream's tables, of a table, or of a table part.
-    Recopy {
-        stream: Option<String>,
-        table: Option<String>,
-        reply: Reply<RecopyResult>,
-    },
+    Recopy { stream: Option<String>, table: Option<String>, reply: Reply<RecopyResult> },
     /// A puller's heartbeat.
-    State {
-        stream: SourceTabletId,
-        puller: Epoch,
-        state: StreamState,
-        reply: Reply<Directives>,
-    },
+    State { stream: SourceTabletId, puller: Epoch, state: StreamState, reply: Reply<Directives> },
     /// The result of reading the start fence, or `None` if that failed.
     Fence(Option<Fence>),
     /// These transactions are no longer prepared, and their records precede `position`.
     FenceResolved {
         stream: SourceTabletId,
         transactions: Vec<SourceTransactionId>,
+        /// The server's flush position, read after its prepared transactions.
         position: OpId,
     },
     /// The result of a discovery round, without positions if it failed.
     Round {
+        /// The end of the transaction log before the first server was queried.
         started_after: LogPosition,
+        /// Each server's flush position.
         positions: Option<Vec<(SourceTabletId, OpId)>>,
     },
     /// Reports a replica tablet's progress.
-    Applied {
-        tablet: ReplicaTabletId,
-        applied: Applied,
-    },
+    Applied { tablet: ReplicaTabletId, applied: Applied },
     /// Reports that a replica tablet refuses a decision.
     Refused {
         tablet: ReplicaTabletId,
@@ -153,18 +116,16 @@ pub(crate) enum LeaderCommand {
         through: LogPosition,
         reply: Reply<()>,
     },
-    LastJointCommit {
-        tablet: ReplicaTabletId,
-        reply: Reply<Option<JointCommitId>>,
-    },
+    /// Requests the last joint commit that the transaction log has decided for a replica tablet.
+    LastJointCommit { tablet: ReplicaTabletId, reply: Reply<Option<JointCommitId>> },
+    /// A command that concerns local tables.
     Local(LocalCommand),
+    /// Reads the coordinator's state, without waiting for the transaction log.
     Query(Query),
     /// Starts or stops retaining finished transactions for a backup cut.
     RetainFinished(bool),
     /// Replies once all earlier commands are durable and their outputs are dispatched.
-    Flush {
-        reply: oneshot::Sender<()>,
-    },
+    Flush { reply: oneshot::Sender<()> },
     /// Appends any pending entry, then exits.
     Stop,
 }
@@ -244,13 +205,15 @@ impl LeaderHandle {
         response.await.ok();
     }
 
-    /// Sends a command and waits for its reply.
+    /// Sends the command that `input` builds around a reply channel, and waits for the reply.
     pub(crate) async fn request<T>(
         &self,
         input: impl FnOnce(Reply<T>) -> LeaderCommand,
     ) -> Result<T, LeaderError> {
         let (reply, response) = oneshot::channel();
         self.send(input(reply)).await;
+
+        // A leader that exits drops the channel. The command may still have taken effect.
         response.await.unwrap_or_else(|_| Err(leader_exited()))
     }
 }

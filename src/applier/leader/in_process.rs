@@ -200,7 +200,8 @@ impl TransactionLeader for LeaderHandle {
     }
 }
 
-/// Builds the transaction record from the coordinator's state.
+/// Describes a transaction for the gRPC API. Returns `None` if the coordinator does not know it, or
+/// has forgotten it.
 fn record(coordinator: &Coordinator, id: TransactionId) -> Option<TransactionRecord> {
     let state = coordinator.state();
     let found = state.transactions.get(id)?;
@@ -211,6 +212,9 @@ fn record(coordinator: &Coordinator, id: TransactionId) -> Option<TransactionRec
     }
 
     let name = |stream: SourceTabletId| state.stream_name(stream).to_owned();
+
+    // A stream is involved if the Commit record lists it, or if it has carried a branch. A
+    // bystander has carried only records about the transaction as a whole.
     let listed =
         found.commit.as_ref().and_then(|commit| commit.listed.as_deref()).unwrap_or_default();
     let branches = || found.branches.iter().filter(|branch| !branch.bystander);
@@ -222,6 +226,7 @@ fn record(coordinator: &Coordinator, id: TransactionId) -> Option<TransactionRec
     let applying: BTreeSet<_> =
         branches().filter(|branch| branch.applying).map(|branch| branch.stream).collect();
 
+    // Until the decision, the only known time is that of the source's Commit record.
     let time = match found.decision.map(|decision| decision.outcome) {
         Some(Outcome::Commit(time)) => Some(time),
         Some(Outcome::Abort) => None,

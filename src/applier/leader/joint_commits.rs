@@ -1,4 +1,8 @@
 //! Lets the replica tablets of this process decide joint commits in the transaction log.
+//!
+//! A *joint commit* is a two-phase commit on several PostgreSQL replica servers. The replica calls
+//! `decide` once all servers have prepared. After a failure, `last` tells it whether a transaction
+//! that is still prepared was decided.
 
 use super::handle::{LeaderCommand, LeaderHandle};
 use async_trait::async_trait;
@@ -27,7 +31,8 @@ impl JointCommitLog for LeaderHandle {
     }
 }
 
-/// Whether the joint commit was decided is known only after the transaction log is read again.
+/// Converts a leader's error to an unknown outcome. The decision may have been logged although no
+/// reply arrived (rule "known outcome").
 fn indeterminate(error: LeaderError) -> TabletError {
     TabletError::Indeterminate(format!("could not record a joint commit: {error}").into())
 }

@@ -1,4 +1,9 @@
-//! Connects the lock table of local transactions to the transaction log.
+//! The leader task's handlers for commands about local tables, which clients write directly.
+//!
+//! They connect the *lock table*, which tracks open transactions in memory, to the transaction log.
+//! A *horizon* is a periodic log item that aborts the transactions that ended without a commit,
+//! names the oldest snapshot, and bounds the IDs that may be assigned. `untorn_core::local`
+//! describes the protocol.
 
 use super::task::LeaderTask;
 use crate::local::{Commit, LocalCommand, LocalReply};
@@ -23,6 +28,7 @@ impl LeaderTask {
         }
     }
 
+    /// Runs a command, and arranges for its reply.
     pub(super) fn handle_local(&mut self, command: LocalCommand) {
         match command {
             LocalCommand::Commit(commit, reply) => match self.commit_local(*commit) {
@@ -63,8 +69,8 @@ impl LeaderTask {
         position
     }
 
-    /// Decides a commit. The lock table stays locked throughout, so the transaction either expires
-    /// before the decision or not at all.
+    /// Decides a commit, and returns the first read point that includes it. The lock table stays
+    /// locked throughout, so the transaction cannot expire between the check and the decision.
     fn commit_local(
         &mut self,
         Commit { ticket, id, tables, records, writes }: Commit,
@@ -95,6 +101,7 @@ impl LeaderTask {
         });
     }
 
+    /// Logs a new table. Transactions can find the table only once that entry is durable.
     fn create_local(
         &mut self,
         name: String,
@@ -103,6 +110,8 @@ impl LeaderTask {
     ) {
         let created =
             self.coordinator.handle_local_created(self.clock.now(), name.clone(), columns);
+
+        // A refusal waits too, because it may be due to a table that is not durable yet.
         let after = self.coordinator.state().position;
         let created = created.map_err(|refused| match refused {
             CreateTableError::Exists => {
@@ -127,6 +136,7 @@ impl LeaderTask {
         });
     }
 
+    /// Logs that a table is dropped, and hides it from new snapshots once that entry is durable.
     fn drop_local(&mut self, layout: Arc<LocalLayout>, reply: LocalReply<()>) {
         let shared = Arc::clone(&self.local);
         let now = self.local.now();
@@ -136,6 +146,8 @@ impl LeaderTask {
         if let Some(at) = dropped_at {
             lock_table.dropped(at);
         }
+
+        // `publish_when_durable` may run its callback at once, which locks the lock table again.
         drop(lock_table);
 
         let Some(at) = dropped_at else {
@@ -151,11 +163,13 @@ impl LeaderTask {
         });
     }
 
+    /// Determines what has become of a transaction, from the log and the lock table.
     fn local_outcome(&self, id: LocalTransactionId) -> Result<TransactionOutcome, LocalError> {
         let state = self.coordinator.state();
         let is_open = self.local.lock_table().is_open(id, self.local.now());
         match (state.local.outcome(id), is_open) {
             (LocalOutcome::Committed(time), _) => Ok(TransactionOutcome::Committed(time)),
+            // `node` is the epoch of the leader that assigned the ID.
             _ if id.node > state.epoch => Err(Reason::Unavailable.error(
                 "only a later leader can have assigned this transaction ID; send the request there",
             )),

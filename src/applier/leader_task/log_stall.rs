@@ -7,11 +7,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use untorn_api::txn_log::LogError;
 
+/// The log thread's current write, or `None` while it is idle. The status reads it through
+/// `Inspector::log_stall`.
 #[derive(Default)]
 pub(crate) struct LogStall(Mutex<Option<PendingWrite>>);
 
 struct PendingWrite {
     since: Instant,
+    /// Why the last attempt failed; `None` while the first attempt is running.
     last_error: Option<String>,
 }
 

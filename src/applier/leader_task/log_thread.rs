@@ -1,5 +1,9 @@
 //! The thread that owns the transaction log. Log engines block, and allow only one caller at a
 //! time.
+//!
+//! The leader's task sends `LogCommand`s and receives `LogEvent`s, so it keeps handling reports
+//! during a write. Transient errors are retried here without a limit. The leader learns only that a
+//! write is durable, or that the log is lost.
 
 use super::log_stall::LogStall;
 use crate::exit::ExitReason;
@@ -70,8 +74,8 @@ pub(crate) async fn run(
             return;
         }
 
-        // A snapshot is requested only when the need arises. Commands that were queued before the
-        // snapshot must not each request another one.
+        // Request a snapshot only when the flag changes. It stays set until the snapshot is stored,
+        // and the appends in between must not each request another.
         let needed_before = needs_snapshot;
         needs_snapshot = log.needs_snapshot();
         if needs_snapshot && !needed_before {
@@ -80,6 +84,7 @@ pub(crate) async fn run(
     }
 }
 
+/// Returns the delays between retries. The epoch only seeds their jitter.
 fn log_backoff(epoch: Epoch) -> Backoff {
     let first = Duration::from_millis(RETRY_FIRST_MS);
     let last = Duration::from_millis(LOG_RETRY_LAST_MS);
@@ -124,6 +129,7 @@ async fn append(
                     let cause = format!("the transaction log has a different entry at {position}");
                     return Err(ExitReason::Fenced(cause));
                 }
+                // The position is still empty, but an earlier attempt may yet fill it.
                 Ok(AppendOutcome::Pending) => {}
                 // The conflict may be with this same entry, so it is not fatal until the position
                 // has been read back.

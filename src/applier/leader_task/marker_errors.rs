@@ -1,4 +1,7 @@
 //! Counts marker errors and writes them to the daemon's log, with a rate limit.
+//!
+//! A *marker* is a message with which an application ties transactions on several servers together.
+//! An application that gets its markers wrong can cause an error in every transaction.
 
 use crate::limits::MARKER_ERRORS_LOGGED;
 use std::collections::BTreeMap;
@@ -23,6 +26,7 @@ struct Window {
 }
 
 impl MarkerErrorLog {
+    /// Counts an error in the metrics, and logs it unless its kind has reached the limit.
     pub(super) fn record(&mut self, error: MarkerError, message: &str) {
         ::metrics::counter!(MARKER_FAULTS, CAUSE => error.to_string()).increment(1);
 

@@ -1,4 +1,7 @@
 //! The last entry of a transaction log that has moved to another location.
+//!
+//! `untorn log copy` appends it before it creates the new log. A daemon that is still configured
+//! with the old location finds the entry during replay, and refuses to start.
 
 use serde::{Deserialize, Serialize};
 use untorn_core::record::Epoch;

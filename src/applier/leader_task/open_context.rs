@@ -6,7 +6,11 @@ use untorn_core::coordinator::{CommitOrder, StreamOpening, TabletMap};
 use untorn_core::record::{Epoch, SourceTabletId};
 
 /// The part of the response that is the same for every stream.
+///
+/// It is captured when the request arrives, because the response is built later, in a callback that
+/// cannot borrow the leader's task.
 pub(crate) struct OpenContext {
+    /// The leader's epoch.
     pub(crate) owner: Epoch,
     pub(crate) log_id: String,
     pub(crate) map: TabletMap,
@@ -15,6 +19,7 @@ pub(crate) struct OpenContext {
 }
 
 impl OpenContext {
+    /// Completes the response with the coordinator's state of the opened stream.
     pub(crate) fn opened(self, opening: StreamOpening) -> StreamOpened {
         let open_branches = opening.open_branches.into_iter().map(|branch| OpenBranch {
             transaction: branch.transaction,

@@ -1,5 +1,14 @@
-//! The transaction leader's queries to the source servers: discovery rounds, the start fence, and
-//! nudges. The coordinator requests them as outputs, and receives their results as commands.
+//! The transaction leader's queries to the source servers, called *probes*. The coordinator does no
+//! I/O, so it requests them as outputs, and receives their results as commands.
+//!
+//! A *discovery round* reads every server's flush position. Once all streams have passed those
+//! positions, every branch of the transactions that committed before the round has arrived.
+//!
+//! The *start fence* lists the transactions that were prepared while the slots were being created.
+//! Nothing becomes visible until they have ended.
+//!
+//! A *nudge* writes an empty message to a server's WAL, so that a quiet stream reaches a position
+//! that the coordinator waits for.
 
 use crate::leader::{LeaderCommand, LeaderHandle};
 use crate::pull::{StreamContext, probe_source, with_probe_timeout};
@@ -16,12 +25,13 @@ use untorn_core::record::{LogPosition, OpId, SourceTabletId, SourceTransactionId
 /// few run concurrently.
 pub(crate) struct Probes {
     streams: Vec<Arc<StreamContext>>,
+    /// Where the results are sent.
     inputs: LeaderHandle,
     running: JoinSet<()>,
     /// The earliest time for the next discovery round.
     next_round_at: Instant,
-    /// The last nudge of each stream. They are requested more often than a distant server can
-    /// answer.
+    /// The task of each stream's last nudge. No other nudge starts while it runs, because the
+    /// coordinator may request them faster than a distant server answers.
     nudges: BTreeMap<SourceTabletId, AbortHandle>,
 }
 
@@ -36,10 +46,7 @@ impl Probes {
         }
     }
 
-    /// Starts a probe; its result comes back as a leader input. Streams are matched by name,
-    /// because a stream that rejoins gets a new ID. The server's identity comes from the
-    /// transaction log, because another process may pull the stream and this one may never have
-    /// opened it.
+    /// Starts the probe that `output` requests, without waiting for it.
     pub(crate) fn run(&mut self, output: Output, coordinator: &Coordinator) {
         // A `JoinSet` keeps finished tasks until they are joined.
         while self.running.try_join_next().is_some() {}
@@ -67,6 +74,7 @@ impl Probes {
                     self.nudges.insert(stream, task);
                 }
             }
+            // These are not probes. The leader's task handles them itself.
             Output::Apply { .. } | Output::CheckRunning { .. } => {}
         }
     }
@@ -76,9 +84,13 @@ impl Probes {
         let mut streams = Streams::new();
         for &id in ids {
             let Some(record) = coordinator.state().stream(id) else { continue };
+
+            // Streams are matched by name, because a stream that rejoins gets a new ID.
             let context = self.streams.iter().find(|context| context.name == record.name);
             let Some(context) = context else { continue };
 
+            // The identity comes from the transaction log, because this process may never have
+            // opened the stream: another process may pull it.
             context.source.set_expected_identity(&record.identity);
             let head = coordinator.head(&context.name).unwrap_or_default();
             streams.insert(id, Probed { context: Arc::clone(context), head });
@@ -101,8 +113,10 @@ struct Probed {
 async fn flushed(streams: &Streams) -> Option<Vec<(SourceTabletId, OpId)>> {
     let requests = streams.iter().map(|(&stream, Probed { context, head })| async move {
         let position = probe_source(context, "flush position", context.source.flushed()).await?;
-        // Only a server that went back in time is behind its stream. The stream would seem to have
-        // passed its new branches.
+
+        // A flush position before the stream's position means that the server has gone back in
+        // time. Using it would suggest that the stream has already passed the server's new
+        // branches.
         let is_rewound = position.is_some_and(|flushed| flushed.term < head.term);
         if is_rewound {
             return None;
@@ -122,6 +136,9 @@ async fn take_round(
 ) {
     if Instant::now() < due_at {
         sleep_until(due_at).await;
+
+        // No server has been asked yet, so the round can also cover the commits that arrived during
+        // the delay.
         let Ok(position) = inputs.update(|coordinator, _| coordinator.begin_delayed_round()).await
         else {
             return;
@@ -139,6 +156,9 @@ async fn take_fence(streams: Streams, inputs: LeaderHandle) {
 
 /// Reads the prepared transactions of *every* server between two readings of every server's
 /// position.
+///
+/// Returns `None` if any query fails. The first reading lets the coordinator recognize earlier uses
+/// of a prepared transaction's ID.
 async fn fence(streams: &Streams) -> Option<Fence> {
     let before = flushed(streams).await?;
     let requests = streams.iter().map(|(&stream, Probed { context, .. })| async move {
@@ -178,6 +198,7 @@ async fn check_prepared(
     inputs.send(LeaderCommand::FenceResolved { stream, transactions, position }).await;
 }
 
+/// Nudges a stream. Nothing is sent to the leader, which sees the effect in the stream's reports.
 async fn nudge(streams: Streams, stream: SourceTabletId) {
     let Some(Probed { context, .. }) = streams.get(&stream) else { return };
     if let Err(cause) = with_probe_timeout(context.source.nudge()).await {

@@ -1,5 +1,9 @@
 //! The leader's side of its conversation with the pullers: who owns a stream, what the owner
 //! reports, and which directives it gets back. `task` dispatches these commands.
+//!
+//! Each time a stream is opened, its puller gets a new epoch, and calls under earlier epochs are
+//! rejected (rule "fencing"). The leader never calls a puller. Its *directives*, such as to pause,
+//! travel in the replies to the puller's heartbeats.
 
 use super::open_context::OpenContext;
 use super::task::LeaderTask;
@@ -93,6 +97,8 @@ impl LeaderTask {
                 );
             }
 
+            // Opening counts as a heartbeat, so that the previous puller cannot take the stream
+            // back at once.
             self.pullers.send_modify(|pullers| {
                 pullers.heartbeat_at.insert(stream, now);
                 pullers.responded_at.entry(stream).or_insert(now);
@@ -118,6 +124,7 @@ impl LeaderTask {
             return;
         }
         match self.coordinator.handle_report(now, report) {
+            // The rejection is itself recorded in the log, so this error waits for an append.
             Err(Refused::Disputed(cause, dispute)) => {
                 let Promise { after, value } =
                     self.coordinator.handle_disputed(now, &cause, *dispute);
@@ -156,6 +163,7 @@ impl LeaderTask {
         }
 
         match promised {
+            // The changes cannot be omitted, so the stream stops with its original problem.
             Err(Refused::Inconsistent(_)) => {
                 reply.send(Err(LeaderError::Stop(left_out.cause))).ok();
             }
@@ -165,6 +173,9 @@ impl LeaderTask {
 
     /// Checks that the slot found for a stream may belong to this log. If not, the error becomes
     /// the stream's state, even if no puller has opened the stream yet.
+    ///
+    /// `existing_slot` is the puller's description of the slot, `Ok(None)` if there is none to
+    /// check, or why the source could not be asked.
     fn check_slot_owner(
         &mut self,
         now: HybridTime,
@@ -194,7 +205,8 @@ impl LeaderTask {
         Err(error)
     }
 
-    /// Checks whether a puller that owned the stream under this epoch may take it again.
+    /// Checks whether a puller may take a stream. `previous_epoch` is the epoch under which it last
+    /// owned the stream. A newly started puller has none, and may displace a live owner.
     fn check_may_take(
         &self,
         name: &str,
@@ -234,6 +246,8 @@ impl LeaderTask {
             reply.send(Err(LeaderError::Refused(cause.into()))).ok();
             return;
         }
+
+        // A request without relation information comes from a copy (rule "lagging names").
         if relation_info.is_none() {
             self.coordinator.translate_copied_columns(stream, name, &mut columns);
         }

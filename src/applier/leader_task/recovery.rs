@@ -7,14 +7,17 @@ use untorn_core::record::Epoch;
 
 /// What a standby knows about the log that it takes over.
 pub struct Succession {
-    /// The epoch of the previous owner; `None` if there is no log yet. Of all daemons that name
-    /// this epoch, only one succeeds.
+    /// The epoch of the previous owner; `None` if there is no log yet. If several daemons try to
+    /// succeed the same epoch, only one of them can open the log.
     pub after: Option<Epoch>,
     /// What the daemon replayed as a standby.
     pub replayed: Option<ReplayedLog>,
 }
 
 /// Opens the log, which fences all earlier owners, and replays it.
+///
+/// Without a `succession`, the log is taken from whoever owns it. `owner` is a human-readable name
+/// of this process.
 pub async fn recover(
     log: &mut dyn TransactionLog,
     owner: &str,

@@ -1,4 +1,7 @@
 //! Reads and replays a transaction log, regardless of who owns it.
+//!
+//! Replaying rebuilds the coordinator from the newest snapshot and the entries after it. It writes
+//! nothing, so standbys and `untorn log` use it as well as a leader that takes over.
 
 use super::moved_entry::MovedEntry;
 use untorn_api::txn_log::{LogError, LogRecord, Opened, TransactionLog};
@@ -38,12 +41,14 @@ pub struct ReplayedLog {
     pub opened: Opened,
     /// The position of the snapshot that the replay started from; 0 if there was none.
     pub base: LogPosition,
-    /// The size of that snapshot. Together with `bytes`, the size of the entries after it, it
-    /// determines when the next snapshot is due.
+    /// The size of that snapshot in bytes.
     pub(crate) snapshot_bytes: usize,
+    /// The size of the entries after the snapshot. Both sizes determine when the next snapshot is
+    /// due.
     pub(crate) bytes: usize,
     /// The entry that ended the log, if it has moved. Later entries are ignored.
     pub moved: Option<MovedEntry>,
+    /// The last replayed record, which `is_prefix_of` compares with the log.
     last: Option<LogRecord>,
 }
 
@@ -109,6 +114,7 @@ impl ReplayedLog {
                 page = log.read(at, ENTRY_BYTES).await.map_err(RecoveryError::from)?.into_iter();
             }
 
+            // Positions are consecutive, so a gap or an early end means that the log is damaged.
             let record = page.next().filter(|record| record.position == at);
             let record = record.ok_or(RecoveryError::Missing { at, last: self.opened.last })?;
             let codec = |error| RecoveryError::Codec { at, error };
@@ -132,9 +138,11 @@ impl ReplayedLog {
         }
     }
 
-    /// Whether the log still contains every replayed entry. It may have been restored from a backup
-    /// since. A fenced owner may also write to a trimmed position, so entries read from there are
-    /// not trusted.
+    /// Whether this replay can be continued, because the log still contains every replayed entry.
+    ///
+    /// That is not so if the log has been restored from a backup. Nor is the replay trusted once
+    /// its entries have been trimmed: a fenced owner can write to a trimmed position, so what was
+    /// read there may never have been part of the log.
     async fn is_prefix_of(
         &self,
         log: &mut dyn TransactionLog,

@@ -1,4 +1,7 @@
 //! Decides when a snapshot of the coordinator is due.
+//!
+//! A snapshot lets the transaction log drop the entries before it, and so bounds the time that
+//! recovery takes. The leader's task takes the snapshot, and the log thread stores it.
 
 use super::replay::ReplayedLog;
 use crate::limits::SNAPSHOT_AT_STOP_BYTES;
@@ -14,6 +17,7 @@ pub(crate) struct SnapshotSchedule {
     entry_overhead: usize,
     /// The size of the last snapshot. The next is due once the entries after it are larger.
     last_size: usize,
+    /// Whether a snapshot has been taken, and is not durable yet.
     pub(super) in_flight: bool,
     /// Whether the log has asked for a snapshot, regardless of size.
     pub(super) is_needed: bool,
@@ -23,6 +27,7 @@ pub(crate) struct SnapshotSchedule {
 
 impl SnapshotSchedule {
     pub(super) fn new(after_bytes: usize, entry_overhead: usize, replayed: &ReplayedLog) -> Self {
+        // The replayed entries count too, so that restarts do not postpone the snapshot.
         let entries = (replayed.position().0 - replayed.base.0) as usize;
         let appended = replayed.bytes + entry_overhead * entries;
         Self {
@@ -46,10 +51,13 @@ impl SnapshotSchedule {
     }
 
     pub(super) fn is_due(&self) -> bool {
+        // Waiting for `last_size` bytes keeps a large state from costing more writes than the
+        // entries do.
         let has_enough_entries = self.appended >= self.after_bytes.max(self.last_size);
         !self.in_flight && (self.is_needed || has_enough_entries)
     }
 
+    /// Records a snapshot that has just been taken, and starts counting for the next.
     pub(super) fn begin(&mut self, snapshot: Snapshot) {
         *self = Self {
             appended: 0,

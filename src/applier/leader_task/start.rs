@@ -64,6 +64,7 @@ pub enum StartError {
 pub(crate) struct LocalLeader {
     pub(crate) view: LeaderView,
     pub(crate) executors: JoinSet<Result<(), ExitReason>>,
+    /// The leader's task. It is the only member of the set, which aborts it on drop.
     pub(crate) task: JoinSet<ExitReason>,
     /// The tablets' background work, and the log if it runs as a task. They stop with the applier.
     #[expect(dead_code, reason = "dropping the applier aborts these tasks")]
@@ -89,6 +90,8 @@ impl LocalLeader {
         let snapshots =
             SnapshotSchedule::new(host.snapshot_after_bytes, entry_overhead, &recovered);
 
+        // Record the new owner, and reconcile the log with the configuration. The resulting entries
+        // are appended once the leader's task runs.
         let ReplayedLog { mut coordinator, opened: Opened { epoch, log_id, .. }, .. } = recovered;
         let now = host.clock.now();
         coordinator
@@ -106,6 +109,8 @@ impl LocalLeader {
         let local_shared = open_local_tables(local_settings, &coordinator, &log_id, host)?;
         let router = Router::new(coordinator.map().clone());
 
+        // Start each replica tablet's tasks. Their commands wait in the channel until the leader's
+        // task starts.
         for (index, tablet) in mapped.iter().cloned().enumerate() {
             let span = tablet.span();
             prepare_tablet(&tablet, &leader, &mut background);
@@ -126,6 +131,7 @@ impl LocalLeader {
             executors.spawn(executor.run(host.seed(index)).instrument(span));
         }
 
+        // Start the leader's task, and keep the receiving ends of the state that it publishes.
         let all_queues: Vec<_> =
             outboxes.values().map(|outbox| Arc::clone(&outbox.queue)).collect();
         let (read_state_sender, read_state) = watch::channel(ReadState::default());
@@ -142,7 +148,8 @@ impl LocalLeader {
             clock: host.clock.clone(),
             owner: epoch,
             log_id,
-            // The log has the commit order, which a configuration without sources lacks.
+            // The commit order is taken from the log, because a configuration without sources does
+            // not determine it.
             commit_order: coordinator.state().commit_order,
             is_a_source: !coordinator.is_read_directly(),
             coordinator,
@@ -200,8 +207,8 @@ struct OwnedLog {
     stall: Arc<LogStall>,
 }
 
-/// Recovers the log on the thread that owns it from then on. If its engine does not block, a task
-/// in `background` is used instead.
+/// Recovers the log on the thread that owns it from then on. Unless `host.log_blocks` is set, a
+/// task in `background` takes the place of that thread.
 async fn take_over(
     host: &Host,
     mut log: Box<dyn TransactionLog>,
@@ -214,6 +221,8 @@ async fn take_over(
     let (events_out, events) = mpsc::channel(4);
     let (reply, recovered) = oneshot::channel();
     let owner = owner.to_owned();
+
+    // This sender only serves to notice that the receiver of the events has been dropped.
     let listener = events_out.clone();
     let stall = Arc::new(LogStall::default());
     let thread_stall = Arc::clone(&stall);
@@ -237,6 +246,7 @@ async fn take_over(
         }
     };
     if host.log_blocks {
+        // The log's methods are async but may block, so the thread gets a runtime of its own.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::Builder::new().name("log".into()).spawn(move || runtime.block_on(work))?;
     } else {
@@ -266,6 +276,8 @@ fn remove_unconfigured_streams(
         "are no longer visible"
     };
 
+    // A removed server will never send its remaining branches. Name the transactions that may be
+    // affected while its stream is still in the state.
     for (stream, name) in coordinator.unconfigured(&names) {
         for transaction in coordinator.state().may_lack_branch(stream).take(DOUBTFUL_LISTED) {
             warn!(
@@ -295,10 +307,10 @@ fn prepare_tablet(tablet: &Tablet, leader: &LeaderHandle, background: &mut JoinS
     background.spawn(recopy.instrument(tablet.span()));
 }
 
-/// Returns the initial puller states, as if every stream had just responded. A puller in another
-/// process may be gone, so its stream's lag counts from now until its source responds. And a puller
-/// that lost a stream must not take it back before the current owner has had time to send a
-/// heartbeat.
+/// Returns the initial puller states, as if every stream had just sent a heartbeat.
+///
+/// That gives a stream's owner time to reach the new leader before a displaced puller may take the
+/// stream back. It also makes a stream's lag count from now if its puller is gone.
 fn pullers_at_start(coordinator: &Coordinator, now: HybridTime) -> PullerStates {
     let live = coordinator.state().streams.iter().filter(|stream| !stream.left);
     let responded_at: BTreeMap<_, _> = live.map(|stream| (stream.stream, now)).collect();
@@ -316,6 +328,8 @@ async fn recopy_unlogged_tables(tablet: &dyn TabletLeader, leader: &LeaderHandle
     let mut known = Vec::new();
     loop {
         let emptied = tablet.wait_for_emptied_change(&known).await;
+
+        // A table can stay in the list over several changes, and must be requested only once.
         for table in emptied.iter().filter(|table| !known.contains(table)) {
             recopy(leader, table).await;
         }
@@ -343,6 +357,7 @@ async fn repeat_lost_copies(tablet: &dyn TabletLeader, leader: &LeaderHandle) {
     }
 }
 
+/// Requests a copy of an emptied table from all servers, and logs the result.
 async fn recopy(leader: &LeaderHandle, table: &str) {
     let request =
         |reply| LeaderCommand::Recopy { stream: None, table: Some(table.to_owned()), reply };

@@ -3,6 +3,10 @@
 //! Commands arrive from pullers, executors and the admin API. The entries that result from them go
 //! to the log thread. Once an entry is durable, its replies are sent and its decisions are queued
 //! for the replica tablets. `pullers` and `local` have the handlers of the longer commands.
+//!
+//! The coordinator applies each change to its state at once, and so runs ahead of the log. Its
+//! handlers return a `Promise`: a value, and the log position that must be durable before the value
+//! may be revealed (rule "durable first").
 
 use super::log_thread::{LogCommand, LogEvent};
 use super::marker_errors::MarkerErrorLog;
@@ -50,15 +54,19 @@ pub(crate) struct Outbox {
 /// gives group commit.
 pub(crate) struct LeaderTask {
     pub(crate) coordinator: Coordinator,
+    /// The lock table and the catalog of the local tables.
     pub(crate) local: Arc<LocalShared>,
     pub(crate) inputs: mpsc::Receiver<LeaderCommand>,
     pub(crate) log: mpsc::Sender<LogCommand>,
     pub(crate) log_events: mpsc::Receiver<LogEvent>,
     pub(crate) outboxes: BTreeMap<ReplicaTabletId, Outbox>,
     pub(crate) probes: Probes,
+    /// Publishes the read points and schemas to every `Reader`.
     pub(crate) read_state: watch::Sender<ReadState>,
+    /// Publishes the pullers' states to the status and the table checker.
     pub(crate) pullers: watch::Sender<PullerStates>,
     pub(crate) clock: Clock,
+    /// The epoch under which this process owns the transaction log.
     pub(crate) owner: Epoch,
     pub(crate) log_id: String,
     pub(crate) commit_order: CommitOrder,
@@ -73,6 +81,7 @@ pub(crate) struct LeaderTask {
     pub(crate) snapshots: SnapshotSchedule,
     pub(crate) wait_meter: WaitMeter,
     pub(super) marker_errors: MarkerErrorLog,
+    /// Replies to `Flush` commands. They are sent once nothing is left to append.
     pub(crate) flush_waiters: Vec<oneshot::Sender<()>>,
     /// Transactions that each stream's puller must check with its source. They are sent in the
     /// reply to its next heartbeat.
@@ -96,8 +105,8 @@ impl LeaderTask {
                 return exit;
             }
 
-            // `advance` has started an append if anything was left, so without one, the effects
-            // of all commands so far are durable.
+            // `advance` starts an append whenever an entry is pending. So if no append is in
+            // flight, the effects of all commands so far are durable.
             if self.appending_bytes.is_none() {
                 for waiter in self.flush_waiters.drain(..) {
                     waiter.send(()).ok();
@@ -183,11 +192,15 @@ impl LeaderTask {
 
         for (&tablet, outbox) in &mut self.outboxes {
             let mut safe = self.coordinator.delivered_safe(tablet);
-            // A downstream replica must not treat a state as complete that local readers are not
-            // allowed to read.
+
+            // Withhold a safe point at which rows are missing. The tablet would pass it on to a
+            // downstream replica, which would take that state for complete.
             if self.is_a_source && safe.is_some_and(|safe| is_partial(safe.position)) {
                 safe = None;
             }
+
+            // A tablet without new decisions still needs the new position, because reads wait until
+            // it has received the log up to their read point.
             let through = self.coordinator.delivered_through(tablet);
             outbox.queue.hand_over(&mut outbox.decisions, through, safe);
         }
@@ -226,7 +239,8 @@ impl LeaderTask {
         Ok(())
     }
 
-    /// Counts a decision in the metrics, once per transaction: at its first replica tablet.
+    /// Counts a decision in the metrics. A commit goes to several replica tablets, and is counted
+    /// only for the first.
     fn count_decision(&self, tablet: ReplicaTabletId, decided: &Decided) {
         match &decided.work {
             Work::Commit { tablets, .. } if tablets.first() == Some(&tablet) => {
@@ -265,6 +279,7 @@ impl LeaderTask {
         counter!(WAITED, CAUSE => wait.cause().to_string(), STREAM => stream).increment(waited);
     }
 
+    /// Routes one of the coordinator's outputs to whoever carries it out.
     fn run_output(&mut self, output: Output) {
         match output {
             Output::Apply { tablet, decided } => {
@@ -291,6 +306,7 @@ impl LeaderTask {
         // The read state comes first, so that whoever has a reply can also read its effect.
         self.publish_read_state();
 
+        // Take the replies that wait for `position` or an earlier entry, and send them in order.
         let later = self.waiting.split_off(&position.next());
         let due = std::mem::replace(&mut self.waiting, later);
         for respond in due.into_values().flatten() {
@@ -308,8 +324,9 @@ impl LeaderTask {
 
         let changed_schemas = self.coordinator.take_changed_schemas();
         let map = self.coordinator.map();
-        // Readers of a PostgreSQL replica are served only once its servers have applied the first
-        // cut.
+
+        // The message would be premature for a PostgreSQL replica, which is ready only once its
+        // servers have applied the first cut.
         let is_first_safe_point = safe.is_some() && self.read_state.borrow().safe.is_none();
         if is_first_safe_point && !self.coordinator.is_read_directly() {
             info!("ready: serving reads");
@@ -319,6 +336,7 @@ impl LeaderTask {
             state.latest = latest;
             state.safe = safe;
             if !changed_schemas.is_empty() {
+                // Readers may hold the current schemas, in which case `make_mut` copies the list.
                 Arc::make_mut(&mut state.tables)
                     .update(changed_schemas, |table| self.coordinator.is_dropped(table));
             }

@@ -1,4 +1,7 @@
 //! Measures how long transactions wait, for a counter metric.
+//!
+//! About once a second, the leader's task multiplies the elapsed time by the number of waiting
+//! transactions, and adds the product to the counter.
 
 use std::time::{Duration, Instant};
 

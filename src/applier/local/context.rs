@@ -1,4 +1,7 @@
 //! How local transactions access the leader and the tablets.
+//!
+//! All transactions and subscriptions of one leader share a `LocalContext`. This module also
+//! converts the errors of tablets and readers to the `LocalError` that clients see.
 
 use super::shared::{LocalCatalog, LocalCommand, LocalReply, LocalShared};
 use super::table::AnyTable;
@@ -24,7 +27,7 @@ pub(super) struct LocalContext {
     pub(super) leader: LeaderHandle,
     pub(super) reader: Reader,
     pub(super) router: Router,
-    /// In the map's order.
+    /// The replica tablets in the order of the tablet map, to which `tablet_index` refers.
     pub(super) tablets: Vec<Tablet>,
 }
 
@@ -63,12 +66,14 @@ impl LocalContext {
             self.reader.table(name).or_else(|| self.reader.table(&table_name("public", name)));
         let replicated = schema.and_then(|schema| self.replicated(schema.table));
         replicated.ok_or_else(|| {
+            // The name comes from a client, and may be arbitrarily long.
             let name: String = name.chars().take(200).collect();
             Reason::UnknownTable
                 .error(format!("table {name:?} does not exist; create it, or see ListTables"))
         })
     }
 
+    /// Returns the replicated table with this ID, even if it was dropped.
     pub(super) fn replicated(&self, table: TableId) -> Option<AnyTable> {
         AnyTable::replicated(self.reader.schemas().tables().nth(table.0 as usize)?)
     }
@@ -80,9 +85,10 @@ impl LocalContext {
             .ok_or_else(|| Reason::Unavailable.error("the replica has no tablets"))
     }
 
-    /// Checks that every tablet supports local tables. One that does not would stop at their first
-    /// log item, and stop replication with it.
+    /// Checks that every tablet supports local tables. An older tablet server would fail at the
+    /// first decision about a local table, and thereby stop replication too.
     pub(super) async fn check_tablets(&self) -> Result<(), LocalError> {
+        // This read waits for nothing and asks for no keys. It only tests that the call exists.
         let at = ReadPoint { position: LogPosition(0), time: HybridTime::MAX };
         let empty_read = LocalRead {
             table: TableId(u32::MAX),
@@ -105,6 +111,7 @@ impl LocalContext {
         Ok(())
     }
 
+    /// Returns the ID, as text, and the change stream of each tablet that has one.
     pub(super) fn change_logs(&self) -> Vec<(String, Arc<dyn ChangeLog>)> {
         self.tablets
             .iter()
@@ -112,6 +119,7 @@ impl LocalContext {
             .collect()
     }
 
+    /// Returns a time that no commit in the transaction log exceeds, replicated or local.
     pub(super) async fn newest_commit(&self) -> Result<HybridTime, LocalError> {
         let newest = self.leader.query(|coordinator, _| {
             coordinator.state().last_time.max(coordinator.state().local.last().time)

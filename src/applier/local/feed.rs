@@ -34,6 +34,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// How often a tablet that is not being read is sent a keepalive.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// What a subscriber receives. All `Rows` events precede the first `Transaction`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FeedEvent {
     /// A page of the table's initial rows.
@@ -44,6 +45,7 @@ pub enum FeedEvent {
     Progress(HybridTime),
 }
 
+/// A change to one row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FeedChange {
     Upsert(Values),
@@ -55,11 +57,14 @@ pub enum FeedChange {
 struct TabletFeed {
     name: String,
     log: Arc<dyn ChangeLog>,
+    /// The position after which the next read begins.
     after: OpId,
     /// The tablet retains old rows for the subscriber, starting at the last SafeTime before this
     /// position.
     acknowledged: OpId,
+    /// When the tablet was last read, for scheduling keepalives.
     polled_at: Instant,
+    /// The tablet's last SafeTime: all its commits up to this time have been read.
     safe: HybridTime,
     /// Writes to the table by the transaction whose Commit record comes next.
     open: Vec<cdc::Write>,
@@ -85,26 +90,32 @@ struct CommitKey {
 pub struct Feed {
     context: Arc<LocalContext>,
     table: AnyTable,
+    /// Whether a delete carries the whole old row instead of only its key.
     full_deletes: bool,
+    /// The name under which the tablets know this subscriber.
     reader: String,
     tablets: Vec<TabletFeed>,
     /// Everything up to this time is included in the initial rows or has been delivered.
     delivered: HybridTime,
     /// Set until the initial rows have been delivered.
     copying: Option<CopyCursor>,
-    /// Committed writes by time and transaction, each with its tablet.
+    /// Committed writes whose time some tablet has yet to reach, each with its tablet's index.
     waiting: BTreeMap<CommitKey, Vec<(usize, cdc::Write)>>,
+    /// The size of the writes in `waiting` and in the tablets' `open` lists.
     waiting_bytes: usize,
+    /// Events that are ready for the subscriber.
     events: VecDeque<FeedEvent>,
 }
 
 impl Feed {
+    /// Subscribes at every tablet; see `LocalTables::subscribe`.
     pub(super) async fn open(
         context: Arc<LocalContext>,
         table: AnyTable,
         with_rows: bool,
         full_deletes: bool,
     ) -> Result<Self, LocalError> {
+        // A replicated table may be incomplete, for example while it is being copied.
         if let AnyTable::Replicated(_) = table {
             context
                 .leader
@@ -112,10 +123,14 @@ impl Feed {
                 .await?;
         }
 
+        // The lock table's clock never repeats a time, which makes the name unique.
         let reader = format!(
             "{TRANSIENT_READER_PREFIX}{}",
             context.shared.lock_table().time(context.shared.now())
         );
+
+        // The subscription starts at a time from which every tablet can supply all changes, and
+        // which includes every commit so far.
         let mut tablets = Vec::new();
         let mut delivered = HybridTime::MIN;
         for (name, log) in context.change_logs() {
@@ -159,6 +174,7 @@ impl Feed {
             self.send_keepalives().await?;
             match self.copying.take() {
                 Some(cursor) if cursor.tablet < self.tablets.len() => self.copy(cursor).await?,
+                // All tablets have been read. This event marks the end of the initial rows.
                 Some(_) => self.events.push_back(FeedEvent::Progress(self.delivered)),
                 None => self.follow().await?,
             }
@@ -171,6 +187,7 @@ impl Feed {
             // The tablet's safe time has not reached that time yet, which can last as long as a
             // source is unreachable.
             Err(ChangeLogError::Unavailable(_)) => {
+                // This query fails if the leader has exited, which ends the retries.
                 self.context.newest_commit().await?;
                 self.copying = Some(cursor);
                 sleep(READ_RETRY_DELAY).await;
@@ -209,6 +226,7 @@ impl Feed {
         Ok((response.rows, response.next_page))
     }
 
+    /// Reads the next changes of the tablet at `index`, without advancing its position.
     async fn read(
         &self,
         index: usize,
@@ -233,6 +251,7 @@ impl Feed {
     async fn send_keepalives(&mut self) -> Result<(), LocalError> {
         for index in 0..self.tablets.len() {
             if self.tablets[index].polled_at.elapsed() >= KEEPALIVE_INTERVAL {
+                // The page is discarded. `follow` reads the same records again.
                 self.read(index, 1, Duration::ZERO).await?;
                 self.tablets[index].polled_at = Instant::now();
             }
@@ -240,12 +259,15 @@ impl Feed {
         Ok(())
     }
 
+    /// Returns the time up to which the commits of all tablets have been read.
     fn safe(&self) -> HybridTime {
         self.tablets.iter().map(|tablet| tablet.safe).min().unwrap_or_default()
     }
 
     /// Reads more changes, and emits the transactions that all tablets have passed.
     async fn follow(&mut self) -> Result<(), LocalError> {
+        // Read only the tablets with the lowest SafeTime. Changes from the others could not be
+        // delivered yet.
         let before = self.safe();
         let behind: Vec<_> =
             (0..self.tablets.len()).filter(|index| self.tablets[*index].safe == before).collect();
@@ -304,6 +326,8 @@ impl Feed {
         Ok(())
     }
 
+    /// Buffers a record from the tablet at `index`. The tablet's WAL also has the writes to all
+    /// other tables, which are ignored.
     fn handle_record(&mut self, index: usize, record: Record) -> Result<(), LocalError> {
         let tablet = &mut self.tablets[index];
         match record {
@@ -324,6 +348,7 @@ impl Feed {
             Record::SafeTime(safe) => {
                 tablet.safe = tablet.safe.max(HybridTime::from_u64(safe.hybrid_time))
             }
+            // Copied rows do not arrive as changes, so the subscriber's rows may now be outdated.
             Record::Recopy(_) if !self.table.id().is_local() => {
                 return Err(Reason::Aborted.error(
                     "the subscription ended because tables were copied again; subscribe again",
@@ -341,6 +366,7 @@ impl Feed {
         Ok(())
     }
 
+    /// Converts the writes of a transaction that committed at `time` to the subscriber's changes.
     async fn changes(
         &self,
         time: HybridTime,
@@ -359,6 +385,7 @@ impl Feed {
                         changes.push(FeedChange::Delete(values));
                     }
                 }
+                // The WAL represents the drop of a local table as a truncation.
                 Some(Operation::Truncate(_)) if self.table.id().is_local() => {
                     return Err(Reason::UnknownTable
                         .error(format!("table {} was dropped", self.table.name())));
@@ -425,6 +452,7 @@ impl Feed {
             AnyTable::Replicated(_) => Key::from_columns(key.iter().map(|text| &text[..])),
         };
         let row = match before.get(&self.table, &plain).await? {
+            // A row of a table without a primary key is keyed by its content, under a prefix.
             None if !self.table.id().is_local() => {
                 before.get(&self.table, &plain.with_content_prefix()).await?
             }
@@ -447,6 +475,7 @@ impl Feed {
     }
 }
 
+/// Repeats a call while its tablet is unavailable, up to `READ_RETRY_TIMEOUT_MS`.
 async fn with_retries<T, F: Future<Output = Result<T, ChangeLogError>>>(
     call: impl Fn() -> F,
 ) -> Result<T, LocalError> {

@@ -43,6 +43,9 @@ use untorn_core::record::{HybridTime, LocalColumn, split_table_name, table_name}
 use untorn_core::router::Router;
 
 /// The tables of a running leader. Clones are cheap.
+///
+/// A *local* table exists only in the built-in store, and clients write it directly. A *replicated*
+/// table comes from a source, and is read-only.
 #[derive(Clone)]
 pub struct LocalTables(Arc<LocalContext>);
 
@@ -152,16 +155,21 @@ impl LocalTables {
     pub async fn trim(&self) -> Result<Trimmed, LocalError> {
         let context = &self.0;
         let mut total = Trimmed::default();
+
+        // Without local tables there is nothing to collect, and no reason to log a horizon.
         let has_had_tables =
             context.leader.query(|coordinator, _| coordinator.state().local.created > 0).await;
         if has_had_tables == Ok(false) {
             return Ok(total);
         }
 
+        // A horizon tells the tablets the oldest snapshot in use. Log a current one, and have each
+        // tablet wait for it before trimming.
         let position =
             context.request(LocalCommand::Horizon).await.map_err(LocalContext::into_retryable)?;
         let oldest = context.shared.lock_table().oldest_reader(context.shared.now());
         for tablet in &context.tablets {
+            // A tablet trims in steps, each of which returns where the next continues.
             let mut next = Some(Default::default());
             while let Some(from) = next {
                 let step = tablet.leader.trim_local(TrimStep { wait_for: position, from }).await;
@@ -172,6 +180,7 @@ impl LocalTables {
             }
         }
 
+        // If a snapshot has kept versions alive, tell the operator whose it is.
         if total.pinned > 0
             && let Some((id, open_for)) = oldest
         {

@@ -63,7 +63,8 @@ impl LocalTransaction {
             )
         };
 
-        // The row is read while the leader confirms the read point, and again if that point moves.
+        // To save a round trip, read the row while the leader checks the read point. The leader may
+        // choose a later point, in which case the row is read again.
         let likely = match self.fixed.get() {
             Some(fixed) => *fixed,
             None => self.replicated.clone()?,
@@ -90,7 +91,8 @@ impl LocalTransaction {
         }
     }
 
-    /// Returns the rows of a local table with these keys.
+    /// Returns the rows of a local table in the order of `keys`, with `None` for a key without a
+    /// row.
     pub(super) async fn rows_of(
         &self,
         table: TableId,
@@ -98,6 +100,8 @@ impl LocalTransaction {
         cells: Cells,
     ) -> Result<Vec<Option<ByteView>>, LocalError> {
         self.check_open()?;
+
+        // Answer from memory where possible, and collect the keys that need a tablet.
         let mut rows = vec![None; keys.len()];
         let mut stored = Vec::new();
         let mut min_position = LogPosition(0);
@@ -117,6 +121,9 @@ impl LocalTransaction {
                 rows[index] = Some(version.row.into());
             }
         };
+
+        // The tablets need the log only up to the last commit that wrote one of these keys. So the
+        // read does not wait for unrelated commits to be applied.
         let at = ReadPoint { position: min_position, ..self.snapshot };
         self.versions_of(table, stored, at, cells, found).await?;
         Ok(rows)
@@ -145,6 +152,7 @@ impl LocalTransaction {
         cells: Cells,
         mut found: impl FnMut(usize, PackedRow<'_>),
     ) -> Result<(), LocalError> {
+        // Group the keys into requests of limited size for one tablet each, which run concurrently.
         let routed = keys.into_iter().map(|(index, key)| {
             Ok(RoutedKey { tablet: self.context.tablet_index(table, key)?, key, index })
         });
@@ -220,6 +228,8 @@ impl LocalTransaction {
     ) -> Result<RowScan, LocalError> {
         let transaction = Arc::clone(self);
         self.check_open()?;
+
+        // The scan keeps the writes as they are now. A later write copies the shared map.
         let own =
             self.progress.lock().writes.of(id).map(|writes| (Arc::clone(writes), range.clone()));
         let at = ReadPoint {
@@ -240,6 +250,7 @@ impl LocalTransaction {
         Ok(RowScan::new(pages, self.context.tablets.len(), own, limit))
     }
 
+    /// Reads the page that follows the key `after` from the tablet at `index`.
     async fn replicated_page(
         &self,
         table: &AnyTable,
@@ -258,9 +269,10 @@ impl LocalTransaction {
         self.read_replicated(index, request).await
     }
 
-    /// Returns the read point for replicated tables, if this table is complete there. Each table is
-    /// checked only once, because the log cannot confirm that for a point before the table's latest
-    /// copy became visible.
+    /// Returns the read point for replicated tables, or an error if `table` is incomplete there.
+    ///
+    /// Each table is checked only once. The log knows only a table's latest copy, so after a new
+    /// copy, a second check would reject a point that is still valid.
     async fn replicated_point(&self, table: &AnyTable) -> Result<ReadPoint, LocalError> {
         let at = *self.fixed.get_or_try_init(|| self.first_point(table)).await?;
         if !self.progress.lock().readable.contains(&table.id()) {
@@ -281,6 +293,7 @@ impl LocalTransaction {
         Ok(at)
     }
 
+    /// Reads a replicated table at the tablet at `index`, and retries while it does not respond.
     async fn read_replicated(
         &self,
         index: usize,
@@ -291,11 +304,15 @@ impl LocalTransaction {
             tablet.leader.read_packed(request.clone())
         })
         .await;
-        // The tablet may have skipped a write while this read was waiting for it.
+
+        // While the read waited, the tablet may have skipped a write that a new copy will supply.
+        // If there is no read point any more, the page must not be used.
         self.context.reader.latest()?;
         page.map_err(|error| tablet_error(tablet, &error))
     }
 
+    /// Reads a local table at the tablet at `index`, and retries for as long as a transaction may
+    /// last.
     async fn read_local(&self, index: usize, request: LocalRead) -> Result<PackedRows, LocalError> {
         let tablet = &self.context.tablets[index];
         let timeout = self.context.shared.settings.max_transaction_duration;

@@ -1,4 +1,8 @@
 //! Merges the pages of all tablets and a transaction's own writes in key order.
+//!
+//! `LocalTransaction::scan` creates a `RowScan`, which has one cursor for each of these inputs. An
+//! own write replaces the stored row with the same key, and an own delete hides it. If no merge is
+//! needed, the tablets' pages are passed on as they are.
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, MaybeDone, maybe_done, ready};
@@ -11,6 +15,7 @@ use untorn_api::tablet::KeyRange;
 use untorn_core::local::{LocalError, TableWrites};
 use untorn_core::record::{HybridTime, Key, PackedRow, PackedRows};
 
+/// A pending read of one page.
 type Page = BoxFuture<'static, Result<PackedRows, LocalError>>;
 
 /// Reads the page after a key from the tablet at an index.
@@ -42,6 +47,7 @@ impl Cursor {
     /// Starts the request for the next page.
     async fn prefetch(&mut self) {
         if let Some(next) = &mut self.next {
+            // A future does nothing until it is polled. `MaybeDone` keeps an early result.
             let _ = poll!(next);
         }
     }
@@ -72,14 +78,20 @@ pub struct RowScan {
     /// The cursor over the transaction's own writes comes first, so it wins when two keys are
     /// equal.
     cursors: Vec<Cursor>,
+    /// Whether `cursors[0]` reads the transaction's own writes.
     has_own: bool,
-    /// The cursors that have a row, the smallest key last. `None` before the first page.
+    /// The indexes of the cursors that have a row, by descending key, so that the next row's cursor
+    /// can be popped. `None` before the first page.
     order: Option<Vec<usize>>,
+    /// How many more rows may be returned; `None` without a limit.
     remaining: Option<usize>,
+    /// Whether several tablets' rows must be merged in key order.
     is_ordered: bool,
 }
 
 impl RowScan {
+    /// Creates a scan of this many tablets. `own` has the transaction's writes to the table, if
+    /// any, and the range of them to include.
     pub(super) fn new(
         pages: PageReader,
         tablets: usize,
@@ -139,16 +151,20 @@ impl RowScan {
         };
         let mut page = PackedRows::default();
 
-        // The key of the transaction's most recent own write. A tablet's row with that key comes
-        // right after it, and is skipped.
+        // The key of the last own write that the merge has passed. A tablet's row with the same key
+        // comes next, and is skipped.
         let mut replaced = Vec::new();
         while let Some(&smallest) = order.last() {
             let cursor = &mut self.cursors[smallest];
             let Some(row) = cursor.row() else { break };
             if row.key != replaced {
+                // The page may end only here, and never before a replaced row, because the next
+                // call starts with an empty `replaced`.
                 if self.remaining == Some(0) || page.bytes() >= SCAN_PAGE_BYTES {
                     break;
                 }
+
+                // An empty row is a delete.
                 if !row.row.is_empty() {
                     page.push(row);
                     self.remaining = self.remaining.map(|remaining| remaining - 1);
@@ -157,6 +173,8 @@ impl RowScan {
                     row.key.clone_into(&mut replaced);
                 }
             }
+
+            // Advance the cursor, and reinsert it under its next key.
             cursor.at += 1;
             order.pop();
             let mut has_row = cursor.row().is_some();
@@ -191,6 +209,7 @@ impl RowScan {
     /// Inserts a cursor into `order` according to its current key.
     #[inline]
     fn enqueue(&self, order: &mut Vec<usize>, index: usize) {
+        // Among equal keys the lowest index is taken first, which is that of the own writes.
         let rank = |index: usize| (self.cursors[index].row().map(|row| row.key), index);
         let own = rank(index);
         order.insert(order.partition_point(|other| rank(*other) > own), index);

@@ -1,5 +1,8 @@
 //! The state that the leader's task shares with local transactions, and the commands that they send
 //! to it.
+//!
+//! Transactions run in their clients' tasks. They take snapshots and row locks directly from the
+//! shared *lock table*, and send a `LocalCommand` only for what involves the transaction log.
 
 use crate::host::Clock;
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -17,7 +20,8 @@ use untorn_core::record::{
     Epoch, HybridTime, LocalColumn, LocalTransactionId, LogPosition, ReplicaTabletId, TableId,
 };
 
-/// The local tables by qualified name.
+/// The local tables by qualified name. The map is copied on write, so a transaction can keep the
+/// version that it began with.
 pub(super) type LocalCatalog = Arc<BTreeMap<Arc<str>, Arc<LocalLayout>>>;
 
 pub(crate) type LocalReply<T> = oneshot::Sender<Result<T, LocalError>>;
@@ -31,17 +35,22 @@ pub(crate) enum LocalCommand {
         reply: LocalReply<Arc<LocalLayout>>,
     },
     Drop(Arc<LocalLayout>, LocalReply<()>),
+    /// Decides a commit. The reply is the commit time.
     Commit(Box<Commit>, LocalReply<HybridTime>),
     /// Appends a horizon to the transaction log now.
     Horizon(LocalReply<LogPosition>),
+    /// Asks whether a transaction has committed, has aborted, or is still open.
     Outcome(LocalTransactionId, LocalReply<TransactionOutcome>),
 }
 
 /// A transaction whose provisional records are durable.
 pub(crate) struct Commit {
+    /// Identifies the transaction in the lock table.
     pub(crate) ticket: Ticket,
     pub(crate) id: LocalTransactionId,
+    /// The tables that the transaction has written.
     pub(crate) tables: SmallVec<[TableId; 4]>,
+    /// How many provisional records each tablet has stored.
     pub(crate) records: Vec<(ReplicaTabletId, u32)>,
     /// The writes, for the lock table to cache. Empty for a large transaction.
     pub(crate) writes: Writes,
@@ -53,6 +62,7 @@ pub(crate) struct LocalShared {
     lock_table: Mutex<LockTable>,
     catalog: RwLock<LocalCatalog>,
     clock: Clock,
+    /// The origin of the monotonic time in a `ClockReading`.
     started_at: Instant,
     /// The suffix of every transaction ID, so that an ID from another log is not mistaken for one
     /// from this log.
@@ -114,6 +124,7 @@ impl LocalShared {
         Arc::make_mut(&mut self.catalog.write()).remove(layout.table.name.as_str());
     }
 
+    /// Formats a transaction ID for clients: its time, the leader's epoch, and the log's hash.
     pub(super) fn id_text(&self, id: LocalTransactionId) -> String {
         format!("{}-{}-{:08x}", id.time, id.node.0, self.log_hash)
     }
@@ -171,6 +182,7 @@ impl Reservation<'_> {
     /// Transfers the reservation to the transaction, whose usage changed from `before` to `after`,
     /// and releases the rest.
     pub(super) fn transfer(mut self, before: usize, after: usize) {
+        // What remains in `bytes` is released when `self` is dropped.
         self.bytes = self.bytes + before - after;
     }
 }

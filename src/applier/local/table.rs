@@ -1,4 +1,8 @@
 //! A local or replicated table, and the conversion of its rows to its newest columns.
+//!
+//! Tablets return *packed* rows: byte strings with a schema version and one cell for each column. A
+//! replicated table's stored rows keep the version that they were written with, so one scan can
+//! return rows of several versions.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -15,6 +19,7 @@ pub enum AnyTable {
 }
 
 impl AnyTable {
+    /// Returns `None` if the table has no schema version.
     pub(super) fn replicated(versions: &Arc<[TableSchema]>) -> Option<Self> {
         (!versions.is_empty()).then(|| Self::Replicated(Arc::clone(versions)))
     }
@@ -119,6 +124,7 @@ impl AnyTable {
             return;
         }
 
+        // `nth` consumes the cells that it passes, so each index is made relative to the next cell.
         let mut next = 0;
         for (position, index) in indexes.iter().enumerate() {
             with(position, cells.nth(index - next).flatten());
@@ -133,7 +139,8 @@ impl AnyTable {
     }
 }
 
-/// Converts cells to the `target` schema, matching columns by name.
+/// Converts cells to the `target` schema, matching columns by name. The schema that they were
+/// written with is looked up in `versions`. A column that it lacks becomes NULL.
 #[inline]
 pub(super) fn convert_cells<'a>(
     cells: PackedCells<'a>,

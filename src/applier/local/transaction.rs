@@ -1,4 +1,9 @@
-//! A local transaction's snapshot, ID and end.
+//! How a local transaction begins, gets its ID and ends. `reading` and `writing` have its other
+//! methods.
+//!
+//! A transaction has two read points, one for local tables and one for replicated tables. It gets
+//! an ID only when it writes or its client asks for one, so a reader never needs an entry in the
+//! transaction log.
 
 use super::context::LocalContext;
 use super::shared::{LocalCatalog, LocalCommand};
@@ -15,6 +20,7 @@ use untorn_core::record::{HybridTime, LocalTransactionId, TableId};
 /// A snapshot of all tables, overlaid with the transaction's own writes. Dropping it rolls it back.
 pub struct LocalTransaction {
     pub(super) context: Arc<LocalContext>,
+    /// Identifies the transaction in the lock table, even before it has an ID.
     pub(super) ticket: Ticket,
     /// The read point for local tables.
     pub(super) snapshot: ReadPoint,
@@ -26,6 +32,7 @@ pub struct LocalTransaction {
     pub(super) fixed: tokio::sync::OnceCell<ReadPoint>,
     /// The read point that the client asked for. With a time, the transaction is read-only.
     pub(super) requested: ScanAt,
+    /// The local tables as they were when the transaction began.
     catalog: LocalCatalog,
     pub(super) progress: Mutex<Progress>,
     /// Serializes writes and the commit.
@@ -38,6 +45,7 @@ pub(super) struct Progress {
     pub(super) writes: Writes,
     /// Bytes of `local.memory` that the transaction has reserved.
     pub(super) reserved: usize,
+    /// `None` until `assign_id` is first called.
     id: Option<LocalTransactionId>,
     /// Replicated tables that were checked and found complete.
     pub(super) readable: Vec<TableId>,
@@ -55,6 +63,7 @@ impl Progress {
 }
 
 impl LocalTransaction {
+    /// Registers a transaction in the lock table, and takes its snapshot.
     pub(super) fn begin(context: &Arc<LocalContext>, at: ScanAt) -> Result<Self, LocalError> {
         let safe = match at {
             ScanAt::Time(_) => context
@@ -82,8 +91,8 @@ impl LocalTransaction {
             context: Arc::clone(context),
             ticket,
             snapshot,
-            // Taken after the snapshot, so that no commit in the snapshot has read newer replicated
-            // data than this.
+            // This point is taken after the snapshot, so it includes all replicated data that the
+            // snapshot's commits can have read.
             replicated: context.reader.point(at),
             fixed: tokio::sync::OnceCell::new(),
             requested: at,
@@ -141,7 +150,8 @@ impl LocalTransaction {
         let shared = &self.context.shared;
         let (id, is_allowed) = shared.lock_table().assign_id(self.ticket, shared.now())?;
         if !is_allowed {
-            // The ID may be used only once a durable horizon covers it.
+            // A horizon in the log bounds the IDs in use, so that the next leader assigns higher
+            // ones. This ID exceeds the last bound, and must wait for a new horizon.
             self.context
                 .request(LocalCommand::Horizon)
                 .await
@@ -158,6 +168,8 @@ impl LocalTransaction {
     pub fn check_open(&self) -> Result<(), LocalError> {
         let open =
             self.context.shared.lock_table().check_open(self.ticket, self.context.shared.now());
+
+        // A recorded end takes precedence, because it says exactly how the transaction ended.
         self.progress.lock().check_not_ended()?;
         open.map_err(|expired| self.abort(expired))
     }
@@ -190,6 +202,8 @@ impl LocalTransaction {
         let reserved = std::mem::take(&mut progress.reserved);
         let id = progress.id;
         drop(progress);
+
+        // After a commit, the lock table has already been updated.
         if failure.is_some() {
             self.context.shared.lock_table().abort(self.ticket);
         }

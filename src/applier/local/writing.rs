@@ -66,6 +66,9 @@ impl LocalTransaction {
 
         let _guard = self.write_lock.lock().await;
         self.check_open()?;
+
+        // Everything that can fail happens before the first write is buffered, so that the call
+        // applies all changes or none.
         let write = |change: &LocalChange| match change {
             LocalChange::Insert(values) | LocalChange::Put(values) => layout.put(values),
             LocalChange::Delete(key) => layout.delete(key),
@@ -90,12 +93,14 @@ impl LocalTransaction {
             progress.writes.insert(layout, write);
         }
 
+        // The reservation was an upper bound, because a write may replace an earlier one.
         let reserved_before = progress.reserved;
         progress.reserved = progress.writes.bytes();
         reservation.transfer(reserved_before, progress.reserved);
         Ok(())
     }
 
+    /// Marks the writes so far, for `roll_back_to`.
     pub fn savepoint(&self) -> Savepoint {
         self.progress.lock().writes.savepoint()
     }
@@ -169,6 +174,8 @@ impl LocalTransaction {
         )?;
         let conflict = match (locked.conflicts.first(), locked.unchecked) {
             (Some(conflict), _) => Some(*conflict),
+            // The lock table has evicted commits that are newer than the snapshot, so it cannot
+            // rule out a conflict by itself.
             (None, Some(min_position)) => {
                 self.stored_conflict(layout, writes, min_position).await?
             }
@@ -197,8 +204,8 @@ impl LocalTransaction {
         })
     }
 
-    /// Queries the tablets for commits after the snapshot that the lock table has evicted. The keys
-    /// are locked, so no new ones can appear.
+    /// Looks at the tablets for a version of these keys that is newer than the snapshot. The keys
+    /// are already locked, so no further version can appear meanwhile.
     async fn stored_conflict(
         &self,
         layout: &LocalLayout,
@@ -215,6 +222,8 @@ impl LocalTransaction {
         let newest = ReadPoint { position: min_position, time: HybridTime::MAX };
         self.versions_of(layout.id(), keys, newest, Cells::Omit, found).await?;
         let Some((index, time)) = newer else { return Ok(None) };
+
+        // The winner's ID only improves the error, so a failed query is ignored.
         let winner = self
             .context
             .leader
@@ -244,6 +253,8 @@ impl LocalTransaction {
         committed
     }
 
+    /// Runs the two steps of a commit: stores the writes at the tablets, then has the leader log
+    /// the decision (rule "durable first").
     async fn store_and_decide(&self, mut writes: Writes) -> Result<HybridTime, LocalError> {
         let started_at = Instant::now();
         let id = self.assign_id().await?;
@@ -262,6 +273,8 @@ impl LocalTransaction {
 
     /// Stores the writes durably as provisional records, and returns the number of records on each
     /// tablet.
+    ///
+    /// Each record is a batch of writes of about `record_bytes`.
     async fn store(
         &self,
         transaction: LocalTransactionId,
@@ -278,6 +291,7 @@ impl LocalTransaction {
             // A full batch is sent only when another write follows, because each tablet's last
             // batch must be marked as such.
             if pending.bytes >= shared.settings.record_bytes {
+                // A large commit may outlast the transaction's deadline. Stop early if it has.
                 shared.lock_table().check_open(self.ticket, shared.now())?;
                 let next = PendingBatch::new(transaction, pending.batch.follows + 1);
                 let full = std::mem::replace(pending, next);
@@ -309,6 +323,8 @@ impl LocalTransaction {
         {
             Ok(()) => Ok((tablet.id, batch.follows + 1)),
             Err(error) => {
+                // If the transaction has expired meanwhile, report that as the cause. Either way it
+                // is certainly aborted, because the leader was never asked to commit it.
                 self.context
                     .shared
                     .lock_table()
@@ -327,6 +343,7 @@ struct PendingBatch {
 }
 
 impl PendingBatch {
+    /// Begins a batch for a tablet that has been sent `follows` batches of the transaction.
     fn new(transaction: LocalTransactionId, follows: u32) -> Self {
         Self {
             batch: LocalBatch { transaction, follows, last: false, writes: Vec::new() },
@@ -339,10 +356,13 @@ impl PendingBatch {
 /// table accepts the decision or the abort, whichever comes first.
 struct CommitGuard<'a> {
     transaction: &'a LocalTransaction,
+    /// `None` until the commit has returned.
     outcome: Option<Result<HybridTime, LocalError>>,
 }
 
 impl<'a> CommitGuard<'a> {
+    /// Takes the transaction's writes, and marks it as ended, so that a concurrent rollback does
+    /// nothing.
     fn begin(transaction: &'a LocalTransaction) -> Result<(Self, Writes), LocalError> {
         let mut progress = transaction.progress.lock();
         progress.check_not_ended()?;

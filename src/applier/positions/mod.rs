@@ -24,6 +24,8 @@ struct PositionsAt {
 }
 
 /// Returns the leader's source positions, and how long to wait before polling again.
+///
+/// The positions are `None` while the leader has no read point for them.
 async fn poll_positions(
     leader: &LeaderHandle,
 ) -> Result<(Option<PositionsAt>, Duration), LeaderError> {

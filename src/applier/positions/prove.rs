@@ -1,7 +1,10 @@
 //! Proves up to which time a server's commits are visible, for `untorn status --wait`.
 //!
-//! The lag cannot prove that: it depends on the server's clock, and misses commits that are on
-//! their way from the socket to the leader.
+//! Each table check has a time, and a flush position that the server reported at that time or
+//! later. Once that position is visible on the replica, so is everything flushed before that time.
+//!
+//! A stream's lag is no such proof: it depends on the server's clock, and misses commits that are
+//! on their way from the socket to the leader.
 
 use super::wait::until_visible;
 use crate::inspector::LeaderView;
@@ -12,8 +15,8 @@ use untorn_api::source::SourceError;
 use untorn_core::problem::Kind;
 use untorn_core::record::HybridTime;
 
-/// Records the time of a stream's table check once its flush position is visible, and continues
-/// with the latest check. Returns when the leader has exited.
+/// Keeps a stream's entry in `TableChecks::visible_as_of` current. Checks that finish during a
+/// proof are skipped, except for the latest. Returns only when the leader has exited.
 pub(crate) async fn prove_visible(
     view: &LeaderView,
     context: &StreamContext,
@@ -27,8 +30,8 @@ pub(crate) async fn prove_visible(
     let mut updates = checks.subscribe();
     let mut handled = HybridTime::MIN;
 
-    // The first proof always flushes, because a request may have arrived before this applier
-    // existed.
+    // The count of requested checks at the last flush. `None` makes the first proof flush, because
+    // a request may have arrived before this applier existed.
     let mut flushed_for = None;
     loop {
         let is_new = |checks: &TableChecks| latest(checks).is_some_and(|(at, _)| at != handled);
@@ -43,16 +46,18 @@ pub(crate) async fn prove_visible(
         {
             match wal.flush().await.map_err(SourceError::into_problem) {
                 Ok(end) => target = target.max(end),
-                // An administrator has forbidden it, so only flushed commits can be covered.
+                // untorn lacks the privilege to flush, so the proof covers only flushed commits.
                 Err(problem) if problem.kind == Kind::SourcePrivilege => {}
                 Err(_) => {
+                    // Try again with the next check.
                     handled = as_of;
                     continue;
                 }
             }
         }
 
-        // After a failover or an upgrade, the server may continue from a lower position.
+        // After a failover or an upgrade, the server may continue from a lower position, and not
+        // reach `target`. The proof then starts over.
         let is_lower = |checks: &TableChecks| {
             latest(checks).is_some_and(|(at, position)| at != as_of && position < target)
         };

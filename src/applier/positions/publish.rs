@@ -1,5 +1,9 @@
 //! Writes the source servers' positions to a replica that clients read directly: immediately while
 //! a reader is waiting, otherwise rarely.
+//!
+//! A client of a PostgreSQL replica calls `untorn.wait_for` there to wait until its write at a
+//! source is visible. That function relies on the table of positions that this task maintains. A
+//! position is written only after the rows before it are visible.
 
 use super::{PositionsAt, poll_positions};
 use crate::leader::LeaderHandle;
@@ -83,6 +87,8 @@ async fn keep_current(
 ) -> Result<Infallible, PublishError> {
     // Positions whose rows are not visible on the replica yet, oldest first.
     let mut queue: VecDeque<PositionsAt> = VecDeque::new();
+
+    // The last positions that were queued, even if they have been written since.
     let mut newest: Option<PositionsAt> = None;
     let mut due = Instant::now();
     let mut poll_fast_until = Instant::now();
@@ -92,6 +98,8 @@ async fn keep_current(
         if *awaited.borrow() != is_awaited {
             awaited.send_replace(is_awaited);
         }
+
+        // Keep polling fast for a while after a reader has left, so that the next is noticed soon.
         if is_awaited {
             poll_fast_until = now + POSITIONS_WRITE_EVERY;
         }
@@ -102,13 +110,16 @@ async fn keep_current(
             let (polled, min_pause) = poll_positions(leader).await?;
             due = now + POSITIONS_WRITE_EVERY;
             pause = pause.max(min_pause);
-            // If no reader is waiting, write only after a decision. Each write advances the WAL of
-            // a source that shares the replica's server.
+
+            // Without a waiting reader, new positions alone are no reason to write. If a source
+            // shares the replica's server, each write advances its WAL, and would cause the next
+            // write.
             let has_changed = |polled: &PositionsAt| {
                 let Some(newest) = &newest else { return true };
                 newest.point != polled.point || (is_awaited && newest.positions != polled.positions)
             };
             if let Some(polled) = polled.filter(has_changed) {
+                // A full queue loses its newest entry, which the new one covers.
                 queue.truncate(POSITIONS_QUEUED_MAX - 1);
                 queue.push_back(polled.clone());
                 newest = Some(polled);

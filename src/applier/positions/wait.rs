@@ -1,4 +1,7 @@
 //! Waits for a source position on behalf of a reader that asks the daemon.
+//!
+//! This gives read-your-writes: a client notes the source's WAL position after its commit, and
+//! waits for that position before it reads the replica.
 
 use super::poll_positions;
 use crate::Inspector;
@@ -102,6 +105,7 @@ pub(super) async fn until_visible(
         sleep(pause + backoff).await;
     };
 
+    // The commits are decided now, but the replica may not have applied them yet.
     let is_readable = || {
         view.reader.safe().is_ok_and(|safe| safe.time >= point.time)
             && view.reader.is_visible(point.position)
@@ -114,6 +118,9 @@ pub(super) async fn until_visible(
 
 /// Makes the server flush its WAL if the wait takes long. Returns the end of the WAL if that is
 /// before the position, and otherwise never returns.
+///
+/// A stream receives only flushed WAL, and the position of an asynchronous commit may not be
+/// flushed yet.
 async fn wal_ends_before(wal: &dyn Wal, position: u64) -> u64 {
     loop {
         sleep(POSITIONS_FLUSH_AFTER).await;

@@ -1,4 +1,7 @@
-//! Derives from the transaction leader's state what a promotion may lose. It is pure.
+//! Derives from the transaction leader's state what a promotion may lose.
+//!
+//! `promotion` runs `received` as a query on the coordinator, and passes the result to the replica.
+//! Each possible loss is added to the report as a *risk*.
 
 use untorn_api::promotion::{PromotedSource, Received, Report};
 use untorn_api::tablet::Sources;
@@ -25,6 +28,8 @@ fn report_servers(coordinator: &Coordinator, read: &[String], report: &mut Repor
     for record in coordinator.state().streams.iter().filter(|record| !record.left) {
         let name = record.name.clone();
         let is_read_to_end = read.contains(&record.name);
+
+        // A server that is still being added is not complete up to any position.
         let head = if record.joining.is_none() {
             coordinator.head(&name).unwrap_or_default()
         } else {
@@ -53,12 +58,15 @@ fn report_servers(coordinator: &Coordinator, read: &[String], report: &mut Repor
 /// the servers that were read to the end of their WAL.
 pub(super) fn received(coordinator: &Coordinator, read: &[String], mut report: Report) -> Received {
     let state = coordinator.state();
+
+    // Only the streams of a CDC service have a common clock.
     if state.commit_order == CommitOrder::CommonClock {
         report_service(coordinator, &mut report);
     } else {
         report_servers(coordinator, read, &mut report);
     }
 
+    // A doomed transaction is known never to commit, so leaving it out loses nothing.
     let finished = [TransactionStatus::Applied, TransactionStatus::Aborted];
     let open = state
         .transactions
@@ -67,7 +75,8 @@ pub(super) fn received(coordinator: &Coordinator, read: &[String], mut report: R
 
     let copies = state.streams.iter().flat_map(|record| &record.copies);
 
-    // An empty copy stands for a new table, whose rows are all in the stream.
+    // Ignore copies without a snapshot. They stand for new tables, whose rows all come from the
+    // stream.
     let copies =
         copies.filter(|copy| !matches!(copy.state, CopyState::Done { snapshot: OpId::ZERO, .. }));
     let last_copy =

@@ -23,7 +23,7 @@ impl ApplyBacklog {
         self.long_queue().is_some()
     }
 
-    /// Waits until that tablet's queue is back within the limit.
+    /// Waits until the first queue that exceeds the limit is back within it.
     pub(crate) async fn shortened(&self) {
         if let Some(queue) = self.long_queue() {
             queue.wait_for_undelivered(DECISIONS_AHEAD).await;

@@ -10,6 +10,7 @@ use untorn_core::flow::Budget;
 #[derive(Debug)]
 pub(crate) struct SharedBudget {
     budget: Mutex<Budget>,
+    /// The size of the budget in bytes.
     total: usize,
     freed: Notify,
 }
@@ -39,10 +40,13 @@ impl SharedBudget {
         self.budget.lock().used_by(stream)
     }
 
+    /// Whether the budget allows the stream to receive more records.
     pub(crate) fn may_pull(&self, stream: usize) -> bool {
         self.budget.lock().may_pull(stream)
     }
 
+    /// Counts bytes that the stream has already received. This never waits: the limit is enforced
+    /// by checking `may_pull` beforehand.
     pub(crate) fn acquire(&self, stream: usize, bytes: usize) {
         self.budget.lock().acquire(stream, bytes);
     }

@@ -3,6 +3,11 @@
 //! A stream calls it while decoding, and so waits for each call. That is how the leader and the
 //! replica learn of a schema change before they get the rows that follow it. The calls run inside
 //! the puller's `select!`, so any of them may be canceled and repeated.
+//!
+//! A *note* is a message in which a source's event trigger describes a schema change. To *announce*
+//! a change is to tell the leader, which holds readers, and then to give the notes to the replica.
+//! Where notes are not enough, the stream asks the copier for a *report*: the copier reads the
+//! source's publication, and sends its tables to the leader (see `publication`).
 
 use super::context::StreamContext;
 use crate::tablets::Tablet;
@@ -23,7 +28,7 @@ pub(crate) struct LeaderCatalog {
     leader: Arc<dyn TransactionLeader>,
     puller: PullerId,
     context: Arc<StreamContext>,
-    /// The tablet of a PostgreSQL replica.
+    /// The first replica tablet, which receives the notes. `None` in the catalog of a copy.
     replica: Option<Arc<dyn TabletLeader>>,
     /// The last schema change that the replica has received, so that a repeated call does not
     /// announce it twice.
@@ -77,8 +82,13 @@ impl LeaderCatalog {
     ) -> Result<Self, SourceError> {
         self.replica = tablets.first().map(|tablet| Arc::clone(&tablet.leader));
         let StreamContext { name, notes, reports, source, .. } = &*self.context;
-        // The stream's first notes need the tables that were saved.
+
+        // Notes describe changes to the published tables, so the copier must restore the saved
+        // tables before the first note arrives.
         self.tables_noted().await;
+
+        // The replica may have stored changes that it has not applied yet. The source will not send
+        // their notes again, so their handling is resumed here.
         let pending = match self.follower() {
             Some(follower) => follower.restart_notes(name, after.term).await.map_err(not_stored)?,
             None => None,
@@ -109,13 +119,15 @@ impl LeaderCatalog {
         follower.resume_notes(&self.context.name, are_reliable).await.map_err(not_stored)
     }
 
+    /// Returns `None` unless the replica's schema follows the sources'.
     fn follower(&self) -> Option<&dyn SchemaFollower> {
         self.replica.as_ref()?.schema()?.follower()
     }
 
-    /// Returns whether the leader has received a report of the publication that was read after this
-    /// call.
+    /// Has the publication read and reported, and returns whether the leader has received the
+    /// report in time. The caller must call `reports.end_wait` afterward.
     async fn wait_for_report(&self) -> bool {
+        // While readings fail, waiting for another would only delay the stream.
         if self.context.progress().publication_error.is_some() {
             return false;
         }
@@ -137,6 +149,9 @@ impl LeaderCatalog {
         }
 
         let position = self.begin_schema_change().await?;
+
+        // Nothing is awaited from here on, so the notes cannot be added without being recorded in
+        // `announced`.
         let name = &self.context.name;
         let noted = self.follower().map(|follower| follower.add_notes(name, position, changes));
         *self.announced.lock() = Some(AnnouncedChange { end, noted });
@@ -201,11 +216,14 @@ impl Catalog for LeaderCatalog {
         columns: Vec<Column>,
         mut relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError> {
+        // If the stream describes a table differently than the last report did, the leader needs a
+        // new report before it gets the table's rows.
         let StreamContext { reports, source, .. } = &*self.context;
         let is_streamed = relation_info.is_some() && source.tables().is_some();
         let mut is_reported = false;
         if is_streamed && let Some(info) = &relation_info {
-            // A column that replaces the last one of its table leaves the description as it was.
+            // Dropping a table's last column and adding one like it leaves the description
+            // unchanged. So an unreported drop needs a report too.
             let needs_report = !info.passed_drops.unreported.is_empty()
                 || reports.is_unknown(name, info.relation, &columns);
             if needs_report {
@@ -213,7 +231,8 @@ impl Catalog for LeaderCatalog {
             }
         }
 
-        // The leader finds a stream's table by its OID, which a copy does not pass.
+        // The leader identifies a streamed table by its OID. A copy passes no OID, and so must use
+        // the name that the table has in the transaction log.
         let names = reports.names();
         let name = match &mut relation_info {
             Some(info) => {
@@ -243,15 +262,20 @@ impl Catalog for LeaderCatalog {
     ) -> Result<bool, SourceError> {
         let StreamContext { name, notes, .. } = &*self.context;
         let noted = self.announce_once(changes).await?;
+
+        // Store the notes before their transaction is reported, because the source does not resend
+        // them once it is acknowledged (rule "notes").
         if let Some(follower) = self.follower() {
             follower.save_notes().await.map_err(not_stored)?;
             self.context.note_stored_definitions();
         }
 
         let Some(origin) = self.report_changes(changes, noted, are_visible).await else {
+            // The stream repeats the call once the changes are visible in the source's catalog.
             return Ok(false);
         };
 
+        // The announcement stays open if another schema change has begun to arrive.
         if !is_changing {
             match noted {
                 Some(NotedChange::Definitions | NotedChange::Tables) => {
@@ -300,6 +324,9 @@ impl Catalog for LeaderCatalog {
         is_committed: bool,
     ) -> Result<(), SourceError> {
         let reports = &self.context.reports;
+
+        // A reading of the catalog cannot show an uncommitted rewrite, so only a committed one
+        // waits for a report.
         let rewrite = if !is_committed {
             Rewrite::Uncommitted
         } else if self.wait_for_report().await {

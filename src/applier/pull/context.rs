@@ -2,6 +2,10 @@
 //!
 //! The puller, its heartbeats and the copier communicate only through this state. The leader's
 //! probes and the admin API also use it to reach a stream's source and progress.
+//!
+//! A context outlives the puller's *sessions*, each of which is one attempt to open and pull the
+//! stream. The leader answers heartbeats with *directives*, which are kept here until the puller
+//! acts on them.
 
 use super::noted_tables::NotedTables;
 use super::notes::Announcements;
@@ -23,8 +27,11 @@ use untorn_core::record::{HybridTime, OpId, SourceTransactionId};
 pub(crate) struct StreamContext {
     pub(crate) name: String,
     pub(crate) source: Arc<dyn Source>,
+    /// Requests to the copier to read the publication and report it to the leader.
     pub(super) reports: PublicationReports,
+    /// Requests to the copier to report the tables as the stream's notes describe them.
     pub(super) noted_tables: NotedTables,
+    /// The schema changes that the stream is announcing.
     pub(crate) notes: Announcements,
     /// Locked while the source's sequences are read and recorded, so that older values never
     /// replace newer ones.
@@ -36,6 +43,7 @@ pub(crate) struct StreamContext {
     pub(crate) terms: watch::Sender<StreamTerms>,
     /// For each kind of query to the source, why it failed the last time.
     query_errors: Mutex<BTreeMap<&'static str, String>>,
+    /// The leader's response that began the current session; `None` while the stream is not owned.
     opened: Mutex<Option<Arc<StreamOpened>>>,
     /// A new slot's snapshot and the base time of its rows, passed from the puller to the copier.
     snapshot: Mutex<Option<(HybridTime, Box<dyn SourceSnapshot>)>>,
@@ -64,7 +72,9 @@ struct NotRunning {
 /// The transaction leader's latest directives for this process's puller.
 #[derive(Default)]
 struct LeaderReply {
+    /// The name of the tablet or stream for which this stream must pause.
     pause_for: Option<String>,
+    /// Undecided transactions for which the source must be asked whether they are still running.
     to_check: Vec<SourceTransactionId>,
     /// Why the session must end.
     end: Option<LeaderError>,
@@ -102,6 +112,7 @@ impl StreamContext {
         error_span!(parent: None, "source", stream = %self.name)
     }
 
+    /// Returns a copy of the progress, in which a stream with an unresponsive server is waiting.
     pub(crate) fn progress(&self) -> StreamProgress {
         let progress = self.progress.lock().clone();
         StreamProgress { state: self.unless_silent(progress.state), ..progress }
@@ -111,8 +122,9 @@ impl StreamContext {
         update(&mut self.progress.lock());
     }
 
-    /// Records that the leader knows the publication at the stream's position, as of `now`. If it
-    /// has just acted on a reading, `read_at` is when that reading began.
+    /// Records that, as of `now`, the leader knows the published tables at the stream's position.
+    /// If the leader has just received a reading of the publication, `read_at` is when that reading
+    /// began.
     pub(crate) fn record_publication(&self, now: HybridTime, read_at: Option<HybridTime>) {
         self.update_progress(|progress| {
             progress.publication_known_at = progress.publication_known_at.max(Some(now));
@@ -151,8 +163,8 @@ impl StreamContext {
         self.snapshot.lock().take()
     }
 
-    /// Waits until the stream is opened or a snapshot is passed. The copy can start after whichever
-    /// happens second.
+    /// Waits until there may be something to copy, for example because the stream was opened or a
+    /// snapshot was passed.
     pub(crate) async fn copy_requested(&self) {
         self.to_copy.notified().await;
     }
@@ -174,6 +186,7 @@ impl StreamContext {
         self.notes.is_incomplete(self.reports.reported())
     }
 
+    /// Records that the replica has stored schema definitions that belong to the next batch.
     pub(super) fn note_stored_definitions(&self) {
         self.has_stored_definitions.store(true, Ordering::Release);
     }
@@ -246,7 +259,9 @@ impl StreamContext {
         self.wake.notify_one();
     }
 
+    /// Publishes the leader's terms, and wakes the tasks that must act on them.
     fn update_terms(&self, terms: StreamTerms) {
+        // Another stream has this name now, and the puller should open it without delay.
         if terms.phase == StreamLifecycle::Replaced {
             self.retry.notify_waiters();
         }
@@ -280,7 +295,8 @@ impl StreamContext {
         std::mem::take(&mut self.reply().to_check)
     }
 
-    /// Requests that the session end and the stream be reopened, because the leader has changed.
+    /// Requests that the session end and the stream be reopened. An earlier reason to end the
+    /// session takes precedence.
     pub(crate) fn request_reopen(&self, cause: String) {
         self.reply().end.get_or_insert(LeaderError::Unavailable(cause));
         self.wake.notify_one();
@@ -303,6 +319,8 @@ impl StreamContext {
 
     /// Returns the puller, and the state last passed to [`StreamContext::set_state`]. While tables
     /// are being copied, the state is their progress.
+    ///
+    /// Returns `None` if this process's puller does not own the stream.
     pub(crate) fn last_state(&self) -> Option<(PullerId, StreamState)> {
         let opened = self.opened()?;
         let StreamProgress { state, copy, .. } = self.progress();
@@ -327,8 +345,9 @@ impl StreamContext {
         self.query_errors.lock().remove(query);
     }
 
-    /// Records that the source does not know these transactions. They are reported once the stream
-    /// has passed the position.
+    /// Records that these transactions are no longer running at the source. They are reported only
+    /// once the stream has passed `passed_at`, because their Commit records may arrive until then
+    /// (rule "aborts are facts").
     pub(crate) fn record_not_running(
         &self,
         passed_at: OpId,
@@ -362,13 +381,15 @@ impl StreamContext {
     }
 
     /// Retries the stream immediately if it is stopped or waiting for its next attempt. Returns
-    /// whether it was.
+    /// whether a retry was requested.
     pub(crate) fn request_retry(&self) -> bool {
         let state = self.progress().state;
         if matches!(state, StreamState::Stopped { .. }) {
             self.source.on_operator_retry();
         }
         let is_waiting = matches!(state, StreamState::Stopped { .. } | StreamState::Waiting { .. });
+
+        // `Notify` remembers a notification, which would cut a running stream's next wait short.
         if is_waiting {
             self.retry.notify_one();
         }
@@ -382,6 +403,8 @@ impl StreamContext {
             return Vec::new();
         }
         self.to_copy.notify_one();
+
+        // No table is listed if the attempt failed before any copy began.
         if interrupted.is_empty() { vec!["its tables".to_owned()] } else { interrupted }
     }
 

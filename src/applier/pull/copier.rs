@@ -1,6 +1,10 @@
 //! Copies a stream's tables concurrently with its puller: the initial copies from the slot's
 //! snapshot, and any that the transaction leader requests later. This module decides when to take
 //! a snapshot, and retries interrupted copies. `snapshot_copy` moves the rows.
+//!
+//! The copier works in *rounds*. A round reports the source's publication to the leader, which
+//! replies with the tables to copy. The leader also assigns each copy a *base*: the hybrid time at
+//! which its rows are stored.
 
 use super::context::StreamContext;
 use super::puller::{Puller, drain_requested, puller_id};
@@ -47,6 +51,7 @@ type LeaderCall<T> = BoxFuture<'static, Result<T, LeaderError>>;
 /// Whether the copier needs to run another round.
 enum NextRound {
     Later,
+    /// The source has no publication, so the leader will request no further copies.
     Never,
 }
 
@@ -59,6 +64,9 @@ impl Copier {
     /// Runs the requested copies until a drain is requested or the applier must exit.
     pub(crate) async fn run(self, seed: u64) -> Result<(), ExitReason> {
         let mut draining = self.draining.clone();
+
+        // A round may copy for hours. The stream needs reports of its tables meanwhile, so those
+        // are served concurrently.
         tokio::select! {
             exit = self.run_rounds(seed) => exit,
             exit = Box::pin(self.report_publication_meanwhile()) => Err(exit),
@@ -67,6 +75,7 @@ impl Copier {
         }
     }
 
+    /// Runs one round after another, with a pause that depends on how the last one ended.
     async fn run_rounds(&self, seed: u64) -> Result<(), ExitReason> {
         let mut backoff = retry_backoff(seed);
         loop {
@@ -82,6 +91,8 @@ impl Copier {
                 Err(SessionError::Retry(cause) | SessionError::Fenced(cause)) => {
                     (Some(cause), backoff.next_wait())
                 }
+                // An immediate retry would not help. A slow one still resumes once the cause is
+                // fixed.
                 Err(
                     SessionError::Stop(cause)
                     | SessionError::Blocked(cause)
@@ -97,7 +108,7 @@ impl Copier {
         }
     }
 
-    /// Records why a copy is restarted, and logs the cause if it is new.
+    /// Records why a copy is restarted, and logs the cause if it is new. `None` clears the failure.
     pub(super) fn log_cause(&self, cause: Option<Problem>) {
         let mut progress = self.context.copy_progress();
         if progress.cause != cause
@@ -119,8 +130,10 @@ impl Copier {
     /// Makes the copies that are due now, all from one snapshot.
     async fn round(&self) -> Result<NextRound, SessionError> {
         let Some(opened) = self.context.opened() else { return Ok(NextRound::Later) };
+
+        // A new slot comes with a snapshot, from which all published tables are copied.
         if let Some((base, snapshot)) = self.context.take_snapshot() {
-            // A stream that has rejoined is bound to no table yet.
+            // The cached names may be from before the stream rejoined, and no longer apply.
             self.update_names(&opened).await?;
             let tables =
                 snapshot.tables().iter().map(|table| table.published.name.clone()).collect();
@@ -140,11 +153,14 @@ impl Copier {
             return Ok(NextRound::Later);
         }
 
+        // The snapshot must be taken after the leader has logged the start of the copies.
         let base = self.call_leader(opened.stream, |leader, puller| {
             let tables = requested.clone();
             async move { leader.copy_begun(puller, tables).await }.boxed()
         });
         let base = base.await?;
+
+        // The leader uses the transaction log's names, which a server may have changed since.
         let names = self.context.reports.names();
         let at_source: Vec<String> =
             requested.iter().map(|table| names.at_source(table).to_owned()).collect();
@@ -152,13 +168,15 @@ impl Copier {
         self.copy(opened, base, snapshot, requested).await
     }
 
-    /// With a common clock, the leader chooses one time for the copies of all streams.
+    /// Copies a CDC service's tables as of the time that the leader has chosen for all streams.
     async fn copy_at_common_time(
         &self,
         opened: Arc<StreamOpened>,
     ) -> Result<NextRound, SessionError> {
         let StreamTerms { to_copy, is_child, safe_time, .. } = *self.context.terms.borrow();
-        // A child tablet learns its history from its first records.
+
+        // A tablet that results from a split cannot be copied before its first records have
+        // arrived, because they say which history it belongs to.
         let has_started = !matches!(opened.resume.terms.phase, StreamLifecycle::Waiting(_))
             && (!is_child || safe_time > HybridTime::MIN);
         if !has_started {
@@ -179,6 +197,7 @@ impl Copier {
             self.copy(opened, time, snapshot, requested).await
         };
 
+        // Abandon the copy if the leader chooses another time.
         tokio::select! {
             biased;
             copied = copy => copied,
@@ -210,7 +229,8 @@ impl Copier {
             let puller = puller_id(&opened);
             let result = call(Arc::clone(&self.leader), puller).await;
 
-            // This process's own puller fences the call if it reopens the stream meanwhile.
+            // If this process's own puller has reopened the stream, the call was fenced only
+            // because of its old epoch. The copy is still valid, so repeat the call.
             let was_reopened = matches!(result, Err(LeaderError::Fenced(_)))
                 && self.context.opened().is_none_or(|current| current.puller != opened.puller);
             if !was_reopened {

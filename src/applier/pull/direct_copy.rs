@@ -1,4 +1,7 @@
 //! Passes a table from the source's COPY to the replica's, in several ranges if it is large.
+//!
+//! `snapshot_copy` tries such a *direct copy* first, because it saves decoding and staging the
+//! rows. Only a PostgreSQL replica supports it, and either side may decline a table.
 
 use super::snapshot_copy::SnapshotCopy;
 use crate::exit::SessionError;
@@ -18,7 +21,8 @@ impl SnapshotCopy<'_> {
             return Ok(None);
         }
 
-        // Each range is read over its own connection.
+        // Each range is read over its own connection. The permits are shared with the other tables
+        // of the snapshot, and are held until this copy ends.
         let count = (bytes / COPY_RANGE_BYTES_MIN).clamp(1, self.parallel as u64);
         let _connections = self.connections.acquire_many(count as u32).await;
         let raw =

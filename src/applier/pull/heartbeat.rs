@@ -9,9 +9,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use untorn_api::leader::{LeaderError, TransactionLeader};
 
-/// Periodically sends the puller's state to the leader, because a silent puller counts as dead and
-/// a restarted leader needs the state. Records the leader's directives, and checks with the source
-/// the transactions that the leader asks about (rule "aborts are facts").
+/// Periodically sends the puller's state to the leader. Never returns.
+///
+/// The state is sent even if it is unchanged, because a silent puller counts as dead, and a
+/// restarted leader does not know it. The reply may list transactions that have been open for long.
+/// The source is then asked whether they are still running (rule "aborts are facts").
 pub(super) async fn send_heartbeats(
     context: Arc<StreamContext>,
     leader: Arc<dyn TransactionLeader>,
@@ -50,8 +52,8 @@ async fn send_heartbeat(
     let result = leader.stream_state(puller.stream, puller.epoch, state).await;
 
     if let Err(LeaderError::Unavailable(_)) = result {
-        // Another puller may own the stream by now. A paused puller would not notice, and would
-        // keep the slot in use.
+        // Another puller may own the stream by now. A paused puller sends no reports, so it would
+        // not notice that, and would keep the slot in use.
         let is_paused = context.pause_for().is_some();
         if is_paused && responded_at.elapsed() > Duration::from_millis(PULLER_SILENT_MS) {
             context.request_reopen("the transaction leader is not responding".into());

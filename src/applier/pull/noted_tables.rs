@@ -1,7 +1,12 @@
-//! Reports what a stream's notes say about its published tables, and keeps that across restarts.
+//! Reports what a stream's notes say about its published tables, and keeps that across restarts
+//! (rule "published tables").
 //!
-//! The stream waits meanwhile, but its calls are canceled and repeated. So the copier's task does
-//! the work.
+//! A *note* is a message that a source's event trigger writes into the stream. Unlike a query of
+//! the catalog, it describes the tables at exactly the stream's position. The source does not
+//! resend acknowledged notes, so the resulting list of tables is saved at the replica.
+//!
+//! The stream waits for this work, but cannot do it itself, because its calls may be canceled at
+//! any await. So it sends a request to the copier's task.
 
 use super::copier::Copier;
 use crate::exit::{ExitReason, SessionError};
@@ -20,7 +25,7 @@ pub(super) struct NotedTables {
     requested: watch::Sender<u64>,
     /// The number of the last request that has ended.
     served: watch::Sender<u64>,
-    /// The stream and the leader for which the saved tables have been restored.
+    /// The stream's ID and the leader's epoch for which the saved tables have been restored.
     restored_for: Mutex<Option<(SourceTabletId, Epoch)>>,
 }
 
@@ -41,6 +46,8 @@ impl Copier {
         let mut last = 0;
         loop {
             requests.wait_for(|request| *request > last).await.ok();
+
+            // One pass serves all requests so far.
             last = *requests.borrow();
             if let Err(exit) = self.serve_noted_tables(last).await {
                 return exit;
@@ -57,12 +64,13 @@ impl Copier {
             match self.report_notes(&opened, publication).await {
                 Ok(reported) => has_reported = reported,
                 Err(SessionError::Exit(exit)) => return Err(exit),
+                // The leader may have missed a change, so use no notes until the next reading.
                 Err(_) => publication.distrust_notes(),
             }
         }
 
-        // After a report, the stream need not wait for the save. A crash would leave saved tables
-        // that differ from the log's, and those are never used.
+        // After a report, the stream need not wait for the save. If the process crashes first, the
+        // saved tables differ from the log's, and `restore_tables` discards them.
         if has_reported {
             self.context.noted_tables.served.send_replace(request);
         }
@@ -90,6 +98,7 @@ impl Copier {
 
         // A copy is read from a current snapshot, so the leader must know the catalog as it is now.
         if self.leader.has_unfinished_copies(opened.stream).await? {
+            // `report_publication` takes the same lock.
             drop(lock);
             self.report_publication(opened).await?;
             if publication.has_noted() {
@@ -106,8 +115,8 @@ impl Copier {
         Ok(true)
     }
 
-    /// Gives the source the tables at its stream's position, unless it has followed the stream
-    /// since then.
+    /// Loads the saved tables into the source's publication, once for each stream ID and leader.
+    /// They are kept only if the transaction log has the same tables.
     pub(super) async fn restore_tables(&self, opened: &StreamOpened) -> Result<(), SessionError> {
         let Some((publication, follower)) = self.noted_publication() else { return Ok(()) };
         let restored_for = &self.context.noted_tables.restored_for;
@@ -141,7 +150,7 @@ impl Copier {
         let Some(changes) = publication.unsaved() else { return };
         match follower.save_records(&self.context.name, RecordKind::Publication, changes).await {
             Ok(()) => publication.on_saved(),
-            // The rows cannot be staged either, and the stream reports that.
+            // A storage failure also keeps rows from being staged, so the stream will report it.
             Err(error) => {
                 debug!(
                     parent: None,

@@ -2,6 +2,9 @@
 //!
 //! The stream opens an announcement before it tells the leader, and closes it once the replica has
 //! the notes too. `noted_changes` then waits for the change to be decided, and ends its hold.
+//!
+//! A *note* is a message in which a source's event trigger describes the change. A *hold* keeps
+//! readers at the last consistent point until the replica can apply the change.
 
 use crate::limits::NOTED_CHANGE_WAIT;
 use parking_lot::Mutex;
@@ -12,8 +15,9 @@ use tokio::time::{Instant, timeout_at};
 #[derive(Default)]
 pub(crate) struct Announcements {
     state: Mutex<State>,
+    /// Wakes `noted_changes` when there is a change to examine.
     arrived: Notify,
-    /// How many announcements have been found decided, or given up.
+    /// How many announcements `noted_changes` has found decided, or has given up on.
     examined: watch::Sender<u64>,
 }
 
@@ -31,8 +35,10 @@ struct State {
 }
 
 impl Announcements {
-    /// Begins an announcement. It first lets the previous change become visible, because otherwise
-    /// a series of them would hold readers until the last.
+    /// Begins an announcement, unless one is open.
+    ///
+    /// It first waits briefly for the previous change to become visible. Otherwise a series of
+    /// changes would extend one hold, and readers would see nothing until the last of them.
     pub(super) async fn open(&self) {
         let (count, deadline) = {
             let state = &mut *self.state.lock();
@@ -43,6 +49,8 @@ impl Announcements {
             (state.count, deadline)
         };
         let mut examined = self.examined.subscribe();
+
+        // The wait is bounded, because the previous change may need later records of this stream.
         timeout_at(deadline, examined.wait_for(|examined| *examined >= count)).await.ok();
         let state = &mut *self.state.lock();
         state.is_open = true;
@@ -88,6 +96,7 @@ impl Announcements {
         self.arrived.notified().await;
     }
 
+    /// Returns how many announcements have been closed with definitions.
     pub(crate) fn count(&self) -> u64 {
         self.state.lock().count
     }

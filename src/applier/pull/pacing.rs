@@ -1,5 +1,9 @@
 //! The timing of a pull: when it stores a run, when it is throttled, and when it reports although
 //! it is idle.
+//!
+//! These types only compute deadlines, on which the loop in `stream` sleeps. A *run* is the records
+//! that are stored and reported together. Each run costs syncs, so the runs of a lagging source
+//! *linger* to collect more records.
 
 use crate::limits::{AHEAD_BYTES_PER_SECOND, REPORT_IDLE_MS};
 use std::time::Duration;
@@ -9,6 +13,7 @@ use untorn_core::record::{OpId, SourceBatch};
 
 /// Lets a run accumulate briefly before it is stored, and throttles a stream that is far ahead.
 pub(crate) struct Pacing {
+    /// The origin of the times that are passed to `pace`.
     started_at: Instant,
     pace: RateLimiter,
     /// When the stream may pull again, if it is throttled.
@@ -35,10 +40,13 @@ impl Pacing {
         Instant::now() < self.linger_until
     }
 
+    /// Whether the stream has exceeded the throttled rate. That matters only while a replica tablet
+    /// has a long backlog.
     pub(crate) fn is_paced(&self) -> bool {
         Instant::now() < self.paced_until
     }
 
+    /// Starts the time for which the next run accumulates.
     pub(crate) fn begin_run(&mut self) {
         self.linger_until = Instant::now() + self.linger.interval();
     }
@@ -55,8 +63,12 @@ impl Pacing {
 
 /// Schedules reports while the stream is idle, so that the transaction log learns what has been
 /// acknowledged to the source.
+///
+/// The leader can forget a finished transaction only after that (rule "forgetting").
 pub(crate) struct IdleReports {
+    /// When the next idle report is considered.
     pub(crate) until: Instant,
+    /// The acknowledged position in the last report.
     acknowledged: OpId,
     /// Forces the first idle report. The previous puller may not have acknowledged what the log
     /// contains, and a tablet that was split sends nothing more.
@@ -68,6 +80,7 @@ impl IdleReports {
         Self { until: after_ms(REPORT_IDLE_MS), acknowledged: OpId::ZERO, is_first: true }
     }
 
+    /// Records a report with this acknowledged position, and restarts the timer.
     pub(crate) fn record_report(&mut self, acknowledged: OpId) {
         *self = Self { until: after_ms(REPORT_IDLE_MS), acknowledged, is_first: false };
     }

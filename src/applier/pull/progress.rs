@@ -1,4 +1,8 @@
 //! The progress of a stream in this process, and of the copies of its tables.
+//!
+//! The puller and the copier update these values in their `StreamContext`. The status and the table
+//! checker read them. A stream's *backlog* is the WAL that its server had already written when the
+//! stream was opened.
 
 use crate::limits::COPY_PROGRESS_LOG_MS;
 use parking_lot::MutexGuard;
@@ -13,11 +17,11 @@ use untorn_core::record::{Epoch, HybridTime, OpId, SourceBatch};
 pub struct StreamProgress {
     /// The state of its puller.
     pub state: StreamState,
-    /// Received from the source.
+    /// The last position received from the source.
     pub received: OpId,
-    /// Durable at the replica tablets and in the transaction log.
+    /// The last position that is durable at the replica tablets and in the transaction log.
     pub durable: OpId,
-    /// Acknowledged to the source.
+    /// The last position acknowledged to the source.
     pub checkpointed: OpId,
     /// When the source last responded, by this process's clock; zero before the first response.
     pub responded_at: HybridTime,
@@ -34,10 +38,11 @@ pub struct StreamProgress {
     pub wal_retained: Option<u64>,
     /// The start time of the last publication read that the leader has acted on.
     pub publication_read_at: Option<HybridTime>,
-    /// The last time at which the leader was found to know the publication at the stream's
-    /// position. While the stream lags, its notes vouch for that, and newer reads are held back.
+    /// When the leader was last confirmed to know the published tables at the stream's position.
+    /// This can be later than `publication_read_at`: while the stream lags, newer reads are held
+    /// back, and the stream's notes keep the leader informed.
     pub publication_known_at: Option<HybridTime>,
-    /// Why the last read failed.
+    /// Why the last read of the publication failed.
     pub publication_error: Option<Problem>,
     /// The copies in progress.
     pub copy: CopyProgress,
@@ -50,7 +55,8 @@ impl StreamProgress {
         let without_commits =
             if batch.upto.term < self.backlog_end.term { self.lateness } else { Duration::ZERO };
         self.lateness = batch.lateness().unwrap_or(without_commits);
-        // The rest of the backlog had nothing for this stream.
+
+        // If the server has read past the backlog, the rest of it had nothing for this stream.
         if batch.head >= self.backlog_end {
             self.backlog_end = self.backlog_end.min(batch.upto);
         }
@@ -98,6 +104,8 @@ impl CopyProgress {
         *copied += rows;
         self.window_rows += rows;
         let elapsed = now.saturating_sub(self.window_start);
+
+        // The first rate does not wait for a full window, so that an estimate is available early.
         let is_first_rate = self.rate == 0 && elapsed > Duration::ZERO;
         if elapsed >= RATE_WINDOW || is_first_rate {
             self.rate = (self.window_rows as f64 / elapsed.as_secs_f64()) as u64;

@@ -39,15 +39,15 @@ use untorn_core::record::{Column, HybridTime, OpId, XidSnapshot};
 /// What a stream and its copier share about these reports.
 #[derive(Default)]
 pub(super) struct PublicationReports {
-    /// Locked from the start of a reading until its report, so that an older one never follows a
-    /// newer one.
+    /// Locked from the start of a reading until its report, so that readings are reported in order.
     reading: tokio::sync::Mutex<()>,
     /// Locked during any report. It is separate from `reading`, so that a report from notes need
     /// not wait for a distant server.
     lock: tokio::sync::Mutex<()>,
     last: Mutex<Reported>,
-    /// The number of reports that have been requested, and how many of those have ended.
+    /// The number of the newest request.
     requested: watch::Sender<u64>,
+    /// The number of the newest request whose attempt has ended, successfully or not.
     served: watch::Sender<u64>,
     /// The request that the stream waits for, and its deadline. The stream's calls are cancelled
     /// and repeated, and must not request another report each time.
@@ -60,12 +60,14 @@ pub(super) struct PublicationReports {
     names: Mutex<KnownNames>,
 }
 
+/// A request that the stream waits for, and when it gives up.
 #[derive(Clone, Copy)]
 struct AwaitedReport {
     request: u64,
     deadline: Instant,
 }
 
+/// The leader's last answer about the names of the stream's tables.
 #[derive(Default)]
 struct KnownNames {
     tables: Arc<TableNames>,
@@ -83,8 +85,10 @@ struct Reported {
 }
 
 impl PublicationReports {
-    /// Whether the last report lacked the table as the stream describes it, when the stream's call
-    /// began.
+    /// Whether the last report lacks the table as the stream describes it.
+    ///
+    /// The answer stays `true` during a wait for a report, so that a canceled and repeated call
+    /// takes the same path as the first.
     pub(super) fn is_unknown(&self, name: &str, relation: u32, columns: &[Column]) -> bool {
         self.wait.lock().is_some() || !self.last.lock().has(name, relation, columns)
     }
@@ -103,6 +107,8 @@ impl PublicationReports {
     /// Like [`Self::request`], for a reading that is reported even if it is ahead of the stream.
     pub(super) fn require(&self) -> u64 {
         let mut request = 0;
+
+        // `required` is set inside the closure, so that it is visible when the copier wakes up.
         self.requested.send_modify(|count| {
             *count += 1;
             request = *count;
@@ -111,6 +117,7 @@ impl PublicationReports {
         request
     }
 
+    /// Excludes other reports of this stream while the guard is held.
     pub(super) async fn lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.lock.lock().await
     }
@@ -134,6 +141,7 @@ impl PublicationReports {
         self.reported.load(Ordering::Acquire)
     }
 
+    /// Ends the stream's wait, so that the next `wait_for_new` requests a new report.
     pub(super) fn end_wait(&self) {
         *self.wait.lock() = None;
     }
@@ -190,6 +198,9 @@ impl Copier {
         loop {
             let is_requested = timeout(every, requests.changed()).await.is_ok();
             let request = *requests.borrow_and_update();
+
+            // The copier's rounds normally report once per interval. The extra half keeps this loop
+            // from duplicating their readings.
             let is_late = reports.last.lock().at.is_none_or(|at| at.elapsed() > every + every / 2);
             let opened = self.context.opened().filter(|opened| {
                 opened.slot_exists && opened.commit_order != CommitOrder::CommonClock
@@ -213,7 +224,9 @@ impl Copier {
     fn wake_for_new_copies(&self, tables: &[String]) {
         let copy = self.context.progress().copy;
         let is_known = |table| copy.tables.contains_key(table) || copy.interrupted.contains(table);
-        // A failed snapshot names no table, and is retried at its own pace.
+
+        // A failure without tables means that no snapshot could be taken. Waking the copier would
+        // defeat its retry delay.
         let lacks_snapshot = copy.cause.is_some() && copy.interrupted.is_empty();
         if !lacks_snapshot && !tables.iter().all(is_known) {
             self.context.wake_copier();
@@ -229,6 +242,8 @@ impl Copier {
         let reports = &self.context.reports;
         let _reading = reports.reading.lock().await;
         self.restore_tables(opened).await?;
+
+        // The loop repeats only if a reading became too old while it was held back.
         loop {
             let read_at = self.clock.now();
             // A later request may be about a change that this reading does not see.
@@ -271,7 +286,8 @@ impl Copier {
 
     /// Handles a failed reading. After a transient error, there is merely nothing to copy yet.
     fn on_read_error(&self, error: SourceError) -> Result<Option<Vec<String>>, SessionError> {
-        // Such an error, for example about tables that cannot be told apart, stops only the copier.
+        // An error that needs an operator, such as tables that cannot be told apart, stops the
+        // copier but not the stream.
         if let SourceError::Stop(_) = error {
             return Err(error.into());
         }
@@ -282,8 +298,10 @@ impl Copier {
         Ok(Some(Vec::new()))
     }
 
-    /// Reports the reading that has just ended, unless the stream has yet to pass it and takes long
-    /// to do so. Returns the tables that may be copied now, or `None` if a newer reading is needed.
+    /// Reports the reading that has just ended. If the reading is ahead of the stream, waits
+    /// briefly for the stream to pass it, and otherwise leaves it held back.
+    ///
+    /// Returns the tables that may be copied now, or `None` if a newer reading is needed.
     async fn report_reading(
         &self,
         opened: &StreamOpened,
@@ -297,11 +315,13 @@ impl Copier {
 
             let is_required = self.is_reading_required(opened).await?;
 
-            // The need arose while this reading was held back, so it may be too old.
+            // A reading became required during the wait. It may have to show a change that was made
+            // after this reading.
             if is_required && attempt > 0 {
                 return Ok(None);
             }
             if let Some(report) = publication.take_reading(is_required) {
+                // The report may have an earlier reading, which does not answer the request.
                 let request = (report.read_at == Some(read_at)).then_some(request);
                 let requested = self.send_report(opened, report, request).await?;
                 self.context.record_publication(read_at, None);
@@ -343,6 +363,9 @@ impl Copier {
         request: Option<u64>,
     ) -> Result<Vec<String>, SessionError> {
         let reports = &self.context.reports;
+
+        // Give the replica new definitions first, because the report may make it create tables.
+        // Unchanged definitions share their allocation, so comparing pointers is enough.
         let is_changed = |now: &Arc<[_]>| !Arc::ptr_eq(now, &reports.last.lock().definitions);
         let changed = definitions.clone().filter(is_changed);
         if let Some(changed) = &changed {
@@ -393,7 +416,9 @@ impl Copier {
     pub(super) async fn update_names(&self, opened: &StreamOpened) -> Result<(), SessionError> {
         let (names, lost_bindings) = self.leader.table_names(opened.stream).await?;
         let mut known = self.context.reports.names.lock();
-        // The stream must describe its tables again, or it would keep writing to the old one.
+
+        // A source table no longer maps to the same table of the log. The stream remembers that
+        // mapping, and would keep writing to the old table unless it is reopened.
         if lost_bindings > known.lost_bindings {
             self.context
                 .request_reopen("a table or column has another name at the replica now".into());

@@ -19,7 +19,9 @@ pub(crate) struct Puller {
     pub(crate) leader: Arc<dyn TransactionLeader>,
     pub(crate) tablets: Tablets,
     pub(crate) budget: Arc<SharedBudget>,
+    /// The replica tablets' queues, whose length can throttle the stream.
     pub(crate) backlog: Arc<ApplyBacklog>,
+    /// Becomes `true` when the applier begins a clean shutdown.
     pub(crate) draining: watch::Receiver<bool>,
     /// The human-readable name of this process.
     pub(crate) puller: String,
@@ -38,7 +40,8 @@ pub(crate) enum SessionEnd {
 }
 
 impl Puller {
-    /// Reports this puller's state to the leader.
+    /// Reports this puller's state to the leader without waiting for the next heartbeat, and
+    /// records the directives in the reply.
     pub(crate) async fn report_state(
         &self,
         puller: PullerId,

@@ -1,5 +1,9 @@
 //! Monitors the WAL that each stream's slot retains on its server: sets gauges, and warns before
 //! the slot is lost or the disk fills up.
+//!
+//! PostgreSQL keeps all WAL that a slot still needs. Beyond `max_slot_wal_keep_size` it invalidates
+//! the slot instead, and the server's tables must be copied again. Each puller runs `watch` for its
+//! own stream.
 
 use super::context::StreamContext;
 use crate::limits::RETENTION_EVERY;
@@ -41,7 +45,9 @@ pub(crate) async fn watch(context: &StreamContext) {
         // The puller reports the problem of an unresponsive server.
         if let Ok(Some(retention)) = context.source.retention().await {
             context.update_progress(|progress| progress.wal_retained = Some(retention.retained));
-            // Without a limit the value is infinite, so that one alerting rule fits all servers.
+
+            // `safe` is how much more WAL the server can write before the slot is lost. Without a
+            // limit it is infinite, so that one alerting rule fits all servers.
             let safe = retention.safe.map_or(f64::INFINITY, |safe| safe as f64);
             let without_identity =
                 context.source.tables().map_or(0, |tables| tables.without_identity());
@@ -56,6 +62,7 @@ pub(crate) async fn watch(context: &StreamContext) {
                 log_warning(&context.name, warning);
             }
         } else if gauges.is_some() {
+            // Dropping the gauges withdraws them, so that they show no stale values.
             gauges = None;
             context.update_progress(|progress| progress.wal_retained = None);
         }

@@ -66,14 +66,15 @@ impl Puller {
                 session = self.session(
                     previous_epoch, &mut opened, &mut slot_guard, &mut backoff
                 ) => session,
-                // A session that is still opening or copying is not waited for. One that is pulling
-                // drains by itself.
+                // A drain cancels a session that is still opening the stream or creating its slot.
+                // A session that is pulling finishes its records, and returns by itself.
                 () = drained_before_pulling(&mut draining, &context) => {
                     self.abandon_slot().await;
                     return Ok(());
                 }
             };
 
+            // From this epoch, the leader can tell whether another puller has had the stream since.
             if let Some(puller) = opened {
                 previous_epoch = Some(puller.epoch);
             }
@@ -81,6 +82,8 @@ impl Puller {
                 Ok(SessionEnd::Drained) => return Ok(()),
                 Ok(SessionEnd::Reopen) => continue,
                 Err(error) => {
+                    // A fenced puller no longer owns the stream, and must not report a state for
+                    // it.
                     if matches!(error, SessionError::Fenced(_)) {
                         self.context.clear_opened();
                         opened = None;
@@ -94,6 +97,8 @@ impl Puller {
                 // If the report fails, the next attempt to open the stream contacts the leader
                 // anyway.
                 self.report_state(puller, state.clone()).await.ok();
+
+                // The reply may say that a new stream has replaced this one. Open that at once.
                 if self.context.terms.borrow().phase == StreamLifecycle::Replaced {
                     self.context.set_state(StreamState::Waiting {
                         cause: "it is rejoining with a new copy".into(),
@@ -127,11 +132,13 @@ impl Puller {
         Ok(match error {
             SessionError::Exit(exit) => return Err(exit),
             SessionError::Stop(cause) if cause.kind != Kind::SourceRewound => stopped(cause),
-            // Retrying is cheap here, and the stream should resume as soon as it may.
+            // The leader itself rejects these attempts until the stream may resume. That is cheap,
+            // so they are repeated often.
             SessionError::Stop(cause) | SessionError::Blocked(cause) => {
                 (StreamState::Stopped { cause }, Duration::from_millis(PULLER_HEARTBEAT_MS))
             }
             SessionError::LacksRow(table, cause) => {
+                // Only the stream's owner may ask the leader to copy the table again.
                 let puller = match opened {
                     Some(puller) if !self.context.is_elsewhere() => puller,
                     _ => return Ok((StreamState::Waiting { cause }, backoff.next_wait())),
@@ -181,6 +188,8 @@ impl Puller {
         slot_guard: &mut SlotCreationGuard,
         backoff: &mut Backoff,
     ) -> Result<SessionEnd, SessionError> {
+        // A previous leader may still be connected to the slot. Its sessions must be listed before
+        // the stream is acquired; see `slot_holders`.
         let holders = if self.has_shared_log && slot_guard.is_none() {
             self.slot_holders().await
         } else {
@@ -190,6 +199,7 @@ impl Puller {
         self.on_acquired(&opened);
         *opened_as = Some(puller_id(&opened));
 
+        // A CDC service's stream may have ended, or may wait for the time of its copy.
         match opened.resume.terms.phase {
             StreamLifecycle::Finished => {
                 return self
@@ -202,6 +212,7 @@ impl Puller {
             _ => {}
         }
 
+        // Shut out earlier pullers, first at the replica tablets and then at the source.
         let tablets = self.mapped_tablets(&opened)?;
         let watermarks = announce(&self.context.name, &tablets, &opened).await?;
         self.evict(&holders).await?;
@@ -209,6 +220,8 @@ impl Puller {
         let catalog = LeaderCatalog::new(&self.leader, puller_id(&opened), &self.context);
         let catalog = Arc::new(catalog.with_notes_for(&tablets, opened.resume.after).await?);
 
+        // A session that creates the slot ends there. The next session gets the slot's start
+        // position from the leader, like any other checkpoint.
         let creation_guard = slot_guard.take();
         if !opened.slot_exists {
             drop(creation_guard);
@@ -226,6 +239,8 @@ impl Puller {
             self.context.source.open(resume, Arc::<LeaderCatalog>::clone(&catalog)).await?;
         drop(creation_guard);
 
+        // The server's identity may differ from the logged one, as after a failover or an upgrade.
+        // Log the new identity before any of its records are reported.
         if let Some(identity) =
             stream.identity().filter(|identity| *identity != opened.resume.identity)
         {
@@ -259,8 +274,8 @@ impl Puller {
         // The copier queries the source before the stream is open, and must ignore an old primary.
         self.context.source.set_expected_identity(&opened.resume.identity);
 
-        // The leader has cleared a stored stop, and would store it again if the state stayed
-        // `Stopped`.
+        // The leader has just cleared its record that the source was rewound. A heartbeat with the
+        // old `Stopped` state would make it record that again.
         if let StreamState::Stopped { cause } = self.context.progress().state
             && cause.kind == Kind::SourceRewound
         {
@@ -287,8 +302,9 @@ impl Puller {
     /// Tells the leader and the daemon's log that the stream is running.
     async fn report_running(&self, opened: &StreamOpened) -> Result<(), LeaderError> {
         self.report_state(puller_id(opened), StreamState::Running).await?;
-        // This attempt satisfies any earlier retry request. Left pending, one would end the next
-        // stop at once, and `untorn skip` would find nothing to skip.
+
+        // Discard any pending retry request, which this attempt has satisfied. It would otherwise
+        // end the next stop at once, and `untorn skip` would find nothing to skip.
         self.context.retry_requested().now_or_never();
         let after = if opened.commit_order == CommitOrder::CommonClock {
             opened.resume.after.to_string()
@@ -360,8 +376,8 @@ impl Puller {
         }
     }
 
-    /// Records in the transaction log which server the stream is read from. Until then, queries to
-    /// the source name the previous server.
+    /// Records in the transaction log which server the stream is read from. Queries to the source
+    /// expect the previous server until that is durable.
     async fn report_identity(
         &self,
         opened: &StreamOpened,
@@ -406,6 +422,8 @@ async fn drained_before_pulling(draining: &mut watch::Receiver<bool>, context: &
 
 /// Announces the new puller to every tablet before reading its watermark (rule "fencing"), and
 /// checks that the tablet has what the log says it stored (rule "map in the log").
+///
+/// Returns each tablet's watermark: the position up to which it has stored the stream.
 async fn announce(
     name: &str,
     tablets: &[Tablet],
@@ -426,14 +444,18 @@ async fn announce(
 /// Describes where the stream resumes, for its router.
 fn opening(opened: &StreamOpened, watermarks: Vec<(ReplicaTabletId, OpId)>) -> Opening {
     let has_common_clock = opened.commit_order == CommitOrder::CommonClock;
+
+    // Of the branches that are unfinished at the checkpoint, `open` still await their Applying
+    // record, and `applied` have had it.
     let mut open = Vec::new();
     let mut applied = Vec::new();
     for branch in &opened.resume.open_branches {
         if !branch.applying {
             open.push((branch.transaction.clone(), branch.opened));
         } else if has_common_clock {
-            // The router needs these only where the transaction alone identifies a branch. A
-            // prepared branch is ended by the position at which it opened.
+            // Only a CDC service's records name a branch by its transaction alone, so only its
+            // router must remember these. PostgreSQL's records name the position at which the
+            // branch opened.
             applied.push((branch.transaction.clone(), branch.opened));
         }
     }

@@ -27,10 +27,14 @@ impl Puller {
 
     /// Creates the stream's slot, and passes its snapshot to the copier once the slot is recorded
     /// in the transaction log.
+    ///
+    /// The caller must keep the returned guard until the stream is open, so that the unused slot is
+    /// not mistaken for a leftover.
     async fn create_slot(&self, opened: &StreamOpened) -> Result<SlotCreationGuard, SessionError> {
         let puller = puller_id(opened);
-        // Use the same reader name on all tablets, so that a service can retain a child's log for
-        // its parent's readers.
+
+        // Use the same reader name on all tablets of a CDC service. When a tablet splits, the
+        // service can then retain the new tablets' logs for the old tablet's readers.
         let new_reader = format!("untorn-{}", opened.log_id);
         let known_reader = &opened.resume.identity;
         let reader = if known_reader.is_empty() { &new_reader } else { known_reader };
@@ -54,9 +58,11 @@ impl Puller {
         Ok(creation_guard)
     }
 
-    /// Returns the sessions that are using the slot. This must be called *before* the log gives
-    /// this puller the stream, which fences all of them. That way, a process that was frozen in
-    /// between never terminates its successor's sessions.
+    /// Returns the source's sessions that are using the slot.
+    ///
+    /// This must be called *before* the puller acquires the stream. All listed sessions then belong
+    /// to earlier pullers. In the other order, a process that was frozen between the two steps
+    /// could list and terminate its successor's sessions.
     pub(super) async fn slot_holders(&self) -> Vec<SlotSession> {
         // Opening the stream reports the problem of an unresponsive server.
         self.context.source.slot_sessions().await.unwrap_or_default()
@@ -75,8 +81,10 @@ impl Puller {
         Ok(())
     }
 
-    /// Abandons the slot, unless the log is shared: then the slot may belong to a successor by now.
-    /// If it does not, the next puller of the stream creates it again.
+    /// Drops a new slot that the transaction log has not recorded, so that it retains no WAL.
+    ///
+    /// With a shared log the slot is left alone, because it may belong to a successor by now. If it
+    /// does not, the next puller creates the slot again.
     pub(super) async fn abandon_slot(&self) {
         if !self.has_shared_log {
             self.context.source.abandon_slot().await;

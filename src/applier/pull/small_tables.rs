@@ -1,5 +1,5 @@
-//! Chooses the tables of a snapshot that are read together, because each would spend its time on
-//! round trips.
+//! Chooses the tables of a snapshot that `snapshot_copy` reads together. Copying a small table on
+//! its own would spend most of the time on round trips to the source.
 
 use super::snapshot_copy::SnapshotCopy;
 use crate::limits::{SMALL_TABLE_BYTES, SMALL_TABLES_AT_ONCE, SMALL_TABLES_BYTES_AT_ONCE};
@@ -22,6 +22,7 @@ impl SnapshotCopy<'_> {
                 continue;
             }
 
+            // The source locks all tables of a batch, and all their rows are kept in memory.
             if batch.len() == SMALL_TABLES_AT_ONCE
                 || batch_bytes + bytes > SMALL_TABLES_BYTES_AT_ONCE
             {
@@ -32,7 +33,7 @@ impl SnapshotCopy<'_> {
             batch_bytes += bytes;
         }
 
-        // A table that is left over has no other to share its round trips with.
+        // A batch of one table would save no round trips.
         if batch.len() > 1 {
             batches.push(batch);
         }

@@ -39,16 +39,21 @@ type CopiedPage = Option<(Vec<(Key, Row)>, usize)>;
 pub(super) struct SnapshotCopy<'a> {
     copier: &'a Copier,
     pub(super) snapshot: Box<dyn SourceSnapshot>,
-    /// The snapshot has the tables under the server's names.
+    /// Translates the transaction log's table names, which this type's methods take, to the
+    /// server's names, which the snapshot uses.
     pub(super) names: Arc<TableNames>,
     /// The tables of which only the keys are read.
     only_keys: Vec<String>,
+    /// The hybrid time at which the rows are stored. It also identifies this attempt to the leader.
     base: HybridTime,
     opened: Arc<StreamOpened>,
     pub(super) tablets: Vec<Tablet>,
+    /// The maximum number of connections to the source.
     pub(super) parallel: usize,
+    /// Has one permit for each of those connections. A direct copy may take several.
     pub(super) connections: Semaphore,
     router: Router,
+    /// Limits the bytes per second of all tables together.
     pace: Mutex<RateLimiter>,
     started_at: Instant,
     /// Whether the error of a table has been logged. Only the first one is.
@@ -88,7 +93,8 @@ impl<'a> SnapshotCopy<'a> {
         })
     }
 
-    /// Copies the tables. One that fails does not stop the others, so that only it is restarted.
+    /// Copies the tables. A table that fails does not stop the others, so only the failed tables
+    /// have to be copied again.
     pub(super) async fn run(&self, tables: &[String]) -> Result<(), SessionError> {
         self.begin_progress(tables);
         let mut results = Vec::new();
@@ -113,7 +119,8 @@ impl<'a> SnapshotCopy<'a> {
             results.extend(join_all(copies).await);
         }
 
-        // The remaining tables include small ones for which their batch had no reader.
+        // Copy the remaining tables in parallel, including small tables that their batch could not
+        // read.
         let mut copies = Vec::new();
         for name in tables {
             if !attempted.contains(name) {
@@ -168,6 +175,7 @@ impl<'a> SnapshotCopy<'a> {
         result
     }
 
+    /// Returns the catalog from which the snapshot's readers get their tables' schemas.
     pub(super) fn catalog(&self) -> Arc<LeaderCatalog> {
         let Copier { context, leader, .. } = self.copier;
         Arc::new(LeaderCatalog::new(leader, puller_id(&self.opened), context))
@@ -176,7 +184,8 @@ impl<'a> SnapshotCopy<'a> {
     /// Waits as long as the rate limit requires after reading this many bytes.
     pub(super) async fn throttle(&self, bytes: usize) {
         let wait = self.pace.lock().consume(bytes, self.started_at.elapsed());
-        // Even a timer of zero waits for the next tick.
+
+        // Even a sleep of zero would wait for the next tick of tokio's timer.
         if !wait.is_zero() {
             sleep(wait).await;
         }
@@ -189,6 +198,9 @@ impl<'a> SnapshotCopy<'a> {
         mut reader: Box<dyn CopyReader>,
     ) -> Result<u64, SessionError> {
         let schema = reader.schema().clone();
+
+        // Rows may use other versions of the table's columns. A batch carries one schema, so each
+        // of those versions is sent ahead in an empty batch.
         for other in reader.other_schemas().to_vec() {
             try_join_all(
                 self.tablets.iter().map(|tablet| self.send(tablet, self.empty_batch(&other, 0))),
@@ -204,8 +216,9 @@ impl<'a> SnapshotCopy<'a> {
                 if ahead.send(rows).await.is_err() {
                     break;
                 }
-                // After a large page, send an empty one. It is consumed once the large page is
-                // stored, and only then is the next page read.
+
+                // Do not read ahead of a very large page, which would multiply its memory. Queue an
+                // empty page behind it: `store` takes that only after it has stored the large page.
                 if bytes >= COPY_PAGES_AHEAD * COPY_PAGE_BYTES {
                     if ahead.send(Vec::new()).await.is_err() {
                         break;
@@ -254,6 +267,8 @@ impl<'a> SnapshotCopy<'a> {
             if let Some(reader) = reader {
                 return self.copy_rows(table, reader).await;
             }
+
+            // A direct copy acquires its own connections.
             if let Some(rows) = self.copy_directly(table).await? {
                 return Ok(rows);
             }
@@ -272,11 +287,14 @@ impl<'a> SnapshotCopy<'a> {
                     table,
                     "abandoned an outdated copy"
                 );
+
+                // This is not a failure. The next round makes the copy that the leader now wants.
                 self.copier.context.wake_copier();
                 return Ok(());
             }
         };
 
+        // The rows are durable at the tablets now, so the leader may make them visible.
         let snapshot: OpId = self.snapshot.position();
         let done =
             CopyFinished { table: table.to_owned(), base: self.base, snapshot, rows: copied };
@@ -330,7 +348,7 @@ impl<'a> SnapshotCopy<'a> {
         rows: Vec<(Key, Row)>,
         sent: &mut [u64],
     ) -> Result<(), SessionError> {
-        // Hashed keys are spread roughly evenly.
+        // Hashed keys are spread roughly evenly, so an extra quarter avoids most reallocations.
         let per_tablet = rows.len() / self.tablets.len().max(1) * 5 / 4;
         let mut routed: Vec<Vec<(Key, Row)>> =
             self.tablets.iter().map(|_| Vec::with_capacity(per_tablet)).collect();
@@ -385,15 +403,16 @@ impl<'a> SnapshotCopy<'a> {
         tablet.leader.copy_rows(batch).await.map_err(|error| self.tablet_error(tablet, &error))
     }
 
+    /// Converts a tablet's error. If the tablet has seen a newer leader, also has the stream
+    /// reopened.
     pub(super) fn tablet_error(&self, tablet: &Tablet, error: &TabletError) -> SessionError {
         let stream = self.opened.stream;
         let is_same_stream = |now: Arc<StreamOpened>| now.stream == stream;
         if matches!(error, TabletError::Fenced { .. })
             && self.copier.context.opened().is_some_and(is_same_stream)
         {
-            // A stream with nothing to store would not notice the new owner by itself. This
-            // does not apply to a stream that has left, or to another one that has since joined
-            // under its name.
+            // The copier gets the new leader's epoch only when the stream is reopened, and an idle
+            // puller would not notice the takeover by itself.
             self.copier.context.request_reopen(format!("replica tablet {}: {error}", tablet.name));
         }
         tablet.session_error(error)

@@ -1,4 +1,7 @@
 //! Queries to a stream's source, outside of the stream itself.
+//!
+//! The leader's probes and the puller's heartbeats use these functions, which add a timeout and
+//! keep a failing server from flooding the daemon's log.
 
 use super::context::StreamContext;
 use crate::limits::PROBE_DEADLINE_MS;
@@ -31,6 +34,8 @@ pub(crate) async fn with_probe_timeout<T>(
 
 /// Runs a query that the caller repeats, many times per second, until it succeeds. Each cause of
 /// failure is logged only once.
+///
+/// `question` names the query in the log. Returns `None` after an error or a timeout.
 pub(crate) async fn probe_source<T>(
     context: &StreamContext,
     question: &'static str,
@@ -59,6 +64,8 @@ pub(crate) async fn probe_source<T>(
 
 /// Asks a stream's source which of these transactions are no longer running
 /// (rule "aborts are facts").
+///
+/// The answer is left in the context, from where the puller reports it.
 pub(crate) fn check_running(
     context: &StreamContext,
     transactions: Vec<SourceTransactionId>,

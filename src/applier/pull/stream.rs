@@ -7,6 +7,10 @@
 //! 2. `store_next` sends it to the replica tablets.
 //! 3. `on_stored` reports it to the leader, once the tablets have it durably.
 //! 4. `on_reported` acknowledges it to the source, once the transaction log has the report.
+//!
+//! A *run* is the records that are stored and reported together. A large transaction may also
+//! arrive in *chunks* before it ends. Those bypass the run, and are *staged* at the tablets at
+//! once, so that the transaction need not fit in memory.
 
 use super::pacing::{IdleReports, Pacing};
 use super::puller::{Puller, SessionEnd, drain_requested, puller_id};
@@ -40,7 +44,9 @@ pub(crate) struct Pull<'a> {
     router: BatchRouter,
     /// The positions and sizes of the runs that are not acknowledged yet.
     window: Window,
+    /// The run that is being written to the tablets.
     storing: Storing<'a>,
+    /// The chunk that is being written to the tablets, and the next one.
     staging: Staging<'a>,
     /// The reports that await the leader's reply, oldest first.
     reports: FuturesOrdered<BoxFuture<'a, Result<Reported, LeaderError>>>,
@@ -48,6 +54,7 @@ pub(crate) struct Pull<'a> {
     idle: IdleReports,
     /// The tablet or stream for which the leader has paused this stream.
     paused_for: Option<String>,
+    /// This stream's use of the memory budget.
     reserved: ReservedBytes<'a>,
     stream: Box<dyn Stream>,
 }
@@ -85,13 +92,15 @@ impl<'a> Pull<'a> {
             self.follow_leader().await?;
             let drain = *draining.borrow();
 
-            // Linger only while the run can still grow.
+            // Lingering delays a run so that it collects more records. That is useless if the run
+            // is full or the stream is draining.
             let lingers = !drain && self.can_accept_event() && self.pacing.is_lingering();
             if !lingers {
                 self.store_next();
             }
 
-            // A chunk whose first row must be filled in waits until everything before it is stored.
+            // A chunk's first row may omit unchanged values, which its tablet fills in from earlier
+            // writes. Such a chunk waits until those writes are stored.
             let is_all_stored = !self.storing.is_busy() && self.router.is_empty();
             self.staging.begin_next(self.tablets, is_all_stored);
             if drain && self.window.is_empty() && self.staging.is_idle() {
@@ -163,6 +172,8 @@ impl<'a> Pull<'a> {
             self.report_state(state).await?;
         }
 
+        // The stream has passed the point up to which these transactions could have committed, so
+        // the leader may now abort them (rule "aborts are facts").
         for transactions in context.take_not_running(self.router.reached()) {
             self.router.push_not_running(transactions);
         }
@@ -245,6 +256,8 @@ impl<'a> Pull<'a> {
                 progress.update_lateness(batch);
             }
         });
+
+        // Nothing is overwritten here, because events are pulled only while `next` is empty.
         self.staging.next = match event {
             StreamEvent::Batch(batch) => self.add_batch(batch)?,
             StreamEvent::Chunk(chunk) => {
@@ -271,7 +284,9 @@ impl<'a> Pull<'a> {
         self.window.received(batch.upto);
 
         self.router.push(batch).map_err(SessionError::Stop)?;
-        // With a new watermark, the log can detect a tablet that has lost the definitions.
+
+        // Advance the tablet's watermark even if the batch has no writes. If the tablet later loses
+        // the definitions, its watermark is then behind the log's, and the loss is detected.
         if self.puller.context.take_stored_definitions() {
             self.router.force_watermark();
         }
@@ -307,9 +322,11 @@ impl<'a> Pull<'a> {
         Ok(self.report_state(StreamState::Running).await?)
     }
 
-    /// Reports everything that is stored of a CDC service's stream to the transaction log. An
-    /// operator who fixes the service may change records that were not reported, and the replica
-    /// tablets would skip those that they have already stored.
+    /// Waits until the run that is being stored and all pending reports are in the transaction log.
+    /// Does nothing for a PostgreSQL source.
+    ///
+    /// An operator who fixes a CDC service may change any record after the checkpoint. If a tablet
+    /// had already stored such a record, it would skip the corrected version.
     async fn report_stored(&mut self) -> Result<(), SessionError> {
         if self.opened.commit_order != CommitOrder::CommonClock {
             return Ok(());
@@ -336,6 +353,7 @@ impl<'a> Pull<'a> {
         async move { puller.report_state(puller_id(opened), state).await }
     }
 
+    /// Adds a received batch or chunk to the progress and the metrics.
     fn count(&self, records: usize, bytes: usize) {
         let name = || self.puller.context.name.clone();
         self.puller.context.update_progress(|progress| progress.records += records as u64);
@@ -353,7 +371,7 @@ impl<'a> Pull<'a> {
         });
     }
 
-    /// The names of the tablets that the current run is written to.
+    /// Returns the names of all replica tablets, since it is not known which of them has stalled.
     fn tablet_names(&self) -> String {
         self.tablets.iter().map(|tablet| tablet.name.as_str()).collect::<Vec<_>>().join(", ")
     }

@@ -4,7 +4,8 @@ use super::context::StreamContext;
 use parking_lot::RwLock;
 use std::sync::Arc;
 
-/// The streams, each at its index in the memory budget. Clones share the same list.
+/// The streams, each at its index in the memory budget. `None` marks the index of a removed stream,
+/// which can be reused. Clones share the same list.
 #[derive(Clone)]
 pub(crate) struct Streams(Arc<RwLock<Vec<Option<Arc<StreamContext>>>>>);
 
@@ -24,6 +25,7 @@ impl Streams {
             .collect()
     }
 
+    /// Iterates over a copy of the list, so the caller may await without holding the lock.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Arc<StreamContext>> + use<> {
         self.indexed().into_iter().map(|(_, context)| context)
     }

@@ -1,5 +1,11 @@
 //! A pull's work in flight at the replica tablets: the run being stored, the chunks being staged,
 //! and the memory that they reserve.
+//!
+//! A *run* is the records that are stored and reported together. A *chunk* is a fragment of a large
+//! transaction that has not ended. Each is split into *parts*, one for each tablet.
+//!
+//! No task is spawned here. The loop in `stream` polls the `job` futures, which are kept in these
+//! structs so that they survive when another branch of its `select!` completes.
 
 use super::pacing::after_ms;
 use super::puller::Puller;
@@ -16,6 +22,7 @@ use untorn_core::record::ReplicaTabletId;
 /// The run that is being stored.
 #[derive(Default)]
 pub(crate) struct Storing<'a> {
+    /// The write in flight. Without one it yields `None`, which disables its `select!` branch.
     pub(crate) job: OptionFuture<BoxFuture<'a, Result<RoutedRun, SessionError>>>,
     state: WriteState,
 }
@@ -75,6 +82,7 @@ pub(crate) enum ToStage {
 }
 
 impl ToStage {
+    /// Whether a tablet must supply the values that the chunk's first row omits.
     fn needs_fill(&self) -> bool {
         matches!(self, Self::Chunk(chunk, _) if chunk.fill.is_some())
     }
@@ -95,7 +103,7 @@ impl ToStage {
 #[derive(Default)]
 pub(crate) struct Staging<'a> {
     pub(crate) job: OptionFuture<BoxFuture<'a, Result<(), SessionError>>>,
-    /// The size of the operation in progress.
+    /// The bytes of the operation in progress; `None` if there is no operation.
     busy: Option<usize>,
     /// The queued operation. Nothing is pulled until it has started.
     pub(crate) next: Option<ToStage>,
@@ -135,6 +143,8 @@ impl<'a> Staging<'a> {
 
 /// The bytes that a stream has reserved from the shared budget. They are released on drop, however
 /// the stream ends.
+///
+/// While this value exists, the stream also counts as being pulled, so a drain waits for it.
 pub(crate) struct ReservedBytes<'a> {
     puller: &'a Puller,
     bytes: usize,
@@ -183,6 +193,7 @@ pub(crate) fn store<'a>(
             stored.map_err(|error| tablet.session_error(&error))
         });
 
+        // The tablets' conflicts go to the leader in the run's report.
         for Stored { conflicts, .. } in try_join_all(parts).await? {
             run.add_conflicts(conflicts);
         }

@@ -1,4 +1,8 @@
 //! Compares the published tables with the replica's.
+//!
+//! The table checker calls `compare` when either side may have changed. This module collects what
+//! the replica should have, and acts on the result. A PostgreSQL replica does the comparison
+//! itself. The built-in store has no definitions of its own that could differ.
 
 use super::{CheckResults, TableCheck, TableChecker, copies};
 use crate::limits::TABLE_CHECK_TICK;
@@ -21,6 +25,7 @@ impl TableChecker {
             is_current = self.reread_definitions().await;
         }
 
+        // Find the log position at which each finished copy becomes visible.
         let visible = |coordinator: &Coordinator, _| {
             let visible = copies(coordinator).filter(|(_, copy)| copy.is_complete());
             visible
@@ -29,9 +34,13 @@ impl TableChecker {
         };
         let visible = self.query(visible).await?;
         let schemas = self.view.reader.schemas();
+
+        // Later versions overwrite earlier ones, which leaves each table's current schema.
         let schemas: HashMap<&str, &TableSchema> =
             schemas.iter().map(|schema| (&*schema.name, schema)).collect();
 
+        // List each stream's tables under the replica's names. `streams[i]` is the stream of
+        // `expected[i]`.
         let mut expected = Vec::new();
         let mut streams = Vec::new();
         let bound = self.bound_tables().await?;
@@ -60,6 +69,7 @@ impl TableChecker {
             None => vec![SchemaComparison::Same; expected.len()],
         };
 
+        // Every stream gets an entry, even without results, because the caller indexes by stream.
         let mut results: CheckResults =
             self.definitions.keys().map(|name| (name.clone(), BTreeMap::new())).collect();
         let mut to_copy = BTreeMap::new();
@@ -82,6 +92,9 @@ impl TableChecker {
             warn!(table, "{cause}; copying the table again");
             self.recopy(table).await?;
         }
+
+        // Later comparisons start from the saved layouts. So they are saved only after the copies
+        // have been requested, or a crash could lose the need for a copy.
         if (is_current || !to_copy.is_empty())
             && let Some(replica) = self.replica()
         {

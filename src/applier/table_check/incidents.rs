@@ -1,5 +1,10 @@
 //! Finds out what has happened to the tables with open incidents, such as those that left a
 //! publication.
+//!
+//! An *incident* is a problem that is stored in the transaction log, because it could not be
+//! detected a second time. The table checker reviews the open incidents at each check. A table that
+//! still exists but is unpublished is reported. A dropped table needs no attention once its rows
+//! have left the replica. A table's *part* is its rows from one server.
 
 use super::{
     CheckResults, LoggedTables, OpenIncident, SourceDefinitions, TableCheck, TableChecker, copies,
@@ -13,16 +18,21 @@ use untorn_core::coordinator::{IncidentItem, TableEvent};
 use untorn_core::problem::{Kind, Problem, Server, command};
 use untorn_core::record::{LogPosition, SourceTabletId};
 
-/// What an open incident needs.
+/// The result of reviewing an open incident.
 enum Review {
     /// The replica has yet to apply something.
     Pending,
+    /// The incident needs no attention, and can be closed.
     Closed,
+    /// The incident stays open, and the status shows this problem.
     Open(Problem),
 }
 
 impl TableChecker {
     /// Asks a stream's server why these tables of the log have left its publication.
+    ///
+    /// The argument and the result use the transaction log's names, which may differ from the
+    /// server's.
     async fn absences(
         &self,
         context: &StreamContext,
@@ -48,8 +58,10 @@ impl TableChecker {
         Ok(absences)
     }
 
-    /// Extends the hold for a migration until the rows of the tables that it dropped are gone. It
-    /// must see the reports that the pacer is about to rely on.
+    /// Extends the hold for a migration until the rows of the tables that it dropped are gone.
+    ///
+    /// This must run after the definitions are refreshed and before the pacer's step, which may end
+    /// the hold on the basis of those definitions.
     pub(super) async fn hold_for_dropped_parts(&self) -> Result<(), Problem> {
         if awaited_change(&self.view).await.is_none() {
             return Ok(());
@@ -59,6 +71,8 @@ impl TableChecker {
             let own = leftover.iter().filter(|(of, _)| of == stream);
             let names = self.bound_tables().await?.names_at(*stream);
             let source = context.source.tables();
+
+            // Drops that the source has already observed need no query.
             let (dropped, tables): (Vec<String>, Vec<String>) =
                 own.map(|(_, table)| table.clone()).partition(|table| {
                     source.is_some_and(|source| source.was_dropped(names.at_source(table)))
@@ -104,6 +118,7 @@ impl TableChecker {
         logged: &LoggedTables,
         results: &mut CheckResults,
     ) -> Result<(), Problem> {
+        // Forget the deletions of incidents that have been closed.
         self.deletions.retain(|(open, _)| logged.incidents.contains(open));
         for (name, SourceDefinitions { context, stream, .. }) in self.definitions.clone() {
             let Some(source) = context.source.tables() else { continue };
@@ -153,11 +168,12 @@ impl TableChecker {
         Ok(())
     }
 
-    /// Reviews a table that was dropped at one server. Only a PostgreSQL replica keeps its rows.
+    /// Reviews a table that was dropped at one server. Only a PostgreSQL replica can still have
+    /// that server's rows.
     ///
-    /// If its schema follows, they usually left with the hold for that migration. They remain if
-    /// holds are disabled, or if the table was unpublished first, or dropped before the server got
-    /// a new slot.
+    /// If the replica's schema follows, the rows were usually removed during the hold for that
+    /// migration. They remain if holds are disabled, if the table was unpublished first, or if it
+    /// was dropped before the server got a new slot.
     async fn review_dropped(
         &mut self,
         server: &str,
@@ -165,6 +181,8 @@ impl TableChecker {
     ) -> Result<Review, Problem> {
         let OpenIncident { stream, table, incident } = open;
         let Some(replica) = self.replica() else { return Ok(Review::Closed) };
+
+        // An earlier review may have requested a deletion that the replica has yet to apply.
         let requested = self.deletions.iter().find(|(known, _)| known == open);
         if requested.is_some_and(|(_, position)| !self.view.reader.is_visible(*position)) {
             return Ok(Review::Pending);
@@ -229,7 +247,8 @@ impl TableChecker {
         Ok(Review::Open(needs_copy(server, table)))
     }
 
-    /// Returns for each part of a table whether it is copied after a position.
+    /// Returns a flag for each server that has the table: whether its copy is still running, or
+    /// became visible after `at`.
     async fn are_parts_replaced(&self, table: &str, at: LogPosition) -> Result<Vec<bool>, Problem> {
         let table = table.to_owned();
         let found = self.query(move |coordinator, _| {

@@ -5,6 +5,9 @@
 //! needed. This task then compares the definitions with the replica's, and checks what happened to
 //! the tables that left the publication. A table without a result does not count as replicated.
 //! Nothing is compared while neither catalog changes.
+//!
+//! The same task drives the replica's migrations (`schema_pacer`, `noted_changes`). It publishes
+//! its results as `TableChecks`, which the status reads through the `Inspector`.
 
 mod compare;
 mod incidents;
@@ -50,9 +53,10 @@ type CheckResults = BTreeMap<String, BTreeMap<String, TableCheck>>;
 pub struct StreamCheck {
     /// The results are valid for the source's catalog as of this time or later.
     pub as_of: HybridTime,
-    /// They were valid at the stream's position at this time, which may be later while it lags.
+    /// When the results were last known to be valid at the stream's position. While the stream
+    /// lags, this may be later than `as_of`.
     pub known_at: HybridTime,
-    /// The server's flush position at that time or later.
+    /// The server's flush position, read at `as_of` or later.
     pub flushed: OpId,
     pub tables: Arc<BTreeMap<String, TableCheck>>,
 }
@@ -60,17 +64,20 @@ pub struct StreamCheck {
 /// The latest results, on which the status relies (rule "green is proved").
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TableChecks {
-    /// By stream name.
+    /// The results, by stream name.
     pub streams: BTreeMap<String, StreamCheck>,
     /// By stream name, the time of the last check whose flush position is visible.
     pub visible_as_of: BTreeMap<String, HybridTime>,
     /// Why the last check failed.
     pub error: Option<Problem>,
-    /// What keeps a schema that follows from being equal to the sources'.
+    /// Why the replica's schema differs from the sources', although it is configured to follow
+    /// them.
     pub schema_warning: Option<String>,
 }
 
 /// A stream's tables as its source defines them.
+///
+/// `as_of`, `known_at` and `flushed` have the same meaning as in `StreamCheck`.
 #[derive(Clone)]
 struct SourceDefinitions {
     context: Arc<StreamContext>,
@@ -80,7 +87,7 @@ struct SourceDefinitions {
     flushed: OpId,
     /// When the leader received that reading of the publication.
     received_at: HybridTime,
-    /// Under the source's names.
+    /// The definitions, under the source's names for tables and columns.
     tables: Arc<[TableDefinition]>,
 }
 
@@ -113,6 +120,8 @@ impl SourceChanges {
             if old.as_of != new.as_of || old.known_at != new.known_at {
                 changes.has_new_reading = true;
             }
+
+            // A source returns the same allocation for as long as its definitions are unchanged.
             if !Arc::ptr_eq(&old.tables, &new.tables) {
                 changes.is_redefined = true;
             }
@@ -130,6 +139,7 @@ struct LoggedTables {
     incidents: Vec<OpenIncident>,
 }
 
+/// An unresolved problem that the transaction log has recorded for one stream's table.
 #[derive(Clone, PartialEq)]
 struct OpenIncident {
     stream: SourceTabletId,
@@ -179,7 +189,9 @@ pub(super) struct TableChecker {
     streams: Vec<Arc<StreamContext>>,
     clock: Clock,
     checks: watch::Sender<TableChecks>,
+    /// The sources' latest definitions, by stream name.
     definitions: BTreeMap<String, SourceDefinitions>,
+    /// The log's state at the last comparison for which the replica had applied that state.
     logged: LoggedTables,
     /// Whether the last comparison produced a result for every table.
     is_complete: bool,
@@ -187,8 +199,8 @@ pub(super) struct TableChecker {
     noted: Arc<NotedActivity>,
     /// When the last check began.
     checked_at: Instant,
-    /// The dropped tables whose rows this task has asked the replica to delete, with that entry of
-    /// the log.
+    /// The dropped tables whose rows this task has asked the replica to delete, each with the log
+    /// position of that request.
     deletions: Vec<(OpenIncident, LogPosition)>,
 }
 
@@ -234,6 +246,8 @@ impl TableChecker {
             }
             self.checked_at = Instant::now();
             if let Err(problem) = self.check().await {
+                // The published results keep their old times, and the next check compares
+                // everything.
                 self.is_complete = false;
                 self.checks.send_modify(|checks| checks.error = Some(problem));
                 tokio::time::sleep(4 * TABLE_CHECK_TICK).await;
@@ -241,8 +255,8 @@ impl TableChecker {
         }
     }
 
-    /// Whether notes are migrating the replica, so that one check for each poll of the publications
-    /// is enough.
+    /// Whether this tick's check can be skipped, because the replica is being migrated from notes
+    /// and a check would delay that. One check still runs for each poll of the publications.
     async fn may_rest(&self) -> bool {
         if self.checked_at.elapsed() >= Duration::from_millis(PUBLICATION_POLL_MS) {
             return false;
@@ -253,6 +267,7 @@ impl TableChecker {
         }
     }
 
+    /// Returns the catalog of a PostgreSQL replica, or `None` for the built-in store.
     fn replica(&self) -> Option<&dyn ReplicaSchema> {
         self.view.reader.replica_schema()
     }
@@ -264,6 +279,7 @@ impl TableChecker {
         self.view.leader.query(query).await.map_err(|error| error.to_string().into())
     }
 
+    /// Returns how the sources' names map to the replica's (rule "bindings").
     async fn bound_tables(&self) -> Result<BoundTables, Problem> {
         self.query(|coordinator, _| coordinator.state().bound.clone()).await
     }
@@ -276,6 +292,7 @@ impl TableChecker {
         let SourceChanges { has_new_reading, is_redefined } =
             SourceChanges::between(&before, &self.definitions);
 
+        // Most ticks end here, because the publications are read far less often.
         let is_due = self.pacer.polls_fast(self.clock.now())
             || awaited_change(&self.view).await.is_some()
             || has_new_reading;
@@ -291,6 +308,7 @@ impl TableChecker {
             return Ok(());
         }
 
+        // Migrate the replica before comparing it.
         self.hold_for_dropped_parts().await?;
         let is_migrating = Box::pin(self.follow_schema()).await;
         if is_migrating {
@@ -299,6 +317,7 @@ impl TableChecker {
             return Ok(());
         }
 
+        // Someone may also have altered the replica's tables directly.
         let is_altered = match self.replica() {
             Some(replica) => replica.refresh().await?,
             None => false,
@@ -330,7 +349,8 @@ impl TableChecker {
             checks.streams = results.into_iter().map(check).collect();
         });
 
-        // Until the replica shows this state of the log, it keeps counting as a change.
+        // If the replica has not applied this state of the log yet, keep the old value, so that the
+        // next check sees a change and compares again.
         if is_visible {
             self.logged = logged;
         }
@@ -414,6 +434,7 @@ impl TableChecker {
 
     /// Whether this task has no definitions of a stream, or older ones than the leader.
     fn is_outdated(&self, stream: SourceTabletId, received_at: HybridTime) -> bool {
+        // `all` is also true if the stream has no definitions yet.
         self.definitions.values().filter(|known| known.stream == stream).all(|known| {
             known.received_at < received_at
                 || Some(known.known_at) < known.context.progress().publication_known_at
@@ -431,7 +452,7 @@ impl TableChecker {
         let progress = context.progress();
         let last = self.definitions.get(&context.name).map(|known| (known.as_of, known.known_at));
         let (as_of, known_at, tables) = match progress.publication_known_at {
-            // The copier records the time once the leader has responded.
+            // This process's copier has reported the publication, so its reading can be reused.
             Some(at) if !context.is_elsewhere() => {
                 let read_at = progress.publication_read_at.unwrap_or(HybridTime::MIN);
                 if last == Some((read_at, at)) {
@@ -439,8 +460,9 @@ impl TableChecker {
                 }
                 (read_at, at, source.last_definitions()?)
             }
+            // This process pulls the stream, but its copier has not recorded a report yet.
             _ if context.opened().is_some() => return None,
-            // Another process pulls the stream.
+            // Another process pulls the stream, so the source must be queried here.
             _ => {
                 let at = received_at.min(self.clock.now());
                 (at, at, source.definitions().await.ok()?)
@@ -472,6 +494,9 @@ impl TableChecker {
                     TableCheck::Different(problem) | TableCheck::Incident(problem) => problem,
                 };
                 let previous = known.streams.get(stream).and_then(|known| known.tables.get(table));
+
+                // Skip what the last check had already found, and what another stream has just
+                // logged.
                 if previous == Some(check) || logged.contains(problem) {
                     continue;
                 }

@@ -3,6 +3,10 @@
 //! A tablet reports two positions of the transaction log: what it has *received*, and what it has
 //! durably *applied*. A tablet that crashes may lose what lies between them, so the executor keeps
 //! those decisions and can send them again.
+//!
+//! The executor works in *sessions*. Each begins with an *announcement*, which gives the tablet the
+//! leader's epoch and returns the tablet's positions. After an error, a new session continues from
+//! those positions. `rejections` handles the batches that a tablet does not accept.
 
 mod rejections;
 
@@ -33,8 +37,10 @@ pub(crate) struct Executor {
     queue: Arc<ApplyQueue>,
     leader: LeaderHandle,
     log_id: String,
+    /// The epoch under which this process owns the transaction log.
     owner: Epoch,
-    /// Whether each key must have a single writer, because there is no common clock to order two.
+    /// Whether each key must be written by a single stream. Without a common clock, the writes of
+    /// two streams cannot be ordered.
     one_writer: bool,
     clock: Clock,
     /// Maximum decisions per batch. The decisions of one entry are never split.
@@ -43,18 +49,20 @@ pub(crate) struct Executor {
     pending: VecDeque<Decided>,
     /// The log position up to which the tablet has received decisions.
     received: LogPosition,
-    /// The end of the log when this owner took over, until the tablet first responds. The tablet
-    /// cannot have received more.
+    /// The end of the log when this owner took over; `None` after the first announcement. A tablet
+    /// that has received more than this has seen a newer copy of the log.
     inherited: Option<LogPosition>,
     /// The position that the tablet has durably applied, initially according to the log. It must
     /// never report less (rule "map in the log").
     applied: LogPosition,
-    /// A batch up to this position was refused, and the entry that caused it is not known yet.
+    /// The end of a refused batch. Entries up to this position are sent one at a time, to find the
+    /// entry that the tablet refuses.
     search_through: LogPosition,
     /// The entry whose decisions the tablet refused.
     refused: Option<LogPosition>,
     /// The write that the last call refused, until it is published in an [`ApplyFailure`].
     refused_write: Option<RefusedWrite>,
+    /// The table parts in which the tablet must tolerate missing rows.
     awaited: Vec<AwaitedCopy>,
     /// How far the log was durable at the last announcement.
     announced_at: LogPosition,
@@ -141,7 +149,8 @@ impl Executor {
 
             self.publish_failure(error)?;
             if is_promoted {
-                // There is nothing to retry, and nothing for a drain to wait for.
+                // A promoted replica never accepts decisions again. Only wait for the queue to be
+                // closed, so that a drain does not wait for the pending ones.
                 while !self.queue.take_into(&mut self.pending).closing {
                     self.queue.changed().await;
                 }
@@ -187,6 +196,9 @@ impl Executor {
         self.announce().await?;
         self.search_through = LogPosition(0);
         let mut synced_at = Instant::now();
+
+        // Each turn sends a batch, or waits for decisions. A turn that reaches the end of the loop
+        // also syncs the tablet, so that the pending decisions can be dropped.
         loop {
             let queued = self.queue.take_into(&mut self.pending);
             self.queue.set_undelivered(self.pending.len() - self.pending_through(self.received));
@@ -202,6 +214,8 @@ impl Executor {
                 if has_synced {
                     synced_at = Instant::now();
                 }
+
+                // Under constant load there is no pause in which to sync, so a timer forces it.
                 if synced_at.elapsed() < Duration::from_millis(SYNC_AT_LEAST_EVERY_MS) {
                     continue;
                 }
@@ -254,6 +268,7 @@ impl Executor {
     ) -> Result<bool, SessionError> {
         let batch = self.next_batch(queued);
         if self.must_announce_before(&batch) {
+            // The announcement may change `received`, so the next turn builds a new batch.
             self.announce().await?;
             return Ok(false);
         }
@@ -272,6 +287,7 @@ impl Executor {
         }
     }
 
+    /// Builds the batch that follows what the tablet has received.
     fn next_batch(&mut self, queued: &QueuedDecisions) -> ApplyBatch {
         // A limit of zero yields one entry at a time, as the search for a refused entry needs.
         let batch_limit = if self.received < self.search_through {
@@ -284,6 +300,8 @@ impl Executor {
             awaited: self.incomplete_parts(),
             ..batch(self.owner, &self.pending, self.received, queued, batch_limit)
         };
+
+        // A safe point would declare the tablet complete, although it lacks rows.
         if !self.one_writer && !batch.awaited.is_empty() {
             batch.safe = None;
         }
@@ -362,12 +380,15 @@ impl Executor {
     /// Announces this owner to the tablet, and learns how much of the log the tablet has received.
     async fn announce(&mut self) -> Result<(), SessionError> {
         let tablet = self.tablet.id;
-        // Read the log's state first. Meanwhile the tablet can only store more, never less.
+
+        // Read the log's state before the tablet's. Pullers keep writing meanwhile, so in the other
+        // order the log could be ahead, and the tablet would seem to have lost data.
         let query = self.leader.query(move |coordinator, _| LogState::of(coordinator, tablet));
         let LogState { stored, end, durable, sources, rebuild } =
             query.await.map_err(|error| SessionError::Retry(error.to_string().into()))?;
         if rebuild.is_some_and(|at| at > durable) {
-            // The sources are described as they will be after the rebuild.
+            // `sources` already reflects the rebuild, on which the tablet must not act before the
+            // entry is durable.
             return Err(SessionError::Retry("a rebuild is beginning".into()));
         }
 
@@ -398,8 +419,8 @@ impl Executor {
         self.inherited = None;
 
         for (name, stream, logged) in stored {
-            // The tablet would mistake a decision about lost writes for one that it has already
-            // applied.
+            // Check that the tablet has lost no provisional records. If a decision found none, the
+            // tablet would assume that it had applied that decision already.
             let watermark = announced
                 .watermarks
                 .iter()
@@ -433,6 +454,7 @@ impl Executor {
         Ok(advanced)
     }
 
+    /// Fails if the tablet reports a position before one that it had durably applied.
     fn check_not_lost(&self, position: LogPosition) -> Result<(), SessionError> {
         if position >= self.applied {
             return Ok(());
@@ -470,12 +492,13 @@ fn batch(
     let mut through = queued.through;
     let mut safe = queued.safe;
     if let Some(last) = pending.get(from + batch_limit) {
+        // Extend the batch to the end of that decision's entry.
         through = last.position;
         to = pending.partition_point(|decided| decided.position <= through);
     }
     if to < pending.len() {
-        // The safe point depends on decisions that this batch omits, so the tablet's own WAL would
-        // promise too much.
+        // The safe point depends on decisions that this batch omits. The tablet would pass it on in
+        // its own WAL, whose readers would take an incomplete state for complete.
         safe = None;
     }
 

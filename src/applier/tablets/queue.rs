@@ -1,4 +1,8 @@
 //! The queue of decisions from the transaction leader to one replica tablet.
+//!
+//! The leader's task fills it without waiting, so a slow tablet never blocks that task. The
+//! tablet's executor empties it. The queue also carries the executor's state to other tasks: its
+//! backlog to the pullers, and its failure to the status.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -12,10 +16,12 @@ use untorn_core::record::LogPosition;
 #[derive(Debug, Default)]
 pub(crate) struct ApplyQueue {
     state: Mutex<QueuedDecisions>,
+    /// Wakes the executor when `state` has changed.
     changed: Notify,
     /// Set by the executor while the tablet does not accept decisions. `status` and `explain`
     /// display it.
     failure: watch::Sender<Option<ApplyFailure>>,
+    /// Ends the executor's delay after a failure.
     retry: Notify,
     /// The number of queued decisions that the tablet has not received.
     undelivered: watch::Sender<usize>,
@@ -26,8 +32,9 @@ pub(crate) struct ApplyQueue {
 pub struct ApplyFailure {
     pub tablet: String,
     pub cause: Problem,
-    /// Whether the tablet accepts nothing at all until an operator fixes it. If it only refuses a
-    /// decision, the leader knows which streams stop.
+    /// Whether the tablet accepts nothing at all until an operator fixes it. This is `false` for a
+    /// transient error, and for a refused decision, for which the leader stops the affected
+    /// streams.
     pub stopped: bool,
     /// The refused write, if that is the cause.
     pub refused: Option<RefusedWrite>,
@@ -73,7 +80,8 @@ impl ApplyQueue {
         self.changed.notify_one();
     }
 
-    /// Moves all queued decisions to the end of `pending`.
+    /// Moves all queued decisions to the end of `pending`. Returns the queue's state at that
+    /// moment, with an empty `work`.
     pub(crate) fn take_into(&self, pending: &mut VecDeque<Decided>) -> QueuedDecisions {
         let mut state = self.state.lock();
         pending.append(&mut state.work);
@@ -82,11 +90,14 @@ impl ApplyQueue {
 
     /// Records how many of the dequeued decisions the tablet has not received.
     pub(crate) fn set_undelivered(&self, count: usize) {
+        // The leader may have queued more since. The lock keeps it from adding to the count now.
         let state = self.state.lock();
         self.undelivered.send_replace(count + state.work.len());
     }
 
     /// Returns the number of decisions that the tablet has not received, or 0 while it is failing.
+    ///
+    /// A failing tablet thus throttles no stream, and the sources need not retain WAL for it.
     pub(crate) fn undelivered(&self) -> usize {
         if self.failure.borrow().is_some() { 0 } else { *self.undelivered.borrow() }
     }

@@ -1,4 +1,8 @@
 //! The configured replica tablets, and those in the transaction log's map.
+//!
+//! A replica tablet is one shard of the built-in store, or an entire PostgreSQL replica. The
+//! configuration knows tablets by name (`NamedTablet`), and the transaction log assigns their IDs.
+//! `Tablets::resolve` joins the two into the `Tablet` that pullers and executors use.
 
 use crate::exit::SessionError;
 use std::sync::Arc;
@@ -14,7 +18,7 @@ pub struct NamedTablet {
     pub name: String,
     /// The tablet's first key, if the map is partitioned by key range.
     pub from_key: Option<Vec<u8>>,
-    /// The handle to the tablet's leader.
+    /// The interface through which the tablet is called. It is unrelated to the transaction leader.
     pub leader: Arc<dyn TabletLeader>,
 }
 
@@ -99,6 +103,9 @@ impl Tablet {
 
     /// Checks that the tablet has everything of a stream that the log says it stored
     /// (rule "map in the log").
+    ///
+    /// `watermark` is the last stored position according to the tablet, and `logged` according to
+    /// the log.
     pub(crate) fn check_watermark(
         &self,
         stream: &str,
@@ -123,6 +130,7 @@ impl Tablet {
 
     /// Converts an error of this tablet to a session error.
     pub(crate) fn session_error(&self, error: &TabletError) -> SessionError {
+        // The tablet knows the other stream only by its ID, but the operator needs the name.
         if let TabletError::WrittenTwice { table, key, first } = error {
             let named = self.streams.iter().find(|(_, stream)| stream == first);
             let first = named.map_or_else(|| first.to_string(), |(name, _)| name.clone());

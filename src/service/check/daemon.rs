@@ -28,6 +28,7 @@ pub(super) async fn until_healthy(url: &Uri, timeout: Duration) -> DaemonHealth 
     }
 }
 
+/// Asks the daemons at a metrics address once, and judges by their leader's state.
 async fn ask(url: &Uri) -> DaemonHealth {
     let summaries: Vec<Summary> = match Summary::fetch_all(url).await {
         Ok(summaries) => summaries.into_iter().flatten().collect(),
@@ -56,7 +57,10 @@ async fn ask(url: &Uri) -> DaemonHealth {
     }
 }
 
-/// Omits the servers on the daemon's own machine, which only the daemon can reach.
+/// Returns the configuration without the servers that only the daemon can reach.
+///
+/// A loopback address means the daemon's machine, not this one. If any server of the source or the
+/// replica has such an address, that whole side is omitted.
 pub(super) fn reachable_from_here(config: &DaemonConfig, vars: &Vars) -> DaemonConfig {
     let is_local = |url: &str| match value::postgres_url(url, vars) {
         Ok(parts) => parts.loopback,
@@ -84,6 +88,7 @@ pub(super) fn reachable_from_here(config: &DaemonConfig, vars: &Vars) -> DaemonC
         config.source = SourceConfig::None;
     }
     if has_local_replica {
+        // A configuration must have a replica, and an embedded one has no server to check.
         config.replica = ReplicaConfig::Embedded { tablet_count: 1 };
     }
     config

@@ -1,5 +1,8 @@
 //! Reads the state of a data directory's transaction log. Opening a log takes it over, so a copy is
 //! read instead.
+//!
+//! `untorn check` calls this only if no daemon has locked the directory. `shared_log` reads a log
+//! that is stored on a server.
 
 use crate::components::settings;
 use crate::engines::log_engine;
@@ -37,7 +40,8 @@ impl LogCopyDir {
 
 impl Drop for LogCopyDir {
     fn drop(&mut self) {
-        // sled's threads exit shortly after it is dropped, and may write until then.
+        // sled's threads exit shortly after the database is dropped, and may create files until
+        // then. So retry for up to a second.
         for _ in 0..50 {
             if fs::remove_dir_all(&self.path).is_ok() || !self.path.exists() {
                 break;
@@ -80,6 +84,7 @@ pub(super) async fn read(
         EngineConfig::Sled { dir: copy.clone() }
     };
 
+    // `engine` is declared after `scratch`, so it is closed before the copy is removed.
     let mut engine = log_engine(&copied).map_err(|error| unreadable(&error))?;
     let recovered = recover(engine.as_mut(), "untorn check", settings(config), None).await;
     // Errors should name the original log, not the copy.
@@ -116,6 +121,7 @@ fn copy_dir(from: &Path, to: &Path) -> Result<(), LogReadError> {
     Ok(())
 }
 
+/// Copies a file. Opening is a separate step, to tell an unreadable log from a failed copy.
 fn copy_file(from: &Path, to: &Path) -> Result<(), LogReadError> {
     let mut file = File::open(from).map_err(|error| {
         LogReadError::Unreadable(format!("could not read {}: {error}", from.display()))

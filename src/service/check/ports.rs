@@ -28,9 +28,11 @@ fn listeners(config: &Configuration) -> Vec<(&'static str, SocketAddr)> {
     }
 }
 
-/// Tries to bind every address, without listening on it. `owner` is the process that has locked the
-/// data directory; an address that it listens on is not an error. Returns whether it listens on one
-/// of them, and so runs with this configuration.
+/// Tries to bind every address, and adds the failures to `errors`.
+///
+/// `owner` is the process that has locked the data directory. An address on which that process
+/// listens is not an error. Returns whether there is such an address, which means that the process
+/// runs with this configuration.
 pub(super) fn check(
     config: &Configuration,
     owner: Option<&DataDirOwner>,

@@ -18,6 +18,7 @@ pub(super) async fn read(
     log: &EngineConfig,
     is_running: bool,
 ) -> Result<Option<Coordinator>, ConfigErrors> {
+    // Read the log as a standby does, which does not disturb a running leader.
     let mut follower = Follower::new(log.clone(), settings(config));
     match Box::pin(compare(config, log, is_running, &mut follower)).await {
         Ok(()) => match follower.replayed {
@@ -44,6 +45,8 @@ async fn compare(
     follower: &mut Follower,
 ) -> Result<(), FollowError> {
     follower.catch_up().await?;
+
+    // Tablet servers can be asked which log they belong to.
     if matches!(config.replica, ReplicaConfig::Grpc(_)) {
         // Errors in the tablets' addresses are reported by `--connect`.
         let Ok(tablets) = tablets(config, &mut Keyring::default()) else {
@@ -52,6 +55,8 @@ async fn compare(
         return follower.compare(&tablets, PEER_WAIT).await.map(drop);
     }
 
+    // Any other replica keeps rows in the data directory, or in a journal on the log's server. If
+    // the log has had a replica, those rows must exist.
     let has_rows = staging::exists(config).await.map_err(RecoveryError::from)?;
     let expects_rows = follower.replayed.as_ref().is_some_and(|replayed| replayed.has_replica());
     let has_journal = config.staging.is_some();

@@ -10,6 +10,7 @@ use untorn_console::{Authenticator, Console, Listeners};
 use untorn_daemon::admin::Inspect;
 use untorn_daemon::config::ConsoleConfig;
 
+/// A console whose ports are bound, but which accepts no connections yet.
 pub(super) struct BoundConsole {
     config: ConsoleConfig,
     authenticator: Authenticator,
@@ -34,6 +35,7 @@ impl BoundConsole {
         Ok(Some(Self { config: config.clone(), authenticator, listeners }))
     }
 
+    /// Serves the console's clients until `stop` completes.
     pub(super) async fn serve(
         self,
         inspect: Arc<dyn Inspect>,

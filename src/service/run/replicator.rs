@@ -18,8 +18,11 @@ use untorn_daemon::slots::RemovedServers;
 use untorn_daemon::standby::Candidate;
 use untorn_daemon::status::notices::Notices;
 
+/// Gives `run` one interface for both kinds of daemon.
 pub(super) enum Replicator {
+    /// The transaction log is on this machine, or another process is the leader.
     Standalone(Box<Applier>),
+    /// The daemon takes part in elections, and is either the leader or a standby.
     SharedLog(Box<Candidate>),
 }
 
@@ -57,8 +60,10 @@ impl Replicator {
         }
     }
 
+    /// Returns the transaction leader to serve to remote pullers.
     pub(super) fn leader(&self) -> CurrentLeader {
         match self {
+            // This leader never changes, and a receiver keeps its value without the sender.
             Self::Standalone(applier) => watch::channel(Some(applier.leader())).1,
             Self::SharedLog(candidate) => candidate.leader(),
         }
@@ -72,6 +77,7 @@ impl Replicator {
         }
     }
 
+    /// Stops pulling, and waits for the work in flight.
     pub(super) async fn drain(self) -> ExitReason {
         match self {
             Self::Standalone(applier) => applier.drain().await,

@@ -1,8 +1,9 @@
-//! Starts the daemon again in the same process when all that it knows is outdated: after the
-//! direction has been reversed, and after a standby that may lack the last commits has replaced the
-//! replica's server.
+//! Restarts the daemon when its state in memory is outdated. That happens when a switchover has
+//! reversed the direction of replication, and when a standby that may lack the last commits has
+//! replaced the replica's server.
 //!
-//! That is as safe as a crash, and a service manager does not notice it.
+//! The restart is an `exec` without a drain, so the daemon recovers as it does after a crash. The
+//! process keeps its ID, and a service manager notices nothing.
 
 use crate::direction;
 use crate::error::ServiceError;
@@ -21,6 +22,7 @@ const FAILED_OVER: &str = "a standby has replaced the replica's server";
 
 /// Watches for the reasons to restart.
 pub(super) struct Restart<'a> {
+    /// The configuration as it is in the file, before any reversal.
     configured: &'a DaemonConfig,
     /// `None` once the daemon has been asked to stop.
     signals: Option<Signals>,
@@ -58,11 +60,13 @@ impl<'a> Restart<'a> {
                 () = until_reversed(self.configured, current) => return restart(REVERSED),
             }
         }
+
+        // The daemon is draining. A restart now would lose the request to stop.
         std::future::pending().await
     }
 
-    /// Restarts if a failover explains why the daemon has ended, and returns the error if that
-    /// fails.
+    /// Restarts the daemon if a failover explains why it has failed. Returns `None` if no restart
+    /// is due, and the error if the restart fails.
     pub(super) fn after_failure(&self, current: &DaemonConfig) -> Option<ServiceError> {
         let is_stopping = self.signals.is_none();
         if is_stopping || !has_failed_over(current) {
@@ -87,6 +91,7 @@ fn has_failed_over(config: &DaemonConfig) -> bool {
 async fn until_reversed(configured: &DaemonConfig, current: &DaemonConfig) {
     let writers = direction::writers(current).unwrap_or_default();
     let Some((way_back, replica)) = current.way_back.as_ref().zip(writers.first()) else {
+        // Without `[way_back]`, the direction never changes.
         return std::future::pending().await;
     };
     let mut session: Option<Sql> = None;
@@ -117,7 +122,9 @@ async fn until_reversed(configured: &DaemonConfig, current: &DaemonConfig) {
 /// Executes the program again with the same arguments. Returns only if that fails.
 fn restart(reason: &str) -> ServiceError {
     tracing::info!(reason, "restarting");
-    // An upgrade may have replaced the file. The running version then continues.
+
+    // If an upgrade has replaced the program's file, `current_exe` names a deleted file.
+    // `/proc/self/exe` still executes the running version.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut arguments = std::env::args_os();
     let error = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()))

@@ -1,4 +1,8 @@
 //! The candidate addresses of the transaction leader, and which of them currently leads.
+//!
+//! Daemons that share a transaction log elect one leader, and a remote puller is configured with
+//! the addresses of all of them. `GrpcLeader` calls the current address, and searches the list when
+//! a call fails or is slow.
 
 use crate::limits::{LEADER_LOOKUP_AFTER, PEER_WAIT};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -11,6 +15,7 @@ use untorn_api::limits::{GRPC_MESSAGE_BYTES_MAX, HEARTBEAT_EVERY};
 use untorn_api::proto::transaction::GetTransactionRecordRequest;
 use untorn_api::proto::transaction::transaction_service_client::TransactionServiceClient;
 
+/// One daemon that may be the leader.
 #[derive(Debug)]
 pub(super) struct LeaderAddress {
     pub(super) client: TransactionServiceClient<Channel>,
@@ -42,6 +47,7 @@ impl LeaderAddress {
 #[derive(Debug)]
 pub(super) struct LeaderAddresses {
     all: Vec<LeaderAddress>,
+    /// The index in `all` of the last known leader; initially the first address.
     current: AtomicUsize,
 }
 
@@ -85,6 +91,7 @@ impl LeaderAddresses {
         }
         match probes.next().await {
             Some(index) => self.current.store(index, Ordering::Relaxed),
+            // There is no candidate. Returning would tell the caller that a leader was found.
             None => std::future::pending().await,
         }
     }

@@ -1,4 +1,7 @@
 //! The client: a [`TransactionLeader`] that runs in another process.
+//!
+//! A process that only pulls streams uses this client in place of a `LeaderHandle`. Each method
+//! converts its arguments to protobuf, and makes one call to `service`.
 
 use super::addresses::LeaderAddresses;
 use super::error::from_status;
@@ -63,9 +66,12 @@ impl GrpcLeader {
                 result.map(Response::into_inner).map_err(|status| from_status(&status))
             }
             () = self.addresses.wait_until_replaced(called) => {
+                // The current address is now that of the new leader, which the error names.
                 return Err(self.unavailable("it has just taken over"));
             }
         };
+
+        // Any other error is a leader's answer, so there is no need to look for another leader.
         let Err(LeaderError::Unavailable(cause)) = result else { return result };
         self.addresses.wait_for_successor().await;
         Err(LeaderError::Unavailable(format!("{}: {cause}", called.url)))
@@ -91,6 +97,8 @@ impl TransactionLeader for GrpcLeader {
         let OpenStreamRequest { puller, previous_epoch, existing_slot } = open_request;
         let name = name.to_owned();
         let held = previous_epoch.map(|epoch| epoch.0);
+
+        // `found` describes an existing slot. `unknown` says why the source could not be asked.
         let (found, unknown) = match existing_slot {
             Ok(found) => (found, None),
             Err(problem) => (None, Some(problem.to_string())),
@@ -236,6 +244,9 @@ impl TransactionLeader for GrpcLeader {
         transaction: TransactionId,
     ) -> Result<Option<pb::TransactionRecord>, LeaderError> {
         let message = pb::GetTransactionRecordRequest { transaction_id: transaction.0 };
+
+        // "Not found" is a normal answer here, but `await_response` would take it for an
+        // unavailable leader.
         match complete_response(self.client().get_transaction_record(request(message))).await {
             Err(status) if status.code() == Code::NotFound => Ok(None),
             result => self.await_response(async { result }).await.map(Some),

@@ -18,6 +18,7 @@ use untorn_core::record::{Epoch, OpId, SourceTabletId};
 #[derive(Default)]
 pub struct ReportOrder(Mutex<BTreeMap<SourceTabletId, StreamOrder>>);
 
+/// How far the reports of a stream's newest puller have been submitted.
 struct StreamOrder {
     puller: Epoch,
     /// The position up to which the puller's reports have been submitted.
@@ -33,6 +34,8 @@ impl ReportOrder {
     /// Records that a puller opened the stream. Its first report follows `after`.
     pub fn opened(&self, stream: SourceTabletId, puller: Epoch, after: OpId) {
         let mut streams = self.lock();
+
+        // Concurrent calls may get here in any order. The puller with the highest epoch wins.
         if streams.get(&stream).is_none_or(|order| order.puller < puller) {
             streams.insert(stream, StreamOrder { puller, submitted: watch::Sender::new(after) });
         }
@@ -49,7 +52,9 @@ impl ReportOrder {
         let puller = report.puller;
         let upto = report.upto;
         let mut call = leader.report(report);
-        // The first poll submits the report. Only then may the next one follow.
+
+        // The first poll hands the report to the leader. The next report may follow from then on,
+        // without waiting until this report is durable.
         let first = futures::poll!(call.as_mut());
         self.record_submitted(stream, puller, upto);
         match first {
@@ -58,8 +63,10 @@ impl ReportOrder {
         }
     }
 
-    /// Waits until the report's predecessor has been submitted, or counts as lost, in which case
-    /// the leader rejects the report as out of order. A report from another puller does not wait.
+    /// Waits until the report's predecessor has been submitted.
+    ///
+    /// After a timeout, the predecessor counts as lost, and the leader will reject the report as
+    /// out of order. A report that is not from the stream's newest puller does not wait.
     async fn wait_for_predecessor(&self, report: &Report) {
         let submitted = self
             .lock()

@@ -1,4 +1,8 @@
 //! The transaction leader's gRPC service.
+//!
+//! The daemon serves it at `leader.listen` for pullers in other processes, which call it through
+//! `client`. Each method decodes its request, and calls this process's `TransactionLeader`, where
+//! the calls are documented.
 
 use super::error::{malformed, to_status};
 use super::order::ReportOrder;
@@ -48,6 +52,8 @@ struct Service {
 }
 
 impl Service {
+    /// Returns this process's leader. A standby returns "unavailable", which makes the client
+    /// search the other addresses.
     fn leader(&self) -> Result<Arc<dyn TransactionLeader>, Status> {
         let standby = || {
             LeaderError::Unavailable(
@@ -82,12 +88,15 @@ impl TransactionService for Service {
         let open_request = OpenStreamRequest {
             puller,
             previous_epoch: held.map(Epoch),
+            // `unknown` is set if the puller could not ask its source whether a slot exists.
             existing_slot: match unknown {
                 Some(cause) => Err(cause.into()),
                 None => Ok(found),
             },
         };
         let opened = self.leader()?.open_stream(&name, open_request).await.map_err(to_status)?;
+
+        // This must precede the response, after which the puller may send reports.
         self.order.opened(opened.stream, opened.puller, opened.resume.after);
         Ok(Response::new(opened.into()))
     }
@@ -97,6 +106,8 @@ impl TransactionService for Service {
         request: Request<pb::ReportRequest>,
     ) -> Result<Response<pb::ReportResponse>, Status> {
         let report = decoded("report", &request.into_inner().report).map_err(malformed)?;
+
+        // Calls are handled concurrently, so a report may have overtaken its predecessor.
         respond(self.order.submit(&*self.leader()?, report).await)
     }
 
@@ -231,6 +242,8 @@ impl TransactionService for Service {
     ) -> Result<Response<pb::TransactionRecord>, Status> {
         let transaction = TransactionId(request.into_inner().transaction_id);
         let record = self.leader()?.transaction_record(transaction).await.map_err(to_status)?;
+
+        // Clients also rely on this status to recognize a leader; see `addresses`.
         let not_found = || {
             Status::not_found(format!(
                 "transaction {transaction} is unknown or was garbage-collected"

@@ -41,6 +41,7 @@ impl Executor {
                     None => self.await_copy(stream, table, &key).await,
                 }
             }
+            // This error names its transaction, so no search is needed.
             TabletError::RefusedWrite(write) => Err(self.refuse_write(*write).await),
             // The tablet has less than expected after a restart, and more after a lost response.
             TabletError::ApplyOutOfOrder { received, .. } => {
@@ -74,8 +75,9 @@ impl Executor {
         error
     }
 
-    /// With a common clock, copies are not started automatically. Returns why the tablet must wait,
-    /// unless an operator has requested a copy.
+    /// Returns the message for a missing row that needs an operator, because a CDC service is never
+    /// copied again automatically. Returns `None` for other sources, and if a copy is already under
+    /// way.
     async fn manual_copy_cause(
         &self,
         stream: SourceTabletId,
@@ -112,6 +114,8 @@ impl Executor {
             self.leader.request(|reply| LeaderCommand::LacksRow { stream, table, reply }).await;
         let until = response.map_err(|error| SessionError::Retry(error.to_string().into()))?;
         let awaited = AwaitedCopy { table, stream, until };
+
+        // The tablet was already told to tolerate this, so sending the batch again would loop.
         if self.awaited.contains(&awaited) {
             return Err(SessionError::Stop(
                 format!(
@@ -135,6 +139,8 @@ impl Executor {
     }
 
     /// Reports that the tablet refuses an entry's decisions, or one of its transactions.
+    ///
+    /// Returns the error that ends the session.
     async fn refuse(
         &mut self,
         at: LogPosition,
