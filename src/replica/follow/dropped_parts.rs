@@ -152,7 +152,7 @@ impl DroppedParts {
                 }
             }
 
-            // A table that is merely unpublished keeps its rows.
+            // A table that is merely unpublished keeps its rows, if it has kept its name.
             let still_exists = !vanished.contains(&name) && !owners.is_empty();
             let is_at_a_writer =
                 servers.is_empty() || owners.iter().any(|server| servers.contains(*server));
