@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use untorn_pg_client::Target;
 use untorn_source::postgres::SourceSessions;
 use untorn_support::daemon::{Daemon, isolate_in, source_of};
@@ -21,6 +22,42 @@ async fn connect(url: &str) -> Result<(), String> {
     target.sql().await.map_err(|failure| failure.message)?;
     target.replication(TIMEOUT).await.map_err(|error| error.to_string())?;
     Ok(())
+}
+
+/// The server sends its messages at once, and must get neither the password nor a query.
+#[tokio::test]
+async fn a_server_cannot_leave_the_required_authentication_method() {
+    const SCRAM: &[u8] = b"R\0\0\0\x17\0\0\0\x0aSCRAM-SHA-256\0\0";
+    const CLEARTEXT: &[u8] = b"R\0\0\0\x08\0\0\0\x03";
+    const ACCEPTED: &[u8] = b"R\0\0\0\x08\0\0\0\0";
+    const NOTICE: &[u8] = b"N\0\0\0\x09Mhi\0\0";
+    const READY: &[u8] = b"Z\0\0\0\x05I";
+    let scripts = [
+        [SCRAM, CLEARTEXT].concat(),
+        [NOTICE, CLEARTEXT].concat(),
+        [SCRAM, ACCEPTED, READY].concat(),
+        READY.to_vec(),
+    ];
+    for script in scripts {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let url = format!(
+            "postgres://reader:secret@{address}/app?sslmode=disable&require_auth=scram-sha-256"
+        );
+        let target = Target::parse("a", &url, None).unwrap();
+        let server = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket.write_all(&script).await.unwrap();
+            socket.shutdown().await.unwrap();
+            let mut received = Vec::new();
+            socket.read_to_end(&mut received).await.ok();
+            String::from_utf8_lossy(&received).into_owned()
+        };
+        let client = async { target.replication(TIMEOUT).await.is_ok() };
+        let (received, is_open) = tokio::join!(server, client);
+        assert!(received.contains("reader") && !is_open, "{received:?}");
+        assert!(!received.contains("secret") && !received.contains("SELECT"), "{received:?}");
+    }
 }
 
 /// A PgBouncer in front of a server. It is killed on drop.

@@ -10,6 +10,7 @@ use super::burst_socket::{BurstSocket, READ_BYTES};
 use super::consistency::ConsistencyWatch;
 use crate::postgres::decoding::frame;
 use bytes::{Buf, Bytes, BytesMut};
+use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{
     ChannelBinding, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256,
 };
@@ -272,76 +273,100 @@ impl ReplicationSession {
         check_publication(&notice)
     }
 
-    /// Answers the server's authentication requests until the session is ready for queries.
+    /// Logs in, and waits until the session is ready for queries.
+    ///
+    /// The messages must come in the protocol's order. Otherwise an impostor could begin with a
+    /// method that `require_auth` and `channel_binding` allow, and then skip its proof or ask for
+    /// the password in clear text.
     async fn authenticate(&mut self, login: &Login) -> Result<(), Failure> {
-        let mut scram = None;
-        let mut is_bound = false;
+        match self.login_message().await? {
+            // An impostor could otherwise avoid channel binding by asking for no password.
+            Message::AuthenticationOk if login.binding == BindingMode::Require => {
+                return Err(login_error(
+                    "the login is not bound to the server's certificate, which \
+                     channel_binding=require demands",
+                ));
+            }
+            Message::AuthenticationOk => {}
+            request => {
+                self.answer(request, login).await?;
+                let Message::AuthenticationOk = self.login_message().await? else {
+                    return Err(unexpected_login_message());
+                };
+            }
+        }
+
         loop {
-            let mut out = BytesMut::new();
-            match self.message().await? {
-                // An impostor could otherwise avoid channel binding by asking for no password.
-                Message::AuthenticationOk if login.binding == BindingMode::Require && !is_bound => {
-                    return Err(login_error(
-                        "the login is not bound to the server's certificate, which \
-                         channel_binding=require demands",
-                    ));
-                }
-                Message::AuthenticationOk => {}
-                // Refuse before the password is sent to a server that has not been verified.
-                Message::AuthenticationCleartextPassword
-                | Message::AuthenticationMd5Password(_)
-                    if login.binding == BindingMode::Require =>
-                {
-                    return Err(login_error(
-                        "the server requested an authentication method that \
-                         channel_binding=require excludes",
-                    ));
-                }
-                Message::AuthenticationCleartextPassword => {
-                    frontend::password_message(login.password()?, &mut out)?
-                }
-                Message::AuthenticationMd5Password(body) => {
-                    let user = login.user.as_bytes();
-                    let hash = postgres_protocol::authentication::md5_hash(
-                        user,
-                        login.password()?,
-                        body.salt(),
-                    );
-                    frontend::password_message(hash.as_bytes(), &mut out)?;
-                }
-                Message::AuthenticationSasl(body) => {
-                    let (mechanism, binding) = self.mechanism(&body, login)?;
-                    is_bound = mechanism == SCRAM_SHA_256_PLUS;
-                    let started = ScramSha256::new(login.password()?, binding);
-                    frontend::sasl_initial_response(mechanism, started.message(), &mut out)?;
-                    scram = Some(started);
-                }
-                Message::AuthenticationSaslContinue(body) => {
-                    let scram = scram.as_mut().ok_or_else(|| {
-                        Failure::connection("unexpected SASL continuation message")
-                    })?;
-                    scram.update(body.data())?;
-                    frontend::sasl_response(scram.message(), &mut out)?;
-                }
-                Message::AuthenticationSaslFinal(body) => {
-                    let scram = scram
-                        .as_mut()
-                        .ok_or_else(|| Failure::connection("unexpected SASL final message"))?;
-                    scram.finish(body.data()).map_err(|e| login_error(&e.to_string()))?;
-                }
-                Message::ErrorResponse(body) => return Err(server_failure(body.fields())),
+            match self.login_message().await? {
                 Message::ReadyForQuery(_) => return Ok(()),
                 Message::BackendKeyData(body) => self.process = body.process_id(),
                 Message::ParameterStatus(_) | Message::NoticeResponse(_) => {}
-                _ => {
-                    return Err(Failure::connection(
-                        "the server requested an unsupported authentication method",
-                    ));
-                }
+                _ => return Err(unexpected_login_message()),
             }
-            if !out.is_empty() {
-                self.send(&out).await?;
+        }
+    }
+
+    /// Authenticates with the method that the server has requested.
+    async fn answer(&mut self, request: Message, login: &Login) -> Result<(), Failure> {
+        let mut out = BytesMut::new();
+        match request {
+            Message::AuthenticationSasl(offered) => return self.scram(&offered, login).await,
+            // Refuse before the password is sent to a server that has not been verified.
+            Message::AuthenticationCleartextPassword | Message::AuthenticationMd5Password(_)
+                if login.binding == BindingMode::Require =>
+            {
+                return Err(login_error(
+                    "the server requested an authentication method that channel_binding=require \
+                     excludes",
+                ));
             }
+            Message::AuthenticationCleartextPassword => {
+                frontend::password_message(login.password()?, &mut out)?;
+            }
+            Message::AuthenticationMd5Password(body) => {
+                let hash = md5_hash(login.user.as_bytes(), login.password()?, body.salt());
+                frontend::password_message(hash.as_bytes(), &mut out)?;
+            }
+            _ => {
+                return Err(Failure::connection(
+                    "the server requested an unsupported authentication method",
+                ));
+            }
+        }
+        self.send(&out).await
+    }
+
+    /// Runs a SCRAM exchange, which ends with the server's proof that it knows the password too.
+    async fn scram(
+        &mut self,
+        offered: &AuthenticationSaslBody,
+        login: &Login,
+    ) -> Result<(), Failure> {
+        let (mechanism, binding) = self.mechanism(offered, login)?;
+        let mut scram = ScramSha256::new(login.password()?, binding);
+        let mut out = BytesMut::new();
+        frontend::sasl_initial_response(mechanism, scram.message(), &mut out)?;
+        self.send(&out).await?;
+
+        let Message::AuthenticationSaslContinue(challenge) = self.login_message().await? else {
+            return Err(unexpected_login_message());
+        };
+        scram.update(challenge.data())?;
+        out.clear();
+        frontend::sasl_response(scram.message(), &mut out)?;
+        self.send(&out).await?;
+
+        let Message::AuthenticationSaslFinal(proof) = self.login_message().await? else {
+            return Err(unexpected_login_message());
+        };
+        scram.finish(proof.data()).map_err(|error| login_error(&error.to_string()))
+    }
+
+    /// Returns the next message of a login, or the error with which the server has ended it.
+    async fn login_message(&mut self) -> Result<Message, Failure> {
+        match self.message().await? {
+            Message::ErrorResponse(body) => Err(server_failure(body.fields())),
+            message => Ok(message),
         }
     }
 
@@ -426,6 +451,10 @@ impl ReplicationSession {
             _ => Ok(()),
         }
     }
+}
+
+fn unexpected_login_message() -> Failure {
+    Failure::connection("the server sent an unexpected message during the login")
 }
 
 fn login_error(message: &str) -> Failure {
