@@ -232,7 +232,7 @@ async fn drain(
     // The listeners are not spawned, so they respond only while they are polled here.
     tokio::select! {
         exit_reason = replicator.drain() => Ok(exit_reason),
-        _ = servers => Ok(ExitReason::Drained),
+        served = servers => Err(listener_failed(served)),
         () = signals.terminated() => Err(ServiceError::SecondSignal),
     }
 }
