@@ -192,11 +192,6 @@ impl Coordinator {
         let record = self.log.state().check_report(&report)?;
         let upto = report.upto;
 
-        // Remember the head even if the report is not logged; `flush_heads` may need it later.
-        let head = self.pullers.heads.entry(report.stream).or_default();
-        *head = report.head.max(*head);
-        report.head = *head;
-
         // The source will not resend what was acknowledged, so it must be checkpointed already
         // (rule "durable first").
         if report.acknowledged > upto {
@@ -206,6 +201,11 @@ impl Coordinator {
                 record.name, report.acknowledged
             )));
         }
+
+        // Remember the head even if the report is not logged; `flush_heads` may need it later.
+        let head = self.pullers.heads.entry(report.stream).or_default();
+        *head = report.head.max(*head);
+        report.head = *head;
 
         let is_empty = report.facts.is_empty()
             && upto == report.follows
