@@ -455,11 +455,16 @@ impl ReplicaSession {
     /// Turns the rows of a patch into complete rows, using the values on the server.
     async fn merge_patch(&mut self, patch: ColumnarRows) -> Result<ColumnarRows, StatementError> {
         let mut rows = Vec::with_capacity(patch.count as usize);
-        for (row_index, key) in patch.keys().enumerate() {
+        // An array can only be read from its start, so each column keeps its own iterator.
+        let mut columns = Vec::new();
+        for texts in &patch.texts {
+            columns.push(texts.cells());
+        }
+        for key in patch.keys() {
             let from = key.columns().unwrap_or_default();
             let mut cells = vec![None; patch.included.len()];
-            for (index, texts) in patch.column_indexes().zip(&patch.texts) {
-                cells[index] = Some(texts.get(row_index).map(<[u8]>::to_vec));
+            for (index, column) in patch.column_indexes().zip(&mut columns) {
+                cells[index] = Some(column.next().flatten().map(<[u8]>::to_vec));
             }
             // A patch is completed like a row that has moved from its own key.
             let mut row = MovedRow { info: patch.info.clone(), cells, from, origin: None };
