@@ -113,6 +113,7 @@ impl Relabeling<'_> {
         let mut object = Object {
             definition: self.text(&object.definition),
             removal: self.text(&object.removal),
+            maintain: object.maintain.as_deref().map(|sql| self.text(sql)),
             ..object.clone()
         };
 

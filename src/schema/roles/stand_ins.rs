@@ -52,6 +52,7 @@ pub(super) fn rename(source: &Roles, stand_ins: &StandIns) -> Roles {
     Roles {
         roles: source.roles.iter().map(|(role, class)| (name(role), *class)).collect(),
         facts: source.facts.iter().map(fact).collect(),
+        creators: source.creators.iter().map(name).collect(),
         ..source.clone()
     }
 }
