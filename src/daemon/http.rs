@@ -1,4 +1,5 @@
-//! Single HTTP requests with short responses.
+//! A minimal HTTP client, for the Kubernetes API and for the `/summary` of other untorn processes.
+//! Each response is read into memory, up to a size limit.
 
 use crate::limits::HTTP_RESPONSE_BYTES_MAX;
 use axum::body::{Body, to_bytes};
@@ -33,11 +34,14 @@ pub(crate) async fn send(
     tls: Option<&ThirdPartyTls>,
     timeout: Duration,
 ) -> Result<(StatusCode, Bytes), HttpError> {
+    // The connector needs a TLS configuration even for plain HTTP.
     let tls = match tls {
         Some(files) => files.load()?,
         None => ThirdPartyTls::without_roots()?,
     };
     let mut tcp = HttpConnector::new();
+
+    // By default, the TCP connector would reject `https` URLs.
     tcp.enforce_http(false);
     let connector = HttpsConnector::from((tcp, tls));
     let client = Client::builder(TokioExecutor::new()).build(connector);

@@ -69,9 +69,11 @@ pub const HISTORY_SAMPLES: usize = 720;
 /// Stream problems that the history retains, with their causes: 100 KiB.
 pub const HISTORY_PROBLEMS_MAX: usize = 256;
 
-/// The minimum of `log.takeover_after`, in heartbeat intervals. One gap between rounds adds at most
-/// this fraction of it to the other daemons' silence: a longer one means that the observer or the
-/// log was stalled.
+/// The minimum of `log.takeover_after`, in heartbeat intervals.
+///
+/// It is also the fewest rounds in which a peer can be declared dead. One gap between rounds counts
+/// for at most `takeover_after` divided by this number, because a longer gap means that the
+/// observer or the log was stalled.
 pub const TAKEOVER_ROUNDS_MIN: u32 = 3;
 
 /// The maximum of `log.takeover_after`: half the time after which a heartbeat expires.
@@ -83,8 +85,8 @@ pub const LOG_TIME_MIN: Duration = Duration::from_millis(10);
 /// The maximum of the times in `[log]`, which keeps arithmetic on them from overflowing.
 pub const LOG_TIME_MAX: Duration = Duration::from_secs(3_600);
 
-/// The least time between a heartbeat and the last one of an exiting daemon. Some object stores
-/// accept one write per second to a name.
+/// The minimum time between an exiting daemon's final heartbeat and the previous one. Some object
+/// stores accept only one write per second to an object.
 pub const LAST_HEARTBEAT_AFTER: Duration = Duration::from_millis(1_100);
 
 /// How often a daemon checks the settings of the log's server.
@@ -145,5 +147,5 @@ pub const HTTP_RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// 2 GiB, that leaves room for the defaults of all other budgets.
 pub const LOCAL_MEMORY_DIVISOR: u64 = 4;
 
-/// How often a table's verification starts if it keeps giving way to a source's users.
+/// Maximum attempts to verify a table whose reads keep giving way to a source's users.
 pub const VERIFY_ATTEMPTS: u32 = 3;

@@ -33,7 +33,9 @@ const AUDIT: &str = "untorn::audit=info";
 /// format.
 type Reload = Box<dyn Fn(EnvFilter) -> Result<(), reload::Error> + Send + Sync>;
 
+/// The log filter in effect, which the admin API can read and replace.
 struct CurrentFilter {
+    /// The filter as the user wrote it, without the directives that `parse` adds.
     text: RwLock<String>,
     reload: Reload,
 }
@@ -117,8 +119,8 @@ pub fn parse(text: &str) -> Result<EnvFilter, TelemetryError> {
     Ok(parsed.add_directive(audit))
 }
 
-/// The modules that a filter may name after `untorn::`, and the targets of their events, which
-/// start with the name of a crate.
+/// Maps the module names that users write after `untorn::` in a filter to the real targets of
+/// events, which start with a crate's name. A module may have several targets.
 const TARGETS: [(&str, &str); 17] = [
     ("access", "untorn_api::access"),
     ("admin", "untorn_daemon::admin"),

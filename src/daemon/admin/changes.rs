@@ -56,8 +56,9 @@ impl ChangeLog for EmbeddedChanges {
         reader: Option<String>,
     ) -> Result<SubscribeResponse, ChangeLogError> {
         let subscribed = self.change_log(tablet)?.subscribe(tablet, reader).await?;
+
         // The tablet may not have retained any WAL until now, in which case it does not know the
-        // newest commit that it has applied.
+        // newest commit that it has applied. So take that time from the leader, if it is later.
         let newest = self
             .tables()?
             .newest_commit()

@@ -1,4 +1,7 @@
 //! The admin API client that the command line uses.
+//!
+//! It wraps the generated gRPC client, converts responses to the daemon's own types, and turns gRPC
+//! statuses into messages for the user.
 
 use super::scan::{ScanAt, ScanRow};
 use super::wire::BadMessage;
@@ -66,11 +69,13 @@ impl AdminClient {
         Ok(Self { service })
     }
 
-    /// Returns the daemon's installation, unless its version is too old to say.
+    /// Returns the installation that the daemon belongs to, or `None` if the daemon is too old to
+    /// support this call.
     pub async fn identify(&mut self) -> Result<Option<proto::Installation>, ClientError> {
         match self.service.identify(proto::IdentifyRequest {}).await {
             Ok(response) => Ok(Some(response.into_inner())),
-            // A daemon allows only administrators to make a call that it does not know.
+            // An older daemon requires the admin role for any call that it does not know, so it
+            // answers other clients with `PermissionDenied`.
             Err(status)
                 if matches!(
                     status.code(),
@@ -281,6 +286,7 @@ pub struct Rows {
     /// The columns of every row.
     pub columns: Vec<Column>,
     parts: Streaming<proto::ScanResponse>,
+    /// The number of rows received so far, which must match the count in the end marker.
     received: u64,
 }
 
@@ -308,6 +314,8 @@ impl Rows {
     }
 }
 
+/// Returns a scan's next message. A complete scan finishes with an end marker, so reaching the end
+/// of the stream is an error.
 async fn next_part(
     parts: &mut Streaming<proto::ScanResponse>,
 ) -> Result<proto::scan_response::Part, ClientError> {
@@ -326,7 +334,8 @@ fn client_error(status: tonic::Status) -> ClientError {
         tonic::Code::Cancelled | tonic::Code::Unknown | tonic::Code::Internal => {
             ClientError::Broken(status.message().to_owned())
         }
-        // An HTTP server's 404 gets the same code, but another content type.
+        // gRPC also reports a plain HTTP server's 404 as `Unimplemented`. The content type tells
+        // the two cases apart.
         tonic::Code::Unimplemented => {
             let content_type = status.metadata().get("content-type");
             let is_grpc = content_type.is_some_and(|kind| kind == "application/grpc");

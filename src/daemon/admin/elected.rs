@@ -1,5 +1,9 @@
-//! The admin view of a daemon on a shared transaction log: its applier while it is the leader, and
-//! at all times the other daemons.
+//! Implements `Inspect` for a daemon on a shared transaction log, whose role can change at any
+//! time.
+//!
+//! Each call looks up the current role. A leader passes the call to its applier. A standby reports
+//! its own status and readiness, and answers other calls with an empty result or an error that
+//! names the leader.
 
 use super::inspect::{Inspect, NoApplier, Readiness, RecopyError};
 use super::inspected::InspectedApplier;
@@ -37,8 +41,9 @@ impl ElectedDaemon {
         Ok(applier.with_notices(self.notices.clone()))
     }
 
-    /// Like `leading`, but fails unless leadership is confirmed. Used for reads, which must never
-    /// go back in time, even for a client that has already read from a successor.
+    /// Like `leading`, but also requires a recent heartbeat round to have confirmed the leadership.
+    /// Reads need this: a leader that was replaced without noticing could return older data than a
+    /// client has already seen at the successor.
     fn confirmed_leading(&self) -> Result<InspectedApplier, NoApplier> {
         let applier = self.leading()?;
         if !self.view.is_up_to_date() {

@@ -55,8 +55,8 @@ impl Readiness {
     }
 }
 
-/// The queries and commands that a running daemon supports. Every call is answered from the
-/// process's own state, without waiting for a server.
+/// The queries and commands that a running daemon supports. The default implementations are those
+/// of a process that does not replicate.
 #[async_trait]
 pub trait Inspect: Send + Sync + 'static {
     /// Returns the daemon's current status.

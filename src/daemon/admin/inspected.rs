@@ -1,4 +1,7 @@
 //! Implements [`Inspect`] for a running applier.
+//!
+//! A daemon with its own transaction log uses this type directly. On a shared log, `ElectedDaemon`
+//! delegates to it while the daemon leads.
 
 use super::inspect::{Inspect, NoApplier, Readiness, RecopyError};
 use super::scan::{Scan, ScanAt, ScanError};
@@ -77,6 +80,8 @@ impl Inspect for InspectedApplier {
 
     async fn waiting(&self) -> Vec<Explanation> {
         let oldest = |coordinator: &Coordinator| {
+            // This query occupies the transaction leader, so it explains only the oldest
+            // transaction when there are very many.
             let has_few_transactions =
                 coordinator.state().transactions.len() <= COUNTED_TRANSACTIONS;
             coordinator.longest_waiting(if has_few_transactions { WAITING_LISTED } else { 1 })
@@ -112,6 +117,8 @@ impl Inspect for InspectedApplier {
         let reader = reader.ok_or_else(|| {
             ScanError::NotReady("another process is the leader; connect to it instead".into())
         })?;
+
+        // Local tables are read through a local transaction, not through the replica's reader.
         if let Ok(tables) = self.inspector.local_tables()
             && let Some(local) =
                 tables.all_local().into_iter().find(|local| matches_table(table, &local.table.name))

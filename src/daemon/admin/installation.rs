@@ -1,4 +1,8 @@
 //! What tells one installation from another, so that a command never acts on the wrong daemon.
+//!
+//! Several installations on one machine may have the same admin address in their files. So a
+//! command asks the daemon for its `Installation`, and compares it with the one that the command's
+//! configuration describes.
 
 use crate::config::{DaemonConfig, ReplicaConfig, Secret, SourceConfig};
 use std::path::Path;
@@ -59,8 +63,11 @@ fn resolved(path: &Path) -> String {
     resolved.as_deref().unwrap_or(path).to_string_lossy().into_owned()
 }
 
-/// Whether a daemon belongs to a configuration. The file may have been edited since the daemon read
-/// it, and a daemon in a container or a standby has its own copy.
+/// Whether a running daemon belongs to a configuration.
+///
+/// An exact match would be too strict. The file may have been edited since the daemon read it, so
+/// the same path is enough. A standby or a daemon in a container has its own copy of the file, so
+/// having servers in common is also enough.
 #[must_use]
 pub fn is_same(configured: &Installation, running: &Installation) -> bool {
     if configured.config_file == running.config_file {

@@ -62,8 +62,8 @@ struct TableVersions {
 }
 
 impl TableVersions {
-    /// Converts a row to the newest schema. Columns added since it was written are NULL, and
-    /// dropped ones are omitted.
+    /// Converts a row to the newest schema, or returns `None` for a delete. Columns added since the
+    /// row was written are NULL, and dropped columns are omitted.
     fn row(&self, versioned: VersionedRow) -> Option<ScanRow> {
         let row = versioned.row?;
         let text = |cell: Option<&Cell>| match cell {

@@ -56,6 +56,9 @@ pub async fn admin(
         Arc::clone(&registry),
     );
     let server = serve(listener.into(), routes, stop);
+
+    // The two background loops never finish. They are polled here so that they stop with the
+    // server.
     tokio::select! {
         served = server => served.map_err(io::Error::other),
         () = record_history(&history, &*inspect) => Ok(()),

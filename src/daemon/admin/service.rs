@@ -23,8 +23,9 @@ pub(super) struct Service {
     inspect: Arc<dyn Inspect>,
     installation: proto::Installation,
 
-    /// These limit how many scans and verifications run at once.
+    /// Limits how many scans run at once.
     scans: Arc<Semaphore>,
+    /// Has a single permit, which the running verification holds.
     verifications: Arc<Semaphore>,
 }
 
@@ -101,6 +102,7 @@ impl AdminService for Service {
             return self.skip_table(peer.as_ref(), &table).await.map(Response::new);
         }
 
+        // Skipping loses data, so the audit line also records which parts were omitted.
         let skipped = self.inspect.skip(&transaction).await;
         let mut subject = transaction.clone();
         if let Ok(skipped) = &skipped {
@@ -275,6 +277,8 @@ impl AdminService for Service {
         let permit = permit.map_err(Status::resource_exhausted)?;
         let events = self.inspect.verify(&table);
         let messages = events.map(move |event| {
+            // This moves the permit into the closure, so that it is held until the stream is
+            // dropped.
             let _held = &permit;
             event.map(Into::into).map_err(verify_error_status)
         });

@@ -55,8 +55,8 @@ impl Summary {
         Self { version, state: Some(state), headline, problems }
     }
 
-    /// Asks every address that the URL's host has. Returns the responses, with `None` for a version
-    /// of untorn that has no summary.
+    /// Fetches a summary from every address that the URL's host resolves to. Addresses that fail
+    /// are omitted. An entry is `None` if that process is too old to serve `/summary`.
     ///
     /// # Errors
     /// No process responds.

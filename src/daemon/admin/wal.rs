@@ -1,4 +1,7 @@
-//! The admin calls that deal with the source servers' WAL positions.
+//! The admin calls that wait for WAL positions of the source servers: taking a cut for backups,
+//! promoting the replica, and waiting until a commit is visible.
+//!
+//! The applier does the work. These functions set the deadlines and convert the results for gRPC.
 
 use super::inspect::Inspect;
 use crate::limits::CALL_WAIT_MAX;
@@ -9,7 +12,8 @@ use untorn_api::proto::admin as proto;
 use untorn_applier::{Inspector, ServerCut};
 use untorn_core::limits::CONNECT_TIMEOUT;
 
-/// Takes a consistent cut of the source servers for backups.
+/// Takes a consistent cut for backups: a position on every source server, such that no transaction
+/// is split.
 pub(super) async fn cut(
     inspect: &dyn Inspect,
     request: proto::CutRequest,
@@ -17,8 +21,9 @@ pub(super) async fn cut(
     let deadline = deadline(request.timeout_ms);
     let applier = applier(inspect)?;
     let cut = applier.backup_cut(!request.no_archive_wait, deadline);
-    // The cut reports its own timeout, unless one of its requests never returns. Calls from cron
-    // must not pile up in that case.
+
+    // The cut normally reports its own timeout. This later timeout covers a request that never
+    // returns, so that periodic calls do not pile up.
     let Ok(cut) = timeout_at(deadline + CONNECT_TIMEOUT, cut).await else {
         return Err(Status::failed_precondition(
             "the leader or a source server did not respond in time; see untorn status",

@@ -48,7 +48,7 @@ pub struct ConfigKey {
     /// The dotted path, with `[]` in place of an array index: `source.tablets[].url`.
     pub path: &'static str,
     pub kind: Kind,
-    /// A human-readable description of the default.
+    /// The default as shown in the documentation. The actual default is applied in `build`.
     pub default: &'static str,
     /// The description in the documentation.
     pub description: &'static str,
@@ -63,6 +63,7 @@ const fn key(
     ConfigKey { path, kind, default, description }
 }
 
+// Descriptions that several keys share.
 const INSECURE: &str = "Allows unencrypted, unauthenticated non-loopback connections";
 const CERT: &str = "Server certificate file, including any intermediates; reloaded when changed";
 const KEY: &str = "Private key file";
@@ -655,7 +656,8 @@ pub fn is_section(path: &str) -> bool {
     KEYS.iter().any(|key| key.path.strip_prefix(path).is_some_and(|rest| rest.starts_with('.')))
 }
 
-/// Returns the only section that has a key with this name, or `None` if there are several.
+/// Returns the section in which a misplaced key belongs (`""` is the top level). Returns `None` if
+/// the name is unknown, occurs in several sections, or belongs to an array's entries.
 pub(super) fn section_of(name: &str) -> Option<&'static str> {
     let section = |key: &ConfigKey| match key.path.rsplit_once('.') {
         Some((section, last)) => (last == name).then_some(section),

@@ -38,6 +38,7 @@ pub struct ConsoleConfig {
     pub http: Option<SocketAddr>,
     /// TLS for both listeners.
     pub tls: Option<ServerFiles>,
+    /// The file with the names and SCRAM verifiers of the users who log in with a password.
     pub users_file: Option<PathBuf>,
     /// The roles of users and of certificate names. Without TLS and users, every client has full
     /// access.

@@ -22,9 +22,11 @@ impl Configuration {
         Ok(configuration)
     }
 
-    /// Reads a daemon's configuration for a command that calls it, and whether its admin listener
-    /// uses TLS. Most errors are ignored, because the caller may be unable to read passwords and
-    /// keys. Without a file, only the environment counts.
+    /// Reads a daemon's configuration for a command that calls the daemon. The returned flag says
+    /// whether the admin listener uses TLS.
+    ///
+    /// Most errors are ignored, because the caller may be unable to read passwords and keys.
+    /// Without a file, only the environment is used.
     ///
     /// # Errors
     /// The file cannot be parsed, or `admin.listen` is invalid.

@@ -46,6 +46,7 @@ impl PathResolver {
             return match (&self.home, rest.strip_prefix('/')) {
                 (Some(home), Some(rest)) => Ok(path_string(&home.join(rest))),
                 (Some(home), None) if rest.is_empty() => Ok(path_string(home)),
+                // Either `HOME` is not set, or the path has the unsupported form `~user`.
                 _ => Err(PathError::UnknownHome(text.to_owned())),
             };
         }
@@ -61,6 +62,8 @@ impl PathResolver {
     }
 }
 
+/// Resolves a path against the configuration's directory, unless only the current directory has
+/// data at that path. Fails if both have.
 fn resolve_relative(text: &str, config_dir: &Path) -> Result<String, PathError> {
     let in_config_dir = config_dir.join(text);
     // Version 0.1.0 resolved paths against the current directory, so data created there must still

@@ -44,6 +44,7 @@ pub struct DaemonConfig {
     pub history: Duration,
     /// The size in bytes of the embedded tablets' row cache.
     pub read_cache: u64,
+    /// The settings of local tables.
     pub local: untorn_core::coordinator::LocalSettings,
     /// Where the transaction leader runs.
     pub leader: LeaderConfig,
@@ -141,6 +142,7 @@ pub struct WayBackConfig {
     pub distribution: Option<Distribution>,
     /// `replica.standby` while the configured source is the replica.
     pub standby: Option<String>,
-    /// The argument of [`DaemonConfig::after_reversals`], or 0 in the file's own configuration.
+    /// How many times the direction has been reversed. This is 0 in the file's own configuration,
+    /// and is set by [`DaemonConfig::after_reversals`].
     pub reversals: u32,
 }

@@ -46,11 +46,12 @@ pub struct PostgresReplicaConfig {
     pub source_column: bool,
     /// Whether the server's schema follows the sources'.
     pub follow_schema: bool,
-    /// The schemas whose definitions follow.
+    /// The schemas whose definitions the replica takes over from the sources.
     pub schemas: Arc<untorn_replica::Selection>,
     /// Whether other clients are kept from writing until a promotion.
     pub reject_writes: bool,
-    /// How long readers may block replication before they are canceled.
+    /// How long readers may block replication before they are canceled. `None` means that they
+    /// never are.
     pub cancel_readers_after: Option<Duration>,
     /// The table size, in bytes, from which a copy is not staged.
     pub direct_copy_from: u64,
@@ -58,8 +59,8 @@ pub struct PostgresReplicaConfig {
     pub standby_readers: bool,
     /// How many sessions write a backlog to a single server.
     pub apply_sessions: usize,
-    /// Whether the tables have the sources' rows already. No key sets it: only a switchover can
-    /// know.
+    /// Whether the replica's tables already contain the sources' rows. There is no configuration
+    /// key for this, because only a switchover can guarantee it.
     pub adopts_rows: bool,
 }
 
@@ -96,7 +97,9 @@ pub struct PostgresServerConfig {
     pub password_file: Option<PathBuf>,
     /// The tables that this server stores.
     pub tables: ServerTables,
-    /// Set if the daemon's own state could go back in time together with this server.
+    /// Detects a change of the server's timeline. Set if rows are staged beside the transaction
+    /// log, because a failover or restore of this server could then also roll back the daemon's own
+    /// state.
     pub timeline: Option<untorn_pg_client::timeline::PinnedTimeline>,
 }
 

@@ -54,7 +54,8 @@ pub struct PostgresSourceConfig {
     pub copy_rate: Option<u64>,
     /// How many tables of one server are copied in parallel; at least 1.
     pub copy_parallel: usize,
-    /// The least time between two discovery rounds, unless it depends on the number of servers.
+    /// The minimum time between two discovery rounds, each of which reads every server's flush
+    /// position. `None` selects a default that grows with the number of servers.
     pub discovery_interval: Option<Duration>,
     /// The databases, one per stream; at least one.
     pub tablets: Vec<PostgresTabletConfig>,
@@ -74,7 +75,7 @@ pub struct PostgresTabletConfig {
     pub slot: String,
     /// Which published tables are replicated, and under which names.
     pub tables: Arc<TableRules>,
-    /// Shared by everything in this process that reads the server's catalog.
+    /// Finds changes in the server's catalog. It is shared by all tasks that poll that catalog.
     pub watcher: untorn_pg_client::catalog_changes::Watcher,
 }
 

@@ -1,5 +1,9 @@
 //! Merges a file's text and the environment into one tree of TOML values, in which every key is
 //! known and has the right type.
+//!
+//! Variables override the file. The module `build` then turns the tree into typed values. A key's
+//! path has two forms here: its *pattern*, such as `source.servers[].url`, is looked up in the list
+//! of keys, and its *label*, such as `source.servers[0].url`, appears in messages.
 
 use super::error::ConfigErrors;
 use super::keys;
@@ -67,6 +71,8 @@ fn check(
         let pattern = join(pattern, name);
         let label = join(label, name);
         let entries = format!("{pattern}[]");
+
+        // A known name is a single key, an array of tables, or a section.
         if let Some(key) = keys::find(&pattern) {
             if !check_kind(value, key.kind, &label, errors) {
                 return false;
@@ -145,6 +151,7 @@ fn wrong_type(value: &Value, expected: &str, remedy: &str, label: &str, errors: 
     );
 }
 
+/// Returns the article for the name of a TOML type. Only `array` and `integer` need "an".
 fn article(noun: &str) -> &'static str {
     if noun.starts_with(['a', 'i']) { "an" } else { "a" }
 }
@@ -225,6 +232,7 @@ fn overlay(root: &mut Table, vars: &Vars, paths: &PathResolver, errors: &mut Con
         })
         .collect();
     found.sort();
+
     for (mut path, value) in found {
         use_name_from_file(root, &mut path);
         let pattern = Part::pattern(&path);
@@ -269,6 +277,7 @@ fn use_name_from_file(root: &Table, path: &mut [Part]) {
 /// One part of an environment variable's path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Part {
+    /// An array index.
     Entry(usize),
     Name(String),
 }
@@ -327,6 +336,8 @@ fn insert(root: &mut Table, path: &[Part], value: Value, label: &str, errors: &m
         }
         [Part::Entry(i), rest @ ..] => {
             let array = root.entry(name.clone()).or_insert_with(|| Value::Array(Vec::new()));
+
+            // `check` has already removed any value of another type.
             let Value::Array(array) = array else { return };
             if *i == array.len() {
                 array.push(Value::Table(Table::new()));

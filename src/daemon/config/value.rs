@@ -1,4 +1,5 @@
-//! Parses string values: sizes, durations, addresses, URLs and secrets.
+//! Parses string values: sizes, durations, addresses and URLs. These functions know nothing about
+//! configuration keys, so their callers add the key and a remedy to any error.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,6 +14,7 @@ pub type Vars = BTreeMap<String, String>;
 /// Returns `None` if the text is not a size.
 #[must_use]
 pub fn size(text: &str) -> Option<u64> {
+    // Zero is the only size that needs no unit.
     if text == "0" {
         return Some(0);
     }
@@ -56,6 +58,7 @@ struct Quantity<'a> {
     rest: &'a str,
 }
 
+/// Splits the leading number and its unit from a text. Neither is validated.
 fn quantity(text: &str) -> Option<Quantity<'_>> {
     let text = text.trim();
     let number_end = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
@@ -67,7 +70,8 @@ fn quantity(text: &str) -> Option<Quantity<'_>> {
     Some(Quantity { number, unit, rest: rest.trim_start() })
 }
 
-/// Multiplies `unit` by a number that may have a fraction, such as `1.5`.
+/// Multiplies `unit` by a number that may have a fraction, such as `1.5`, and rounds down. Returns
+/// `None` if the number is invalid or the result overflows.
 fn multiply(number: &str, unit: u64) -> Option<u64> {
     let (integer, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let max_digits = 9;
@@ -127,6 +131,7 @@ pub fn postgres_url(url: &str, vars: &Vars) -> Result<PostgresParts, UrlError> {
     let addresses = parameters.host_addresses()?;
     let is_local = |target: &HostAddress| match (&target.host, target.address) {
         (Host::Unix(_), _) => true,
+        // As in libpq, `hostaddr` determines where to connect, whatever the host's name is.
         (_, Some(address)) => address.to_canonical().is_loopback(),
         (Host::Tcp(host), None) => is_loopback(host),
     };

@@ -1,4 +1,8 @@
-//! Derives the configuration of each direction from the file, which never changes.
+//! Derives the configuration that applies after a switchover.
+//!
+//! A switchover or rejoin is a *reversal*: the sources and the replica exchange roles. The file
+//! never changes, and always describes the original direction. So after an odd number of reversals,
+//! the configured replica is the source.
 //!
 //! untorn's writing role has the same name and password on both sides. Each time that a side
 //! becomes the replica, it gets a new transaction log on its own server, because that is the side
@@ -92,6 +96,8 @@ impl DaemonConfig {
         };
         let Some(journal) = &mut self.staging else { return Err(NotConfigured) };
 
+        // The log and the journal share what is observed about their server. They start afresh,
+        // because the server may be a different one.
         let has_standby =
             matches!(&self.replica, ReplicaConfig::Postgres(replica) if replica.standby.is_some());
         let observed = Observed::default();
@@ -102,9 +108,12 @@ impl DaemonConfig {
             let EngineConfig::Shared(shared) = engine else { return Err(NotConfigured) };
             let ServerConfig::Postgres(log) = &mut shared.server else { return Err(NotConfigured) };
             shared.observed = observed.clone();
+
+            // For example, `untorn_log_staging` becomes `untorn_log_r1_staging`.
             let base_name = log.schema.strip_suffix(suffix).unwrap_or_default();
             log.schema = format!("{base_name}_r{reversals}{suffix}");
             if let Some(server) = server {
+                // The log's database has the same name on both sides.
                 let database = parse(&log.url)?.database().to_owned();
                 log.url = with_parameter(&server.url, "dbname", &database);
                 log.database = format!("{}/{database}", server.name);
@@ -146,8 +155,8 @@ impl WayBackConfig {
         sources
     }
 
-    /// Returns the configured sources as a replica. A table that is neither sharded nor shared is
-    /// on the first.
+    /// Returns the configured sources as a replica, with the settings of `model` and the login of
+    /// `writer`. A table that is neither sharded nor shared is placed on the first server.
     fn replica(
         &self,
         source: &PostgresSourceConfig,

@@ -51,6 +51,7 @@ pub(super) async fn request(account: &Path, object: &str, verb: Verb) -> Result<
     let (method, content_type, body) = match verb {
         Verb::Get => (Method::GET, "application/json", String::new()),
         Verb::Merge(patch) => (Method::PATCH, "application/merge-patch+json", patch.to_string()),
+        // Server-side apply takes YAML, of which JSON is a subset.
         Verb::Apply(patch) => (Method::PATCH, "application/apply-patch+yaml", patch.to_string()),
     };
     // The token is read for every request, because the kubelet replaces it before it expires.
@@ -64,6 +65,8 @@ pub(super) async fn request(account: &Path, object: &str, verb: Verb) -> Result<
         .map_err(HttpError::from)?;
     let tls = ThirdPartyTls { ca: Some(account.join("ca.crt")), identity: None };
     let (status, body) = http::send(request, Some(&tls), KUBERNETES_REQUEST_TIMEOUT).await?;
+
+    // A body that is not JSON becomes null, so that the HTTP status is still reported.
     let response: Value = serde_json::from_slice(&body).unwrap_or_default();
     if status.is_success() {
         return Ok(response);

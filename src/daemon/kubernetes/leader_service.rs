@@ -15,14 +15,15 @@ use untorn_core::problem::Problem;
 /// because a rolling upgrade needs a standby to be ready.
 pub struct LeaderService {
     pub name: String,
+    /// The name of this daemon's pod.
     pub pod: String,
     /// The directory with the service account's `token`, `ca.crt` and `namespace`.
     pub account: PathBuf,
 }
 
 impl LeaderService {
-    /// Sets the selector whenever this daemon leads. That is repeated, because a former leader may
-    /// set it once more before it learns of its successor.
+    /// Keeps the selector pointing at this pod while this daemon leads. Setting it once would not
+    /// be enough, because a former leader may overwrite it before learning of its successor.
     pub async fn run(self, daemon: Arc<dyn Inspect>, notices: Notices) {
         loop {
             let is_leader = daemon.applier().is_ok_and(|applier| applier.epoch().is_some());
@@ -41,6 +42,7 @@ impl LeaderService {
     }
 
     async fn select(&self) -> Result<Value, ApiError> {
+        // Kubernetes gives this label to every pod of a StatefulSet.
         let patch = json!({"spec": {"selector": {"statefulset.kubernetes.io/pod-name": self.pod}}});
         api::request(&self.account, &format!("services/{}", self.name), Verb::Merge(patch)).await
     }

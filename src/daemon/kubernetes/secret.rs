@@ -1,4 +1,8 @@
-//! A Secret that only one job at a time changes.
+//! Reads and writes the Kubernetes Secret that carries the files of `untorn init` from a job to the
+//! daemon's pod.
+//!
+//! An update fails if the Secret has changed since it was read, so concurrent jobs cannot overwrite
+//! each other's files.
 
 use super::api::{ApiError, Verb, request};
 use axum::http::StatusCode;
@@ -22,6 +26,7 @@ pub enum SecretError {
 /// A Kubernetes Secret as it was last read or written.
 pub struct StoredSecret {
     name: String,
+    /// The directory with the service account's files.
     account: PathBuf,
     /// The Secret's `resourceVersion`, or `None` while it does not exist.
     version: Option<String>,
@@ -53,7 +58,8 @@ impl StoredSecret {
         &self.files
     }
 
-    /// Stores files atomically, and removes those without contents. A missing Secret is created.
+    /// Applies `changes` atomically. Each is a file's name and its new contents, or `None` to
+    /// remove the file. A missing Secret is created.
     ///
     /// # Errors
     /// As for [`Self::read`], or somebody else has changed it since it was read.
@@ -71,6 +77,8 @@ impl StoredSecret {
             // alone.
             let empty = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}});
             self.send(Verb::Apply(empty)).await.map_err(failed)?;
+
+            // An apply also succeeds if the Secret exists. Any files in it are another job's.
             if !self.files.is_empty() {
                 return Err(SecretError::CreatedConcurrently { name });
             }

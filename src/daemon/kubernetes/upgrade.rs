@@ -6,8 +6,8 @@ use crate::standby::version_numbers;
 use axum::http::Uri;
 use tokio::time::sleep;
 
-/// Waits while a tablet server behind this metrics address runs an older version. One that does not
-/// respond is not waited for: it will start with the new version.
+/// Waits while any tablet server behind this metrics address runs an older version. Servers that do
+/// not respond are ignored, because they will start with the new version.
 pub async fn wait_for_tablet_servers(url: &Uri) {
     let own = version_numbers(env!("CARGO_PKG_VERSION"));
 

@@ -1,5 +1,8 @@
 //! The checks of CDC services in `untorn check --connect`: what each tablet sends, and the most
 //! common implementation mistakes.
+//!
+//! `DryRun` reads a sample of each stream. This module turns the samples into errors, warnings and
+//! summary lines.
 
 use super::dry_run::{DryRun, RESPONSE_TIMEOUT, TabletSample};
 use super::report::ConnectReport;
@@ -45,9 +48,11 @@ impl StreamOrigin {
 }
 
 impl ConnectReport {
-    /// Reads and checks a few pages of each tablet. `log` is the state in the data directory;
-    /// without it, the daemon may be further along than this check assumes. Returns the tables,
-    /// newest first.
+    /// Reads and checks a few pages of each tablet. Returns the table schemas that the services
+    /// described, newest first.
+    ///
+    /// `log` is the state of the transaction log. If it is `None`, the streams may be further along
+    /// than this check can know, so some errors become warnings.
     pub(super) async fn check_cdc_services(
         &mut self,
         entries: &[CdcTabletConfig],
@@ -62,6 +67,8 @@ impl ConnectReport {
             return Vec::new();
         };
         let Ok(dry_run) = DryRun::new(log, &names, now) else { return Vec::new() };
+
+        // Only peek at the streams, so that the services retain nothing for this check.
         let lists = join_all(sources.iter().map(CdcSource::list)).await;
         let sources: Vec<Arc<dyn Source>> =
             sources.into_iter().map(|source| Arc::new(source.peeking()) as _).collect();
@@ -72,6 +79,8 @@ impl ConnectReport {
             .map(String::as_str)
             .collect();
         for (name, sample) in dry_run.run(&sources, &all_tablets).await {
+            // A tablet that the dry run discovered has no entry, so its findings go under the key
+            // of the whole list.
             let index = names.iter().position(|known| *known == name);
             let key =
                 index.map_or_else(|| list_key.clone(), |index| format!("{list_key}[{index}]"));
@@ -83,10 +92,13 @@ impl ConnectReport {
             }
         }
 
+        // A stream can deliver valid records and still block safe time indefinitely.
         if let Some((_, cause)) = dry_run.coordinator.lock().overdue() {
             self.add_stream_error(list_key, SourceError::Stop(cause), StreamOrigin::Resumed);
         }
-        // A service that fills in `all_tablets` has all of them read without an entry for each.
+
+        // If a service fills in `all_tablets`, the daemon reads all of its tablets by itself. Only
+        // the other services need an entry for each tablet.
         let listed = lists.iter().flatten().filter(|listed| listed.all_tablets.is_empty());
         let tablets = listed.flat_map(|listed| &listed.tablets).collect();
         self.report_unread_tablets(list_key, tablets, entries, log, &dry_run);
@@ -191,6 +203,7 @@ impl ConnectReport {
                 what,
                 "start the server, or correct the URL",
             ),
+            // The service has discarded the start of its log, and serves no copy to begin from.
             Kind::CheckpointLost if origin != StreamOrigin::Resumed => {
                 let is_error = origin == StreamOrigin::New;
                 let list = if is_error { &mut self.faults } else { &mut self.warnings };
@@ -211,6 +224,8 @@ fn plain_unit(time: HybridTime, now: HybridTime) -> Option<&'static str> {
     let units =
         [("seconds", 1e-6), ("milliseconds", 1e-3), ("microseconds", 1.0), ("nanoseconds", 1e3)];
     let is_now = |per_micro: f64| {
+        // A real hybrid time is 4,096 times the microseconds, which is far outside this tolerance
+        // for every unit.
         let ratio = time.to_u64() as f64 / (now.micros() as f64 * per_micro);
         (0.9..1.1).contains(&ratio)
     };

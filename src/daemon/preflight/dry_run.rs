@@ -1,5 +1,9 @@
 //! A dry run over a CDC service's first pages. They are processed in memory by the same stream,
 //! router and coordinator as in `untorn run`.
+//!
+//! So `untorn check --connect` finds the protocol violations that would stop a stream, without
+//! writing to the transaction log or the replica. The result is one `TabletSample` for each tablet.
+//! An *adopted* stream is one that has no entry in the configuration, but that a service has named.
 
 use super::error::CheckError;
 use async_trait::async_trait;
@@ -18,8 +22,9 @@ use untorn_core::flow::{BatchRouter, Opening};
 use untorn_core::limits::SAFE_TIME_INTERVAL_MICROS;
 use untorn_core::record::{Column, Epoch, HybridTime, Record, SourceBatch, TableSchema};
 
-/// How long a stream is read if it has sent a SafeTime record, and the most bytes that are read.
+/// How long a stream is read if it has sent a SafeTime record.
 const READ_FOR: Duration = Duration::from_secs(1);
+/// The number of bytes after which reading a stream stops.
 const READ_BYTES: usize = 8 * BATCH_BYTES;
 /// How long to wait for a SafeTime record, or for any response.
 pub(super) const RESPONSE_TIMEOUT: Duration =
@@ -39,6 +44,7 @@ pub(super) struct TabletSample {
     pub(super) has_safe_time_decreased: bool,
     /// Whether the stream was read until it had no more records.
     pub(super) has_caught_up: bool,
+    /// Whether the service names its history, by which untorn detects a failover or a restore.
     pub(super) has_history: bool,
     pub(super) serves_copies: bool,
     /// The first error that would stop the stream or make it wait.
@@ -53,6 +59,7 @@ pub(super) struct DryRun {
     now: HybridTime,
 }
 
+/// Converts the coordinator's refusal into an error that stops the stream.
 fn stop_error(refused: Refused) -> SourceError {
     SourceError::Stop(match refused {
         Refused::Disputed(cause, dispute) => {
@@ -85,6 +92,9 @@ impl DryRun {
             Some(log) => log.clone(),
             None => Coordinator::restore(Settings::default(), None).map_err(CheckError::setup)?,
         };
+
+        // Open the coordinator as a new leader would. Nothing is stored, so an empty state can do
+        // with a placeholder tablet, and the epoch only has to exceed the log's.
         let mut tablets: Vec<_> = coordinator
             .map()
             .tablets
@@ -138,8 +148,8 @@ impl DryRun {
         errors
     }
 
-    /// Samples these sources concurrently. One that could not be subscribed gets that error
-    /// instead.
+    /// Samples these sources concurrently. If subscribing to a source has failed, its sample
+    /// contains only that error, which is taken out of `errors`.
     async fn sample_all(
         self: &Arc<Self>,
         sources: Vec<Arc<dyn Source>>,
@@ -177,6 +187,8 @@ impl DryRun {
         Ok(opened.map_err(stop_error)?.value)
     }
 
+    /// Subscribes to a stream unless it already has a starting point, and passes the service's
+    /// response to the coordinator.
     async fn subscribe(&self, source: &dyn Source) -> Result<(), SourceError> {
         if self.open(source)?.slot.is_some() {
             return Ok(());
@@ -210,6 +222,8 @@ impl DryRun {
             self.read(source, opened, sample).await?;
         }
         sample.serves_copies = with_timeout(source.name(), source.check_copies()).await.is_ok();
+
+        // The rows as of a time are complete only once the tablet's SafeTime has reached it.
         match to_copy.filter(|time| sample.safe_time >= Some(*time)) {
             Some(time) => with_timeout(source.name(), self.copy(source, time, sample)).await,
             None => Ok(()),
@@ -252,6 +266,7 @@ impl DryRun {
                     }
                     StreamEvent::Chunk(_) | StreamEvent::Dropped(_) => {}
                 }
+                // A Split record ends the tablet's stream.
                 if sample.kinds.contains_key("Split") {
                     return Ok(());
                 }
@@ -356,6 +371,8 @@ impl TabletSample {
                     "Schema"
                 }
                 Record::SafeTime { time } => {
+                    // The first record is not compared, because `safe_time` initially comes from
+                    // the transaction log, and the stream may repeat older records.
                     self.has_safe_time_decreased |=
                         self.kinds.contains_key("SafeTime") && self.safe_time > Some(*time);
                     self.safe_time = Some(*time);

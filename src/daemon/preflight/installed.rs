@@ -38,6 +38,8 @@ impl ConnectReport {
                               --table '*'";
                 self.warnings.push(key, what, remedy);
             }
+
+            // A part that a removed server has not sent yet will never arrive.
             let doubtful: Vec<_> =
                 log.state().may_lack_branch(stream).map(|t| t.source.to_string()).collect();
             if !doubtful.is_empty() {

@@ -1,4 +1,9 @@
 //! Checks the PostgreSQL source servers, first each by itself and then against each other.
+//!
+//! This is a part of `untorn check --connect`. The source crate examines each server. This module
+//! files the findings under their configuration keys, and looks for mistakes that involve several
+//! servers. A *gid* is the name given to `PREPARE TRANSACTION`, by which untorn matches the
+//! branches of a transaction.
 
 use super::error::CheckError;
 use super::report::ConnectReport;
@@ -19,6 +24,7 @@ use untorn_source::postgres::{
 /// What the check of the replica needs to know about the sources.
 #[derive(Default)]
 pub(super) struct SourceFindings<'a> {
+    /// The tables of all servers. A table appears once for each server that has it.
     pub(super) tables: Vec<TableSchema>,
     /// The servers that have no slot.
     pub(super) slotless: Vec<&'a PostgresTabletConfig>,
@@ -39,6 +45,7 @@ impl ConnectReport {
         source: &'a PostgresSourceConfig,
         log: Option<&Coordinator>,
     ) -> SourceFindings<'a> {
+        // All servers share one watch, so that their gids can be compared with each other.
         let gids = GidWatch::default();
         let results = join_all(
             source.tablets.iter().map(|tablet| check_postgres_source(source, tablet, gids.clone())),
@@ -52,6 +59,8 @@ impl ConnectReport {
             );
         }
 
+        // A missing slot is normal before the first run. The caller reports it only if the replica
+        // already has transactions from that server.
         let mut slotless = Vec::new();
         for (i, (tablet, result)) in source.tablets.iter().zip(&results).enumerate() {
             let Ok(check) = result else { continue };
@@ -222,6 +231,7 @@ impl ConnectReport {
     }
 }
 
+/// Connects to one source server and runs its checks.
 async fn check_postgres_source(
     source: &PostgresSourceConfig,
     tablet: &PostgresTabletConfig,

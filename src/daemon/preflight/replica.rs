@@ -10,8 +10,8 @@ use untorn_replica::servers::PlacementError;
 use untorn_replica::{MissingPolicy, Types};
 
 impl ConnectReport {
-    /// Checks each replica server against the tables placed on it. Returns the source tablets whose
-    /// transactions are visible there.
+    /// Checks each replica server against the tables placed on it. Returns the names of the sources
+    /// from which the replica already has transactions. Sorts `tables` and removes duplicates.
     pub(super) async fn check_replica(
         &mut self,
         config: &PostgresReplicaConfig,

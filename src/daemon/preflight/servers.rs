@@ -30,6 +30,9 @@ pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> 
     if let ReplicaConfig::Postgres(server) = &config.replica {
         let types = source_types(&config.source).await;
         let visible_sources = report.check_replica(server, &mut tables, &types).await;
+
+        // A source without a slot is normally new. But if the replica has its transactions, the
+        // slot existed and has been lost.
         if let SourceConfig::Postgres(source) = &config.source {
             for tablet in slotless {
                 if visible_sources.contains(&tablet.name) {

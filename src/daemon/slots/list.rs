@@ -1,4 +1,8 @@
-//! The file `slots.json` in the data directory. It contains no password.
+//! The file `slots.json` in the data directory, which lists the slots that this daemon was
+//! configured with.
+//!
+//! When a source server is removed from the configuration, its slot remains and retains WAL. This
+//! list keeps the server's address until the slot has been dropped. It contains no passwords.
 
 use super::error::{DropError, ListError};
 use crate::config::{DaemonConfig, PostgresTabletConfig, SourceConfig};
@@ -58,7 +62,8 @@ impl ListedSlot {
         PostgresSource::new(options).map_err(|error| DropError::InvalidAddress(error.into()))
     }
 
-    /// Returns the problem that this slot was not dropped, with the SQL that drops it.
+    /// Builds the problem that tells the operator why this slot remains, with the SQL that drops
+    /// it.
     #[must_use]
     pub fn left(&self, cause: &str) -> Problem {
         let message = format!("slot {:?} was not dropped, and retains WAL: {cause}", self.slot);
@@ -103,7 +108,9 @@ impl SlotList {
     ) -> Result<bool, ListError> {
         let file = data_dir.join(FILE);
         let failed = |cause| ListError::Write { file: file.clone(), cause };
-        // `untorn source forget` changes the list while the daemon runs.
+
+        // Lock out other processes, because `untorn source forget` changes the list while the
+        // daemon runs. The lock has its own file, since `write` replaces the list's file.
         let lock = File::create(file.with_extension("lock")).map_err(failed)?;
         lock.lock().map_err(failed)?;
         let old = Self::read(data_dir)?;
@@ -187,6 +194,8 @@ fn without_password(url: &str) -> String {
         _ => (String::new(), rest),
     };
     let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
+
+    // Match by suffix, to remove `sslpassword` as well.
     let is_public =
         |pair: &&str| pair.split('=').next().is_some_and(|name| !name.ends_with("password"));
     let query = query.split('&').filter(is_public).collect::<Vec<_>>().join("&");

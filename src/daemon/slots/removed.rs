@@ -1,4 +1,8 @@
 //! Lets a running daemon drop the slots of servers that were removed from its configuration.
+//!
+//! Such a slot would retain WAL forever. It is dropped once the transaction log has durably removed
+//! the server's stream. A server's *claim* is the log's evidence that this installation created the
+//! slot.
 
 use super::claim::Claim;
 use super::error::{DropError, ListError};
@@ -25,15 +29,17 @@ use untorn_source::postgres::SlotOwner;
 /// The source servers that this daemon's earlier configurations had, and whose slots may remain.
 pub struct RemovedServers {
     data_dir: PathBuf,
-    /// The slots of those servers when the daemon started. Its configuration never changes.
+    /// The slots of those servers. They are determined once, because a daemon's configuration does
+    /// not change while it runs.
     slots: Vec<ListedSlot>,
     /// Each server's claim, according to the transaction log that this daemon follows as a standby.
     followed: Mutex<Option<BTreeMap<String, Claim>>>,
 }
 
 impl RemovedServers {
-    /// Lists the configured slots, which must happen before any of them is created. Without
-    /// `is_enabled`, nothing is listed, so no server ever counts as removed.
+    /// Adds the configured slots to `slots.json`, and finds the listed slots that are no longer
+    /// configured. Must be called before any slot is created. If `is_enabled` is false, the file is
+    /// not used, and no server counts as removed.
     ///
     /// # Errors
     /// The list cannot be read or written.
@@ -134,6 +140,8 @@ impl Removals for RemovedServers {
         if tablets.named().is_empty() {
             return;
         }
+
+        // New tablets belong to no log until a leader first uses them, so keep asking.
         loop {
             let bindings = tablets.named().iter().map(|tablet| async {
                 match timeout(TAKEOVER_TABLET_TIMEOUT, tablet.leader.binding()).await {

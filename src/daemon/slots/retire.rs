@@ -1,4 +1,7 @@
 //! Drops all slots of an installation whose daemons have exited.
+//!
+//! This implements `untorn source retire`. It replays the transaction log to learn which slots the
+//! installation created, examines all of them, and only then drops any.
 
 use super::claim::Claim;
 use super::error::{DropError, RetireError};
@@ -30,9 +33,11 @@ struct ExaminedSlot {
     owner: Result<SlotOwner, DropError>,
 }
 
-/// Drops the slots that this installation created. Unless all of the configured ones can be
-/// dropped, none is, so that replication can resume. Waits until `deadline` for the daemons and
-/// their sessions to end. No process may be using the data directory.
+/// Drops the slots that this installation created, and returns what became of each slot.
+///
+/// If a configured server cannot be queried or its slot is still being read, no slot is dropped, so
+/// that replication can resume. Waits until `deadline` for the daemons and their sessions to end.
+/// No process may be using the data directory.
 ///
 /// # Errors
 /// It cannot be determined which slots those are. Nothing was dropped.
@@ -44,6 +49,8 @@ pub async fn retire(
     let list = SlotList::read(&config.data_dir)?;
     let configured = ListedSlot::configured(config);
     let log = own_log(config, settings, &list, deadline).await?;
+
+    // The configured slots come first, which the search for an obstacle below relies on.
     let slots = [configured.clone(), list.removed(&configured)].concat();
     let found = join_all(slots.into_iter().map(|slot| async {
         let log = log.as_ref().and_then(|follower| follower.replayed.as_ref());
@@ -79,6 +86,7 @@ pub async fn retire(
 async fn drop_slot(examined: &ExaminedSlot, obstacle: Option<&str>) -> Outcome {
     let ExaminedSlot { slot, claim, owner } = examined;
     let owner = match owner {
+        // The error is irrelevant if this installation never created a slot on the server.
         Err(_) if !claim.is_possible => return Outcome::Foreign,
         Err(cause) => return Outcome::Left(cause.to_string()),
         Ok(SlotOwner::Nobody) => return Outcome::Missing,
@@ -110,7 +118,9 @@ async fn own_log(
         return Err(RetireError::Puller);
     };
 
-    // Without a data directory, the log is all that identifies an installation.
+    // A shared log could be another installation's, so its ID must match the one in the data
+    // directory. With `staging`, that directory is only scratch space, and the configured log has
+    // to be trusted.
     let may_be_foreign = log.is_shared() && config.staging.is_none();
     if log.is_shared() {
         if may_be_foreign && list.log_id.is_none() {
@@ -134,8 +144,9 @@ async fn own_log(
     Ok(Some(follower))
 }
 
-/// Asks the server until it has noticed that the slot's reader is gone. The session is not
-/// terminated, because it may belong to a daemon with a copy of this data directory.
+/// Returns a slot's owner. If the slot is this installation's, first waits until the server has
+/// noticed that its reader is gone. The reader's session is not terminated, because it may belong
+/// to a daemon with a copy of this data directory.
 async fn idle_owner(
     claim: &Claim,
     slot: &ListedSlot,

@@ -1,5 +1,7 @@
-//! While the transaction log's server is down, no stream advances and there may be no leader to say
-//! so. Every daemon then reports for how long the sources can retain their WAL.
+//! Warns about the WAL that accumulates on the sources while the transaction log's server is down.
+//!
+//! No stream advances during such an outage, so a source may eventually lose its slot. There may be
+//! no leader to report that, so every daemon runs this task and shows the warnings in its status.
 
 use super::election::Election;
 use super::rounds::until;
@@ -20,6 +22,7 @@ pub(super) async fn report(
     warnings: watch::Sender<Vec<String>>,
 ) {
     loop {
+        // Wait for an outage, which shows as a failed heartbeat round.
         until(&election, |election| election.round_error().map(drop)).await;
         // Growth is measured from each server's first response in this outage.
         let mut baselines = BTreeMap::new();
@@ -42,6 +45,7 @@ pub(super) async fn report(
 
 /// Describes a server's retained WAL, which has grown by `growth` bytes in the given time.
 fn describe(server: &str, now: &Retention, growth: u64, during: Duration) -> String {
+    // `safe` is how many more bytes of WAL the server can write before the slot is lost.
     let room = match now.safe {
         None => "only its disk limits that".to_owned(),
         Some(safe) if growth == 0 => format!("has room for {} MiB more", safe >> 20),

@@ -1,4 +1,11 @@
-//! The lifecycle of a daemon on a shared log: it watches, leads, resigns, and watches again.
+//! The main loop of a daemon on a shared transaction log.
+//!
+//! A *candidate* starts as a standby, and replays the log without writing to it. When it is
+//! elected, it takes over the log and runs an applier. That period is its *term*. When the term
+//! ends, the candidate becomes a standby again.
+//!
+//! `Election` decides when to take over and when to resign. It learns about the other daemons from
+//! *rounds*, the exchanges of heartbeats that run on a separate thread.
 
 use super::election::Election;
 use super::follower::{FollowError, Follower};
@@ -34,8 +41,9 @@ use untorn_replica::way_back;
 use untorn_txn_log as txn_log;
 use untorn_txn_log::{EngineConfig, SharedConfig};
 
-/// Takes over the journal of a replica's staged rows, which fences its previous owner. The flag is
-/// set when the replica fails because this has happened again.
+/// Opens a PostgreSQL replica by taking over the journal of its staged rows, which fences the
+/// journal's previous owner. The flag is set if the replica later fails because another daemon has
+/// taken over the journal in turn.
 pub type OpenReplica =
     Box<dyn Fn(Arc<AtomicBool>) -> BoxFuture<'static, Result<Tablets, String>> + Send + Sync>;
 type BuildComponents = Box<dyn Fn(Leadership, Tablets) -> Result<Components, String> + Send + Sync>;
@@ -95,18 +103,21 @@ impl TermEnd {
 pub struct Candidate {
     config: CandidateConfig,
     shared: SharedConfig,
+    /// Warnings about unsafe settings of the log's server.
     hazards: watch::Receiver<Vec<String>>,
+    /// Warnings about the WAL that the sources retain during an outage of the log.
     backlog: watch::Receiver<Vec<String>>,
     election: watch::Sender<Election>,
     /// The instant from which the election measures time.
     started: Instant,
     follower: Follower,
+    /// Set only while this daemon leads, as are the values in `inspector` and `leader`.
     applier: Option<Applier>,
     inspector: watch::Sender<Option<Inspector>>,
     leader: watch::Sender<Option<Arc<dyn TransactionLeader>>>,
     /// The last known leader, which may be this daemon.
     known_leader: Option<String>,
-    /// Closed after the last round.
+    /// Closed when the heartbeat thread has finished its last round.
     rounds: oneshot::Receiver<()>,
     #[expect(dead_code, reason = "dropping the candidate aborts these tasks")]
     checks: JoinSet<()>,
@@ -119,9 +130,12 @@ impl Candidate {
     /// The log is unreachable, unreadable, or belongs to another replica. Nothing has been changed
     /// in that case.
     pub async fn start(config: CandidateConfig) -> Result<Self, StartError> {
+        // Check the log before publishing a heartbeat, so that a misconfigured daemon leaves no
+        // trace on it.
         let mut follower = Follower::new(config.log.clone(), config.settings.clone());
         follower.compare(&config.tablets, PEER_WAIT).await?;
         check_map(&follower, &config)?;
+
         let shared = rounds::shared(&config.log).map_err(RecoveryError::from)?.clone();
         let election = watch::Sender::new(Election::new(config.profile.clone(), shared.timing));
         let mut checks = JoinSet::new();
@@ -159,6 +173,7 @@ impl Candidate {
         }
     }
 
+    /// Returns a read-only view of this candidate, for the admin API.
     #[must_use]
     pub fn view(&self) -> CandidateView {
         CandidateView {
@@ -220,12 +235,17 @@ impl Candidate {
         election.send_modify(|election| {
             election.handle_claimed(after, Host::default().clock.now().micros())
         });
+
+        // Lead until the applier exits or the election ends the term. The latter can also happen
+        // while the applier is still starting.
         let term_end = until(&election, |election| election.term_end().map(str::to_owned));
         let end = tokio::select! {
             biased;
             why = term_end => TermEnd::Resigned(why),
             result = Box::pin(self.lead(after)) => TermEnd::of(result),
         };
+
+        // Drop the applier, which releases its slots, before telling the others of the resignation.
         self.inspector.send_replace(None);
         self.leader.send_replace(None);
         let has_led = self.applier.take().is_some();
@@ -254,10 +274,13 @@ impl Candidate {
             let scope = if is_elected || has_error { Scope::LogAndTablets } else { Scope::Log };
             self.follow(scope).await?;
             self.set_error(None);
-            // The leader may have come back meanwhile.
+
+            // Check the election again, because the leader may have come back during the replay.
             if is_elected && let Some(after) = elected(&self.election.borrow()) {
                 return Ok(after);
             }
+
+            // Sleep until the next replay is due, or until the leadership changes.
             let known_leader = self.known_leader.as_ref();
             let has_news = |election: &Election| {
                 let leader = election.live_leader().map(|leader| &leader.name);
@@ -298,8 +321,11 @@ impl Candidate {
     }
 
     /// Checks that the configuration has all of the log's source servers, because a leader removes
-    /// those that it lacks. After another daemon has led, this configuration may be outdated,
-    /// unless this daemon once had the server.
+    /// the servers that it lacks.
+    ///
+    /// If another daemon has led, it may have added a server that this configuration does not know
+    /// yet. So a server may be missing only if this daemon's earlier configuration had it, which
+    /// shows that it was removed on purpose.
     fn check_sources(&self) -> Result<(), StartError> {
         let names = Vec::from_iter(self.config.sources.iter().map(|source| source.name()));
         let Some(replayed) = &self.follower.replayed else { return Ok(()) };
@@ -324,6 +350,9 @@ impl Candidate {
     /// daemon's term ends at its next write to the journal.
     async fn open_tablets(&mut self, is_fenced: Arc<AtomicBool>) -> Result<Tablets, StartError> {
         let Some(open) = &self.config.open_replica else { return Ok(self.config.tablets.clone()) };
+
+        // Read the replica's progress before the log. Otherwise, a leader that is still writing
+        // could make the log appear to be behind the replica.
         let applied =
             try_join_all(self.config.replica_servers.iter().map(way_back::progress)).await;
         let applied = applied.map_err(|problem| StartError::NotYet(problem.to_string()))?;
@@ -338,11 +367,15 @@ impl Candidate {
         let tablets = self.open_tablets(Arc::clone(&is_fenced)).await?;
         let CandidateConfig { profile, log, settings, components, .. } = &self.config;
         let log = txn_log::engine(log.clone()).map_err(RecoveryError::from)?;
+
+        // The applier continues from the standby's replayed state, so it reads only the last
+        // entries.
         let succession = Box::new(Succession { after, replayed: self.follower.replayed.take() });
         let leadership = Leadership::Elected { log, settings: settings.clone(), succession };
         let mut components = components(leadership, tablets).map_err(StartError::Sources)?;
         components.owner.clone_from(&profile.name);
         let applier = self.applier.insert(Applier::start(components).await?);
+
         info!(
             name = profile.name,
             epoch = applier.inspector().epoch().unwrap_or_default().0,
@@ -354,7 +387,10 @@ impl Candidate {
         self.known_leader = Some(profile.name.clone());
         self.inspector.send_replace(Some(applier.inspector()));
         self.leader.send_replace(Some(applier.leader()));
+
         Ok(match applier.wait().await {
+            // The replica failed only because another daemon took its journal. That ends the term,
+            // but not the process.
             ExitReason::Failed(cause) if is_fenced.load(Ordering::SeqCst) => {
                 ExitReason::Fenced(cause)
             }

@@ -1,5 +1,13 @@
-//! Leader election: the rules of [`super`] as one daemon applies them. The inputs are the
-//! `handle_*` methods. Time is passed as an argument, measured from the daemon's start.
+//! One daemon's state machine for the leader election. It performs no I/O and reads no clock.
+//!
+//! The inputs are the `handle_*` methods. The most important is the result of a *round*, in which
+//! the daemon stores its heartbeat and reads those of its peers. The candidate's main loop asks
+//! `is_elected` and `term_end` when to take over and when to resign. Times are measured from the
+//! daemon's start.
+//!
+//! The log's *owner* is the daemon that opened it last, even if that daemon has since died or
+//! resigned. The *successor* is the standby that is next in line. The numbered rules are in
+//! [`super`].
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -18,9 +26,11 @@ use untorn_txn_log::limits::HEARTBEAT_EXPIRES_AFTER;
 /// Another daemon.
 #[derive(Default)]
 struct PeerDaemon {
+    /// The heartbeat as it was stored, for detecting changes.
     bytes: Bytes,
     heartbeat: Heartbeat,
-    /// The counted time since its heartbeat changed or was first seen.
+    /// The time since the heartbeat changed or was first seen, excluding outages of the log and
+    /// most of any pause of this daemon (rule 1).
     silence: Duration,
     /// Whether its heartbeat was seen to change. The first one observed may be from a dead daemon.
     has_changed: bool,
@@ -90,8 +100,9 @@ impl Election {
         &self.own
     }
 
-    /// Returns the timeout of a round that starts now, if this daemon must resign when it expires.
-    /// A leader that was paused gets one short attempt.
+    /// Returns the timeout of a round that starts now, which is the time left until this daemon
+    /// must resign. `None` means that it need not resign, however long the round takes. A leader
+    /// that was paused past that deadline still gets one short attempt.
     pub(super) fn round_timeout(&self, now: Duration) -> Option<Duration> {
         let left = self.timing.resign_after.saturating_sub(self.since_last_success(now));
         self.leads_with_standby().then(|| left.max(self.timing.request_timeout))
@@ -149,6 +160,9 @@ impl Election {
         for peer in self.peers.values_mut() {
             peer.silence += counted;
         }
+
+        // Forget the daemons whose heartbeats were removed. The owner is kept, because its silence
+        // determines whether the log is vacant.
         let is_owner = |name: &String| owner.as_ref().is_some_and(|(_, owner)| owner == name);
         self.peers.retain(|name, _| heartbeats.contains_key(name) || is_owner(name));
         for (name, bytes) in heartbeats {
@@ -184,6 +198,7 @@ impl Election {
             self.own.resigned = if owns { epoch.unwrap_or_default() } else { Epoch::default() };
             return;
         };
+
         term.successor_better_for =
             if better.is_some() { term.successor_better_for + counted } else { Duration::ZERO };
         if epoch == term.after && !term.is_confirmed {
@@ -191,6 +206,8 @@ impl Election {
             return;
         }
 
+        // The term continues only if this daemon owns the new epoch, and no standby has been better
+        // connected for long (rule 6).
         let reason = if let Some((Epoch(number), name)) = &self.owner
             && epoch > term.after
         {
@@ -250,6 +267,8 @@ impl Election {
     pub(super) fn handle_resigned(&mut self) {
         self.term = None;
         self.is_stale = true;
+
+        // Withdraw the claim, so that the other standbys do not wait for this daemon (rule 5).
         self.own.claimed = Epoch(0);
     }
 
@@ -330,7 +349,7 @@ impl Election {
         Some(&owner.heartbeat)
     }
 
-    /// Returns why a standby is not eligible, if it is not.
+    /// Returns the reason why a standby may not take over, or `None` if it is eligible (rule 3).
     fn ineligibility(&self, standby: &Heartbeat) -> Option<String> {
         if standby.profile.name == self.name()
             && let Some(error) = &self.round_error
@@ -348,6 +367,7 @@ impl Election {
             // owner does not block a takeover forever (rule 3).
             Some(owner) if owner.silence >= HEARTBEAT_EXPIRES_AFTER => return None,
             Some(owner) => &owner.heartbeat,
+            // The only owner that is not among the peers is this daemon.
             None => &self.own,
         };
         let is_restarted_owner = standby.profile.home == owner.profile.home;
@@ -382,6 +402,7 @@ impl Election {
         standbys
     }
 
+    /// Returns the standby that is next in line, or `None` if no standby is eligible.
     fn successor(&self) -> Option<&Heartbeat> {
         self.standbys().into_iter().next().filter(|first| self.ineligibility(first).is_none())
     }

@@ -27,7 +27,8 @@ pub enum FollowError {
 pub struct Follower {
     config: EngineConfig,
     settings: Settings,
-    /// Moved out during a call, because the log must be dropped if the call is canceled.
+    /// The connection to the log. `read` moves it out while using it, so that a failed or canceled
+    /// read drops the connection, and the next read makes a new one.
     log: Option<Box<dyn TransactionLog>>,
     /// `None` if there is no log yet.
     pub replayed: Option<ReplayedLog>,
@@ -66,7 +67,9 @@ impl Follower {
         Ok(())
     }
 
-    /// Compares the log with rows that are staged beside it, and with what the replica has applied.
+    /// Checks that the log matches the journal of staged rows and the replica's servers. `applied`
+    /// has the log IDs and positions that those servers have applied, and must be read before this
+    /// call.
     pub(super) async fn compare_staged(
         &mut self,
         tablets: &Tablets,
@@ -88,15 +91,16 @@ impl Follower {
         Ok(())
     }
 
-    /// Replays new entries, and compares the log with the tablets that respond in time, since a
-    /// dead tablet must not delay a takeover. If no tablet responds, returns the reason.
+    /// Replays new entries, and checks that the log and the tablets belong together. A tablet that
+    /// does not respond in time is skipped, because it must not delay a takeover. Returns `Some`
+    /// with the reason if no tablet responds.
     pub async fn compare(
         &mut self,
         tablets: &Tablets,
         tablet_timeout: Duration,
     ) -> Result<Option<String>, FollowError> {
-        // A leader may be writing concurrently. In each comparison, the side that must be ahead is
-        // read last.
+        // A leader may be writing concurrently, so each of the two checks below reads last the side
+        // that must be ahead. Hence the order: the log, the tablets, and the log again.
         if self.replayed.is_none() {
             self.catch_up().await?;
         }
@@ -108,6 +112,8 @@ impl Follower {
             }
         }))
         .await;
+
+        // If the log already had a replica, at least one tablet must be bound to a log.
         let are_empty =
             !results.is_empty() && results.iter().all(|result| matches!(result, Ok(None)));
         if are_empty
@@ -121,6 +127,8 @@ impl Follower {
             };
             return Err(mismatch.into());
         }
+
+        // No tablet may belong to another log, or have seen more than this log contains.
         self.catch_up().await?;
         let log = self.replayed.as_ref().map(|replayed| &replayed.opened);
         for (tablet, result) in tablets.named().iter().zip(&results) {
@@ -130,6 +138,7 @@ impl Follower {
                 return Err(mismatch.into());
             }
         }
+
         Ok(match results.first() {
             Some(Err(cause)) if results.iter().all(Result::is_err) => {
                 Some(format!("no replica tablet responds ({cause}); start the tablet servers"))

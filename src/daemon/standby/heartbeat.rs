@@ -30,6 +30,9 @@ impl Profile {
     pub fn new(data_dir: &Path, admin: SocketAddr) -> Self {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
             .unwrap_or_else(|_| "untorn".into());
+
+        // Users read this address on other machines, where a wildcard or loopback address alone
+        // would not identify the host.
         let admin = match admin.ip() {
             ip if ip.is_unspecified() => format!("{}:{}", host.trim(), admin.port()),
             ip if ip.is_loopback() => format!("{admin} on {}", host.trim()),
@@ -53,7 +56,7 @@ impl Profile {
     }
 }
 
-/// Returns a version in a sortable form.
+/// Returns a version's leading numbers, for sorting. A suffix such as `-rc1` is ignored.
 pub(crate) fn version_numbers(version: &str) -> Vec<u64> {
     version.split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect()
 }
@@ -65,8 +68,8 @@ pub(super) struct Heartbeat {
     pub(super) profile: Profile,
     /// Makes each heartbeat differ from the last.
     pub(super) round: u64,
-    /// The silence after which the daemon counts as dead. It depends on its own heartbeat interval,
-    /// so the observer's setting would not do.
+    /// How long the heartbeat may stay unchanged before its daemon counts as dead. Each daemon
+    /// publishes its own value, because the daemons may have different heartbeat intervals.
     pub(super) takeover_after: Option<Duration>,
     /// When the daemon last took over the log, in microseconds since 1970. For display only.
     pub(super) leads_since: Option<u64>,

@@ -46,8 +46,9 @@ impl Mismatch {
         }
     }
 
-    /// Compares the log with a replica's server, which must have been read first. The staged rows
-    /// prove nothing if they were restored together with the log.
+    /// Detects a log that ends before the entry that a replica's server has applied. The server
+    /// must have been read before the log. Comparing the log with the staged rows is not enough,
+    /// because both may have been restored from the same backup.
     pub(super) fn of_server(log_id: &str, applied: LogPosition, log: &Opened) -> Option<Self> {
         if log_id != log.log_id || applied <= log.last {
             return None;

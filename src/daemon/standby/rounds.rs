@@ -1,5 +1,9 @@
 //! The election's periodic inputs: heartbeat rounds on the log's server, and checks of the source
 //! servers and of the log's server.
+//!
+//! In a *round*, the daemon stores its heartbeat, and then reads the log's owner and all
+//! heartbeats. `Candidate::start` starts these loops, and they update the shared `Election` or the
+//! status.
 
 use super::election::Election;
 use super::heartbeat::{Heartbeat, Profile};
@@ -64,6 +68,7 @@ async fn run_rounds(
         let round = async {
             log.put_heartbeat(&heartbeat.profile.name, heartbeat.encode()).await?;
             if let Some(expired) = expired {
+                // A failed removal is reported as a warning, and does not fail the round.
                 let removed = log.remove_heartbeat(&expired).await;
                 config.observed.record("delete a dead daemon's heartbeat", removed);
             }
@@ -74,12 +79,17 @@ async fn run_rounds(
             Err(_) => Err(LogError::Unavailable("it does not respond".into())),
         };
         let result = result.map_err(|error| error.to_string());
+
+        // Test the heartbeat that was sent, not the election's current one. If the daemon began to
+        // exit during this round, another round is needed to publish that.
         if heartbeat.has_left {
             return;
         }
         let times = (round_start - started)..started.elapsed();
         election.send_modify(|election| election.handle_round(times, result));
-        // An exiting daemon hands over without waiting out a long interval.
+
+        // Wait for the next round. If the daemon exits meanwhile, start the last round early, so
+        // that its successor need not wait for a whole interval.
         let leaving = async {
             sleep(LAST_HEARTBEAT_AFTER).await;
             until(&election, |election| election.heartbeat().has_left.then_some(())).await;
@@ -127,8 +137,8 @@ pub(super) async fn check_sources(
     }
 }
 
-/// Returns a daemon that is running on a log, for a caller that is not one of them. Changes
-/// nothing.
+/// Returns a daemon that is running on the log, if there is one. This only watches the heartbeats,
+/// without joining the election. It can take as long as `takeover_after`.
 pub async fn running_daemon(log: &EngineConfig) -> Result<Option<Profile>, LogError> {
     let timing = shared(log)?.timing;
     let mut log = connect(log)?;
@@ -156,7 +166,7 @@ pub async fn running_daemon(log: &EngineConfig) -> Result<Option<Profile>, LogEr
 }
 
 /// Starts the heartbeat rounds on their own thread, because all the runtime's threads may be busy
-/// for seconds.
+/// for seconds. The returned channel is closed after the last round.
 pub(super) fn start_rounds(
     log: &EngineConfig,
     shared: SharedConfig,

@@ -13,9 +13,13 @@ use untorn_txn_log::Observed;
 pub struct CandidateView {
     pub(super) election: watch::Receiver<Election>,
     pub(super) inspector: watch::Receiver<Option<Inspector>>,
+    /// Warnings about unsafe settings of the log's server.
     pub(super) hazards: watch::Receiver<Vec<String>>,
+    /// Warnings about the WAL that the sources retain during an outage of the log.
     pub(super) backlog: watch::Receiver<Vec<String>>,
+    /// Records the failures of background requests to the log's server.
     pub(super) observed: Observed,
+    /// The instant from which the election measures time.
     pub(super) started: Instant,
 }
 

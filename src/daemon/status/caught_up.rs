@@ -7,9 +7,11 @@ use crate::limits::PROBLEMS_PRINTED;
 use std::time::Duration;
 
 impl Status {
-    /// Returns what is still missing, if anything, for every stream to be running and for readers
-    /// to see what the PostgreSQL servers had committed `waited` ago. Lag is ignored for a CDC
-    /// service, whose clock may differ from ours.
+    /// Returns `None` if the replica has caught up, or else a description of what is missing.
+    ///
+    /// `waited` is how long the caller has been waiting. The replica has caught up when every
+    /// stream is running, and readers see everything that was committed before the wait began. Lag
+    /// is ignored for a CDC service, whose clock may differ from ours.
     #[must_use]
     pub fn missing(&self, waited: Duration) -> Option<String> {
         if self.has_caught_up(waited.as_secs_f64()) {
@@ -41,7 +43,8 @@ impl StreamStatus {
         let is_running = self.state == StreamHealth::Running && self.backlog_bytes.is_none();
         let are_tables_running = self.tables.iter().all(|table| table.state == TableState::Running);
 
-        // A change to a table definition must be waited for like any other commit.
+        // The tables must have been checked since the wait began. Otherwise, an earlier change to a
+        // table's definition could still be unnoticed.
         let is_recent = |age| age <= waited_seconds;
         let is_checked = match self.tables_checked_seconds {
             Some(age) => is_recent(age) && self.visible_as_of_seconds.is_some_and(is_recent),

@@ -12,6 +12,7 @@ pub struct InvolvedSourceTablet {
     pub tablet: String,
     /// Whether its Applying record has arrived.
     pub applying: bool,
+    /// The number of the transaction's write records that have arrived from this tablet.
     pub records: u64,
     /// The number of write records that the source announced, if it did.
     pub expected: Option<u64>,
@@ -34,7 +35,9 @@ pub struct WaitsFor {
 /// The state of a transaction, and what it waits for.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Explanation {
+    /// untorn's ID for the transaction, such as `x12`.
     pub transaction: String,
+    /// The ID under which the source knows the transaction.
     pub source_id: String,
     pub status: TransactionStatus,
     /// How long it has had that status.

@@ -1,5 +1,8 @@
 //! The gauges derived from the status model. They are set on every scrape, from the same data that
 //! `status` prints.
+//!
+//! A gauge keeps its last value until it is set again. So a gauge that no longer applies is
+//! *withdrawn*: it is set to `WITHDRAWN`, which omits it from the scrape.
 
 use super::model::{DaemonRole, Status, StreamHealth, TableState};
 use super::replication::{Replication, ReplicationState};
@@ -19,6 +22,7 @@ use untorn_core::problem::Kind;
 /// that no longer apply.
 #[derive(Default)]
 pub struct Gauges {
+    /// The names of the streams at the last scrape.
     streams: Mutex<BTreeSet<String>>,
     /// The number of problems, by kind and server.
     problems: Mutex<BTreeMap<(&'static str, String), f64>>,
@@ -144,8 +148,9 @@ fn set_leadership(status: &Status) {
     gauge!(EPOCH).set(status.epoch.0 as f64);
 
     let Some(roster) = &status.leadership else { return };
-    // A daemon that keeps trying and failing to take over the transaction log must not silence the
-    // alert.
+
+    // The roster names this daemon as the leader as soon as it tries to take over. Use its actual
+    // role instead, so that failing attempts do not silence the alert about a missing leader.
     gauge!(LEADER_KNOWN).set(one_if(roster.other_leads() || status.role == DaemonRole::Leader));
     gauge!(LEADER_SINCE).set(roster.since_micros.map_or(0.0, |micros| micros as f64 / 1e6));
     let eligible = roster.standbys.iter().filter(|standby| standby.obstacle.is_none());
@@ -183,6 +188,7 @@ fn set_tables(stream: &str, count: impl Fn(TableState) -> f64) {
     }
 }
 
+/// Sets the gauge of the stream's current state to 1, and the others to 0. With `None`, all are 0.
 fn set_state(name: &str, current: Option<StreamHealth>) {
     use StreamHealth::{Copying, Running, Stopped, Waiting};
     for state in [Copying, Running, Stopped, Waiting] {

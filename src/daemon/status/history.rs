@@ -1,5 +1,8 @@
 //! The last hour of replication, so that an operator can see when an incident began. Kept in
 //! memory; the caller supplies the time.
+//!
+//! The admin server records a sample every few seconds, and serves the result to the status page as
+//! `/history`.
 
 use super::model::{DaemonRole, Status, StreamHealth};
 use super::replication::LATE_SECONDS;
@@ -106,6 +109,8 @@ impl History {
             let streams = status.streams.iter().filter(|stream| stream.state == state).count();
             u16::try_from(streams).unwrap_or(u16::MAX)
         };
+
+        // Without a source, safe time is the maximum, and there is no lag to plot.
         let has_lag = status.safe_time.is_some_and(|safe| safe < HybridTime::MAX);
         let sample = Sample {
             at,

@@ -160,6 +160,7 @@ pub enum CopyPhase {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CopyStatus {
     pub state: CopyPhase,
+    /// The number of rows copied so far.
     pub rows: u64,
     /// The total number of rows, if known.
     pub total: Option<u64>,
@@ -195,7 +196,8 @@ pub struct StreamStatus {
     pub durable: Position,
     /// Everything up to this position has been acknowledged to the source.
     pub checkpointed: Position,
-    /// The age of its oldest invisible commit or of its last response, whichever is greater.
+    /// How far the stream is behind: the greatest of the ages of its last response, of its oldest
+    /// unread WAL, and of the oldest commit that it keeps from becoming visible.
     pub lag_seconds: f64,
     /// Bytes of WAL that the server wrote before the stream was opened and that remain to be read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -242,6 +244,7 @@ pub struct TransactionCounts {
 /// last consistent point meanwhile, unless `replica.hold` is off.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct HoldStatus {
+    /// The time since the hold began.
     pub seconds: f64,
     /// Whether readers are held. Otherwise they may see partial transactions.
     pub is_held: bool,
@@ -252,6 +255,7 @@ pub struct HoldStatus {
 /// Whether an application would work on the replica after a promotion.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FailoverStatus {
+    /// The number of *gaps*: things that the application would lack on the promoted replica.
     pub gap_count: u64,
     /// The descriptions of the first gaps. `untorn promote --check` has all, with their remedies.
     pub gaps: Vec<String>,
@@ -270,6 +274,7 @@ impl FailoverStatus {
 /// A daemon's current status. Its JSON also contains `replication`, which is derived from the other
 /// fields ([`super::replication::Replication::of`]).
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+// With `remote`, serde derives inherent functions, which the trait impls in `json.rs` wrap.
 #[serde(remote = "Self")]
 pub struct Status {
     /// Whether reads at `safe` are served.

@@ -1,5 +1,9 @@
 //! A one-sentence summary of replication, and the problems that affect it, derived solely from a
 //! [`Status`].
+//!
+//! The sentence, called the *headline*, is the first line of `untorn status` and the title of
+//! `untorn top`. Each `*_headline` function describes one condition, or returns `None` if that
+//! condition does not apply.
 
 use super::model::{DaemonRole, Status, StreamHealth, StreamStatus, TableState, TableStatus};
 use serde::{Deserialize, Serialize};
@@ -49,8 +53,10 @@ pub struct ProblemSummary {
     pub table: Option<String>,
     pub message: String,
     pub remedy: Option<String>,
+    /// The server on which to run `sql`.
     pub sql_server: Option<String>,
     pub commands: Vec<String>,
+    /// Whether the daemon must be stopped before `commands` are run.
     pub offline: bool,
 }
 
@@ -118,6 +124,9 @@ impl Replication {
     #[must_use]
     pub fn of(status: &Status) -> Self {
         let Headline { mut state, mut text } = headline(status);
+
+        // A hold adds to any headline. Replication never counts as running during a hold, because
+        // the replica is waiting for a copy.
         if let Some(hold) = &status.hold {
             let effect = if hold.is_held { "readers are held" } else { "reads may be incomplete" };
             if state == ReplicationState::Running {
@@ -194,6 +203,7 @@ fn waiting_headline(status: &Status) -> Option<Headline> {
         return None;
     };
 
+    // Until reads are served, a waiting stream counts as part of the startup.
     if status.ready {
         Some(Headline::new(ReplicationState::Degraded, format!("replication degraded: {what}")))
     } else {
@@ -342,6 +352,8 @@ fn streams_by_cause(status: &Status) -> Vec<(&Problem, Vec<&StreamStatus>)> {
             None => groups.push((problem, vec![stream])),
         }
     }
+
+    // `false` sorts first. The sort is stable, so the streams' order is otherwise kept.
     groups.sort_by_key(|(_, affected)| {
         !affected.iter().any(|stream| stream.state == StreamHealth::Stopped)
     });

@@ -35,6 +35,7 @@ impl JsonForm {
             "timestamp" => Self::Timestamp,
             "timestamptz" => Self::TimestampWithZone,
             "date" => Self::Date,
+            // This includes `numeric`, which a JSON parser could round if it were a number.
             _ => Self::Text,
         }
     }
@@ -146,6 +147,8 @@ pub fn csv_row(row: &ScanRow, with_time: bool, out: &mut Vec<u8>) {
         if i > 0 {
             out.push(b',');
         }
+
+        // NULL is an empty field without quotes.
         let Some(cell) = cell else { continue };
         // An empty string is quoted to distinguish it from NULL, and a lone `\.` because it would
         // end the data.

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 /// How many rates a sparkline stores: more than the widest screen can display.
 const RATES_MAX: usize = 512;
+/// The width of a lag bar, in characters.
 const BAR_WIDTH: usize = 10;
 
 /// One rate per poll, newest last.
@@ -41,7 +42,8 @@ impl RateHistory {
             self.rates.iter().copied().skip(self.rates.len().saturating_sub(width)).collect();
         let peak = data.iter().max().copied().unwrap_or(0);
         let peak_title = Line::from(format!(" peak {} ", grouped(peak))).right_aligned().dim();
-        // The two titles would overlap if they did not both fit.
+
+        // Omit the peak if it would overlap the title, which `block` pads with two spaces.
         let fits = title.chars().count() + 2 + peak_title.width() <= width;
         let block = if fits { block.title_top(peak_title) } else { block };
         frame.render_widget(Sparkline::default().data(data).style(Color::Cyan).block(block), area);

@@ -65,12 +65,15 @@ impl fmt::Display for Status {
     /// the problems.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Replication { headline, troubles, .. } = Replication::of(self);
+
+        // A standby knows nothing about streams or transactions, so it lists only the daemons.
         if let Some(roster) = &self.leadership
             && self.role == DaemonRole::Standby
         {
             write!(f, "{headline}\nstandby, epoch {}\n\n{roster}", self.epoch.0)?;
             return self.write_warnings(f);
         }
+
         writeln!(f, "{headline}\n{}\n", self.process_line())?;
         if let Some(roster) = &self.leadership {
             writeln!(f, "{roster}")?;
@@ -197,6 +200,7 @@ impl fmt::Display for CopyStatus {
             (CopyPhase::Running, _) => write!(f, "{} rows", self.rows),
             (CopyPhase::Done, _) => write!(f, "done, {} rows", self.rows),
         }?;
+
         if self.rows_per_second > 0 {
             write!(f, ", {} rows/s", self.rows_per_second)?;
         }
@@ -210,6 +214,7 @@ impl fmt::Display for CopyStatus {
 impl CopyStatus {
     /// Renders the copied fraction of `total` rows as a bar of ten characters.
     fn bar(&self, total: u64) -> String {
+        // The total is an estimate, so the copied rows may exceed it.
         let tenths = (self.rows.min(total) * 10).checked_div(total).unwrap_or(0) as usize;
         format!("[{}{}]", "=".repeat(tenths), ".".repeat(10 - tenths))
     }

@@ -42,6 +42,8 @@ impl Top {
             // If the first request is rejected, the error is better printed on the plain terminal.
             client.status().await?;
             let mut terminal = ratatui::try_init().map_err(ClientError::Output)?;
+
+            // Restore the terminal before returning any error.
             let result = run_screen(client, view, &mut terminal).await;
             ratatui::restore();
             return result.map_err(ClientError::Output);

@@ -1,4 +1,8 @@
 //! Draws the screen of `untorn top` from the results of the last two polls.
+//!
+//! From top to bottom, the screen has a title, a summary beside a chart of the commit rate, the
+//! streams with their problems, the waiting transactions, and a footer. The module `top` polls the
+//! daemon and owns the terminal.
 
 use super::screen::{RateHistory, block, color, grouped, lag_bar, rate, seconds};
 use crate::status::explain::Explanation;
@@ -46,6 +50,7 @@ impl View {
         waiting: Vec<Explanation>,
         elapsed_seconds: f64,
     ) {
+        // The daemon reports only totals, so rates are available from the second poll on.
         if let Some(before) = &self.status {
             let now = status.transactions.committed_total;
             let then = before.transactions.committed_total;
@@ -68,6 +73,9 @@ impl View {
             frame.render_widget(Line::from(" untorn top".bold()), frame.area());
             return;
         };
+
+        // The streams' lines are built first, because the layout depends on their number. A box
+        // needs two more rows for its borders.
         let mut lines = stream_lines(self, status, frame.area());
         let streams_height = u16::try_from(lines.len()).unwrap_or(u16::MAX).saturating_add(2);
         let [title, top, streams, waits, footer] = Layout::vertical([
@@ -80,9 +88,12 @@ impl View {
         .areas(frame.area());
         let [left, right] =
             Layout::horizontal([Constraint::Length(40), Constraint::Min(20)]).areas(top);
+
         self.draw_title(frame, title, status);
         draw_summary(frame, left, status, self.commit_rate);
         self.history.draw(frame, right, "commits per second");
+
+        // If the streams do not fit, the last visible line says so.
         let capacity = usize::from(streams.height.saturating_sub(2));
         if lines.len() > capacity {
             lines.truncate(capacity.saturating_sub(1));
@@ -260,9 +271,11 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-/// Returns the lines for all streams, starting with those that need attention: streams that are not
-/// running and, if not all streams fit, the one that holds back safe time. That one changes with
-/// every poll, so it does not affect the order when all streams fit.
+/// Returns the lines for all streams and their problems. Streams that are not running come first.
+///
+/// If the screen is crowded, the stream that holds back safe time is also moved up. Otherwise it
+/// stays in place, because a different stream may have that role at every poll, and the lines would
+/// keep jumping.
 fn stream_lines(view: &View, status: &Status, area: Rect) -> Vec<Line<'static>> {
     let crowded = status.streams.len() > usize::from(area.height / 2);
     let width = status.streams.iter().map(|stream| stream.name.chars().count()).max().unwrap_or(0);
@@ -278,6 +291,7 @@ fn stream_lines(view: &View, status: &Status, area: Rect) -> Vec<Line<'static>> 
         for problem in
             problems.iter().filter(|problem| problem.streams.first() == Some(&stream.name))
         {
+            // Leave room for the borders and the indentation.
             let text_width = usize::from(area.width.saturating_sub(6));
             let mut parts = wrapped(&problem.text, text_width);
             for statement in problem.sql.as_deref().unwrap_or_default().lines() {

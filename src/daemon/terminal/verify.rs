@@ -1,4 +1,7 @@
 //! The output of `untorn verify`: human-readable text, or one JSON object.
+//!
+//! A row is *unsettled*, or inconclusive, if concurrent transactions kept the verification from
+//! deciding whether it differs. A table with such rows counts as neither equal nor different.
 
 use crate::verify::settle::DifferenceKind;
 use crate::verify::{Difference, TableResult};

@@ -1,5 +1,9 @@
-//! Reads a server's tables as the replica has them. While a migration is rolled over the servers,
-//! some still use a table's or a column's old name, or lack a column that has a default.
+//! Reads a source server's tables with the names and columns that they have on the replica.
+//!
+//! The servers run a migration at different times. Meanwhile, some still use a table's or a
+//! column's old name, or lack a new column that has a default. A table's *bindings* in the
+//! transaction log record those names and defaults (rule "bindings"). Verification applies them to
+//! the rows that it reads, so that an unfinished migration is not reported as a difference.
 
 use super::error::VerifyError;
 use super::window::ComparedServers;
@@ -10,7 +14,9 @@ use untorn_core::record::{Cell, Key, Row, SourceTabletId, TableSchema};
 
 /// How one server's tables and columns correspond to those of the replica.
 struct ServerBindings {
+    /// The bindings of each table, by the table's name on the replica.
     bound: BoundTables,
+    /// Translates table names between this server and the transaction log.
     names: TableNames,
     /// The server's stream, if the transaction log knows it.
     stream: Option<SourceTabletId>,
@@ -35,8 +41,8 @@ impl ComparedServers {
         Ok(tables.iter().map(|table| names.in_log(table).to_owned()).collect())
     }
 
-    /// Reads what a server has of the replica's table of this name: all rows, or those with these
-    /// keys.
+    /// Starts to read one server's rows of a table: all rows, or only those with the given keys.
+    /// `table` is the name on the replica. Returns `None` if the server does not publish it.
     pub(super) async fn rows_of(
         &self,
         source: &dyn Source,
@@ -52,6 +58,7 @@ impl ComparedServers {
         if let Some(stream) = stream {
             current.rename_lagging(stream, &mut schema.columns);
         }
+
         let missing = current.missing_from(&schema);
         let fills = missing.map(|(_, fill)| Cell::Text(fill.value.clone().into())).collect();
         Ok(Some(Box::new(BoundRows { schema: current.bind(&schema), fills, rows })))

@@ -1,5 +1,9 @@
-//! Verifies a table of a CDC service. The service can be read as of the time that the replica
-//! shows, so every difference is a real one, and no row has to be settled.
+//! Verifies a table whose source is a CDC service.
+//!
+//! The table is read once to compute checksums of key ranges, and again to compare the rows of the
+//! ranges that differ. Unlike a PostgreSQL server, the service can be read as of the exact time
+//! that the replica shows. So concurrent writes cause no differences, and no row has to be
+//! rechecked.
 
 use super::digest::{Columns, Digest, DigestKey, Side, Sums};
 use super::error::VerifyError;
@@ -16,8 +20,8 @@ use untorn_applier::TableScan;
 use untorn_core::coordinator::{CommitOrder, Coordinator, RelationInfo};
 use untorn_core::record::{Cell, Column, HybridTime, Key, Row, TableId, TableSchema};
 
-/// Keeps the service's own version numbers, because a verification must not write to the
-/// transaction log.
+/// A catalog that uses the service's own schema version numbers. A verification cannot have new
+/// versions assigned, because it must not write to the transaction log.
 struct ServiceVersions;
 
 #[async_trait]
@@ -52,8 +56,11 @@ impl ReadRow<'_> {
 /// The hashes of one key's values on both sides.
 #[derive(Default)]
 struct BothSides {
+    /// The source tablets that have the key. Normally there is exactly one.
     tablets: Vec<String>,
+    /// The hash of each non-NULL value at the source, by column name.
     source: BTreeMap<String, u64>,
+    /// The corresponding hashes on the replica, or `None` if the replica lacks the key.
     replica: Option<BTreeMap<String, u64>>,
 }
 
@@ -144,6 +151,7 @@ impl ServiceTable {
             ..TableResult::default()
         };
 
+        // Examine the differing ranges a slice at a time, to limit the rows kept in memory.
         let mut from = Some(0);
         while let Some(start) = from {
             let (ranges, next) = sums.differing(start, VERIFY_SLICE_ROWS);
@@ -193,7 +201,7 @@ impl ServiceTable {
         Ok(rows)
     }
 
-    /// Reads both sides as of one time, and returns it.
+    /// Passes every row of both sides to `visit`. Returns the time as of which both were read.
     async fn read(
         &self,
         mut visit: impl FnMut(ReadRow<'_>) + Send,
@@ -205,6 +213,8 @@ impl ServiceTable {
                     visit(ReadRow { tablet, key, digest, columns, cells: &row.cells });
                 }
             };
+
+        // The replica comes first, because it determines the time at which to read the service.
         let (mut scan, time) = self.open_replica().await?;
         let schemas = self.servers.reader.schemas();
         let layouts = self.layouts(schemas.iter().filter(|schema| schema.name == self.name));
@@ -236,7 +246,8 @@ impl ServiceTable {
         Ok(time)
     }
 
-    /// Returns the replica's rows, and the source's time that they belong to.
+    /// Opens a scan of the replica's table, and returns it with the source time that it shows. The
+    /// scan is `None` if the replica does not know the table.
     async fn open_replica(&self) -> Result<(Option<TableScan>, HybridTime), VerifyError> {
         let reader = &self.servers.reader;
         let safe = self.servers.safe()?;

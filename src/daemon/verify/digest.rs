@@ -33,6 +33,7 @@ pub struct DigestKey {
 pub struct Columns {
     /// Pairs of name hash and column index.
     indexes: Vec<(u64, usize)>,
+    /// The column names, in the row's order.
     names: Vec<String>,
 }
 
@@ -78,8 +79,11 @@ impl DigestKey {
         let mut hasher = self.hasher();
         hasher.write_usize(key.0.len());
         hasher.write(&key.0);
+
+        // Finishing does not reset the hasher, so the row's hash also covers the key.
         let key_hash = hasher.finish128().h1;
         for (name, index) in &columns.indexes {
+            // NULLs are skipped, so that a NULL has the same hash as a column that the row lacks.
             if let Some(value) = cells.get(*index).and_then(value) {
                 hasher.write_u64(*name);
                 hasher.write_usize(value.len());
@@ -188,8 +192,8 @@ impl Sums {
         ((u128::from(key_hash) * self.sums.len() as u128) >> 64) as usize
     }
 
-    /// Returns the differing ranges starting at `from`, as many as contain about `rows` rows but at
-    /// least one, and the range to continue from.
+    /// Returns the next differing ranges, starting at the index `from`, and the index to continue
+    /// from (`None` at the end). Ranges are added until they contain at least `rows` rows.
     #[must_use]
     pub fn differing(&self, from: usize, rows: u64) -> (Vec<usize>, Option<usize>) {
         let mut found = Vec::new();

@@ -95,7 +95,10 @@ impl RowSink for RowCounts<'_> {
     }
 }
 
-/// Reports the rows in these ranges of which the same side has more copies in every pass.
+/// Reports the rows in these ranges that occur more often on one side than on the other.
+///
+/// The table is read in up to `ROUNDS` passes. A row is reported only if the same side has more
+/// copies of it in every pass. `total` is the number of source rows, for progress reports.
 pub(super) async fn narrow(
     table: &ComparedTable,
     sums: &Sums,
@@ -104,6 +107,8 @@ pub(super) async fn narrow(
     total: Option<u64>,
     result: &mut TableResult,
 ) -> Result<(), VerifyError> {
+    // The surplus of each row that has differed in every pass so far; `None` until a pass has been
+    // evaluated.
     let mut differing: Option<HashMap<Key, i64>> = None;
     let mut has_versions = table.servers.reader.keeps_versions();
     // The number of passes taken after every transaction visible on the replica had finished on
@@ -120,6 +125,9 @@ pub(super) async fn narrow(
         };
         let counts_before = new_counts();
         let counts = new_counts();
+
+        // Count the rows. Without row versions, the replica cannot tell afterward what changed
+        // during the pass, so its rows are also counted at the start.
         let before = table.servers.safe()?;
         if !has_versions {
             table.read_replica(before, &counts_before).await?;
@@ -127,7 +135,8 @@ pub(super) async fn narrow(
         let is_quiet = table.servers.wait_for_open_transactions().await?;
         let after = table.read(&counts).await?;
         if has_versions && !table.read_changes(before, after, &counts).await? {
-            // The changes during this pass are unknown, and they would be in the next one too.
+            // The replica has already discarded some row versions from this pass. The next pass
+            // would take just as long, so continue without versions.
             has_versions = false;
             continue;
         }
@@ -165,6 +174,7 @@ pub(super) async fn narrow(
 
 /// Infers each row's inserts and deletes from the replica's counts at *before*.
 fn infer_all_changes(counts: &mut HashMap<Key, RowCount>, before: &HashMap<Key, RowCount>) {
+    // A row that was deleted during the pass may appear only in `before`.
     for key in before.keys() {
         counts.entry(key.clone()).or_default();
     }

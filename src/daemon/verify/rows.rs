@@ -1,5 +1,9 @@
-//! Settles individual rows: each is read from its server again, and evaluated against its history
-//! on the replica ([`super::settle`]).
+//! The last step of verifying a table with a key: rechecks, or *settles*, the rows that appeared to
+//! differ.
+//!
+//! Most such rows were merely written while the table was being read. Each row is read from its
+//! server again, between two read points of the replica called *before* and *after*.
+//! [`super::settle`] then compares the server's value with the replica's values in that window.
 
 use super::error::VerifyError;
 use super::events::Events;
@@ -26,6 +30,7 @@ struct ReadWindow {
     after: ReadPoint,
     /// Whether the transactions that were open at *before* had ended when the servers were read.
     quiet: bool,
+    /// `None` if the replica does not know the table.
     schemas: Option<ReplicaColumns>,
     /// The rows at both read points, if the replica retains no history between them.
     snapshots: Option<Snapshots>,
@@ -62,6 +67,8 @@ fn history_from_snapshots(
         VersionedRow { position, ..snapshot.get(key).cloned().unwrap_or_else(absent) }
     };
     let first = at(&snapshots.first, before.position);
+
+    // The real position of the change is unknown. Any position after *before* will do.
     let last = at(&snapshots.last, before.position.next());
     if first.row == last.row { vec![first] } else { vec![last, first] }
 }
@@ -136,11 +143,13 @@ impl ComparedTable {
                     }
                     // The row kept changing, but the server's value was among the replica's values.
                     RowOutcome::Changing if round == ROUNDS => {}
+                    // The last round has neither cleared the row nor confirmed the difference.
                     RowOutcome::Unsettled | RowOutcome::Different(_) if round == ROUNDS => {
                         let reason = self.unsettled_reason().await?;
                         result.unsettled.push(format!("{}: {reason}", key_text(&difference.key)));
                     }
                     RowOutcome::Different(_) => next.push(Suspect { sightings, ..suspect }),
+                    // Only consecutive sightings confirm a difference, so the count starts again.
                     RowOutcome::Changing | RowOutcome::Unsettled => {
                         next.push(Suspect { sightings: 0, ..suspect })
                     }
@@ -164,6 +173,7 @@ impl ComparedTable {
         let mut source_rows = self.read_source_rows(keys).await?;
         let after = self.servers.wait_for_catch_up().await?;
         let last = self.replica_snapshot(keys, after).await?;
+
         let snapshots = first.zip(last).map(|(first, last)| Snapshots { first, last });
         let window =
             ReadWindow { before, after, quiet, schemas: self.replica_columns(), snapshots };
@@ -190,6 +200,8 @@ impl ComparedTable {
         Ok(Some(rows.into_iter().map(|row| (row.key.clone(), row)).collect()))
     }
 
+    /// Compares a row from the servers with its history on the replica. The returned `Difference`
+    /// identifies the row, even if the outcome is that it does not differ.
     async fn evaluate_row(
         &self,
         window: &ReadWindow,
@@ -204,6 +216,7 @@ impl ComparedTable {
             }
             (None, None) => (Vec::new(), true),
         };
+
         let newest = schemas.as_ref().and_then(|schemas| self.newest_hashes(schemas, &history));
         let version = |version: VersionedRow| {
             let before = version.position <= before.position && version.time <= before.time;

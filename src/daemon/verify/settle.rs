@@ -44,6 +44,7 @@ pub const CONFIRMATIONS_WITHOUT_HISTORY: usize = 4;
 /// One value in a row's history on the replica. A `value` of `None` is a delete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RowVersion {
+    /// The row's digest.
     pub value: Option<u128>,
     /// The stream that carried the write.
     pub stream: SourceTabletId,
@@ -103,6 +104,8 @@ pub fn evaluate(history: &[RowVersion], observed: &ObservedRow) -> RowOutcome {
     let source_value = match observed.values[..] {
         [] => None,
         [value] => Some(value),
+        // Several servers have the row. They are not read at the same instant, so that is also how
+        // a row looks while it moves between them.
         _ if moves_between_servers || !observed.quiet => return RowOutcome::Unsettled,
         _ => return RowOutcome::Different(DifferenceKind::Twice),
     };
@@ -116,8 +119,8 @@ pub fn evaluate(history: &[RowVersion], observed: &ObservedRow) -> RowOutcome {
         return RowOutcome::Changing;
     }
 
-    // If the transaction that wrote `base` was still open on its server, the server has returned
-    // the value before it.
+    // The transaction that wrote `base` may still have been open on its server. The server would
+    // then have returned the previous value.
     let previous = base.and_then(|base| history.get(base + 1)).and_then(|version| version.value);
     let may_be_unfinished = !observed.quiet && base.is_some() && previous == source_value;
     if moves_between_servers || may_be_unfinished {

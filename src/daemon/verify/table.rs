@@ -1,4 +1,7 @@
-//! Reads a table once on both sides.
+//! Reads a whole table from the PostgreSQL source servers and from the replica.
+//!
+//! Each row is reduced to its key and its digest, and passed to a `RowSink`. Every pass of a
+//! verification supplies its own sink, which sums checksums, collects keys, or counts equal rows.
 
 use super::digest::{Columns, Digest, DigestKey, Side, full_row_key};
 use super::error::VerifyError;
@@ -51,8 +54,8 @@ pub(super) struct ReplicaColumns {
 }
 
 impl ComparedTable {
-    /// Collects the table's columns from the servers, and returns their estimated total number of
-    /// rows.
+    /// Collects the table's columns from the servers. Returns the estimated total number of rows,
+    /// or `None` if a server has no estimate.
     pub(super) async fn describe(&mut self) -> Result<Option<u64>, VerifyError> {
         let mut total = Some(0);
         for source in &self.servers.sources {
@@ -137,6 +140,8 @@ impl ComparedTable {
             }
             sink.page(Side::Replica, count);
         };
+
+        // A PostgreSQL replica has no row versions that could expire, so one scan is enough.
         if !self.servers.reader.keeps_versions() {
             let mut scan = self.servers.reader.scan(schemas.newest.table, at, false);
             while let Some(rows) = scan.next().await? {
@@ -177,8 +182,9 @@ impl ComparedTable {
         Ok(())
     }
 
-    /// Passes the rows that were inserted and deleted between two read points to `sink`, based on
-    /// the replica's row versions. Returns whether the replica still retains all those versions.
+    /// Passes to `sink` the rows of a keyless table that were inserted or deleted between two read
+    /// points. Returns `false` if the replica no longer has all row versions from that period, in
+    /// which case `sink` may have missed changes.
     pub(super) async fn read_changes(
         &self,
         before: ReadPoint,
@@ -197,6 +203,7 @@ impl ComparedTable {
             let mut sink = sink.lock();
             // A page contains all versions of its keys, newest first.
             for row in versions.chunk_by(|one, next| one.key == next.key) {
+                // A delete has no values, so the row is identified by a version that has them.
                 let Some((key, digest)) =
                     row.iter().find_map(|version| self.replica_digest(&schemas, version.clone()))
                 else {
@@ -220,6 +227,7 @@ impl ComparedTable {
     /// Whether every tablet can still be read at this read point.
     async fn is_retained(&self, table: TableId, before: ReadPoint) -> Result<bool, VerifyError> {
         for tablet in 0..self.servers.reader.tablet_count() {
+            // Only the error matters, so read a single, arbitrary key.
             let key = Some(Key::default());
             let request = ReadRequest {
                 table,

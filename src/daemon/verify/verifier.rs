@@ -1,5 +1,8 @@
-//! The verification of one table: first the checksums of ranges, then the keys that differ within
-//! them.
+//! The entry point of verification, which the admin API calls for `untorn verify`.
+//!
+//! A first pass over a table computes a checksum for each *range* of key hashes. A second pass
+//! *narrows* the differing ranges to individual keys. Those keys are then *settled*: rechecked
+//! until concurrent writes are ruled out as the cause. The parent module explains the method.
 
 use super::common_clock::ServiceTable;
 use super::digest::{Digest, DigestKey, Side, Sums};
@@ -40,7 +43,8 @@ impl Verifier {
         Self { inspector }
     }
 
-    /// Returns both sides, provided that the replica can be read.
+    /// Returns the handles for reading the sources and the replica. Fails if this process cannot
+    /// read both.
     fn servers(&self) -> Result<ComparedServers, VerifyError> {
         let reader = self.inspector.reader();
         let reader = reader.ok_or_else(|| {
@@ -85,8 +89,9 @@ impl Verifier {
         stream::select(worker, ReceiverStream::new(receiver)).boxed()
     }
 
-    /// Compares a table. If a read had to give way to a source's users, the comparison starts
-    /// again, unless that would report a difference twice.
+    /// Compares a table. If a read gave way to a user who needed its lock (rule "give way"), the
+    /// comparison starts again. It does not restart once a difference has been sent, because the
+    /// client would receive that difference twice.
     async fn run(&self, name: String, events: &Events) -> Result<TableResult, VerifyError> {
         let mut attempts = 1;
         loop {
@@ -104,6 +109,8 @@ impl Verifier {
         }
     }
 
+    /// Makes one attempt to compare a table. `result` is filled in as the comparison proceeds, so
+    /// that after an error the caller can tell whether differences were already sent.
     async fn compare(
         &self,
         name: String,
@@ -122,6 +129,8 @@ impl Verifier {
             )));
         }
 
+        // With a new random key for each attempt, no table contents can make the checksums collide
+        // systematically.
         let mut random = StdRng::from_os_rng();
         let secret = DigestKey::new(random.next_u64(), random.next_u64());
         let replica = servers.reader.table(&name);

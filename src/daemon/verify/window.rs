@@ -1,5 +1,8 @@
-//! Finds the replica's read points before and after a snapshot of the servers ([`super::settle`]
-//! explains why).
+//! The waits that relate a snapshot of the source servers to read points of the replica.
+//!
+//! Before reading the servers, a verification waits for their open transactions to end. Afterward,
+//! it waits until the replica shows everything that the servers returned. [`super::settle`]
+//! explains why both waits are needed.
 
 use super::error::VerifyError;
 use crate::limits::{VERIFY_QUIET, VERIFY_WAIT};
@@ -50,8 +53,8 @@ impl ComparedServers {
         self.reader.safe().map_err(|error| VerifyError::NotReady(error.to_string()))
     }
 
-    /// Returns the stream, if any, that is copying this table or rejoining with a part of it. Its
-    /// rows are not visible in the meantime.
+    /// Returns the name of a stream whose rows of this table are not visible yet, because the
+    /// stream is copying the table or is rejoining.
     pub(super) async fn copying_stream(&self, table: &str) -> Result<Option<String>, VerifyError> {
         let table = table.to_owned();
         let position = self.safe()?.position;
@@ -71,6 +74,7 @@ impl ComparedServers {
     /// if that takes longer than `VERIFY_QUIET`.
     pub(super) async fn wait_for_open_transactions(&self) -> Result<bool, VerifyError> {
         let waits = self.sources.iter().map(|source| async move {
+            // Every transaction that is open now has an XID below `next`.
             let (_, next) = source.open_transactions().await?;
             let started_at = Instant::now();
             loop {
@@ -101,6 +105,7 @@ impl ComparedServers {
         let started_at = Instant::now();
         let time = self.wait_until_decided(positions, started_at).await?;
 
+        // Readers see those decisions only once safe time has reached them.
         loop {
             let safe = self.safe()?;
             if safe.time >= time {
@@ -151,10 +156,13 @@ impl ComparedServers {
     }
 }
 
-/// Checks whether every stream has passed its position and everything committed by then is decided.
-/// A transaction is known to be committed once any stream has carried its commit. So when the last
-/// stream has passed, whatever may be missing is among the undecided transactions with a Commit
-/// record; `upto` is the greatest ID among those.
+/// Checks whether every stream has passed its position, and everything committed by then is
+/// decided.
+///
+/// Once all streams have passed, the only transactions that can still be missing are the undecided
+/// ones with a Commit record. `CatchUp::Received` returns the greatest ID among them, which the
+/// caller passes back as `upto`. Greater IDs are then ignored, because under constant load some
+/// newer transaction is always undecided.
 fn catch_up_progress(
     coordinator: &Coordinator,
     positions: &[(String, OpId)],

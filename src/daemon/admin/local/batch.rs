@@ -22,10 +22,14 @@ pub(super) async fn run(
     // Run the reads first, so that none of them sees a write whose commit may still fail.
     let (reads, writes): (Vec<_>, Vec<_>) =
         operations.into_iter().enumerate().partition(|(_, operation)| is_read(operation));
+
+    // The indexes of the successful writes, whose results still depend on the commit.
     let mut written = Vec::new();
     let mut bytes = 0;
     for (index, operation) in reads.into_iter().chain(writes) {
         let is_write = !is_read(&operation);
+
+        // Stop at half the limit, to leave room for the last row and the remaining results.
         let is_response_full = bytes > GRPC_MESSAGE_BYTES_MAX / 2;
         let result = if !is_write && is_response_full {
             Err(Reason::TooLarge.error("the response is full; request this row in another batch"))

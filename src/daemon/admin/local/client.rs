@@ -1,4 +1,7 @@
-//! The Rust client for LocalService.
+//! The Rust client for LocalService, the gRPC API for local tables. Those are the tables that
+//! clients write directly, rather than through replication.
+//!
+//! Values are passed in their text form. A key is the list of its columns' values.
 
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -19,9 +22,13 @@ pub type TextRow = Vec<Option<String>>;
 /// One operation of a batch. The first field is the table name.
 #[derive(Clone, Copy, Debug)]
 pub enum BatchOperation<'a> {
+    /// Reads the row with this key.
     Get(&'a str, &'a [&'a str]),
+    /// Writes this row, and replaces any row with the same key.
     Put(&'a str, &'a [Option<&'a str>]),
+    /// Writes this row, or fails if its key exists.
     Insert(&'a str, &'a [Option<&'a str>]),
+    /// Deletes the row with this key.
     Delete(&'a str, &'a [&'a str]),
 }
 
@@ -235,7 +242,8 @@ impl RemoteTransaction {
         Ok(())
     }
 
-    /// Commits the transaction. After [`Reason::OutcomeUnknown`], call [`Self::outcome`].
+    /// Commits the transaction, and returns its commit time. After [`Reason::OutcomeUnknown`], call
+    /// [`Self::outcome`] to learn whether it committed.
     pub async fn commit(&self) -> Result<HybridTime, LocalError> {
         let request = pb::CommitRequest { transaction: self.id.clone() };
         let committed = or_outcome_unknown(self.client.clone().commit(request).await)?;

@@ -1,4 +1,8 @@
 //! The transactions that gRPC clients have started, by ID.
+//!
+//! A transaction spans several calls, so the registry owns it in between. The transaction log
+//! records only commits that wrote something. For other finished transactions, the registry
+//! remembers the *outcome*: the error that tells a later call how the transaction ended.
 
 use crate::limits::LOCAL_OUTCOMES_RETAINED;
 use parking_lot::Mutex;
@@ -12,8 +16,8 @@ use untorn_core::local::{LocalError, Reason, TransactionOutcome};
 #[derive(Default)]
 pub struct Registry {
     open: Mutex<HashMap<String, Arc<LocalTransaction>>>,
-    /// The outcomes of the most recently finished transactions that the transaction log has no
-    /// record of. IDs sort by time.
+    /// The outcomes of recently finished transactions that the transaction log has no record of.
+    /// IDs sort by time, so the first entry is the oldest, and is evicted first.
     finished: Mutex<BTreeMap<String, LocalError>>,
 }
 
@@ -69,6 +73,8 @@ impl Registry {
     /// Removes a transaction. `outcome` is the error that later calls receive, or `None` if the
     /// transaction log has the outcome.
     pub(super) fn remove(&self, id: &str, outcome: Option<LocalError>) {
+        // Store the outcome first, so that a concurrent `find` sees the transaction in at least one
+        // of the two maps.
         if let Some(error) = outcome {
             let mut finished = self.finished.lock();
             finished.insert(id.to_owned(), error);
@@ -87,6 +93,8 @@ impl Registry {
     pub async fn run_cleanup(&self) {
         loop {
             tokio::time::sleep(LOCAL_HORIZON_EVERY).await;
+
+            // Work on a copy of the list, because `remove` takes the same lock.
             let all: Vec<_> = self
                 .open
                 .lock()

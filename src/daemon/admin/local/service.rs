@@ -1,4 +1,7 @@
-//! The gRPC handlers of LocalService.
+//! The gRPC handlers of LocalService, through which clients run transactions on local tables.
+//!
+//! `begin` puts a transaction into the `Registry`, and later calls name it by its ID. The
+//! transactions themselves are implemented by the applier's `LocalTables`.
 
 use super::batch;
 use super::registry::Registry;
@@ -36,6 +39,8 @@ struct LocalHandler {
 }
 
 impl LocalHandler {
+    /// Returns the local tables. They are looked up for each call, because only the current leader
+    /// has them.
     fn tables(&self) -> Result<LocalTables, LocalError> {
         self.inspect.local_tables()
     }
@@ -72,6 +77,7 @@ impl LocalHandler {
         Ok(())
     }
 
+    /// Adds changes to the open transaction with this ID.
     async fn write(
         &self,
         id: &str,
@@ -205,6 +211,9 @@ impl LocalService for LocalHandler {
         request: Request<pb::RollbackRequest>,
     ) -> RpcResult<pb::RollbackResponse> {
         let id = &request.get_ref().transaction;
+
+        // The rollback succeeds if the transaction is aborted, for whatever reason. So a client can
+        // safely repeat the call.
         if let Err(outcome) = self.roll_back(id).await {
             let is_aborted =
                 matches!(outcome.reason, Reason::Aborted | Reason::Conflict | Reason::Expired);

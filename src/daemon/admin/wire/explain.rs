@@ -1,4 +1,7 @@
 //! Conversions between explanations and their protobuf messages.
+//!
+//! An explanation says why a transaction waits. Decoding fails if the message has a status, a cause
+//! or a position that this build does not understand.
 
 use super::error::BadMessage;
 use crate::status::explain::{Explanation, InvolvedSourceTablet, WaitsFor};

@@ -1,4 +1,8 @@
 //! Conversions between the status model and its protobuf messages.
+//!
+//! The daemon encodes a status, and the command line decodes it. The two may be different versions
+//! of untorn. A stream's problem is sent both as text (`cause`) and as structured fields
+//! (`problem`), and the text is used if the fields are missing.
 
 use super::error::BadMessage;
 use crate::status::{

@@ -1,4 +1,7 @@
 //! Conversions between verification events and their protobuf messages.
+//!
+//! The daemon streams these messages to `untorn verify`. A table's final result is called a
+//! `Verdict` in the protocol.
 
 use super::error::BadMessage;
 use crate::verify::settle::DifferenceKind;

@@ -6,6 +6,7 @@ use crate::config::value::Vars;
 /// Reads the sections of a configuration, and collects all their errors. Each section's file adds
 /// its own methods.
 pub(super) struct ConfigBuilder<'a> {
+    /// The process's environment variables.
     pub(super) vars: &'a Vars,
     pub(super) errors: ConfigErrors,
 }

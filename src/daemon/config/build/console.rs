@@ -1,4 +1,7 @@
-//! `[console]`: listen addresses and authentication.
+//! Reads the `[console]` section: the listen addresses and the authentication of the SQL console.
+//!
+//! Unlike the other listeners, the console can identify its clients by password as well as by
+//! certificate.
 
 use super::builder::ConfigBuilder;
 use super::section::Section;
@@ -47,6 +50,7 @@ impl ConfigBuilder<'_> {
             return None;
         }
 
+        // Keep a copy of the whole configuration, without secrets, for `SHOW CONFIG`.
         let mut keys = Vec::new();
         for (name, value) in root.table.into_iter().flatten() {
             flatten(name, value, &mut keys);
@@ -63,6 +67,8 @@ impl ConfigBuilder<'_> {
         })
     }
 
+    /// Reads an optional listen address. An address that other machines can reach requires TLS,
+    /// unless `insecure` is set.
     fn console_address(&mut self, section: &Section<'_>, name: &str) -> Option<SocketAddr> {
         let key = section.key(name);
         let text = section.text(name)?;
@@ -76,6 +82,7 @@ impl ConfigBuilder<'_> {
         Some(address)
     }
 
+    /// Returns the path of the users file, and checks that the file can be parsed.
     fn users_file(&mut self, section: &Section<'_>) -> Option<PathBuf> {
         let file = PathBuf::from(section.text("users_file")?);
         if let Err(error) = read_users(&file) {
@@ -113,6 +120,8 @@ impl ConfigBuilder<'_> {
         Some(files)
     }
 
+    /// Reads `[[console.access]]`, which is required if clients can be identified, and not allowed
+    /// otherwise.
     fn console_grants(&mut self, section: &Section<'_>) -> Vec<Grant> {
         let has_identities = section.section("tls").exists() || section.has("users_file");
         let key = section.key("access");
@@ -154,6 +163,7 @@ fn flatten(key: &str, value: &Value, keys: &mut Vec<(String, String)>) {
         Value::String(text) => keys.push((key.into(), text.clone())),
         Value::Integer(number) => keys.push((key.into(), number.to_string())),
         Value::Boolean(flag) => keys.push((key.into(), flag.to_string())),
+        // No key has one of these types.
         Value::Float(_) | Value::Datetime(_) => {}
     }
 }

@@ -1,4 +1,5 @@
-//! The `[local]` section: local tables.
+//! Reads the `[local]` section. It configures the tables that clients write directly, rather than
+//! through replication.
 
 use super::builder::ConfigBuilder;
 use super::section::Section;

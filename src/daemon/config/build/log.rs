@@ -1,4 +1,7 @@
-//! The `[log]` section. Errors never repeat a URL, because it may contain a password.
+//! Reads the `[log]` section, which selects and configures the engine of the transaction log.
+//!
+//! A log is either local to one daemon, or *shared*: stored on a server, where standbys can follow
+//! it. Errors never repeat a URL, because it may contain a password.
 
 use super::builder::ConfigBuilder;
 use super::section::Section;
@@ -39,6 +42,7 @@ impl ConfigBuilder<'_> {
             Some("etcd") => ServerConfig::Etcd(self.etcd(section)),
             Some("object-store") => ServerConfig::ObjectStore(self.object_store(section)),
             Some("kafka") => ServerConfig::Kafka(self.kafka(section)),
+            // The kind is `memory`, or it is invalid and has been reported.
             _ => return EngineConfig::Memory,
         };
         let timing = self.log_timing(section, server.default_timing());
@@ -49,6 +53,7 @@ impl ConfigBuilder<'_> {
         }))
     }
 
+    /// Reads the intervals and timeouts of a shared log. The defaults depend on the engine.
     fn log_timing(&mut self, section: &Section<'_>, default: Timing) -> Timing {
         let mut read = |name, default| {
             let time = self.duration(section, name, default);
@@ -56,6 +61,9 @@ impl ConfigBuilder<'_> {
                 let remedy = format!("use {LOG_TIME_MIN:?} to {LOG_TIME_MAX:?}");
                 self.errors.push(&section.key(name), "is out of range", remedy);
             }
+
+            // Validation continues after an error, so cap the value to keep the multiplication
+            // below from overflowing.
             time.min(LOG_TIME_MAX)
         };
         let timing = Timing {
@@ -65,6 +73,7 @@ impl ConfigBuilder<'_> {
             resign_after: read("resign_after", default.resign_after),
             ..default
         };
+
         let least = TAKEOVER_ROUNDS_MIN * timing.heartbeat_interval;
         if !(least..=TAKEOVER_AFTER_MAX).contains(&timing.takeover_after) {
             self.errors.push(
@@ -104,7 +113,9 @@ impl ConfigBuilder<'_> {
         }
     }
 
-    /// Returns the journal for `replica.staging = "log"`: a second schema in the log's database.
+    /// Returns the configuration of the journal that stores staged rows if `replica.staging` is
+    /// `log`. The journal is a second schema in the log's database. `None` means that rows are
+    /// staged in the data directory.
     pub(super) fn staging(
         &mut self,
         replica: &Section<'_>,
@@ -233,6 +244,8 @@ impl ConfigBuilder<'_> {
         }
     }
 
+    /// Reads the addresses of an S3-compatible server. An empty result means that the provider's
+    /// default applies.
     fn s3_endpoints(&mut self, section: &Section<'_>) -> Vec<String> {
         let Some(text) = section.text("endpoint") else { return Vec::new() };
         let urls =
@@ -259,7 +272,8 @@ impl ConfigBuilder<'_> {
     }
 
     fn check_s3_endpoint(&mut self, section: &Section<'_>, url: &str) {
-        // The scheme's default port may be omitted.
+        // The port is optional here, but `http_host` requires one. Only the host is used, so any
+        // port will do for the second attempt.
         match value::http_host(url).or_else(|_| value::http_host(&format!("{url}:443"))) {
             Ok(host) if url.starts_with("http://") => {
                 self.check_plaintext_host(section, "endpoint", &host, "https://")
@@ -291,7 +305,7 @@ impl ConfigBuilder<'_> {
             |text: &str| text.trim().trim_start_matches(scheme).trim_end_matches('/').to_owned();
         let servers: Vec<String> = url.split(',').map(server).collect();
         for server in &servers {
-            // The message names no server, so a second one would only repeat it.
+            // The error does not say which server is meant, so report it only once.
             if self.errors.has(&key) {
                 break;
             }
@@ -314,6 +328,8 @@ impl ConfigBuilder<'_> {
         (servers, tls)
     }
 
+    /// Reports an unencrypted connection to another machine, unless `insecure` is set. `name` is
+    /// the key with the address, and `secure` is the scheme to suggest.
     fn check_plaintext_host(
         &mut self,
         section: &Section<'_>,
@@ -356,8 +372,12 @@ impl ConfigBuilder<'_> {
         Some(Credentials { user, password_file: self.password_file(section)? })
     }
 
+    /// Reads `log.name`, which becomes a schema, a key prefix, a topic or a subdirectory, depending
+    /// on the engine.
     fn log_name(&mut self, section: &Section<'_>) -> String {
         let name = section.text("name").unwrap_or("untorn_log");
+
+        // As a subdirectory, `.` or `..` would refer to another location.
         if name.trim_matches('.').is_empty() {
             self.errors.push(
                 &section.key("name"),
@@ -370,11 +390,12 @@ impl ConfigBuilder<'_> {
     }
 }
 
-/// Returns a name for a database that contains no credentials.
+/// Identifies a database as `hosts/name`, without the URL's credentials.
 fn database(parts: &PostgresParts) -> String {
     format!("{}/{}", parts.hosts.join(","), parts.database)
 }
 
+/// Formats words for a message, as in `"a" or "b"`.
 fn alternatives(words: &[&str]) -> String {
     words.iter().map(|word| format!("{word:?}")).collect::<Vec<_>>().join(" or ")
 }

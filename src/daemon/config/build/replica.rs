@@ -1,4 +1,5 @@
-//! The `[replica]` section: where rows are written.
+//! Reads the `[replica]` section, which says where rows are written: to tablets in this process, to
+//! tablet servers, or to PostgreSQL. The last kind is handled in `replica_postgres`.
 
 use super::builder::ConfigBuilder;
 use super::section::Section;
@@ -60,6 +61,7 @@ impl ConfigBuilder<'_> {
             Some(other) => {
                 let message = format!("{other:?} is not a valid replica kind");
                 self.errors.push(&key, message, "use \"embedded\", \"grpc\" or \"postgres\"");
+                // This placeholder only lets validation continue.
                 ReplicaConfig::Grpc(Vec::new())
             }
         }
@@ -75,6 +77,7 @@ impl ConfigBuilder<'_> {
         1
     }
 
+    /// Reads the tablets on tablet servers. `entries` is the key of their array, for messages.
     fn grpc_tablets(&mut self, entries: &str, tablets: &[Section<'_>]) -> Vec<GrpcTabletConfig> {
         if tablets.is_empty() && !self.errors.has(entries) {
             let message = "has no entries, but replica.kind = \"grpc\" requires at least one";
@@ -82,6 +85,8 @@ impl ConfigBuilder<'_> {
         }
         let mut names = BTreeMap::new();
         let mut previous: Option<&str> = None;
+
+        // Rows are divided by key range if any tablet has a lower bound, and otherwise by hash.
         let by_range = tablets.iter().any(|tablet| tablet.has("from_key"));
         let mut configs = Vec::new();
         for (i, tablet) in tablets.iter().enumerate() {

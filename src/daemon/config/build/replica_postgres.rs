@@ -1,5 +1,9 @@
-//! `replica.kind = "postgres"`: the replica servers, and the handling of missing tables and
-//! columns.
+//! Reads the `[replica]` section for a PostgreSQL replica: its settings, its servers, and which
+//! tables each server stores.
+//!
+//! A table is on one server (`tables`), on every server in full (`shared`), or divided among
+//! several (`sharded`). One server may omit `tables`, and then gets all tables that are not listed.
+//! Alternatively, a *distribution column* divides every table that has this column.
 
 use super::builder::ConfigBuilder;
 use super::section::Section;
@@ -20,7 +24,8 @@ pub(super) const HASHES: [(&str, HashKind); 3] =
 /// The entry that lists each table, by table name, for detecting tables that are listed twice.
 pub(super) type ListedTables = BTreeMap<String, String>;
 
-/// Stands in [`ListedTables`] for all tables that no entry names. No table has an empty name.
+/// The key in [`ListedTables`] that represents all unlisted tables. It cannot collide with a real
+/// table, whose name is never empty.
 const UNLISTED: &str = "";
 
 impl ConfigBuilder<'_> {
@@ -48,6 +53,7 @@ impl ConfigBuilder<'_> {
             return None;
         }
 
+        // The distribution column places every table, so it excludes the other ways to place them.
         let requirement = "a replica without a distribution column";
         self.reject_keys(section, &["sharded", "source_column"], requirement);
         for server in servers {
@@ -75,6 +81,7 @@ impl ConfigBuilder<'_> {
 
         let mut config = self.replica_settings(section, key, tablets);
         if config.follow_schema {
+            // Following the schema includes creating missing tables and columns.
             self.reject_keys(
                 section,
                 &["missing_tables", "missing_columns"],
@@ -102,6 +109,7 @@ impl ConfigBuilder<'_> {
             );
         }
 
+        // All three kinds of placement share one map, so that a table cannot be listed in two.
         let mut listed = ListedTables::new();
         self.add_replica_servers(section, tablets, &mut config, &mut listed);
         self.place_tables(&config.shared, "replica.shared", "replica.shared", &mut listed);
@@ -241,7 +249,8 @@ impl ConfigBuilder<'_> {
         }
     }
 
-    /// Records where tables are placed, and checks that each is listed only once.
+    /// Records in `listed` that the entry `at` lists these tables. Invalid names and tables that
+    /// are already listed are reported under `key`.
     fn place_tables(&mut self, tables: &[String], key: &str, at: &str, listed: &mut ListedTables) {
         for table in tables {
             let is_table =

@@ -1,5 +1,9 @@
 //! The top level of a configuration: puts the sections together, and checks the rules that involve
 //! several of them.
+//!
+//! The input is the TOML tree, whose keys and types have already been checked. Reading never stops
+//! at an error: the builder records it and continues with a placeholder, so that the user sees all
+//! errors at once.
 
 use super::builder::ConfigBuilder;
 use super::section::Section;
@@ -39,8 +43,8 @@ pub fn configuration(
     builder.errors.or(configuration)
 }
 
-/// Builds a daemon's configuration as far as it is valid. Only an invalid `admin.listen` is an
-/// error.
+/// Builds a daemon's configuration for a command that only calls the daemon. All errors except an
+/// invalid `admin.listen` are ignored, so the result may contain placeholders.
 pub fn for_client(
     tree: &Table,
     vars: &Vars,
@@ -111,6 +115,8 @@ impl ConfigBuilder<'_> {
             tracing: self.tracing(&root.section("tracing")),
             data_dir,
         };
+
+        // This comes last, because it checks and adjusts the other sections' results.
         self.way_back(root, &mut config);
         config
     }
@@ -136,6 +142,8 @@ impl ConfigBuilder<'_> {
                 // A CDC service describes only columns and keys. `missing_tables` and
                 // `missing_columns` cover those, so there is no further schema to follow.
                 replica.follow_schema = false;
+                // A PostgreSQL replica finds rows by their key columns, so it cannot use the
+                // service's own encoding of keys.
                 for tablet in tablets {
                     tablet.key_format = KeyFormat::Columns;
                 }
@@ -183,6 +191,8 @@ impl ConfigBuilder<'_> {
         history
     }
 
+    /// Reads how long to wait for the parts of a marked transaction (rule "markers"). Returns
+    /// `None` if the key is not set.
     fn parts_within(
         &mut self,
         replica: &Section<'_>,
@@ -288,6 +298,7 @@ impl ConfigBuilder<'_> {
             self.errors.push("leader", message, "set replica.kind = \"grpc\"");
         }
 
+        // With `leader.url`, this process only pulls streams, and has no transaction log.
         if section.text("url").is_some() {
             if section.has("listen") {
                 let message = "cannot be combined with leader.url";

@@ -1,10 +1,14 @@
 //! Typed access to one section of the configuration tree.
+//!
+//! The getters return `None` if the key or its whole section is missing. They report no errors,
+//! because values of the wrong type have already been reported and removed from the tree.
 
 use toml::{Table, Value};
 
 /// A section, which may be absent, and its dotted path.
 pub(super) struct Section<'a> {
     pub(super) table: Option<&'a Table>,
+    /// For example, `source.servers[0]`. Empty for the top level.
     pub(super) path: String,
 }
 

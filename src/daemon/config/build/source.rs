@@ -1,4 +1,7 @@
-//! The `[source]` section: where streams come from.
+//! Reads the `[source]` section, which says where streams come from.
+//!
+//! Each entry defines one stream: a PostgreSQL database or a tablet of a CDC service. The code
+//! calls both a *tablet*, and the file may list them under either `servers` or `tablets`.
 
 use super::builder::ConfigBuilder;
 use super::section::Section;
@@ -65,6 +68,7 @@ impl ConfigBuilder<'_> {
                 tablets: self.postgres_tablets(section, &tablets),
                 key: entries,
             }),
+            // `check_source_kind` has reported the missing or invalid kind.
             _ => SourceConfig::None,
         };
         // A source without entries is valid, and means no source regardless of its kind.
@@ -94,11 +98,13 @@ impl ConfigBuilder<'_> {
             Some(other) => {
                 self.errors.push(&key, format!("{other:?} is not a valid source kind"), remedy)
             }
+            // A value of the wrong type has already been reported.
             None if self.errors.has(&key) => {}
             None => self.errors.push(&key, "is missing", remedy),
         }
     }
 
+    /// Reads one tablet of a CDC service. `entries` is the key of the array that lists it.
     fn cdc_tablet(&mut self, entries: &str, tablet: &Section<'_>) -> CdcTabletConfig {
         let postgres_keys =
             ["publication", "slot", "password_file", "include", "exclude", "rename"];
@@ -115,6 +121,8 @@ impl ConfigBuilder<'_> {
         }
     }
 
+    /// Reads the entries of the PostgreSQL servers. Each inherits the table rules of `[source]`,
+    /// unless it sets its own.
     fn postgres_tablets(
         &mut self,
         source: &Section<'_>,
@@ -145,7 +153,8 @@ impl ConfigBuilder<'_> {
                 self.errors.push(&tablet.key("slot"), message, "give each stream its own slot");
             }
             let name = tablet.text("name").unwrap_or_default().to_owned();
-            // Each pattern is paired with whether this server is the one whose rows count.
+
+            // Pair each pattern with whether its tables are replicated from this server.
             let shared =
                 shared.iter().map(|(tables, owner)| (tables.clone(), *owner == name)).collect();
             let tables = Arc::new(TableRules { shared, ..self.rules(tablet, &common) });
@@ -182,7 +191,8 @@ impl ConfigBuilder<'_> {
         slot
     }
 
-    /// Returns the patterns of `[[source.shared]]`, each with the server whose rows count.
+    /// Reads `[[source.shared]]`, the tables that several servers have. Returns each pattern with
+    /// the name of the one server from which those tables are replicated.
     fn shared_tables(
         &mut self,
         source: &Section<'_>,
@@ -307,6 +317,8 @@ impl ConfigBuilder<'_> {
         rules
     }
 
+    /// Reads the pattern that finds the transaction's ID in the name of a prepared transaction. It
+    /// is either the name of a built-in pattern or a regular expression.
     fn gid_pattern(&mut self, section: &Section<'_>) -> Option<String> {
         let pattern = section.text("gid_pattern")?;
         if !matches!(pattern, "citus" | "pgdog" | "xa") {

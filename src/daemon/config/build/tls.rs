@@ -1,4 +1,8 @@
-//! Server and client TLS, and access control.
+//! Reads the `tls` and `access` keys that several sections have.
+//!
+//! TLS between untorn's processes is mutual. A listener identifies each client by its certificate,
+//! and an `access` entry, or *grant*, gives that identity a role. The files are checked here, so
+//! that their problems are reported with the other configuration errors.
 
 use super::builder::ConfigBuilder;
 use super::section::Section;
@@ -24,6 +28,8 @@ impl ConfigBuilder<'_> {
             }
             return None;
         }
+
+        // `[leader.tls]` can configure a server or a client, so it also has a client's keys.
         self.reject_keys(&tls, &["ca", "server_name"], &section.key("url"));
         let files = ServerFiles {
             section: tls.path.clone(),
@@ -33,6 +39,7 @@ impl ConfigBuilder<'_> {
             has_passwords: false,
         };
         self.report_tls_error(&tls, files.check());
+
         let key = section.key("access");
         if access.is_empty() && !self.errors.has(&key) {
             let remedy = format!("add [[{key}]] with identity and role");
@@ -54,7 +61,8 @@ impl ConfigBuilder<'_> {
         grants
     }
 
-    /// Reads one entry. `seen` has the entry that lists each identity so far.
+    /// Reads one `access` entry. `seen` maps the identities read so far to their entries' paths,
+    /// for detecting duplicates.
     fn grant(&mut self, entry: &Section<'_>, seen: &mut BTreeMap<String, String>) -> Option<Grant> {
         let identity = self.required(
             entry,
@@ -115,6 +123,7 @@ impl ConfigBuilder<'_> {
                 remedy,
             );
         }
+
         self.reject_keys(&tls, &["client_ca"], &section.key("listen"));
         let files = ClientFiles {
             section: tls.path.clone(),
@@ -132,8 +141,8 @@ impl ConfigBuilder<'_> {
         self.required(section, name, remedy).into()
     }
 
-    /// Reports a problem with the TLS files, unless it is about a file that is not configured at
-    /// all.
+    /// Reports a problem with the TLS files. An error about an empty path is skipped, because that
+    /// key has already been reported as missing.
     pub(super) fn report_tls_error<T>(&mut self, tls: &Section<'_>, checked: Result<T, KeyError>) {
         if let Err(error) = checked
             && !error.file.as_os_str().is_empty()

@@ -32,8 +32,9 @@ impl ConfigBuilder<'_> {
         default
     }
 
-    /// Returns the key that the file uses for an array with two names
-    /// ([`crate::config::keys::ARRAY_ALIASES`]), and its entries.
+    /// Reads the array that may be called either `servers` or `tablets`
+    /// ([`crate::config::keys::ARRAY_ALIASES`]). Returns its dotted key as the file spells it, and
+    /// its entries.
     pub(super) fn entries<'s>(
         &mut self,
         section: &Section<'s>,
@@ -69,7 +70,7 @@ impl ConfigBuilder<'_> {
     }
 
     /// Checks that a name is short, plain and unique, because names label metrics and precede the
-    /// colon in `tablet:xid`.
+    /// colon in `tablet:xid`. `seen` maps the names checked so far to their keys.
     pub(super) fn check_name(
         &mut self,
         name: &str,
@@ -199,6 +200,8 @@ impl ConfigBuilder<'_> {
 
     fn listen_address(&mut self, section: &Section<'_>, default: Option<&str>) -> SocketAddr {
         let key = section.key("listen");
+
+        // The placeholder is a loopback address, so that it causes no second error about TLS.
         let fallback = SocketAddr::from(([127, 0, 0, 1], 0));
         let text = match (section.text("listen"), default) {
             (Some(text), _) => text.to_owned(),
@@ -265,6 +268,7 @@ impl ConfigBuilder<'_> {
         }
 
         for url in &urls {
+            // All addresses share one key, so report only the first error.
             if !self.errors.has(&section.key("url")) {
                 self.check_http_host(section, url);
             }

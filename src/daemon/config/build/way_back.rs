@@ -1,4 +1,8 @@
-//! The `[way_back]` section.
+//! Reads the `[way_back]` section, which lets `untorn switchover` reverse the direction of
+//! replication.
+//!
+//! After a switchover, the configured sources are the replica. So this section has the replica
+//! settings that then apply to them, such as how rows are divided among the servers.
 
 use super::builder::ConfigBuilder;
 use super::replica_postgres::HASHES;
@@ -74,8 +78,9 @@ impl ConfigBuilder<'_> {
         }
     }
 
-    /// Returns how rows are spread over several sources: as on the replica, unless `sharded` says
-    /// otherwise.
+    /// Returns the distribution column and hash that apply when the sources become the replica.
+    /// They default to the replica's own. Returns `None` if there is only one source, if `sharded`
+    /// divides the rows, or if the replica has no distribution column.
     fn source_distribution(
         &mut self,
         section: &Section<'_>,

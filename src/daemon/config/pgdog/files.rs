@@ -1,4 +1,5 @@
-//! The keys of PgDog's files that matter here. All others are ignored.
+//! The parts of PgDog's `pgdog.toml` and `users.toml` that are needed to generate an untorn
+//! configuration. The fields have the names of PgDog's keys. All other keys are ignored.
 
 use crate::config::error::ConfigErrors;
 use crate::config::text;
@@ -22,6 +23,7 @@ pub struct PgDog {
 #[serde(default)]
 pub struct General {
     pub two_phase_commit: bool,
+    /// Whether single statements outside a transaction block also use two-phase commit.
     pub two_phase_commit_auto: bool,
     pub cross_shard_disabled: bool,
     pub tls_verify: String,
@@ -31,12 +33,15 @@ pub struct General {
 /// One host of one shard.
 #[derive(Deserialize)]
 pub struct Database {
+    /// The name that PgDog's clients connect to. All shards of a database share it.
     pub name: String,
     pub host: String,
     pub port: Option<u16>,
     #[serde(default)]
     pub shard: usize,
+    /// `primary` (the default), `replica` or `auto`.
     pub role: Option<String>,
+    /// The database's name on the server, if it differs from `name`.
     pub database_name: Option<String>,
 }
 
@@ -77,6 +82,7 @@ pub struct Users {
     pub users: Vec<User>,
 }
 
+/// One of PgDog's users. A setting that is `None` is taken from `[general]`.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct User {

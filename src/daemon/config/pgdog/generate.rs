@@ -81,7 +81,11 @@ fn server(database: &str, shard: &Shard, placement: &ShardPlacement<'_>) -> Stri
     let sanitize = |letter: char| {
         if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '_' }
     };
+
+    // Truncate the name, so that the whole slot name fits in PostgreSQL's 63 bytes.
     let slot: String = database.chars().map(sanitize).take(40).collect();
+
+    // A shard on this machine needs no password, so that line is commented out.
     let optional = if *is_local { "# " } else { "" };
     let mut text = format!(
         "\n[[source.servers]]\nname = \"shard-{number}\"\nurl = {}\n{optional}password_file = \

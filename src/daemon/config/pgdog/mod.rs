@@ -1,4 +1,5 @@
-//! Generates a configuration from PgDog's. Only reads files, and never copies a password.
+//! Generates an untorn configuration from that of PgDog, a sharding proxy for PostgreSQL. Each
+//! shard becomes a source server. The import only reads files, and never copies a password.
 
 mod files;
 mod generate;

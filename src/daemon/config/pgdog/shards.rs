@@ -1,4 +1,7 @@
 //! Selects the database to import, and locates its shards.
+//!
+//! PgDog has one `[[databases]]` entry for each host of each shard. untorn reads changes from a
+//! shard's primary, so the shard's URL lists every host that may have that role.
 
 use super::files::{Database, General, PgDog};
 use crate::config::error::ConfigErrors;
@@ -14,7 +17,8 @@ pub struct Shard {
     pub is_local: bool,
 }
 
-/// Returns the requested database, or else the only sharded one, or else the only one.
+/// Returns the name of the database to import. If none is requested, the file must have exactly one
+/// sharded database, or exactly one database. `file` is used in messages.
 pub fn database<'a>(
     pgdog: &'a PgDog,
     requested: Option<&str>,
@@ -29,6 +33,8 @@ pub fn database<'a>(
             .collect()
     };
     let all = names(0);
+
+    // Shards are numbered from 0, so a database is sharded if it has a higher number.
     let sharded = names(1);
     if all.is_empty() {
         return Err(ConfigErrors::one(
@@ -63,6 +69,9 @@ pub fn shards(pgdog: &PgDog, database: &str, file: &str) -> Result<Vec<Shard>, C
     let mut report = |number, message: &str, remedy: &str| {
         errors.push(file, format!("shard {number} of database {database:?} {message}"), remedy);
     };
+
+    // `seen` maps each address and database to its shard, to detect duplicates. `next` is the
+    // expected shard number, to detect gaps.
     let mut shards = Vec::new();
     let mut seen = BTreeMap::new();
     let mut next = 0;
@@ -149,12 +158,14 @@ fn writable(mut hosts: Vec<&Database>) -> Result<Vec<&Database>, HostsError> {
     Ok(hosts)
 }
 
+/// Builds a shard's URL from the hosts that may be its primary.
 fn shard(number: usize, hosts: &[&Database], general: &General) -> Shard {
     let addresses: Vec<String> = hosts.iter().map(|host| host.address()).collect();
     let database = encoded(hosts.first().map_or("", |host| host.database()), "");
     let mut url = format!("postgres://replicator@{}/{database}", addresses.join(","));
     let is_local = value::postgres_url(&url, &Default::default()).is_ok_and(|parts| parts.loopback);
     if !is_local {
+        // untorn requires a remote server to be verified, even if PgDog does not verify it.
         let ca = general.tls_server_ca_certificate.as_deref();
         let verify_ca = ca.is_some() && general.tls_verify.eq_ignore_ascii_case("verify_ca");
         url += if verify_ca { "?sslmode=verify-ca" } else { "?sslmode=verify-full" };

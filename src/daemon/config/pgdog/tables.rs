@@ -1,5 +1,9 @@
 //! Determines which shard a table is read from. PgDog's rules, in order of precedence: listed as
 //! omnisharded; sharded by a key; in a schema that lives on one shard; otherwise omnisharded.
+//!
+//! An *omnisharded* table has the same rows on every shard. It must be read from only one of them,
+//! the *home* shard, or its rows would be replicated several times. The result is a pair of
+//! `include` and `exclude` lists for each shard.
 
 use super::files::{PgDog, ShardedTable};
 use crate::config::error::ConfigErrors;
@@ -22,7 +26,7 @@ pub struct ShardPlacement<'a> {
     home: usize,
     sharded: Vec<&'a ShardedTable>,
     omnisharded: Vec<&'a str>,
-    /// Schemas that live on one shard.
+    /// The schemas that live on one shard, each with that shard's number.
     schemas: Vec<(&'a str, usize)>,
     /// Whether the file specifies the name of every sharded table.
     is_listed: bool,
@@ -51,6 +55,8 @@ impl<'a> ShardPlacement<'a> {
             .iter()
             .filter_map(|schema| Some((schema.name.as_deref()?, schema.shard)))
             .collect();
+
+        // An entry without a name sets the shard of all other schemas.
         let home =
             placed.iter().find(|schema| schema.name.is_none()).map_or(0, |schema| schema.shard);
 
@@ -87,6 +93,8 @@ impl<'a> ShardPlacement<'a> {
         let all_tables = |(schema, _): &(&str, usize)| table_name(schema, "*");
         let elsewhere =
             self.schemas.iter().filter(|(schema, at)| *at != shard && self.is_on_one_shard(schema));
+
+        // The home shard supplies everything but the schemas that are entirely on other shards.
         if shard == self.home {
             return ShardRules {
                 include: Patterns::new(),
@@ -94,6 +102,9 @@ impl<'a> ShardPlacement<'a> {
             };
         }
 
+        // Any other shard supplies only the sharded tables and its own schemas. If the sharded
+        // tables are not all known by name, it must supply everything that is not listed as
+        // omnisharded.
         let omnisharded = self.omnisharded.iter().map(|table| table_name("*", table));
         if !self.is_listed {
             return ShardRules { include: Patterns::new(), exclude: omnisharded.collect() };
@@ -139,6 +150,8 @@ impl<'a> ShardPlacement<'a> {
             return warning;
         }
 
+        // Some tables are sharded because they have a certain column. Only a server knows which
+        // those are, so offer a query for the tables that no rule covers.
         let list = |names: Vec<&str>| names.into_iter().map(literal).collect::<Vec<_>>().join(", ");
         let by_column = self.sharded.iter().filter(|table| table.name.is_none());
         let columns = list(by_column.map(|table| table.column.as_str()).collect());

@@ -1,4 +1,7 @@
 //! Assembles the status of a whole process: a leader, or a puller for a remote leader.
+//!
+//! A leader's status combines one snapshot of the coordinator with what the pullers and the replica
+//! report. A process that only pulls has no coordinator, so it reports just its own streams.
 
 use super::remedies;
 use super::snapshot::CoordinatorSnapshot;
@@ -68,7 +71,8 @@ impl ApplierView {
         }
     }
 
-    /// Returns the hold as readers experience it.
+    /// Returns the current hold, during which readers stay at the last consistent point
+    /// (rule "hold").
     fn hold(&self, snapshot: &CoordinatorSnapshot, safe: Option<ReadPoint>) -> Option<HoldStatus> {
         if snapshot.hold.is_some() {
             return snapshot.hold.clone();
@@ -93,6 +97,8 @@ impl ApplierView {
             (CommitOrder::CommonClock, Some(safe)) if safe.time < HybridTime::MAX => {
                 safe.time.seconds_behind(snapshot.now)
             }
+            // Otherwise, safe time stands still while the sources are idle, so its age is not the
+            // lag.
             _ => streams
                 .iter()
                 .map(|stream| stream.lag_seconds)

@@ -1,5 +1,8 @@
 //! Builds the explanation of why a transaction waits, from the coordinator's state and the pullers'
 //! progress.
+//!
+//! The coordinator knows which stream or tablet a transaction waits for, but not why that stream or
+//! tablet is delayed. This module adds that cause, for `untorn explain` and `untorn top`.
 
 use super::view::ApplierView;
 use crate::status::explain::{Cause, Explanation, InvolvedSourceTablet, WaitsFor};
@@ -33,6 +36,7 @@ impl ApplierView {
                 .find(|(id, _)| *id == stream)
                 .map_or_else(|| stream.to_string(), |(_, name)| name.clone())
         };
+
         let involved = explanation.involved.iter().map(|involved| InvolvedSourceTablet {
             tablet: name(involved.stream),
             applying: involved.applying,
@@ -41,6 +45,7 @@ impl ApplierView {
             position: self.position(involved.position),
             lag_seconds: self.lag(involved.stream, &name(involved.stream), held_back, now),
         });
+
         let waits_for = explanation.waits_for.map(|wait| {
             let stream = wait.stream();
             let tablet = stream.map(name).or(tablet);
@@ -50,6 +55,7 @@ impl ApplierView {
                 None => self.with_tablet_cause(waits),
             }
         });
+
         Explanation {
             transaction: explanation.id.to_string(),
             source_id: explanation.source_id,
@@ -80,6 +86,7 @@ impl ApplierView {
     /// Refines the cause with the puller's state: a silent stream may have no puller, or its writes
     /// may be blocked by a tablet.
     fn with_puller_cause(&self, stream: SourceTabletId, name: &str, waits: WaitsFor) -> WaitsFor {
+        // These causes already say why the stream does not deliver.
         if matches!(waits.cause, Cause::StoppedStream | Cause::Copy) {
             return waits;
         }
@@ -116,6 +123,7 @@ impl ApplierView {
 struct TransactionSnapshot {
     explanation: coordinator::TransactionView,
     now: HybridTime,
+    /// The names of all streams, shared by the snapshots of one query.
     names: Arc<Vec<(SourceTabletId, String)>>,
     /// The replica tablet that the transaction waits for.
     tablet: Option<String>,
@@ -123,6 +131,8 @@ struct TransactionSnapshot {
     held_back: Option<(SourceTabletId, HybridTime)>,
 }
 
+/// Copies from the coordinator what is needed to explain these transactions after the query has
+/// returned.
 fn transaction_snapshots(
     coordinator: &Coordinator,
     now: HybridTime,

@@ -19,6 +19,8 @@ impl Installation<'_> {
         if !problem.kind.needs_new_slot() && !is_replica_lost {
             return problem;
         }
+
+        // A new copy is the last resort, so any remedy that the problem already has comes first.
         let otherwise = problem
             .remedy
             .as_ref()
@@ -33,6 +35,9 @@ impl Installation<'_> {
             let remedy = format!("{otherwise}rebuild the replica");
             return problem.with_remedy(remedy).with_command(REBUILD.to_owned());
         }
+
+        // The built-in store is rebuilt by dropping the slots and starting with empty directories,
+        // while the daemon is stopped.
         let remedy = format!(
             "{otherwise}reinitialize with a new copy (this deletes local tables; also empty the \
              tablet servers' data directories, and remove the transaction log if it is not in \

@@ -14,19 +14,25 @@ pub(super) struct CoordinatorSnapshot {
     pub(super) commit_order: CommitOrder,
     /// Whether a CDC service's streams are still waiting for their copy.
     pub(super) is_joining: bool,
+    /// The stream that holds back safe time.
     pub(super) held_by: Option<SourceTabletId>,
     pub(super) streams: Vec<StreamView>,
     /// The streams that must stop, each with the reason.
     pub(super) stopped: BTreeMap<SourceTabletId, Problem>,
+    /// The IDs of the CDC service's transactions that an operator has skipped.
     pub(super) skipped: BTreeSet<String>,
+    /// The problems that the transaction log stores, because they cannot be detected again.
     pub(super) incidents: Incidents,
     pub(super) data_dir: String,
     pub(super) config_file: Option<String>,
     pub(super) counts: coordinator::CountsView,
+    /// The time of the oldest commit that readers cannot see yet.
     pub(super) oldest_invisible: Option<HybridTime>,
     pub(super) hold: Option<HoldStatus>,
-    /// The entry that ended the last hold, and that hold as it would be now.
+    /// The log entry that ended the last hold, and the status to report until the replica has
+    /// applied that entry.
     pub(super) ended_hold: Option<(LogPosition, HoldStatus)>,
+    /// Unfinished removals of source servers, and copies that wait for the operator's permission.
     pub(super) removal_problems: Vec<Problem>,
     pub(super) removal_warnings: Vec<String>,
 }

@@ -1,4 +1,8 @@
 //! Derives one stream's status from the coordinator's snapshot and its puller's progress.
+//!
+//! The snapshot says what the transaction log has recorded, and the progress says what the puller
+//! is doing now. A stream's *cause* is the problem that explains why it is not running. A *check*
+//! is the periodic comparison of the source's table definitions with the replica's.
 
 use super::remedies::Installation;
 use super::snapshot::CoordinatorSnapshot;
@@ -33,6 +37,8 @@ impl ApplierView {
         }
         let cause = self.with_startup_cause(view, cause);
 
+        // A finished copy is visible once both the safe read point and the replica itself have
+        // reached the log entry that publishes it.
         let is_visible = |copy: &TableCopy| {
             copy.is_complete()
                 && read_position.is_some_and(|position| copy.visible_at <= position)
@@ -51,6 +57,8 @@ impl ApplierView {
             copied.cause = Some(Problem::new(Kind::CopyWaits, awaited.clone()).with_remedy(remedy));
         }
 
+        // An error in checking the tables is reported only if no recent check can stand in, or if
+        // the publication cannot be read during a hold.
         let checks = self.inspector.table_checks();
         let check = checks.streams.get(&view.name);
         let needs_no_check = !self.inspector.checks_tables(&view.name);
@@ -64,6 +72,7 @@ impl ApplierView {
             problems.extend(progress.publication_error.clone().or_else(|| checks.error.clone()));
         }
 
+        // Collect everything from which the states of the tables are derived.
         let mut incidents = BTreeMap::new();
         for ((stream, table), incident) in &snapshot.incidents.tables {
             if *stream == view.stream && incident.is_open {
@@ -210,10 +219,12 @@ pub(super) fn stream_condition(state: StreamState) -> (StreamHealth, Option<Prob
     }
 }
 
-/// Returns the copy progress of a stream's tables, from each copy's state in the transaction log
-/// and the row counts of the copies in progress. The tables are unknown until the stream's slot
-/// exists. Once reads are served, a copy counts as done only when its rows are visible, because a
-/// user who waits for it intends to read them.
+/// Returns the copy progress of a stream's tables. `copies` has their states in the transaction
+/// log, and `progress` has the row counts of the running copies. The tables are unknown until the
+/// stream's slot exists.
+///
+/// `is_visible` is `None` until reads are served. From then on, a copy counts as done only when its
+/// rows are visible, because a user who waits for the copy intends to read them.
 pub(super) fn copy_status(
     copies: &[TableCopy],
     progress: &CopyProgress,

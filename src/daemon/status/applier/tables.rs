@@ -1,5 +1,9 @@
 //! Derives each table's state from its copy in the transaction log and from the results of the last
 //! check.
+//!
+//! A *check* compares a table's definition on the replica with the source's. An *incident* is a
+//! problem that the transaction log remembers, such as a table that left the publication. A table
+//! is reported as running only if there is evidence for that (rule "green is proved").
 
 use crate::status::model::{TableState, TableStatus};
 use std::collections::BTreeMap;
@@ -13,12 +17,14 @@ pub(super) struct Evidence<'a> {
     pub(super) copies: &'a [TableCopy],
     /// The stream's open incidents, by table.
     pub(super) incidents: BTreeMap<&'a str, &'a TableEvent>,
+    /// Why each table is being copied again, by table.
     pub(super) copy_reasons: &'a BTreeMap<String, String>,
     /// Tables in which two source servers had the same key.
     pub(super) overlaps: &'a TableProblems,
     pub(super) progress: &'a StreamProgress,
     /// Whether the source defines no tables that the replica could be compared with.
     pub(super) needs_no_check: bool,
+    /// The result of the last check, or `None` if there has been none.
     pub(super) check: Option<&'a StreamCheck>,
     pub(super) has_check_expired: bool,
     /// The table that blocks the stream.
@@ -33,6 +39,8 @@ impl Evidence<'_> {
         problems: &mut Vec<Problem>,
     ) -> Vec<TableStatus> {
         let published = self.copies.iter().map(|copy| (&*copy.table, Some(copy)));
+
+        // A table that left the publication stays in the list while its incident is open.
         let unpublished = self
             .incidents
             .iter()

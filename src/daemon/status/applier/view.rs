@@ -46,6 +46,9 @@ impl ApplierView {
             Some((blocker, committed_at)) if blocker == stream => committed_at.seconds_behind(now),
             _ => 0.0,
         };
+
+        // A server that works through a backlog responds promptly, but with old commits. `lateness`
+        // is how old the last commit was when the server sent it.
         let lateness = self.inspector.progress(name).unwrap_or_default().lateness;
         let unread_age = self.inspector.source_lag(name).as_secs_f64();
         let response_age = self.response_age(stream, name, now) + lateness.as_secs_f64();
