@@ -1,4 +1,8 @@
 //! Direct copies: the output of a source's COPY goes to the replica's COPY without being decoded.
+//!
+//! The applier asks `DirectCopies` whether the replica accepts a table this way. If so, it moves
+//! the bytes from the source's `RawReader`s to the replica's `RawWriter`. Otherwise the rows are
+//! decoded and sent with `TabletLeader::copy_rows`.
 
 use crate::source::SourceError;
 use crate::tablet::{CopyBatch, Result};
@@ -14,6 +18,7 @@ use untorn_core::record::{LogPosition, TableSchema};
 pub struct RawFormat {
     /// For each column, a built-in type that preserves its text.
     pub types: Vec<String>,
+    /// Whether the rows use COPY's binary format instead of its text format.
     pub is_binary: bool,
     /// The types that the columns have at the source.
     pub exact_types: ColumnTypes,
@@ -44,7 +49,8 @@ pub trait DirectCopies: Send + Sync {
     /// Whether to copy a table of this size directly.
     async fn accepts(&self, table: &str, bytes: u64) -> bool;
 
-    /// Begins the copy that an empty first batch describes.
+    /// Begins a copy. `copy` has no rows, and gives the stream, the table's schema and the base
+    /// time.
     async fn begin(&self, copy: CopyBatch, format: RawFormat) -> Result<Box<dyn RawWriter + '_>>;
 
     /// Subscribes to the tables whose direct copies were lost. Readers stay at the last consistent

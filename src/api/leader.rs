@@ -1,4 +1,12 @@
 //! The transaction leader as pullers see it: in this process, or over gRPC.
+//!
+//! A puller is the task that reads one stream. It calls `open_stream` once per connection, and then
+//! `report` for each run of records that the replica tablets have stored. Most other calls concern
+//! table copies and schema changes. A copy is identified by its *base*, the hybrid time at which
+//! its rows are stored.
+//!
+//! `LeaderHandle` implements every method. `GrpcLeader` keeps the defaults of the methods for
+//! following the sources' schemas, because such a replica is always in the leader's process.
 
 use crate::proto::transaction::TransactionRecord;
 use crate::source::Resume;
@@ -103,6 +111,7 @@ pub struct LeftOut {
 /// The response to a report, sent once the report is durable in the transaction log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reported {
+    /// The position after which the stream would now resume.
     pub checkpoint: OpId,
     /// The position that may be acknowledged to the source.
     pub acknowledge: OpId,
@@ -115,6 +124,7 @@ pub enum LeaderError {
     /// the stream.
     #[error("the transaction log is at {held}, but the report follows {follows}")]
     OutOfOrder {
+        /// The checkpoint that the transaction log has.
         held: OpId,
         /// The position that the report follows.
         follows: OpId,
@@ -165,8 +175,8 @@ pub trait TransactionLeader: Send + Sync {
     /// snapshot. Returns the base time of their rows.
     async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> Result<HybridTime, LeaderError>;
 
-    /// Reports the tables in the stream's publication, which was read before its server had flushed
-    /// this position. Returns the tables that may be copied now.
+    /// Reports the tables in the stream's publication. `flushed` is a position that the server had
+    /// flushed after the tables were read. Returns the tables that may be copied now.
     async fn published(
         &self,
         puller: PullerId,
@@ -236,9 +246,11 @@ pub trait TransactionLeader: Send + Sync {
         Ok(())
     }
 
-    /// Returns the tables that have another name at a stream's server than in the log, and
-    /// [`untorn_core::coordinator::Coordinator::lost_bindings`]. There are none unless the schema
-    /// follows.
+    /// Returns the tables whose names at a stream's server differ from their names in the log.
+    /// There are none unless the replica's schema follows the sources'.
+    ///
+    /// The number is [`untorn_core::coordinator::Coordinator::lost_bindings`]. When it changes, the
+    /// stream must describe its tables again.
     async fn table_names(&self, _stream: SourceTabletId) -> Result<(TableNames, u64), LeaderError> {
         Ok(Default::default())
     }
@@ -333,6 +345,7 @@ pub struct Directives {
     /// Ask the source whether these transactions are still running, and report those that are not
     /// (rule "aborts are facts").
     pub check_running: Vec<SourceTransactionId>,
+    /// What the transaction log currently says about a CDC stream, such as whether it must copy.
     pub terms: StreamTerms,
 }
 
@@ -344,6 +357,7 @@ pub enum StreamState {
     NotPolled,
     /// Set by the copier while tables are being copied and records are arriving.
     Copying {
+        /// The number of rows copied so far.
         rows: u64,
         /// The total number of rows, if known.
         total: Option<u64>,
@@ -369,6 +383,7 @@ impl From<Refused> for LeaderError {
             Refused::Fenced { .. } => Self::Fenced(refused.to_string()),
             Refused::Inconsistent(cause) | Refused::Disputed(cause, _) => Self::Stop(cause.into()),
             Refused::ForeignSlot(_) => Self::Refused(refused.to_string().into()),
+            // `Unavailable` makes the puller try again, without waiting for an operator.
             Refused::UnknownStream(_)
             | Refused::CopyRequestedAgain(_)
             | Refused::CopyInProgress(_) => Self::Unavailable(refused.to_string()),

@@ -41,6 +41,7 @@ pub enum MetricKind {
     Histogram,
 }
 
+/// The definition of one metric.
 #[derive(Clone, Copy, Debug)]
 pub struct Metric {
     pub name: &'static str,
@@ -231,6 +232,8 @@ pub fn install() -> Result<PrometheusHandle, BuildError> {
     let handle = recorder.handle();
     ::metrics::set_global_recorder(recorder)?;
     describe_all();
+
+    // Export the counters as zero from the start; `init_counters` explains why.
     init_counters(&[]);
     for status in FINISHED {
         init_counter(TRANSACTIONS_FINISHED, &[(STATUS, status)]);

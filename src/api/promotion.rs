@@ -1,4 +1,8 @@
 //! Promotion: ending replication for good, so that applications can write to the replica.
+//!
+//! The PostgreSQL replica implements `Promotable`. The sources may be lost by the time of a
+//! promotion, so some methods run beforehand, during replication. A *gap* is something that the
+//! sources have and a promoted replica would lack.
 
 pub use crate::proto::admin::{
     Gap, PromoteAction, PromoteRequest, PromoteResponse as Report, PromotedSequence,
@@ -18,14 +22,16 @@ use untorn_core::record::LogPosition;
 pub struct SequenceValue {
     /// `schema.name`, as the replica calls it.
     pub name: String,
-    /// The value before the next one, if untorn may read it.
+    /// The value that precedes the sequence's next value. `None` if untorn may not read it.
     pub last: Option<i64>,
+    /// Whether untorn's role has the privileges to read the sequence.
     pub is_readable: bool,
 }
 
-/// What the transaction leader has received.
+/// What the transaction leader has received. A promotion uses it to list the transactions that the
+/// replica lacks.
 pub struct Received {
-    /// The transactions that are not aborted, except those that it knows to be applied.
+    /// The transactions that are neither aborted nor known to be applied.
     pub transactions: Vec<Transaction>,
     pub sources: Sources,
     /// The entry that made the last copy visible, and its table.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Maximum elements of an array that is written to a local table or that a statement parses. Each
-/// takes about 70 bytes meanwhile.
+/// element takes about 70 bytes while the array is parsed.
 pub const ARRAY_ELEMENTS_MAX: usize = 1 << 20;
 /// Maximum depth of a JSON document that is normalized to `jsonb`. Each level reads the levels
 /// below it again.
@@ -29,15 +29,16 @@ pub const MARKER_IDS_REMEMBERED: usize = 1 << 16;
 pub const CUT_TRANSACTIONS_MAX: usize = 100_000;
 /// Past holds that are remembered separately, so that reads at a time within one are rejected.
 pub const HOLDS_KEPT: usize = 256;
-/// How long a TRUNCATE is assumed to be undecided. If its table becomes shared later than that, or
-/// after a restart, the replica may reject it with a remedy.
+/// How long the leader remembers a TRUNCATE, in case a second server starts to share the table
+/// before the TRUNCATE is decided. After this time, or after a restart, the replica may reject such
+/// a TRUNCATE with a remedy.
 pub const TRUNCATION_KEPT_SECONDS: f64 = 600.0;
 
 /// Discovery rounds retained while a stream lags. Each costs 24 bytes per stream. Thinning them out
 /// only makes a transaction wait for a slightly later round.
 pub const ROUNDS_KEPT: usize = 256;
-/// Interval between nudges of a stream that stays behind its server's flush position. A ping is
-/// answered in 0.1 ms, so a stream that is still behind by then needs the nudge.
+/// Interval between nudges of a stream that stays behind its server's flush position. A nudge
+/// writes an empty message to the server's WAL, which makes the stream advance.
 pub const NUDGE_AFTER_MS: u64 = 100;
 /// With a common clock, every source tablet writes a new safe time to its WAL within this interval.
 /// The branch names of aborted transactions are retained for this long.
@@ -77,8 +78,8 @@ pub const TIME_ORDER_DECISIONS: usize = 2_048;
 /// How many safe points are remembered, so that the time of a lagging replica's rows can be looked
 /// up.
 pub const SAFE_POINTS_KEPT: usize = 16_384;
-/// What is added to `source.clock_skew` where only the servers' clocks show how far a backlog has
-/// come.
+/// The safety margin that is added to `source.clock_skew` when a stream's progress is judged only
+/// by comparing the commit times of different servers.
 pub const CLOCKS_ALONE_MARGIN_MICROS: u64 = 2_000_000;
 /// Maximum waiting transactions in one response, oldest first: more than fit on a screen. The
 /// transactions blocked by each one are counted, so above `COUNTED_TRANSACTIONS` only the oldest

@@ -1,5 +1,5 @@
-//! Deliberate bugs that prove that the simulator can find bugs. Until it does, zero failures mean
-//! nothing.
+//! Deliberate bugs, which test the simulator. A simulation without failures is evidence only if the
+//! simulator is known to find bugs like these.
 //!
 //! Each bug is behind a switch that exists only with the `planted-bugs` feature, which no
 //! production build enables. Without the feature, [`planted`] is a constant `false` and the bugs
@@ -207,6 +207,7 @@ pub enum Bug {
 }
 
 impl Bug {
+    /// The bugs in replication. Those in local tables are listed in `LOCAL`.
     pub const ALL: &[Self] = &[
         Self::GateIgnoresOneStream,
         Self::AbortIsCommit,

@@ -107,6 +107,7 @@ kinds! {
 }
 
 impl Kind {
+    /// Returns the kind with this name, or `Other` if this version does not know the name.
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self::ALL.iter().copied().find(|kind| kind.name() == name).unwrap_or_default()
@@ -182,6 +183,7 @@ impl fmt::Display for Server {
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
 pub struct Details {
     pub kind: Kind,
+    /// The server at which the problem occurred.
     pub server: Option<Server>,
     /// `schema.table`, as the replica calls it.
     pub table: Option<String>,
@@ -192,12 +194,13 @@ pub struct Details {
     pub remedy: Option<String>,
     /// Statements that fix the problem, one per line. Never the statement that failed.
     pub sql: Option<String>,
-    /// Where to run them, if not at `server`.
+    /// The name of the server at which to run `sql`, if that is not `server`.
     pub sql_server: Option<String>,
-    /// Shell commands.
+    /// Shell commands that fix the problem, to be run in order after `sql`.
     pub commands: Vec<String>,
+    /// Whether untorn must be stopped while the fix is applied.
     pub offline: bool,
-    /// Whether another session's lock is the cause. It is not sent to other processes.
+    /// Whether another session's lock is the cause. This flag is not sent to other processes.
     pub is_lock_conflict: bool,
 }
 
@@ -296,6 +299,7 @@ impl Problem {
         if self.offline {
             steps = format!("stop untorn, {steps}, and start untorn again");
         }
+        // The colon introduces the SQL, which the caller prints on the following lines.
         if self.sql.is_some() {
             steps.push(':');
         }
@@ -394,6 +398,8 @@ pub fn command(words: &str, argument: &str) -> String {
 pub fn shell_word(text: &str) -> String {
     let is_plain = text.starts_with(|c: char| c.is_alphanumeric() || c == '/')
         && text.chars().all(|c| c.is_alphanumeric() || "-_.:#/".contains(c));
+    // Nothing can be escaped within single quotes. An embedded quote therefore ends the quoting, is
+    // escaped, and starts the quoting again.
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 

@@ -1,4 +1,4 @@
-//! The audit log.
+//! The audit log, which records who changed something through the API, and whose calls were denied.
 
 use super::Peer;
 use std::fmt::Display;

@@ -1,4 +1,7 @@
 //! Outgoing connections, with TLS if the server's URL uses `https`.
+//!
+//! gRPC clients get their channels from an `Address`. It performs the TLS handshake itself instead
+//! of leaving it to tonic, so that every reconnection uses the current certificate files.
 
 use super::keys::ClientKeys;
 use super::trusted::Trusted;
@@ -111,6 +114,7 @@ impl Address {
         }
     }
 
+    /// Validates the URL, and returns an endpoint with untorn's timeouts and window sizes.
     fn endpoint(&self) -> Result<Endpoint, BadAddress> {
         let scheme = if self.keys.is_some() { "https" } else { "http" };
         // Accept a bare HOST:PORT as well.
@@ -120,6 +124,7 @@ impl Address {
             format!("{scheme}://{}", self.url)
         };
         let uri: Uri = url.parse().map_err(|error: InvalidUri| self.invalid(&error.to_string()))?;
+        // The scheme must agree with the keys, so that an `https` URL is never used without TLS.
         match uri.scheme_str() {
             Some(found) if found == scheme => {}
             Some("https") => {
@@ -133,6 +138,7 @@ impl Address {
         if uri.port().is_none() {
             return Err(self.invalid("it has no port"));
         }
+
         let keepalive = Duration::from_millis(GRPC_KEEPALIVE_MS);
         Ok(Endpoint::from(uri)
             .connect_timeout(Duration::from_millis(GRPC_CONNECT_MS))
@@ -197,6 +203,8 @@ async fn connect(
             }
             Err(error) => error,
         };
+
+        // The same `Arc` means that the files have not changed, so a retry would fail too.
         let latest = keys.current();
         if Arc::ptr_eq(&latest, &config) {
             return Err(error);

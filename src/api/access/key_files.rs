@@ -71,6 +71,7 @@ pub(super) struct Pem {
 /// The TLS files of one end of a connection, and how to build a configuration from them.
 pub(super) trait Files: Send + Sync + 'static {
     type Config: Send + Sync;
+    /// Returns the configuration section that names the files.
     fn section(&self) -> &str;
     /// Returns the paths of the certificate, key and CA files.
     fn paths(&self) -> [&Path; 3];
@@ -88,6 +89,7 @@ pub(super) trait Files: Send + Sync + 'static {
         })
     }
 
+    /// Whether there is a CA file to read. A listener that accepts only passwords has none.
     fn has_ca(&self) -> bool {
         true
     }
@@ -97,6 +99,7 @@ pub(super) trait Files: Send + Sync + 'static {
 pub struct ServerTlsConfig {
     /// The configuration for handshakes.
     pub config: Arc<ServerConfig>,
+    /// Used to verify the clients of established connections again, after the files have changed.
     pub(super) client_verifier: Arc<dyn ClientCertVerifier>,
 }
 
@@ -104,6 +107,7 @@ pub struct ServerTlsConfig {
 pub struct ClientTlsConfig {
     /// The configuration for handshakes.
     pub config: Arc<ClientConfig>,
+    /// Used to verify the servers of established connections again, after the files have changed.
     pub(super) server_verifier: Arc<WebPkiServerVerifier>,
 }
 
@@ -135,6 +139,7 @@ impl Files for ServerFiles {
         let built = builder.with_single_cert(chain, key);
         let mut config = built.map_err(|error| KeyError::new(&self.cert, error))?;
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+
         // Resumed sessions are not verified again, so a certificate that has since expired would
         // still be accepted.
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -169,7 +174,9 @@ impl Files for ClientFiles {
         let key = private_key(&self.key, &pem.key)?;
         let built = builder.with_root_certificates(roots).with_client_auth_cert(chain, key);
         let mut config = built.map_err(|error| KeyError::new(&self.cert, error))?;
+        // The client speaks only gRPC, which requires HTTP/2.
         config.alpn_protocols = vec![PROTOCOLS[0].to_vec()];
+        // A resumed session would skip the verification of the server's certificate.
         config.resumption = Resumption::disabled();
         Ok(ClientTlsConfig { config: Arc::new(config), server_verifier })
     }
@@ -186,6 +193,8 @@ impl ServerFiles {
         }
         let roots = Arc::new(roots(&self.client_ca, ca_pem)?);
         let builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider));
+        // A client without a certificate may complete the handshake, but has no role until it has
+        // given a password.
         let builder = if self.has_passwords { builder.allow_unauthenticated() } else { builder };
         builder.build().map_err(|error| KeyError::new(&self.client_ca, error))
     }
@@ -209,6 +218,7 @@ impl ClientFiles {
     }
 }
 
+/// Parses one or more certificates. `file` is used only for error messages.
 pub(super) fn certificates(
     file: &Path,
     pem: &[u8],

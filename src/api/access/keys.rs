@@ -42,6 +42,7 @@ struct Reloadable<F: Files> {
 }
 
 struct KeyFilesState<C> {
+    /// The file contents from which `config` was built.
     pem: Pem,
     config: Arc<C>,
     /// The contents of the files, or the read error, when they were last found unusable.
@@ -80,6 +81,7 @@ impl<F: Files> Reloadable<F> {
         self.state.lock()
     }
 
+    /// Reads the files, rebuilds the configuration if they have changed, and returns it.
     fn reload(&self, state: &mut KeyFilesState<F::Config>) -> Arc<F::Config> {
         state.last_read = Instant::now();
         let read = self.files.read();
@@ -158,10 +160,12 @@ async fn until_distrusted<C>(
         }
         "it has expired".to_owned()
     };
+
     let rejected = async {
         let mut verified = None;
         loop {
             let config = recent_config();
+            // Each reload creates a new `Arc`, so the chain is verified once per configuration.
             let is_verified = verified.is_some_and(|verified| Arc::ptr_eq(&verified, &config));
             if !is_verified && let Err(error) = verify(&config) {
                 return error.to_string();
@@ -170,6 +174,7 @@ async fn until_distrusted<C>(
             sleep(RECHECK_INTERVAL).await;
         }
     };
+
     tokio::select! {
         reason = expired => reason,
         reason = rejected => reason,

@@ -1,4 +1,7 @@
 //! Incoming connections: the connection limit, the TLS handshake, and the peer's identity.
+//!
+//! `serve` takes its connections from a `Listener`. Each connection has a `Peer`, which tonic
+//! attaches to every request. This module only identifies the peer; `serve` checks its role.
 
 use super::keys::ServerKeys;
 use super::peer::Peer;
@@ -30,6 +33,7 @@ pub type TlsConnection = Trusted<TlsStream<TcpStream>>;
 /// A TCP listener with optional client authentication.
 pub struct Listener {
     tcp: TcpListener,
+    /// `None` for a listener without TLS, whose clients are all admins.
     auth: Option<ClientAuth>,
 }
 
@@ -86,6 +90,8 @@ impl Incoming {
     /// Accepts connections and drives their handshakes, until one handshake succeeds.
     async fn next_connection(&mut self) -> AcceptedConnection {
         loop {
+            // Anyone can start a handshake, so no more connections are accepted while too many
+            // handshakes are in progress.
             let has_capacity = self.handshakes.len() < HANDSHAKES_MAX;
             let accepting = accept(&self.listener.tcp, &self.permits);
             tokio::select! {
@@ -122,6 +128,7 @@ async fn accept(
     Ok((permit, stream, address))
 }
 
+/// Identifies the client of a new connection. Returns `None` if the TLS handshake fails.
 async fn handshake(
     tcp: TcpStream,
     address: SocketAddr,
@@ -156,6 +163,7 @@ pub async fn accept_tls(
         let hello = LazyConfigAcceptor::new(Acceptor::default(), tcp).await?;
         let mut config = keys.current();
         if let Some(protocol) = protocol {
+            // This clones the shared configuration, so other connections are not affected.
             Arc::make_mut(&mut config).alpn_protocols = vec![protocol.into()];
         }
         hello.into_stream(config).await
@@ -171,6 +179,7 @@ pub async fn accept_tls(
             return None;
         }
     };
+
     let (_, session) = tls.get_ref();
     let chain = session.peer_certificates().unwrap_or_default().to_vec();
     // A client gets here without a certificate only if the listener also accepts passwords.
@@ -189,6 +198,7 @@ pub async fn accept_tls(
 pub struct AcceptedConnection {
     io: Either<TcpStream, Box<TlsConnection>>,
     peer: Peer,
+    /// Counts the connection against `CONNECTIONS_MAX` until it is dropped.
     _permit: OwnedSemaphorePermit,
 }
 

@@ -1,4 +1,8 @@
 //! The identity of a connected client.
+//!
+//! The listener creates a `Peer` for each connection, by matching the names in the client's
+//! certificate with the configured grants. The peer is used to authorize requests, and appears in
+//! the audit log.
 
 use super::role::{Grant, Role};
 use std::fmt;

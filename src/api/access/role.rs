@@ -1,4 +1,6 @@
 //! Roles, and what each may call.
+//!
+//! `serve` looks up the path of every request here, and compares the result with the client's role.
 
 use serde::{Deserialize, Serialize};
 
@@ -39,8 +41,8 @@ pub struct Grant {
     pub role: Role,
 }
 
-/// The role required by each gRPC method. A method or path that is not listed requires
-/// [`Role::Admin`].
+/// The roles that gRPC methods require, as (role, service, methods). A method that is not listed
+/// requires [`Role::Admin`], so a new method is never open by accident.
 const REQUIRED_ROLES: &[(Role, &str, &[&str])] = &[
     (Role::Viewer, "untorn.admin.v1.AdminService", &["Status", "Explain", "Waiting", "Identify"]),
     (Role::Reader, "untorn.admin.v1.AdminService", &["Scan", "WaitFor"]),

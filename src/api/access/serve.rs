@@ -25,6 +25,7 @@ pub async fn serve(
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
     let routes = Routes::from(routes.layer(from_fn(authorize)));
+    // gRPC needs only HTTP/2, but browsers and metrics scrapers request pages over HTTP/1.1.
     let server = transport::server().accept_http1(true).add_routes(routes);
     server.serve_with_incoming_shutdown(listener.incoming(), stop).await
 }
@@ -41,10 +42,12 @@ async fn authorize(request: Request, next: Next) -> Response {
     if is_grpc && request.version() != Version::HTTP_2 {
         return StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response();
     }
+
     let needed = required_role(path);
     if role.is_some_and(|role| role >= needed) {
         return next.run(request).await;
     }
+
     let message = denial_message(peer, needed);
     audit(peer, "call", path, &Err::<(), _>(&message));
     if is_grpc {

@@ -1,4 +1,8 @@
 //! A connection that closes when the peer's certificate is no longer trusted.
+//!
+//! TLS verifies certificates only during the handshake, but replication keeps its connections open
+//! indefinitely. This wrapper polls a future before every read and write, and fails them once that
+//! future has completed.
 
 use std::future::Future;
 use std::io;
@@ -26,7 +30,8 @@ impl<S> Trusted<S> {
         let why = ready!(self.distrusted.as_mut().poll(cx));
         tracing::info!(why, "closing a connection: its peer is no longer trusted");
         let error = io::Error::other(why.clone());
-        // Every later poll returns the same error.
+        // A completed future must not be polled again. Replace it with one that gives the same
+        // reason.
         self.distrusted = Box::pin(std::future::ready(why));
         Poll::Ready(error)
     }
@@ -38,6 +43,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Trusted<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        // Polling also registers the waker, so that an idle connection is closed too.
         if let Poll::Ready(error) = self.poll_distrusted(cx) {
             return Poll::Ready(Err(error));
         }

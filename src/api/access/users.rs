@@ -1,4 +1,7 @@
 //! The file of users and their password verifiers, in the format of PgBouncer's `auth_file`.
+//!
+//! Each line has the form `"user" "SCRAM-SHA-256$…"`. The quotes are optional, and plaintext
+//! passwords are not accepted.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +12,9 @@ use std::path::{Path, PathBuf};
 pub struct Verifier {
     pub iterations: usize,
     pub salt: Vec<u8>,
+    /// Used to check the client's proof that it knows the password.
     pub stored_key: [u8; 32],
+    /// Used to prove to the client that the server has this verifier.
     pub server_key: [u8; 32],
 }
 

@@ -1,4 +1,8 @@
 //! The calls that a stream makes to the applier, to look up tables and announce schema changes.
+//!
+//! The applier passes a `Catalog` to `Source::open`, and forwards most calls to the transaction
+//! leader. A *note* is a message that an event trigger writes into the stream to mark a schema
+//! change.
 
 use super::SourceError;
 use async_trait::async_trait;
@@ -32,7 +36,8 @@ pub trait Catalog: Send + Sync {
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError>;
 
-    /// Waits until the transaction leader knows the source's current definitions.
+    /// Waits for the source's current tables to be reported to the transaction leader. The caller
+    /// is not told whether that succeeded.
     async fn refresh(&self) {}
 
     /// Announces that the changes which follow belong to a committed transaction that changes the
@@ -66,7 +71,8 @@ pub trait Catalog: Send + Sync {
         false
     }
 
-    /// Passes on the notes of transactions that the stream is about to deliver.
+    /// Passes on the notes about dropped columns, from transactions that the stream is about to
+    /// deliver (rule "attribute numbers").
     async fn dropped_columns(&self, _notes: &[DropNote]) -> Result<(), SourceError> {
         Ok(())
     }
@@ -77,7 +83,8 @@ pub trait Catalog: Send + Sync {
     }
 
     /// Announces that the next batch has a transaction that changes the rows of these tables
-    /// without sending them.
+    /// without sending them, as a table rewrite does. `is_committed` is false if the transaction
+    /// has not committed yet.
     async fn rewritten(
         &self,
         _relations: &BTreeSet<RewriteNote>,

@@ -4,6 +4,10 @@
 //! source tablet sent, in order. It keeps its connection alive even while it is not polled, because
 //! a stalled applier must not look like a dead client. For this, `open` returns a future that the
 //! applier spawns.
+//!
+//! There are two kinds of sources: PostgreSQL servers, and CDC services, which are read over gRPC.
+//! The tablets of a CDC service have a *common clock*, so their commit times can be compared. Many
+//! methods apply to only one kind, and have defaults for the other.
 
 mod catalog;
 pub mod publication;
@@ -52,6 +56,7 @@ pub struct Resume {
     pub last_commit: Option<LastCommit>,
     /// The streams that records may refer to.
     pub streams: Vec<String>,
+    /// What the transaction log says about a CDC stream, such as the time of its copy.
     pub terms: StreamTerms,
 }
 
@@ -63,6 +68,7 @@ pub struct OpenBranch {
     /// The name under which the source ends the branch, if that is not the transaction's ID. See
     /// [`untorn_core::record::Record::Applying`].
     pub label: Option<String>,
+    /// The position of the branch's first record.
     pub opened: OpId,
     /// How many of its Write records have been processed.
     pub records: u64,
@@ -97,6 +103,7 @@ pub enum SourceError {
 }
 
 impl SourceError {
+    /// Returns the problem, with a general kind if it has no specific one.
     #[must_use]
     pub fn into_problem(self) -> Problem {
         match self {
@@ -175,6 +182,7 @@ pub struct SlotSession(pub String);
 /// A prepared transaction on a server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Prepared {
+    /// The name that was given to `PREPARE TRANSACTION`.
     pub gid: String,
     /// The transaction ID that the stream would derive from the gid.
     pub transaction: SourceTransactionId,
@@ -210,6 +218,8 @@ pub trait Probe: Send + Sync {
     /// Returns which of these transactions are no longer running at the source, and the stream's
     /// position at that time. Once the stream has passed that position, their Commit records can no
     /// longer arrive (rule "aborts are facts").
+    ///
+    /// A PostgreSQL source returns none, because its stream carries the end of every branch.
     async fn not_running(
         &self,
         transactions: Vec<SourceTransactionId>,
@@ -220,7 +230,8 @@ pub trait Probe: Send + Sync {
         Ok(None)
     }
 
-    /// Returns why an open stream delivers nothing, if its server has not responded for a while.
+    /// Returns why an open stream delivers nothing, if the cause is known. For example, the server
+    /// may be holding changes back until a standby has them.
     fn stall_reason(&self) -> Option<Problem> {
         None
     }
@@ -326,8 +337,9 @@ pub trait Source: Probe {
         None
     }
 
-    /// Takes a snapshot of these tables. It follows the end of every transaction that had written
-    /// to them at the time of the call.
+    /// Takes a snapshot of these tables. It first waits, for a limited time, for the open
+    /// transactions that have written to them. A table whose writers are still open by then cannot
+    /// be read from this snapshot.
     async fn snapshot(&self, _tables: &[String]) -> Result<Box<dyn SourceSnapshot>, SourceError> {
         Err(SourceError::Stop(
             format!("{} has nothing to copy: its stream carries everything", self.name()).into(),
@@ -336,7 +348,7 @@ pub trait Source: Probe {
 
     /// Returns the publication's current tables, and a position that the server flushed after they
     /// were read. Returns `None` for sources whose streams carry everything from the first record.
-    /// It is not called if there are [`Probe::tables`].
+    /// This method is not called for a source that provides [`Probe::tables`].
     async fn publication(&self) -> Result<Option<(Vec<PublishedTable>, OpId)>, SourceError> {
         Ok(None)
     }
@@ -365,7 +377,7 @@ pub trait Source: Probe {
     fn on_operator_retry(&self) {}
 
     /// Called just before the slot from [`Source::create_slot`] is recorded in the transaction log.
-    /// It must no longer be abandoned.
+    /// From then on, `abandon_slot` leaves the slot alone.
     fn keep_slot(&self) {}
 
     /// Drops the slot from [`Source::create_slot`] after its copy failed. Best effort.

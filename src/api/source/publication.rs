@@ -3,6 +3,9 @@
 //! The source learns about its tables by reading its catalog. If the replica's schema follows, the
 //! source also learns about them from the notes in its stream. A reading that is ahead of the notes
 //! is then held back until the stream has passed it (rule "published tables").
+//!
+//! A *reading* is the result of one query of the catalog. A *note* is a message that an event
+//! trigger writes into the stream when the schema changes.
 
 use super::SourceError;
 use async_trait::async_trait;
@@ -33,7 +36,8 @@ pub struct Report {
 /// the reports to the transaction leader in that order.
 #[async_trait]
 pub trait Publication: Send + Sync {
-    /// Reads the catalog. `now` becomes [`Report::read_at`].
+    /// Reads the catalog, and keeps the result for `take_reading`. `now` becomes
+    /// [`Report::read_at`].
     async fn read(&self, now: HybridTime) -> Result<(), SourceError>;
 
     /// Returns a report with the newest reading that is not held back. If `is_required` is set, no

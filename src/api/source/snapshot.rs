@@ -1,4 +1,8 @@
 //! Snapshots of a source's tables, from which their existing rows are copied.
+//!
+//! A snapshot comes with a new slot, or from `Source::snapshot` for later copies. The applier reads
+//! each table in one of three ways: undecoded (`read_raw`), together with other small tables
+//! (`read_small`), or on its own (`read`).
 
 use super::{Catalog, SourceError};
 use crate::direct_copy::RawCopy;
@@ -21,10 +25,11 @@ pub struct SnapshotTable {
 /// dropped.
 #[async_trait]
 pub trait SourceSnapshot: Send + Sync {
-    /// The snapshot contains exactly the transactions that committed at or before this position.
+    /// Returns a position that is at or after the commit of every transaction in the snapshot. A
+    /// transaction that committed just before this position may be missing from the snapshot.
     fn position(&self) -> OpId;
 
-    /// The same set of transactions, by the XIDs that the server assigns and the stream passes on.
+    /// Returns the transactions that the snapshot contains, by their XIDs.
     fn visible_xids(&self) -> &XidSnapshot;
 
     /// The publication's tables as of the snapshot.
@@ -35,7 +40,8 @@ pub trait SourceSnapshot: Send + Sync {
         0
     }
 
-    /// Lets the columns outside a table's key be read as NULL.
+    /// Declares that only a table's keys are needed (rule "only keys"). Its other columns may then
+    /// be read as NULL.
     fn omit_values(&mut self, _table: &str) {}
 
     /// Starts reading a table in up to this many ranges. Returns `None` if its rows must be

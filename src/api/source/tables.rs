@@ -1,4 +1,7 @@
 //! A source's table definitions, against which the replica is checked.
+//!
+//! A *report* is a list of the published tables that was passed to the transaction leader. The
+//! module `publication` describes how reports are made from readings of the catalog and from notes.
 
 use super::SourceError;
 use super::publication::Publication;
@@ -37,8 +40,8 @@ pub trait SourceTables: Send + Sync {
     /// reading.
     fn without_identity(&self) -> usize;
 
-    /// How long ago a table was last seen with changed columns, in the stream or in those
-    /// definitions.
+    /// Returns how long ago a table was last seen with changed columns, in the stream or in the
+    /// catalog. `None` if no change has been seen.
     fn altered_ago(&self) -> Option<Duration>;
 
     /// Returns why each of these tables has left the publication.

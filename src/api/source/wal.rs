@@ -1,4 +1,5 @@
-//! A source whose positions are those of a PostgreSQL server's WAL.
+//! The operations of a PostgreSQL source that backup cuts and promotions need. Positions in this
+//! module are LSNs in the server's WAL.
 
 use super::SourceError;
 use crate::promotion::SequenceValue;

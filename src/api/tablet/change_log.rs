@@ -111,8 +111,9 @@ pub trait ChangeLog: Send + Sync {
     /// effect other than its acknowledgement.
     async fn read(&self, request: ReadChanges) -> Result<ChangePage, ChangeLogError>;
 
-    /// Returns the name of the tablet's history, if it has one, and the position up to which it
-    /// shares the records of an earlier history.
+    /// Returns the name of the tablet's current history, which is empty if it has none. The
+    /// position says up to where that history has the same records as the one named `earlier`. It
+    /// is `None` if the tablet knows no such position.
     fn history(
         &self,
         _tablet: &str,

@@ -10,6 +10,7 @@ pub enum TabletError {
     /// from the stored position.
     #[error("the tablet is at {stored}, but the batch follows {follows}")]
     OutOfOrder {
+        /// The position up to which the tablet has stored the stream.
         stored: OpId,
         /// The position that the batch follows.
         follows: OpId,
@@ -111,6 +112,7 @@ impl TabletError {
         match self {
             Self::RefusedCopies(problem) => problem.clone(),
             Self::RefusedWrite(write) => write.problem.clone(),
+            // A problem that names a server is more precise than the tablet's name, so it is kept.
             Self::Refused(problem) if problem.server.is_some() => problem.clone(),
             Self::Indeterminate(problem) if problem.server.is_some() => {
                 problem.clone().or_kind(Kind::ReplicaUnavailable)

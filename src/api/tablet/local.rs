@@ -1,4 +1,7 @@
 //! A tablet's request and response types for local tables.
+//!
+//! Local tables are written by clients instead of being replicated; `untorn_core::local` describes
+//! the protocol. To *trim* them is to garbage-collect their old row versions.
 
 use super::{ReadPage, TabletError};
 use bytes::Bytes;
@@ -29,9 +32,11 @@ pub enum LocalRows {
 /// A range of keys. Each bound is a key or its leading columns.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyRange {
+    /// The inclusive lower bound. An empty key starts at the first row.
     pub from: Key,
     /// The last key of the previous page. Overrides `from`.
     pub after: Option<Key>,
+    /// The exclusive upper bound, if there is one.
     pub below: Option<Key>,
 }
 
@@ -47,6 +52,7 @@ pub struct TrimStep {
 /// How much was garbage-collected, and how many versions remain besides the current rows.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Trimmed {
+    /// The number of versions that were removed.
     pub versions: u64,
     pub bytes: u64,
     /// Versions retained because of `max_versions` or the retention period.
@@ -79,6 +85,7 @@ impl From<ReadPage> for PackedRows {
     fn from(page: ReadPage) -> Self {
         let mut packed = Self::default();
         for row in &page.rows {
+            // A delete is packed as an empty row.
             let bytes = row.row.as_ref().map(Row::packed).unwrap_or_default();
             packed.push(PackedRow { key: &row.key.0, row: &bytes, time: row.time });
         }

@@ -11,6 +11,11 @@
 //! A tablet's input is ordered in two ways. The writes of one stream arrive in stream order, and
 //! each batch names the position that it follows (rule "exactly once"). Decisions arrive in log
 //! order, and each batch names the log position that it follows.
+//!
+//! The built-in store implements `TabletLeader`, in this process or behind gRPC. So does a whole
+//! PostgreSQL replica, which counts as one tablet. That replica stores no versions, and its readers
+//! bypass untorn by querying the server. Many methods with defaults exist only for it. The *owner*
+//! is the process that owns the transaction log.
 
 pub mod change_log;
 mod error;
@@ -137,6 +142,7 @@ pub struct ApplyBatch {
 pub struct ReadRequest {
     pub table: TableId,
     pub at: ReadPoint,
+    /// Restricts the read to one key. `None` scans the table.
     pub key: Option<Key>,
     /// Restricts the read to keys after this one, the last key of the previous page.
     pub after: Option<Key>,
@@ -194,14 +200,15 @@ pub struct SkipEffects {
 /// A snapshot of a table, read page by page.
 #[async_trait]
 pub trait TabletSnapshot: Send {
-    /// Returns a position of the transaction log whose rows the snapshot has.
+    /// Returns a log position up to which the snapshot contains every committed transaction.
     fn position(&self) -> LogPosition;
 
     /// Returns the next rows in key order, or none at the end.
     async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError>;
 }
 
-/// Access to the joint commit decisions in the transaction log (see [`JointCommitId`]).
+/// Access to the joint commit decisions in the transaction log. A joint commit is a two-phase
+/// commit on several PostgreSQL replica servers (see [`JointCommitId`]).
 #[async_trait]
 pub trait JointCommitLog: Send + Sync {
     /// Returns the tablet's last decided joint commit. When it returns, everything submitted for
@@ -252,7 +259,8 @@ pub trait TabletLeader: Send + Sync {
     /// durable.
     async fn write_provisional(&self, batch: ProvisionalBatch) -> Result<Stored, TabletError>;
 
-    /// Stages a chunk, whose writes must already be filled.
+    /// Stages a chunk of an unfinished transaction. It need not be durable until a batch adopts it.
+    /// A row that moves here from another tablet must already have been completed with `fill`.
     async fn stage_chunk(&self, chunk: ChunkBatch) -> Result<(), TabletError>;
 
     /// Discards staged chunks, if there are any. This need not be durable: the next puller's
@@ -274,13 +282,15 @@ pub trait TabletLeader: Send + Sync {
         None
     }
 
-    /// Applies decisions. Idempotent per transaction: a branch that no longer exists has been
-    /// applied. The returned position may be before the end of the batch, in which case the caller
-    /// resends the rest: a large local transaction takes many calls.
+    /// Applies decisions. They may not be durable until the next `sync`. Repeating a decision is
+    /// harmless, because its provisional records no longer exist.
+    ///
+    /// The returned position may be before the end of the batch, in which case the caller resends
+    /// the rest. A large local transaction takes many calls.
     async fn apply(&self, batch: ApplyBatch) -> Result<Applied, TabletError>;
 
     /// Reads a page of rows, after waiting until the tablet has received the transaction log up to
-    /// the read point.
+    /// the read point. A tablet that stores no versions rejects the call; use `snapshot` instead.
     async fn read(&self, request: ReadRequest) -> Result<ReadPage, TabletError>;
 
     /// Like [`Self::read`], but returns packed rows and does not support history reads.
@@ -344,9 +354,9 @@ pub trait TabletLeader: Send + Sync {
         None
     }
 
-    /// Prepares for the rebuild at this log position, if the tablet stores no versions: its next
-    /// first cut replaces all rows, whatever the tablet has lost and whichever log it belonged to.
-    /// An owner calls this before it announces itself. Idempotent.
+    /// Prepares a tablet that stores no versions for the rebuild that was requested at this log
+    /// position. The new copies then replace all of its rows, even if the tablet has lost data or
+    /// belonged to another log. An owner calls this before it announces itself. Idempotent.
     async fn begin_rebuild(&self, _position: LogPosition) -> Result<(), TabletError> {
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Source positions for readers that bypass untorn and wait for a position at the replica itself.
+//! Publishes how far each source has been applied, in the table `untorn.positions` of a PostgreSQL
+//! replica. A reader that must see its own write can wait there, without connecting to untorn.
 
 use async_trait::async_trait;
 use untorn_core::coordinator::SourcePositions;

@@ -3,6 +3,10 @@
 //!
 //! A note is a logical message with which a source's event trigger marks a schema change, or gives
 //! its new definitions (rule "notes").
+//!
+//! A *hold* keeps readers at the last consistent point while transactions continue to be decided
+//! (rule "hold"). The replica's transaction that ends the hold can also apply a migration, so
+//! readers see the new schema together with its rows.
 
 use super::TabletError;
 use crate::source::SchemaChange;
@@ -36,6 +40,7 @@ pub enum SchemaComparison {
     Unknown,
     /// The table was altered at the replica, and its rows may be wrong for the given reason.
     NeedsCopy(&'static str),
+    /// The tables differ, as the problem describes.
     Different(Problem),
 }
 
@@ -45,8 +50,9 @@ pub trait ReplicaSchema: Send + Sync {
     /// Reads the catalog again if it has changed, and returns whether it has.
     async fn refresh(&self) -> Result<bool, Problem>;
 
-    /// Compares each table with the catalog as of the last [`Self::refresh`]. Adds missing columns
-    /// if configured to.
+    /// Compares each table with the catalog as of the last [`Self::refresh`], and returns the
+    /// results in the same order. Depending on the configuration, it also adds missing columns, and
+    /// guards the copied tables against other writers.
     async fn compare(&self, tables: &[ExpectedTable<'_>])
     -> Result<Vec<SchemaComparison>, Problem>;
 
@@ -55,8 +61,8 @@ pub trait ReplicaSchema: Send + Sync {
     async fn save_layouts(&self) -> Result<(), Problem>;
 
     /// Returns the problem for a table that no source publishes any more, if the replica still has
-    /// it. If the replica's table follows another source's unpublished table, it may remain, but
-    /// must be empty.
+    /// it. An empty table is no problem if the replica's schema follows, and a source still has
+    /// that table without publishing it.
     async fn leftover(&self, table: &str) -> Result<Option<Problem>, Problem>;
 
     /// Returns the problem for the rows of a source that has dropped a table, if the replica still
@@ -102,7 +108,7 @@ pub enum Readiness {
     Undecided,
     /// A table that the definitions change is being copied.
     Copying,
-    /// They are incomplete.
+    /// The definitions are incomplete, or could not be saved.
     Unknown,
 }
 
@@ -111,6 +117,7 @@ pub enum Readiness {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum RecordKind {
+    /// The published tables, as saved for `Publication::restore`.
     Publication = 1,
     /// This kind and the following ones belong to the replica; see its module `follow::stored`.
     Header = 2,
@@ -156,7 +163,8 @@ pub trait SchemaFollower: Send + Sync {
     /// Durably forgets a server's schema, because its stream is about to skip transactions.
     async fn forget_notes(&self, server: &str, cause: &str) -> Result<(), TabletError>;
 
-    /// Records that the stream is open, and its server is the expected one.
+    /// Records that the stream is open, and its server is the expected one. Unless the stream's
+    /// notes `are_reliable`, the server's stored schema is forgotten.
     async fn resume_notes(&self, server: &str, are_reliable: bool) -> Result<(), TabletError>;
 
     /// Passes on the definitions of transactions that a stream is about to report. They are decided
@@ -182,8 +190,8 @@ pub trait SchemaFollower: Send + Sync {
         published: Option<&[Arc<[TableDefinition]>]>,
     ) -> Readiness;
 
-    /// Returns the version of the sources' schemas, and whether the replica has been migrated to
-    /// it.
+    /// Polls the sources' schemas. Returns their version, and whether the replica has been migrated
+    /// to that version.
     async fn version(&self, freshness: Freshness) -> Result<(u64, bool), Problem>;
 
     /// Whether a known schema change at a source has removed or moved rows or values. Readers would
@@ -193,7 +201,8 @@ pub trait SchemaFollower: Send + Sync {
     /// The number of indexes and constraints that are being built.
     fn builds(&self) -> usize;
 
-    /// Like [`Self::catch_up`], but in the transaction that ends a hold at or after `position`.
+    /// Schedules a migration like that of [`Self::catch_up`], for the transaction that ends a hold
+    /// at or after `position`.
     fn catch_up_with_rows(
         &self,
         position: LogPosition,
@@ -201,8 +210,9 @@ pub trait SchemaFollower: Send + Sync {
         published: &[Arc<[TableDefinition]>],
     );
 
-    /// Migrates the replica, unless the sources have changed again. Every row that was committed
-    /// before this version was returned must be visible, and no copy may be due.
+    /// Migrates the replica. Does nothing during a hold, or if the sources have changed since
+    /// `version`. Every row that was committed before that version was returned must be visible,
+    /// and no copy may be due.
     async fn catch_up(
         &self,
         version: u64,
@@ -225,6 +235,7 @@ pub trait SchemaFollower: Send + Sync {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Freshness {
     Now,
-    /// The last poll of each source's publication. An unchanged source is then asked nothing.
+    /// The last poll of each source's publication. A source that had not changed by then is not
+    /// queried.
     LastPoll,
 }

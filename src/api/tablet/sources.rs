@@ -1,4 +1,5 @@
-//! What a replica that is read directly must know about the source servers.
+//! What a PostgreSQL replica must know about the source servers. The owner of the transaction log
+//! derives it from the log's state, and passes it to `TabletLeader::set_sources`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::coordinator::{CommitOrder, State};

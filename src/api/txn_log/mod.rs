@@ -37,6 +37,7 @@ pub struct Opened {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogRecord {
     pub position: LogPosition,
+    /// The epoch of the owner that appended the entry.
     pub epoch: Epoch,
     pub entry: Bytes,
 }
@@ -64,9 +65,9 @@ pub enum LogError {
     /// this owner ever will be.
     #[error("fenced: epoch {current} has taken over the transaction log")]
     Fenced { current: Epoch },
-    /// The call may or may not have taken effect. Resolve it by reading back: it took effect if the
-    /// position contains this exact entry, and did not only if the position contains another entry
-    /// or a higher epoch is open. Never report it as success or failure.
+    /// The call may or may not have taken effect, and must not be reported as a success or a
+    /// failure. Resolve it by reading the position back. If this exact entry is there, the call
+    /// took effect. The call has failed only if another entry is there, or a higher epoch is open.
     #[error("outcome unknown: {0}")]
     Indeterminate(String),
     /// Determinate: the call had no effect and may be retried later. For example, the server was
@@ -120,7 +121,7 @@ pub trait TransactionLog: Send {
     }
 
     /// Enables `read` and `read_snapshot` without taking the log over or creating it. The returned
-    /// epoch is the current owner's.
+    /// epoch is the current owner's. Returns `None` if there is no log.
     ///
     /// # Errors
     /// As for `open`.

@@ -27,6 +27,7 @@ pub async fn read_back(
     epoch: Epoch,
     entry: &[u8],
 ) -> Result<AppendOutcome, LogError> {
+    // `read` returns at least one entry, however small the byte limit is.
     let page = log.read(position, 1).await?;
     Ok(match page.first() {
         None => AppendOutcome::Pending,

@@ -1,5 +1,8 @@
 //! The exact types of columns, and whether a column of one type stores the values of another type
 //! unchanged.
+//!
+//! PostgreSQL rounds some values without an error, for example when a `numeric(12,4)` is written to
+//! a `numeric(12,2)` column. The replica's schema check calls `may_round` to find such columns.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -12,10 +15,12 @@ const VARHDRSZ: i32 = 4;
 pub struct ColumnType {
     /// The type in SQL syntax, with precision or length.
     pub sql: String,
-    /// The scalar types that it consists of, with domains, arrays and composite types resolved.
+    /// The scalar types that this type consists of, with domains, arrays and composite types
+    /// resolved.
     pub scalars: Vec<Scalar>,
 }
 
+/// A type that is not a domain, an array or a composite type.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Scalar {
     /// `pg_type.typname`; `enum` for every enum.
@@ -65,10 +70,11 @@ impl Scalar {
     fn scale(&self) -> i32 {
         match &*self.name {
             "int2" | "int4" | "int8" | "date" => 0,
-            // The scale is a signed 11-bit number.
+            // The scale is a signed 11-bit number. The XOR and the subtraction extend its sign.
             "numeric" if self.modifier >= VARHDRSZ => {
                 (((self.modifier - VARHDRSZ) & 0x7ff) ^ 1024) - 1024
             }
+            // These types keep microseconds, unless the modifier's low 16 bits give fewer digits.
             "timestamp" | "timestamptz" | "time" | "timetz" | "interval" if self.modifier < 0 => 6,
             "timestamp" | "timestamptz" | "time" | "timetz" | "interval" => {
                 (self.modifier & 0xffff).min(6)
@@ -100,6 +106,7 @@ impl Scalar {
             ("int2" | "int4" | "int8" | "float4" | "float8", "numeric")
             | ("date" | "timestamp" | "timestamptz", "timestamp" | "timestamptz")
             | ("time", "timetz") => has_digits,
+            // These conversions keep the value, although they may change its text.
             ("int2", "float4")
             | ("int2" | "int4" | "float4", "float8")
             | ("cidr", "inet")
@@ -108,6 +115,7 @@ impl Scalar {
             | ("varbit", "bit")
             | ("json", "jsonb")
             | ("jsonb", "json") => true,
+            // Any other conversion is assumed to lose information.
             _ => false,
         }
     }

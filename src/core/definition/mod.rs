@@ -1,5 +1,5 @@
-//! The current definition of a published table at its source. The replica's table is compared with
-//! it.
+//! The current definition of a published table at its source. The schema check compares the
+//! replica's table with this definition.
 
 pub mod column_types;
 
@@ -11,6 +11,7 @@ pub struct TableDefinition {
     /// The name on the replica, as `schema.table`.
     pub name: String,
     pub columns: Vec<ColumnDefinition>,
+    /// `None` unless the table is a partition.
     pub partition: Option<Partition>,
     /// The quoted names of its UNLOGGED partitions, whose changes are not replicated.
     pub unlogged: Vec<String>,
@@ -20,11 +21,13 @@ pub struct TableDefinition {
 pub struct ColumnDefinition {
     /// The column as the transaction log describes it.
     pub column: Column,
+    /// The column's type, including its precision or length.
     pub exact: ColumnType,
     /// The statement that creates the column's type, unless the type is built in.
     pub create_type: Option<String>,
 }
 
+/// A table's place in a partitioned table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Partition {
     /// The partitioned table's name on the replica.
@@ -43,7 +46,8 @@ impl TableDefinition {
 /// definition arrives.
 pub const PROVISIONAL_PREFIX: &str = "untorn_provisional_";
 
-/// The OIDs of `smallint`, `integer` and `bigint`, which print equal values alike.
+/// The OIDs of `smallint`, `integer` and `bigint`, narrowest first. Equal values of these types
+/// have the same text.
 pub(crate) const INTEGER_TYPES: [u32; 3] = [21, 23, 20];
 
 /// Whether the types of these OIDs are integers, and the second is wider.

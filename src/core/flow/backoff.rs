@@ -4,13 +4,14 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
 
-/// Exponential backoff with jitter: each wait is between half of and the full bound, which doubles
+/// Exponential backoff with jitter. Each wait is a random 50% to 100% of a bound, which doubles
 /// from `initial` to `max`. The jitter keeps pullers that lost the same server from all
 /// reconnecting at once.
 #[derive(Debug)]
 pub struct Backoff {
     initial: Duration,
     max: Duration,
+    /// The upper limit of the next wait.
     bound: Duration,
     random: SmallRng,
 }

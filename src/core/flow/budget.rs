@@ -1,4 +1,7 @@
 //! Limits the bytes of records in flight (rule "bounded").
+//!
+//! A puller asks `may_pull` before it reads a batch, and charges the batch to the budget until it
+//! is durable. This module only counts bytes. The waiting is done in `applier/pull/`.
 
 /// A byte budget shared by streams. Half of it is divided into equal shares, each reserved for one
 /// stream, so a stream that a waiting transaction or safe time needs always makes progress, however
@@ -28,6 +31,7 @@ impl Budget {
     pub fn admit(&mut self, stream: usize) {
         if stream >= self.used.len() {
             self.used.resize(stream + 1, 0);
+            // The reserved half of the budget is as large as the pool.
             self.share = self.pool / self.used.len();
         }
     }
@@ -36,6 +40,7 @@ impl Budget {
     #[must_use]
     pub fn may_pull(&self, stream: usize) -> bool {
         let Some(&used) = self.used.get(stream) else { return false };
+        // A stream with nothing in flight may always pull, even if its share was rounded to zero.
         used < self.share.max(1) || self.free() > 0
     }
 

@@ -1,4 +1,5 @@
-//! The interval between a stream's runs.
+//! The interval between a stream's runs. A run is a set of records that a puller stores and reports
+//! together.
 
 use crate::limits::{LATE_AFTER, LINGER_MAX};
 use crate::record::SourceBatch;
@@ -11,6 +12,7 @@ use std::time::Duration;
 /// replication delay.)
 #[derive(Default, Debug)]
 pub struct Linger {
+    /// How old the newest commit was when the source sent it.
     lateness: Duration,
 }
 
@@ -20,8 +22,8 @@ impl Linger {
         self.lateness = batch.lateness().unwrap_or_default();
     }
 
-    /// Returns the minimum interval between the previous run and the next: half of the commits'
-    /// excess lateness.
+    /// Returns the minimum interval between the previous run and the next. It is half of the
+    /// lateness beyond `LATE_AFTER`, and at most `LINGER_MAX`.
     #[must_use]
     pub fn interval(&self) -> Duration {
         (self.lateness.saturating_sub(LATE_AFTER) / 2).min(LINGER_MAX)

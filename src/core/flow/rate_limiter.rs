@@ -1,4 +1,5 @@
-//! A rate limiter without a clock of its own.
+//! A rate limiter for table copies, and for streams that run ahead. It only computes the delays:
+//! the caller reads the clock and sleeps.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Creates a limiter for `rate` bytes per second; `None` is unlimited.
+    /// Creates a limiter for `rate` bytes per second. `None` and zero mean unlimited.
     #[must_use]
     pub fn new(rate: Option<u64>) -> Self {
         Self { rate: rate.filter(|rate| *rate > 0), busy_until: Duration::ZERO }

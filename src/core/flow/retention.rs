@@ -1,4 +1,8 @@
 //! How much WAL a slot retains on its server, and when to warn about it. No I/O.
+//!
+//! PostgreSQL keeps all WAL that a replication slot has not confirmed. If `max_slot_wal_keep_size`
+//! is set, the server invalidates a slot that exceeds it, and the slot is *lost*. Otherwise the WAL
+//! grows until the disk is full.
 
 /// What a source retains for a stream that has not consumed it yet.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -73,10 +77,12 @@ impl Forecast {
 
         let seconds = lost_in?;
         if seconds > SLOT_LOSS_WARNING_SECONDS {
+            // The danger has passed, so its next occurrence gets a new warning.
             self.warned_lost_in = None;
             return None;
         }
-        // Half of zero is zero, so that warning would otherwise be repeated at every observation.
+        // Warn again only when the remaining time has halved. Zero is a special case, because it
+        // would count as halved at every observation.
         if self.warned_lost_in.is_some_and(|warned| warned == 0 || seconds > warned / 2) {
             return None;
         }

@@ -1,4 +1,5 @@
-//! The order in which a stream's batches are sent.
+//! Tracks a stream's batches on their way from the source to the replica tablets and the
+//! transaction log. The puller records each step here, and asks when it may send the next batch.
 
 use crate::problem::Problem;
 use crate::record::OpId;
@@ -18,8 +19,11 @@ pub struct Window {
     stored: OpId,
     durable: OpId,
     checkpointed: OpId,
+    /// The batch that the tablets are storing.
     storing: Option<InFlightBatch>,
+    /// The stored batches whose reports are not durable yet, oldest first.
     reporting: VecDeque<InFlightBatch>,
+    /// The maximum length of `reporting`.
     depth: usize,
 }
 

@@ -33,6 +33,7 @@ pub enum Reason {
     TimeNotKept,
     /// Too many transactions are open, or their writes take too much memory.
     Exhausted,
+    /// The wall clock is behind the transaction log's times by more than `local.max_clock_offset`.
     ClockOffset,
     /// Another process leads, the replica is not ready, or a tablet does not respond.
     Unavailable,

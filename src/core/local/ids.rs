@@ -1,4 +1,7 @@
 //! The times of transaction IDs and commits, which increase regardless of what the wall clock does.
+//!
+//! The lock table takes all of its times from an `IncreasingClock`. After a takeover, that clock
+//! starts above every time that the previous owner of the transaction log may have used.
 
 use super::{LocalError, Reason};
 use crate::limits::LOCAL_IDS_AHEAD;

@@ -1,4 +1,8 @@
 //! A local table with its parsed column types. Converts a client's text values to keys and rows.
+//!
+//! Every value is first normalized to the text that PostgreSQL would print, so `007` and `7`
+//! address the same row. Rows store that text. Keys use another encoding, whose bytes sort in the
+//! order of the values.
 
 use super::value::ColumnType;
 use super::{LocalError, Reason};
@@ -15,6 +19,7 @@ use std::collections::BTreeSet;
 /// One text value per column; `None` is NULL.
 pub type Values = Vec<Option<Bytes>>;
 
+/// The canonical text of each column of a row; `None` is NULL.
 type Cells<'a> = SmallVec<[Option<Cow<'a, str>>; 8]>;
 
 /// Which of a key's columns must be given.
@@ -28,6 +33,7 @@ enum KeyPart {
 #[derive(PartialEq, Eq, Debug)]
 pub struct LocalLayout {
     pub table: LocalTable,
+    /// The type of each column of `table`, in the same order.
     types: Vec<ColumnType>,
 }
 
@@ -68,6 +74,7 @@ impl LocalLayout {
                 "the defaults of table {name} exceed the limit of {LOCAL_DEFAULTS_BYTES_MAX} bytes"
             ));
         }
+
         let mut names = BTreeSet::new();
         for column in &mut columns {
             check_name("column", &column.name)?;
@@ -82,6 +89,7 @@ impl LocalLayout {
                     column.name
                 ));
             }
+            // Aliases such as `integer` are stored under the type's internal name, `int4`.
             column.type_name = column_type.to_string();
             column.not_null |= column.key;
         }
@@ -116,6 +124,7 @@ impl LocalLayout {
     /// # Errors
     /// The values do not match the key's columns.
     pub fn delete(&self, key: &[Bytes]) -> Result<LocalWrite, LocalError> {
+        // A delete also carries a row, because a downstream replica needs the key columns as text.
         let cells = self.key_cells(key, KeyPart::Complete)?;
         let write = self.write(&cells)?;
         Ok(LocalWrite { is_delete: true, ..write })
@@ -159,6 +168,7 @@ impl LocalLayout {
                 key.len()
             )));
         }
+
         let mut values = key.iter();
         let mut cells = Cells::new();
         for (index, column) in self.table.columns.iter().enumerate() {
@@ -210,10 +220,12 @@ impl LocalLayout {
         Ok(Key::from_columns(encoded.iter().map(|bytes| &bytes[..])))
     }
 
+    /// Builds the write that stores these cells, after checking the sizes of the key and the row.
     fn write(&self, cells: &Cells<'_>) -> Result<LocalWrite, LocalError> {
         let bytes = cells.iter().flatten().map(|text| text.len()).sum();
         let key = self.encode_key(cells)?;
         self.check_size("row", bytes, LOCAL_ROW_BYTES_MAX)?;
+        // Leave room for the row's header, and for each cell's tag and length.
         let mut row = Vec::with_capacity(bytes + 8 + 4 * cells.len());
         pack_row(
             self.table.version(),

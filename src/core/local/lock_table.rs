@@ -1,5 +1,12 @@
 //! The lock table: the open transactions of one owner of the transaction log, and the commits that
 //! they may conflict with.
+//!
+//! Nothing waits for a lock. A write conflicts if an open transaction has locked its key, or if a
+//! transaction that committed after the writer's snapshot wrote that key. Recent commits are kept
+//! in memory for the second check. Once a commit is *evicted*, only the tablets know what it wrote.
+//!
+//! A *horizon* is a periodic log item that reserves transaction IDs, aborts abandoned transactions,
+//! and names the oldest snapshot. The parent module describes the whole protocol.
 
 use super::ids::{ClockReading, IncreasingClock, micros};
 use super::row_locks::{KeyHash, RowLock, RowLocks};
@@ -29,9 +36,12 @@ pub struct Ticket(u64);
 
 #[derive(Debug)]
 struct OpenTransaction {
+    /// `None` until `assign_id` is called.
     id: Option<LocalTransactionId>,
     snapshot: HybridTime,
+    /// When the transaction expires, on the monotonic clock.
     deadline: Duration,
+    /// The keys that the transaction has locked.
     keys: Vec<KeyHash>,
 }
 
@@ -56,7 +66,9 @@ impl Commit {
 pub struct WriteConflict {
     /// The index of the key among the requested ones.
     pub index: usize,
+    /// The transaction that wrote the key first.
     pub winner: Option<LocalTransactionId>,
+    /// Whether the winner has committed. Otherwise it is still open.
     pub has_committed: bool,
 }
 
@@ -65,8 +77,8 @@ pub struct WriteConflict {
 pub struct LockResult {
     /// The keys that could not be locked. The transaction has locked all the others.
     pub conflicts: Vec<WriteConflict>,
-    /// Commits after the snapshot were evicted up to this position, so the tablets must be checked
-    /// for whether those wrote the keys.
+    /// Set if commits after the snapshot have been evicted. The caller must then ask the tablets,
+    /// as of this log position, whether those commits wrote any of the keys.
     pub unchecked: Option<LogPosition>,
 }
 
@@ -84,6 +96,7 @@ pub enum Lookup {
 #[derive(Debug)]
 pub struct LockTable {
     settings: LocalSettings,
+    /// This owner's epoch, which is part of every ID that it assigns.
     node: Epoch,
     clock: IncreasingClock,
     /// Ordered by ticket, and therefore also by deadline.
@@ -104,7 +117,8 @@ pub struct LockTable {
     written: FxHashMap<TableId, LogPosition>,
     /// The last horizon that was given to the log.
     horizon: LocalHorizon,
-    /// When that happened, on the monotonic clock; `None` before this owner's first horizon.
+    /// When `horizon` was created, on the monotonic clock; `None` before this owner's first
+    /// horizon.
     horizon_at: Option<Duration>,
     /// The ID bound of the last durable horizon.
     ids_below: HybridTime,
@@ -143,8 +157,8 @@ impl LockTable {
         }
     }
 
-    /// Begins a transaction with a snapshot of the present or of a past time. Every later commit is
-    /// after `safe`.
+    /// Begins a transaction with a snapshot at the past time `at`, or of the present if that is
+    /// `None`. The caller guarantees that every future commit is after `safe`.
     ///
     /// # Errors
     /// Too many transactions are open, or the time is in the future.
@@ -158,13 +172,18 @@ impl LockTable {
             return Err(Reason::Exhausted
                 .error(format!("{LOCAL_OPEN_MAX} transactions are open; end some, or try again")));
         }
+
         let snapshot = match at {
             None => self.visible,
+            // A snapshot of the future would change as transactions commit.
             Some(time) if time > self.clock.read(now).max(safe).max(self.decided.time) => {
                 return Err(Reason::TimeNotKept.error(format!("the time {time} is in the future")));
             }
+            // A commit before that time may not be durable yet, so the snapshot's position covers
+            // everything that was submitted to the log.
             Some(time) => ReadPoint { position: self.decided.position, time },
         };
+
         self.last_ticket.0 += 1;
         let deadline = now.monotonic.saturating_add(self.settings.max_transaction_duration);
         self.open.insert(
@@ -190,6 +209,7 @@ impl LockTable {
         )))
     }
 
+    /// Aborts the transactions that are past their deadlines.
     fn expire(&mut self, now: ClockReading) {
         if planted(Bug::NeverExpires) {
             return;
@@ -225,6 +245,8 @@ impl LockTable {
                 id
             }
         };
+        // The next owner starts at the durable bound. An ID at or above that bound could be higher
+        // than the IDs that are assigned after a takeover.
         let is_allowed = id.time < self.ids_below;
         Ok((id, is_allowed))
     }
@@ -242,6 +264,7 @@ impl LockTable {
         self.check_open(ticket, now)?;
         // Pruning in proportion to the new locks keeps released ones from accumulating.
         self.prune(keys.len() * PRUNED_PER_LOCK);
+
         let snapshot = self.open.get(&ticket).map_or(HybridTime::MIN, |open| open.snapshot);
         let mut conflicts = Vec::new();
         let mut newly_locked = Vec::with_capacity(keys.len());
@@ -250,6 +273,8 @@ impl LockTable {
             if lock.last == ticket {
                 continue;
             }
+
+            // Look for both kinds of conflict: an open holder, and a commit after the snapshot.
             let before = self.last_commit(lock);
             let mut holder = self.open.get(&lock.last);
             if planted(Bug::RowLockIgnored) {
@@ -263,18 +288,24 @@ impl LockTable {
             if planted(Bug::VisibleWriteConflicts) {
                 newer_commit = last_commit.filter(|commit| commit.at.time >= snapshot);
             }
+
             if let Some(holder) = holder {
                 conflicts.push(WriteConflict { index, winner: holder.id, has_committed: false });
             } else if let Some(commit) = newer_commit {
                 conflicts.push(WriteConflict { index, winner: commit.id, has_committed: true });
             } else {
+                // The lock remembers the last commit, which still counts if this transaction
+                // aborts.
                 self.locks.set(key, RowLock { last: ticket, before });
                 newly_locked.push(key);
             }
         }
+
         if let Some(open) = self.open.get_mut(&ticket) {
             open.keys.append(&mut newly_locked);
         }
+
+        // The loop above could not see conflicts with evicted commits.
         let mut unchecked = (self.evicted.time > snapshot).then_some(self.evicted.position);
         if planted(Bug::EvictedWritesUnchecked) {
             unchecked = None;
@@ -295,6 +326,9 @@ impl LockTable {
             // Any commit that wrote the key has been evicted, so later entries do not matter.
             return Lookup::Stored(self.evicted.position.min(snapshot.position));
         };
+
+        // The cached row is used only if the snapshot sees its commit, and no crash can undo that
+        // commit (rule "durable first").
         let mut is_visible = commit.at.time <= snapshot.time;
         if planted(Bug::SnapshotMoves) {
             is_visible = true;
@@ -338,6 +372,7 @@ impl LockTable {
         self.commits.insert(ticket, commit);
         self.commit_order.push_back(ticket);
         self.decided = at;
+
         // The oldest commit may have any size, since it was already in memory as a transaction.
         self.evict_while(|lock_table, first| {
             lock_table.commit_bytes - first.bytes() > lock_table.settings.recent_bytes
@@ -357,6 +392,8 @@ impl LockTable {
     /// Expires transactions and evicts commits. All tablets have applied the log up to `applied`.
     pub fn tick(&mut self, now: ClockReading, applied: LogPosition) {
         self.expire(now);
+        // A commit is no longer needed once the tablets can serve its rows and every snapshot sees
+        // it, because it can then conflict with nothing.
         let oldest = self.oldest_snapshot();
         self.evict_while(|_, first| first.at.position <= applied && first.at.time <= oldest);
         self.written.retain(|_, position| *position > self.evicted.position);
@@ -377,12 +414,14 @@ impl LockTable {
         }
     }
 
+    /// Examines up to `limit` released row locks, and frees those that can cause no more conflicts.
     fn prune(&mut self, limit: usize) {
         self.locks.prune(limit, |ticket| {
             self.open.contains_key(&ticket) || self.commits.contains_key(&ticket)
         });
     }
 
+    /// Returns the time of the oldest snapshot that is open, or that a new transaction would get.
     fn oldest_snapshot(&self) -> HybridTime {
         self.open.values().map(|open| open.snapshot).fold(self.visible.time, Ord::min)
     }
@@ -400,11 +439,14 @@ impl LockTable {
             return false;
         }
 
+        // Either a transaction may have ended since the last horizon, or the oldest snapshot has
+        // moved.
         let has_changed = self.last_id >= self.horizon.ended_below
             || self.oldest_snapshot() != self.horizon.pinned;
         if has_changed {
             return true;
         }
+        // Even an idle leader appends an occasional horizon, so that old versions get collected.
         state.local.is_aging() && elapsed >= self.settings.max_transaction_duration / 4
     }
 

@@ -6,6 +6,7 @@ use crate::record::HybridTime;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TransactionOutcome {
     Open,
+    /// The transaction committed at this time.
     Committed(HybridTime),
     Aborted,
     /// The transaction has ended, and its outcome is no longer retained.

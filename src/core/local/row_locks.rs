@@ -1,5 +1,8 @@
 //! Row locks, which record the last writer of each key. A lock names transactions but not their
 //! state, so ending a transaction changes nothing here, however many keys it has.
+//!
+//! The lock table decides whether a key is locked, by checking whether the transaction that the
+//! lock names is still open. Obsolete locks are removed later, a few at a time.
 
 use super::Ticket;
 use crate::record::TableId;
@@ -56,6 +59,7 @@ impl Default for RowLocks {
 }
 
 impl RowLocks {
+    /// Returns a key's lock. An unknown key gets the default, whose tickets match no transaction.
     pub(super) fn get(&self, key: KeyHash) -> RowLock {
         self.shards[key.shard()].get(&key).copied().unwrap_or_default()
     }
@@ -81,8 +85,10 @@ impl RowLocks {
                 continue;
             };
             let shard = &mut self.shards[key.shard()];
+            // Another transaction may have locked the key since it was released.
             if shard.get(&key).is_some_and(|lock| !is_live(lock.last) && !is_live(lock.before)) {
                 shard.remove(&key);
+                // A hash map never shrinks by itself, and would keep a large transaction's memory.
                 if shard.capacity() > 8 * shard.len().max(MIN_CAPACITY) {
                     shard.shrink_to(MIN_CAPACITY);
                 }

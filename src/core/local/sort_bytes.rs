@@ -1,5 +1,8 @@
 //! Order-preserving byte encodings of values. They determine where rows are stored, so they must
 //! never change.
+//!
+//! The keys of local tables are compared as bytes. A value's text often sorts differently from the
+//! value itself (`10` precedes `9`), so key columns are converted with these functions.
 
 use crate::pg_text::decimal::Decimal;
 use smallvec::SmallVec;
@@ -19,6 +22,7 @@ const END_OF_DIGITS: u8 = 1;
 
 /// Encodes an integer with its length first, so that small numbers are short.
 pub(super) fn integer(number: i64) -> SortBytes {
+    // Leading bytes that only repeat the sign are omitted.
     let sign_bits = if number < 0 { number.leading_ones() } else { number.leading_zeros() };
     let unused_bytes = sign_bits / 8;
     let length = 8 - unused_bytes as u8;
@@ -32,6 +36,7 @@ pub(super) fn integer(number: i64) -> SortBytes {
 
 /// Encodes a decimal number. NaN sorts last, as in PostgreSQL.
 pub(super) fn decimal(text: &str) -> SortBytes {
+    // The text is canonical, so only the three special values fail to parse.
     let Ok(number) = Decimal::parse(text) else {
         let class = match text {
             "-Infinity" => NEGATIVE_INFINITY,
@@ -44,6 +49,7 @@ pub(super) fn decimal(text: &str) -> SortBytes {
         return SortBytes::from_slice(&[ZERO]);
     }
 
+    // Magnitudes are compared first by the position of the decimal point, then by their digits.
     let magnitude =
         integer(number.point).into_iter().chain(number.digits.bytes()).chain([END_OF_DIGITS]);
     let mut bytes = SortBytes::new();

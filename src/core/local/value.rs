@@ -1,5 +1,8 @@
 //! PostgreSQL's types for local tables. Converts a value in any common input syntax to the text
 //! that PostgreSQL would print, and to bytes that sort as the value does.
+//!
+//! The text that PostgreSQL would print is called the value's *canonical* text. `LocalLayout`
+//! converts every value that a client writes. The parsers themselves are in `pg_text`.
 
 use super::sort_bytes::{self, SortBytes};
 use super::{LocalError, Reason};
@@ -17,6 +20,7 @@ const LENGTH_MAX: u32 = 10 << 20;
 /// The highest precision of `numeric`, as in PostgreSQL.
 const PRECISION_MAX: u32 = 1_000;
 
+/// A type that is not an array.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Scalar {
     Bool,
@@ -25,9 +29,10 @@ enum Scalar {
     Int8,
     Float4,
     Float8,
-    /// With its precision and scale.
+    /// The precision and scale, if the type specifies them.
     Numeric(Option<(u32, u32)>),
     Text,
+    /// The maximum length in characters, if there is one.
     Varchar(Option<u32>),
     Char(u32),
     Bytea,
@@ -78,6 +83,7 @@ impl ColumnType {
     /// Local tables do not support this type.
     pub fn named(name: &str) -> Result<Self, LocalError> {
         let words = name.split_whitespace().collect::<Vec<_>>().join(" ").to_ascii_lowercase();
+        // PostgreSQL's internal name for an array type is its element type with a leading `_`.
         let element = words.strip_prefix('_').or_else(|| words.strip_suffix("[]"));
         let scalar = Scalar::named(element.unwrap_or(&words).trim_end()).ok_or_else(|| {
             let known = NAMES.map(|(_, names)| names[0]).join(", ");
@@ -106,6 +112,7 @@ impl ColumnType {
         let text = text.ok_or_else(|| {
             Reason::BadValue.error("a value is not valid UTF-8, or contains a zero byte")
         })?;
+
         let canonical = if self.is_array {
             self.scalar.canonical_array(text).map(Cow::Owned)
         } else {
@@ -128,6 +135,7 @@ impl ColumnType {
             }
             Scalar::Float4 | Scalar::Float8 | Scalar::Numeric(_) => sort_bytes::decimal(text),
             Scalar::Date | Scalar::Timestamp | Scalar::TimestampTz => sort_bytes::timestamp(text),
+            // PostgreSQL ignores trailing spaces when it compares `char(n)` values.
             Scalar::Char(_) => text.trim_end_matches(' ').as_bytes().into(),
             _ => text.as_bytes().into(),
         }
@@ -141,6 +149,8 @@ fn quoted(text: &str) -> String {
 }
 
 impl Scalar {
+    /// Parses a lowercase type name with an optional modifier, such as `numeric(12,2)`. Returns
+    /// `None` if either is not supported.
     fn named(name: &str) -> Option<Self> {
         let (name, modifier) = match name.split_once('(') {
             Some((name, modifier)) => (name.trim_end(), Some(modifier)),
@@ -148,6 +158,7 @@ impl Scalar {
         };
         let (scalar, _) = NAMES.iter().find(|(_, names)| names.contains(&name))?;
         let Some(modifier) = modifier else { return Some(*scalar) };
+
         let numbers: Option<Vec<u32>> = modifier
             .strip_suffix(')')?
             .split(',')
@@ -170,6 +181,7 @@ impl Scalar {
             {
                 Some(Self::Numeric(Some((*digits, *scale))))
             }
+            // Times always keep microseconds, so only the default precision is accepted.
             (Self::Time | Self::Timestamp | Self::TimestampTz, [6]) => Some(*scalar),
             _ => None,
         }
@@ -223,6 +235,7 @@ impl Scalar {
 
     fn canonical_array(self, text: &str) -> Result<String, ParseError> {
         let mut array = TextArray::parse(text, ARRAY_ELEMENTS_MAX)?;
+        // An element can grow enormously, as `1e100000` does, so the size is checked after each.
         let mut remaining = LOCAL_ROW_BYTES_MAX;
         for element in array.elements.iter_mut().flatten() {
             *element = self.canonical(element, false)?.into_owned();
@@ -239,6 +252,7 @@ fn integer(text: &str, max: i64) -> Result<Cow<'_, str>, ParseError> {
     if !(min..=max).contains(&number) {
         return Err(ParseError::Range);
     }
+    // Most input is canonical already, and needs no allocation.
     let is_canonical = !text.starts_with(['+', '0']) && !text.starts_with("-0");
     Ok(if is_canonical { text.into() } else { number.to_string().into() })
 }
@@ -252,6 +266,7 @@ fn check_key_range(printed: String, is_key: bool) -> Result<Cow<'static, str>, P
 
 impl fmt::Display for ColumnType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // `NAMES` has one entry per type, so the comparison must ignore the modifier.
         let is_same = |scalar: &Scalar| {
             std::mem::discriminant(scalar) == std::mem::discriminant(&self.scalar)
         };

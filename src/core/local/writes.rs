@@ -1,4 +1,8 @@
 //! A transaction's write set, by table and in key order.
+//!
+//! A transaction on local tables buffers its writes here until it commits, and its own reads look
+//! here first. Only the last write of each key is kept. For rollbacks to a savepoint, an undo log
+//! records what each write replaced.
 
 use super::LocalLayout;
 use crate::limits::LOCAL_WRITE_OVERHEAD_BYTES;
@@ -11,6 +15,7 @@ use std::sync::Arc;
 /// A buffered [`LocalWrite`], without its table and key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pending {
+    /// The packed row. For a delete, it has only the key columns.
     pub row: ByteView,
     pub deletes: bool,
     /// The last savepoint before this write.
@@ -35,10 +40,12 @@ pub type TableWrites = Arc<BTreeMap<ByteView, Pending>>;
 /// What a key had in the write set before its first write after a savepoint.
 #[derive(Clone, Debug)]
 struct Undo {
+    /// The last savepoint before the write.
     after: Savepoint,
     /// The index of the key's table.
     table_index: usize,
     key: ByteView,
+    /// The write to restore, or `None` if the transaction had not written the key.
     earlier: Option<Pending>,
 }
 
@@ -46,6 +53,7 @@ struct Undo {
 #[derive(Clone, Debug, Default)]
 pub struct Writes {
     tables: SmallVec<[(Arc<LocalLayout>, TableWrites); 2]>,
+    /// The memory that the writes use, including the replaced ones in `undos`.
     bytes: usize,
     last_savepoint: Savepoint,
     /// An undo record for each key's first write after a savepoint, oldest first.
@@ -130,6 +138,7 @@ impl Writes {
         if savepoint == Savepoint::default() {
             *self = Self { last_savepoint: self.last_savepoint, ..Self::default() };
         }
+        // Undo the newest writes first, so that each key ends up with its value at the savepoint.
         while let Some(Undo { table_index, key, earlier, .. }) =
             self.undos.pop_if(|undo| undo.after >= savepoint)
         {

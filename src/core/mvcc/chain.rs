@@ -1,5 +1,9 @@
 //! Walks the versions of one key, newest first, to find the row that a reader sees ([`Chain`]) or
 //! everything that has happened to the key ([`history`]).
+//!
+//! Versions with the same time come from one transaction, in which several streams wrote the key.
+//! For example, a row that moves between servers is deleted on one and inserted on the other. The
+//! parent module lists the rules that choose among versions.
 
 use super::visibility::{Truncation, Truncations, VersionMeta, VersionStatus, sees};
 use crate::coordinator::ReadPoint;
@@ -9,11 +13,11 @@ use crate::record::{HybridTime, LogPosition, TableId};
 /// What to do with a version that was offered to a [`Chain`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Offer {
-    /// It is the best version so far: remember its row.
+    /// The version is the best so far. The caller must remember its row.
     Best,
-    /// It is irrelevant.
+    /// The version is irrelevant, but an older one may be relevant.
     Skipped,
-    /// Neither it nor any older version is relevant: the search is finished.
+    /// Neither this version nor any older one is relevant. The search is finished.
     Done,
 }
 
@@ -53,12 +57,15 @@ impl<'a> Chain<'a> {
             }
             return Offer::Skipped;
         }
+
+        // Only a version of the same transaction can still beat the best one.
         if self.best.is_some_and(|best| time < best.time) {
             return Offer::Done;
         }
         if !sees(self.at, time, position) {
             return Offer::Skipped;
         }
+
         let status = self.truncations.status(self.table, version, self.at);
         let is_live = !deleted && status == VersionStatus::Valid;
         if planted(Bug::DeleteBeatsWrite) && self.best.is_some() && deleted {
@@ -100,6 +107,7 @@ pub fn history(
     truncations: &Truncations,
 ) -> Vec<KeyEvent> {
     let mut events: Vec<KeyEvent> = Vec::with_capacity(chain.len());
+    // The loop goes back in time, so the next write is the one that it has just handled.
     let mut next_write: Option<HybridTime> = None;
     let mut start = 0;
     for of_transaction in chain.chunk_by(|newer, older| newer.time == older.time) {
@@ -129,8 +137,8 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Whether this version takes precedence: a write does over another stream's delete, and a
-    /// valid version over one that a truncation removed.
+    /// Whether this version takes precedence. A write beats another stream's delete, and a valid
+    /// version beats one that a truncation removed.
     fn beats(&self, other: &Self) -> bool {
         if self.version.deleted != other.version.deleted {
             return other.version.deleted;

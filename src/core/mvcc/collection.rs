@@ -1,14 +1,19 @@
 //! Garbage collection: which versions no reader can see any more.
+//!
+//! The built-in store sweeps over its keys, and calls `collectable` for each. The *horizon* is the
+//! oldest read point that the store still serves.
 
 use super::visibility::{Truncations, VersionMeta, VersionStatus};
 use crate::coordinator::ReadPoint;
 use crate::planted::{Bug, planted};
 use crate::record::TableId;
 
-/// Returns the indexes of the versions of one key that may be dropped, given that every reader's
-/// position and time are at or after those of `horizon`, and that nothing more will commit at or
-/// before its time. `chain` contains the key's versions, newest first; the newest `keep_versions`
-/// of them are always retained, unless the key is deleted.
+/// Returns the indexes of the versions of one key that may be dropped. `chain` contains the key's
+/// versions, newest first. The newest `keep_versions` of them are retained, unless the key is
+/// deleted.
+///
+/// Every reader's position and time must be at or after those of `horizon`, and nothing more may
+/// commit at or before the horizon's time.
 ///
 /// No reader sees anything older than the newest version that every reader sees. If that version is
 /// a delete, or was removed by a truncation that every reader sees, the key is deleted: the version
@@ -24,8 +29,10 @@ pub fn collectable(
     keep_versions: usize,
     truncations: &Truncations,
 ) -> Vec<usize> {
+    // Set aside the versions that a copy replaced, so that they do not count for `keep_versions`.
     let replaced = |index: &usize| truncations.is_replaced(table, &chain[*index], horizon);
     let (mut dropped, remaining): (Vec<usize>, Vec<usize>) = (0..chain.len()).partition(replaced);
+
     let versions = || remaining.iter().map(|&index| &chain[index]);
     let status = |version: &VersionMeta| truncations.status(table, version, horizon);
     let is_visible_to_all = |version: &VersionMeta| {
@@ -39,6 +46,7 @@ pub fn collectable(
     let newest_settled = versions()
         .find(|version| is_visible_to_all(version) && status(version) != VersionStatus::Superseded);
 
+    // Count how many of the remaining versions to keep, starting with the newest.
     let mut kept = remaining.len();
     if let Some(settled) = newest_settled {
         // Several streams may have written the key in that transaction. The key is deleted only if

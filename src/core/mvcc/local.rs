@@ -37,9 +37,11 @@ impl LocalRetention {
         self.aged.min(self.pinned)
     }
 
-    /// Returns the status of a version that has `newer` newer versions. `ended` is when it was
-    /// replaced or, if it is the newest version and a delete, when that happened. If a version is
+    /// Returns the status of a version that has `newer` newer versions. If a version is
     /// collectable, so are all older ones.
+    ///
+    /// `ended` is when the version was replaced. For the newest version, it is the version's own
+    /// time if that is a delete, and otherwise `None`.
     #[must_use]
     pub fn status(&self, newer: usize, ended: Option<HybridTime>) -> LocalVersionStatus {
         let Some(ended) = ended else { return LocalVersionStatus::Current };
@@ -49,6 +51,7 @@ impl LocalRetention {
         if planted(Bug::SnapshotCollected) {
             return LocalVersionStatus::Collectable;
         }
+        // A snapshot from before the replacement may still read this version.
         if ended > self.pinned {
             LocalVersionStatus::Pinned
         } else {

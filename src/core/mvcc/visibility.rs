@@ -1,5 +1,12 @@
 //! How truncations and switches affect a single row version. The parent module lists the rules, and
 //! `chain` applies them to all versions of a key.
+//!
+//! A *table part* is the rows of a table that one stream wrote. A copy of a part stores all of its
+//! rows at one time, the copy's *base*. They stay hidden until a *switch* makes that copy visible
+//! in place of the part's older versions. A switch without a copy hides the part.
+//!
+//! A copy's snapshot is taken after its base is chosen. So the stream can deliver writes after the
+//! base that the copy already contains. These are recognized by their xids, and ignored.
 
 use crate::coordinator::ReadPoint;
 use crate::planted::{Bug, planted};
@@ -26,6 +33,7 @@ impl VersionMeta {
     /// Whether this is a row of the copy with this base, or a write on top of it.
     #[must_use]
     pub fn is_in_or_after_copy(&self, base: HybridTime) -> bool {
+        // Only streamed writes have a log position.
         if self.position > LogPosition(0) {
             if planted(Bug::ChangesAfterCopyIgnored) {
                 return false;
@@ -37,6 +45,7 @@ impl VersionMeta {
         if planted(Bug::OldCopyStays) {
             return self.time <= base;
         }
+        // A copied row with any other time belongs to another copy.
         self.time == base
     }
 }
@@ -111,8 +120,9 @@ pub enum VersionStatus {
 /// Every truncation and switch that a tablet knows, by table and stream.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub struct Truncations {
+    /// The truncations of each table part, oldest first.
     by_origin: BTreeMap<(TableId, SourceTabletId), Vec<Truncation>>,
-    /// In ascending order of position and time.
+    /// The switches of each table part, in ascending order of position and time.
     switches: BTreeMap<(TableId, SourceTabletId), Vec<SwitchAt>>,
     /// The xid snapshots of copies, by base. They apply to versions that have an xid.
     snapshots: BTreeMap<(TableId, SourceTabletId, HybridTime), Arc<XidSnapshot>>,
@@ -167,6 +177,7 @@ impl Truncations {
         let order = |switch: &SwitchAt| (switch.position, switch.time);
         let index = switches.partition_point(|known| order(known) < order(&switch));
         match switches.get_mut(index) {
+            // Of two switches at the same position and time, the one that is added last wins.
             Some(known) if order(known) == order(&switch) => *known = switch,
             _ => switches.insert(index, switch),
         }
@@ -372,6 +383,7 @@ impl Truncations {
         if self.is_in_copy(table, version.stream, base, (version.time, version.xid)) {
             return VersionStatus::Superseded;
         }
+        // The copy has no switch yet, so any truncation may be one that its snapshot has seen.
         let copy = CopyTimes { base, visible_at: HybridTime::MAX };
         self.truncation_status(table, version, at, Some(copy))
     }
@@ -392,7 +404,9 @@ impl Truncations {
             let of_any_stream = self.by_origin.iter().find(|((of, _), _)| *of == table);
             of_origin = of_any_stream.map(|(_, truncations)| truncations);
         }
+
         let of_origin = of_origin.map_or(&[][..], Vec::as_slice);
+        // A version with the same time as a truncation survives it.
         let first_later = of_origin.partition_point(|truncation| truncation.time <= version.time);
         for truncation in &of_origin[first_later..] {
             let Truncation { time, position, xid } = *truncation;

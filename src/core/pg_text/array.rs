@@ -1,4 +1,5 @@
-//! Arrays: `{1,"two words",NULL}`, `[0:1][1:1]={{a},{b}}`.
+//! Parses and prints PostgreSQL's text form of arrays, such as `{1,"two words",NULL}` or, with
+//! explicit bounds, `[0:1][1:1]={{a},{b}}`. The elements stay text, for the caller to convert.
 
 use super::ParseError;
 use std::iter::Peekable;
@@ -13,7 +14,7 @@ type CharStream<'a> = Peekable<Chars<'a>>;
 pub struct TextArray {
     /// The length and lower bound of each dimension. Empty for an empty array.
     pub dimensions: Vec<(usize, i32)>,
-    /// The elements in text form.
+    /// The elements in text form; `None` is NULL.
     pub elements: Vec<Option<String>>,
 }
 
@@ -21,16 +22,20 @@ impl TextArray {
     /// Parses an array of at most `max_elements` elements.
     pub fn parse(text: &str, max_elements: usize) -> Result<Self, ParseError> {
         let (bounds, body) = text.split_at(text.find('{').ok_or(ParseError::Syntax)?);
+        // The number of leading braces is the number of dimensions.
         let mut opening = body.bytes().filter(|byte| !byte.is_ascii_whitespace());
         let depth = opening.clone().take_while(|byte| *byte == b'{').count();
         if depth > DIMENSIONS_MAX {
             return Err(ParseError::Length);
         }
+
         let mut array = Self { dimensions: Vec::new(), elements: Vec::new() };
         let mut chars = body.chars().peekable();
         if depth == 1 && opening.nth(1) == Some(b'}') {
+            // The empty array has no dimensions. Skip past its closing brace.
             chars.find(|ch| *ch == '}');
         } else {
+            // The lengths are not known yet, and the lower bounds default to 1.
             array.dimensions = vec![(0, 1); depth];
             array.parse_level(&mut chars, 0, max_elements)?;
         }
@@ -38,6 +43,7 @@ impl TextArray {
             return Err(ParseError::Syntax);
         }
 
+        // The bounds come first in the text, but can be checked only once the lengths are known.
         array.parse_bounds(bounds.trim_ascii()).ok_or(ParseError::Syntax)?;
         Ok(array)
     }
@@ -91,6 +97,7 @@ impl TextArray {
             .split("][");
         for (length, first) in &mut self.dimensions {
             let bound = bounds.next()?;
+            // `[3]` is short for `[1:3]`.
             let (lower, upper) = bound.split_once(':').unwrap_or(("1", bound));
             *first = lower.parse().ok()?;
             let upper: i32 = upper.parse().ok()?;
@@ -135,6 +142,7 @@ fn parse_element(chars: &mut CharStream<'_>) -> Option<Option<String>> {
     let terminators = if is_quoted { "\"" } else { ",}" };
 
     let mut text = String::new();
+    // The length of `text` up to and including its last escaped character.
     let mut escaped_len = 0;
     while let Some(ch) = chars.next_if(|ch| !terminators.contains(*ch)) {
         match ch {
@@ -160,6 +168,7 @@ fn parse_element(chars: &mut CharStream<'_>) -> Option<Option<String>> {
     if is_null { Some(None) } else { Some(Some(text)) }
 }
 
+/// Appends one list in braces or, if no dimension is left, a single element.
 fn print_level(dimensions: &[(usize, i32)], elements: &[Option<String>], text: &mut String) {
     let Some(((length, _), inner)) = dimensions.split_first() else {
         return print_element(elements.first().and_then(Option::as_deref), text);
@@ -177,6 +186,7 @@ pub fn print_element(value: Option<&str>, text: &mut String) {
         text.push_str("NULL");
         return;
     };
+    // PostgreSQL counts the vertical tab as whitespace, but `is_ascii_whitespace` does not.
     let is_special = |ch: char| "{},\"\\\x0b".contains(ch) || ch.is_ascii_whitespace();
     if value.is_empty() || value.eq_ignore_ascii_case("NULL") || value.contains(is_special) {
         text.extend(["\"", &value.replace('\\', "\\\\").replace('"', "\\\""), "\""]);

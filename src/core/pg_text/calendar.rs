@@ -1,5 +1,8 @@
 //! Dates and times in ISO format, stored as days and microseconds since 2000. `i64::MIN` and
 //! `i64::MAX` are the infinities.
+//!
+//! This module handles SQL values, over PostgreSQL's whole range of dates. `date_time` splits a
+//! text into fields, and the functions here check their ranges and convert them.
 
 use super::ParseError;
 use super::date_time::{Date, DateTime};
@@ -9,8 +12,9 @@ pub use super::date_time::{DAY, HOUR, MINUTE, SECOND};
 
 /// 1970-01-01, in days since 2000.
 pub const UNIX_EPOCH: i64 = -10_957;
-/// PostgreSQL's bounds, in days: 4714 BC to 5874897 for dates, to 294276 for timestamps.
+/// PostgreSQL's range of dates, in days since 2000: from 4714 BC to AD 5874897.
 const DATES: std::ops::Range<i64> = -2_451_545..2_145_031_949;
+/// The first day after PostgreSQL's range of timestamps, which ends with AD 294276.
 const TIMESTAMP_DAYS_END: i64 = 106_751_983;
 
 #[must_use]
@@ -106,8 +110,10 @@ fn print_infinity(time: i64) -> Option<String> {
     }
 }
 
+/// Formats a date, and puts `clock` between the date and its era.
 fn print_day(days: i64, clock: &str) -> String {
     let (year, month, day) = civil(days);
+    // The calendar has no year 0: the year before AD 1 is 1 BC.
     let (year, era) = if year > 0 { (year, "") } else { (1 - year, " BC") };
     format!("{year:04}-{month:02}-{day:02}{clock}{era}")
 }
@@ -126,8 +132,9 @@ pub fn time(text: &str) -> Result<(i64, Option<i64>), ParseError> {
     parse(text, |fields| fields.time.is_some()).map(|parsed| (parsed.clock, parsed.east))
 }
 
-/// Parses a timestamp, and returns whether it is in UTC. It is if the type `has_zone` and the text
-/// has an offset. Otherwise it is the local time as written.
+/// Parses a timestamp into microseconds since 2000. The flag is true if the result is in UTC, which
+/// requires `has_zone` and an offset in the text, or is infinite. Otherwise the result is the local
+/// time as written.
 pub fn timestamp(text: &str, has_zone: bool) -> Result<(i64, bool), ParseError> {
     if let Some(infinity) = infinity(text) {
         return Ok((infinity, true));
@@ -160,6 +167,7 @@ struct Parsed {
     east: Option<i64>,
 }
 
+/// Parses and validates a date, a time or both. A missing date or time counts as zero.
 fn parse(text: &str, has_required_fields: fn(&DateTime<'_>) -> bool) -> Result<Parsed, ParseError> {
     let mut text = text.trim_ascii();
     if text.eq_ignore_ascii_case("epoch") {
@@ -168,7 +176,9 @@ fn parse(text: &str, has_required_fields: fn(&DateTime<'_>) -> bool) -> Result<P
     let fields = DateTime::parse(text).filter(has_required_fields).ok_or(ParseError::Syntax)?;
     let east =
         fields.offset.map(|east| checked_offset(east).ok_or(ParseError::Syntax)).transpose()?;
+
     let time = fields.time.unwrap_or_default();
+    // As in PostgreSQL, digits beyond microseconds are rounded, not truncated.
     let fraction = match time.fraction {
         "" => 0,
         text => (text.parse::<f64>().or(Err(ParseError::Syntax))? * 1e6).round_ties_even() as i64,

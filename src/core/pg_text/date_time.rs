@@ -1,6 +1,7 @@
 //! The parser for dates, times and timestamps. It splits a text into fields; its callers,
 //! [`super::calendar`] and [`super::timestamp`], decide which fields and ranges they accept.
 
+// The units of time, in microseconds.
 pub const SECOND: i64 = 1_000_000;
 pub const MINUTE: i64 = 60 * SECOND;
 pub const HOUR: i64 = 60 * MINUTE;
@@ -51,18 +52,24 @@ pub(super) struct DateTime<'a> {
 }
 
 impl<'a> DateTime<'a> {
+    /// Parses a date, a time, a zone and an era, each of which is optional. Returns `None` if one
+    /// is malformed, or if any text is left over.
     pub(super) fn parse(text: &'a str) -> Option<Self> {
         let mut scanner = Scanner { rest: text, is_lenient: false };
         let mut fields = Self::default();
+
+        // A year has at least four digits, and an hour at most two.
         if scanner.digits() >= 4 {
             fields.date = Some(scanner.date()?);
         }
+        // ISO 8601 separates the date and the time with a `T`.
         scanner.eat("t");
         scanner.skip_space();
         if scanner.digits() > 0 {
             fields.time = Some(scanner.time()?);
         }
         scanner.skip_space();
+
         // JDBC puts the era before the zone, PostgreSQL after it.
         let mut is_before_christ = scanner.eat("bc");
         scanner.skip_space();
@@ -78,12 +85,14 @@ impl<'a> DateTime<'a> {
         if !is_anno_domini {
             is_before_christ |= scanner.eat("bc");
         }
+
         fields.date = fields.date.map(|date| Date { is_before_christ, ..date });
         fields.is_lenient = scanner.is_lenient;
         scanner.rest.is_empty().then_some(fields)
     }
 }
 
+/// A cursor in the text that is being parsed.
 struct Scanner<'a> {
     rest: &'a str,
     /// See [`DateTime::is_lenient`].
@@ -107,6 +116,7 @@ impl<'a> Scanner<'a> {
         is_match
     }
 
+    /// Like `eat`, for a word that only SQL input allows.
     fn eat_lenient(&mut self, word: &str) -> bool {
         let is_match = self.eat(word);
         self.is_lenient |= is_match;
@@ -122,8 +132,10 @@ impl<'a> Scanner<'a> {
         leading_digits(self.rest)
     }
 
+    /// Consumes a number of up to `max_digits` digits. Returns `None` if no digit comes next.
     fn number(&mut self, max_digits: usize) -> Option<i64> {
         let digits = self.take(self.digits().min(max_digits));
+        // PostgreSQL's output pads every field to at least two digits.
         self.is_lenient |= digits.len() == 1;
         digits.parse().ok()
     }
@@ -132,6 +144,7 @@ impl<'a> Scanner<'a> {
         if self.eat(separator) { self.number(2) } else { None }
     }
 
+    /// Parses `2024-01-02` or `20240102`. The caller sets the era.
     fn date(&mut self) -> Option<Date> {
         let [year, month, day] = if self.digits() == 8 {
             self.is_lenient = true;

@@ -1,4 +1,5 @@
-//! `numeric`, represented as a string of digits.
+//! Parses, rounds and prints `numeric` values. They can have far more digits than a machine type,
+//! so they are represented as strings of digits.
 
 use super::ParseError;
 
@@ -30,14 +31,17 @@ pub fn canonical(
 ) -> Result<String, ParseError> {
     match special(text) {
         Some(special) if modifier.is_none() || special == "NaN" => return Ok(special.into()),
+        // PostgreSQL allows NaN in a column with a precision, but no infinity.
         Some(_) => return Err(ParseError::Range),
         None => {}
     }
+
     let mut number = Decimal::parse(text)?;
     let (integer_digits_max, scale) = match modifier {
         Some((digits, scale)) => (i64::from(digits - scale), i64::from(scale)),
         None => (INTEGER_DIGITS_MAX, if trim_zeros { number.min_scale() } else { number.scale }),
     };
+    // Rounding can add a digit, as from 9.99 to 10.0, so it must precede the range check.
     number.round(scale);
     let is_too_large = !number.digits.is_empty() && number.point > integer_digits_max;
     if scale > SCALE_MAX || is_too_large {
@@ -46,7 +50,7 @@ pub fn canonical(
     Ok(number.print(scale))
 }
 
-/// A finite number of any precision.
+/// A finite number of any precision. For example, 0.0120 has the digits `12`, point -1 and scale 4.
 pub struct Decimal {
     pub is_negative: bool,
     /// The significant digits, without leading or trailing zeros. Empty for zero.
@@ -59,9 +63,11 @@ pub struct Decimal {
 }
 
 impl Decimal {
+    /// Parses a number with an optional sign, fraction and exponent, such as `-1.50e3`.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
         let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
         let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
+        // The exponent is clamped so that the arithmetic below cannot overflow.
         let exponent = exponent
             .parse::<i64>()
             .map_err(|_| ParseError::Syntax)?
@@ -71,6 +77,7 @@ impl Decimal {
         if all.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(ParseError::Syntax);
         }
+
         let significant = all.trim_start_matches('0');
         let decimals = fraction.len() as i64 - exponent;
         Ok(Self {

@@ -1,4 +1,5 @@
-//! `float4` and `float8`. `is_single` selects `float4`.
+//! Parses and prints `float4` and `float8` as PostgreSQL does, where that differs from Rust. Both
+//! types are passed as `f64`, and `is_single` selects `float4`.
 
 use super::ParseError;
 use super::decimal::Decimal;
@@ -28,6 +29,9 @@ pub fn print(number: f64, is_single: bool) -> String {
     if number.is_infinite() {
         return if number > 0.0 { "Infinity" } else { "-Infinity" }.into();
     }
+
+    // Start with Rust's shortest form, and add digits while it is one that PostgreSQL avoids.
+    // Seventeen digits are enough to identify any `f64`.
     let mut scientific =
         if is_single { format!("{:e}", number as f32) } else { format!("{number:e}") };
     while is_halfway(number, is_single, &scientific) == Some(true) {
@@ -37,6 +41,8 @@ pub fn print(number: f64, is_single: bool) -> String {
         scientific =
             longer.find(|longer| parse(longer, is_single) == Ok(number)).unwrap_or_default();
     }
+
+    // Only NaN has no exponent.
     let Some((digits, exponent)) = scientific.split_once('e') else { return scientific };
     // PostgreSQL prints no exponent within these ranges.
     match (is_single, exponent.parse().unwrap_or(0)) {
@@ -58,11 +64,14 @@ fn is_halfway(number: f64, is_single: bool, scientific: &str) -> Option<bool> {
     };
     let decimal = Decimal::parse(scientific).ok()?;
     let [below, above] = neighbors;
+    // Where floats are this close together, a midpoint is no shorter than the number itself.
     if above - below <= 2.0 {
         return None;
     }
+
     let zeros = u32::try_from(decimal.point - decimal.digits.len() as i64).ok()?;
-    // All values are halved once per zero, so that they fit in a `u128`.
+    // Test `2 * decimal == number + neighbor` exactly, in integers. Both sides are divided by
+    // `2^zeros`, so that they fit in a `u128`. That leaves `5^zeros` of the decimal's `10^zeros`.
     let digits = decimal.digits.parse::<u128>().ok()?;
     let twice = (2 * digits).checked_mul(5_u128.checked_pow(zeros)?)?;
     let halved = |number: f64| {

@@ -1,4 +1,5 @@
-//! `interval`, in the `postgres` interval style.
+//! Parses and prints `interval` values in PostgreSQL's default style, such as
+//! `1 year 2 mons 3 days 04:05:06`.
 
 use super::ParseError;
 use super::calendar::{self, DAY, HOUR, MINUTE, SECOND};
@@ -57,6 +58,7 @@ impl Interval {
         })
     }
 
+    /// Parses an interval. The ISO 8601 form (`P1Y2M`) is not supported.
     pub fn read(text: &str) -> Result<Self, ParseError> {
         let sum = parse_parts(&text.to_ascii_lowercase()).ok_or(ParseError::Syntax)?;
         Self::checked([sum.months, sum.days, sum.micros]).ok_or(ParseError::Range)
@@ -89,6 +91,7 @@ fn parse_parts(text: &str) -> Option<Amount> {
     let sign = if text.ends_with(" ago") { -1 } else { 1 };
     let text = text.strip_suffix(" ago").unwrap_or(text);
 
+    // The `postgres_verbose` style begins with an `@`, which has no meaning.
     let mut rest = text.strip_prefix('@').unwrap_or(text).trim_ascii_start();
     let mut sum = Amount::default();
     let mut units = Vec::new();
@@ -144,6 +147,7 @@ fn parse_time(text: &str) -> Option<Amount> {
 /// fraction of a month counts 30 days per month.
 fn parse_amount(number: &str, unit: &str) -> Option<Amount> {
     let sign = number.parse::<f64>().ok()?.signum();
+    // The whole part is parsed as an integer, because a float would round a large one.
     let (whole, fraction) =
         number.trim_start_matches(['+', '-']).split_once('.').unwrap_or((number, ""));
     let whole = if whole.is_empty() {
@@ -184,6 +188,7 @@ impl std::fmt::Display for Interval {
                 follows_negative = amount < 0;
             }
         }
+        // An interval of zero is printed as `00:00:00`.
         if parts.is_empty() || self.micros != 0 {
             let plus = if follows_negative { "+" } else { "" };
             let sign = if self.micros < 0 { "-" } else { plus };

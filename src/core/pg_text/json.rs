@@ -1,4 +1,7 @@
-//! `json`, which is stored as written, and `jsonb`.
+//! Parses JSON, and normalizes it to the text that PostgreSQL prints for `jsonb`.
+//!
+//! A document is parsed one level at a time, and nested values stay raw text. Numbers therefore
+//! never pass through a float, and keep all of their digits.
 
 use super::{ParseError, decimal};
 use crate::limits::JSONB_DEPTH_MAX;

@@ -20,6 +20,7 @@ pub mod timestamp;
 pub enum ParseError {
     Syntax,
     Range,
+    /// The value is too long, has too many elements, or is nested too deeply.
     Length,
     /// An escape sequence denotes a zero byte, which text must not contain.
     ZeroByte,

@@ -1,4 +1,4 @@
-//! Values of composite types: `(1,"two words",,"say ""hi""")`.
+//! Parses and prints the text form of composite values: `(1,"two words",,"say ""hi""")`.
 
 use super::ParseError;
 
@@ -13,6 +13,7 @@ pub fn parse(text: &str) -> Result<Vec<Option<String>>, ParseError> {
         match ch {
             ',' if !is_quoted => fields.push(field.take()),
             '\\' => field.get_or_insert_default().push(chars.next().ok_or(ParseError::Syntax)?),
+            // Within quotes, a doubled quote stands for one quote.
             '"' if is_quoted && chars.next_if_eq(&'"').is_some() => {
                 field.get_or_insert_default().push('"')
             }
@@ -34,6 +35,7 @@ pub fn parse(text: &str) -> Result<Vec<Option<String>>, ParseError> {
 /// Formats the fields as PostgreSQL does, with quotes only where they are needed.
 #[must_use]
 pub fn print(fields: &[Option<String>]) -> String {
+    // PostgreSQL counts the vertical tab as whitespace, but `is_ascii_whitespace` does not.
     let is_special = |ch: char| "(),\"\\\x0b".contains(ch) || ch.is_ascii_whitespace();
     let print_field = |field: &Option<String>| match field {
         Some(text) if text.is_empty() || text.contains(is_special) => {

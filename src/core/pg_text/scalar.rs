@@ -1,4 +1,5 @@
-//! Integers, `bool`, `bytea`, `uuid`, and strings with a length limit.
+//! Parses and prints the simple types as PostgreSQL does: integers, `bool`, `bytea`, `uuid`, and
+//! strings with a length limit.
 
 use super::ParseError;
 use std::num::IntErrorKind;
@@ -62,9 +63,12 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
 /// Parses the hex format or the escape format.
 pub fn bytea(text: &str) -> Result<Vec<u8>, ParseError> {
     if let Some(digits) = text.strip_prefix("\\x") {
+        // The hex format allows whitespace between pairs of digits, but not within a pair.
         let parts = digits.split_ascii_whitespace().map(from_hex).collect::<Option<Vec<_>>>();
         return parts.map(|parts| parts.concat()).ok_or(ParseError::Syntax);
     }
+
+    // In the escape format, a backslash precedes either another one or three octal digits.
     let mut bytes = Vec::new();
     let mut rest = text.as_bytes();
     loop {

@@ -1,6 +1,9 @@
 //! Converts PostgreSQL's text form of dates and timestamps (`DateStyle = ISO`) to ISO 8601 and to
 //! PostgreSQL's internal numbers. The functions return `None` for any other text, such as
 //! `infinity`, which is then left unchanged.
+//!
+//! The ISO forms are used to print rows as JSON, and the numbers to send rows to a replica in
+//! binary format. The module also has the calendar arithmetic, and formats times for operators.
 
 use super::calendar::{self, DAY, UNIX_EPOCH};
 use super::date_time::DateTime;
@@ -22,6 +25,7 @@ pub fn iso_utc(text: &str) -> Option<String> {
     let fields = parse_output(text)?;
     let date = fields.date?;
     let time = fields.time?;
+    // Subtracting the offset can move the time into the previous or the next day.
     let utc = time.whole_micros() - fields.offset?;
     let local_day = days(date.astronomical_year(), date.month, date.day);
     let (year, month, day) = civil_from_days(local_day + utc.div_euclid(DAY));
@@ -163,6 +167,7 @@ pub fn zone(offset: &str) -> Option<i64> {
     Some(sign * seconds)
 }
 
+/// Formats a date. ISO 8601 requires a sign for years outside 0 to 9999.
 fn iso_day(year: i64, month: i64, day: i64) -> String {
     if (0..=9999).contains(&year) {
         format!("{year:04}-{month:02}-{day:02}")
@@ -183,12 +188,15 @@ pub fn days(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year
 }
 
-/// The inverse of [`days`].
+/// The inverse of [`days`]. Returns the year, month and day.
 pub fn civil_from_days(days: i64) -> (i64, i64, i64) {
     let era = days.div_euclid(146_097);
     let day = days.rem_euclid(146_097);
+    // Without the leap days, every year has 365 days. There is one every 4 years, except every 100
+    // years, but again every 400 years.
     let year_of_era = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
     let day_of_year = day - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    // Months are counted from March, so January and February belong to the next calendar year.
     let march_month = (5 * day_of_year + 2) / 153;
     let month = (march_month + 2) % 12 + 1;
     let march_year = era * 400 + year_of_era;

@@ -18,6 +18,7 @@ static ON: LazyLock<AtomicU32> = LazyLock::new(|| {
     let named = std::env::var("UNTORN_MUTANT").ok().and_then(|number| number.parse().ok());
     AtomicU32::new(named.unwrap_or_default())
 });
+/// For each mutant, whether it would have made a difference since the last `take_effective`.
 static EFFECTIVE: [AtomicBool; MUTANTS_MAX] = [const { AtomicBool::new(false) }; MUTANTS_MAX];
 
 /// Whether this mutant is enabled, for a call site where it always makes a difference.

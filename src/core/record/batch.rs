@@ -1,4 +1,8 @@
 //! The batches and chunks that a source delivers.
+//!
+//! A batch has records with their final positions in the stream. A chunk is a fragment of a large
+//! transaction that has not ended yet. The batch that ends the transaction *adopts* its chunks,
+//! which makes their writes part of the stream.
 
 use super::{HybridTime, OpId, Record, SourceTransactionId, TableSchema, Write, WriteOp};
 use std::time::Duration;
@@ -48,9 +52,10 @@ impl SourceBatch {
 /// them are valid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkOrigin {
-    /// The transaction that they belong to, by the ID that the batch's records use.
+    /// The transaction that the chunks belong to, by the ID that the batch's records use.
     pub transaction: SourceTransactionId,
-    /// Where its branch opened: its end position, index 1.
+    /// Where the transaction's branch opened. The term is the transaction's end position, and the
+    /// index is 1.
     pub opened: OpId,
     /// The connection that delivered them; unique among the stream's connections.
     pub connection: u64,

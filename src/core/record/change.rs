@@ -1,4 +1,8 @@
 //! The records that a stream carries.
+//!
+//! Every kind of source translates its changes into these records. Each stream in which a
+//! transaction wrote carries Write records, followed by an Applying record. Those form the stream's
+//! *branch* of the transaction. A Commit or Aborted record gives the outcome.
 
 use super::{
     BranchId, HybridTime, Key, Marker, OpId, Row, SourceTransactionId, TableId, TableSchema,
@@ -8,11 +12,15 @@ use serde::{Deserialize, Serialize};
 /// What a write does to its key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WriteOp {
-    /// Sets the row. `fill_from` is set when an update changed the key, and unchanged cells must be
-    /// filled from the old key. The old key's delete is a separate write that follows this one, so
-    /// the old key's newest earlier write is the row to fill from. At the start of a chunk, the row
-    /// is filled before it is stored, from whichever replica tablet has the old key; elsewhere it
-    /// is filled when its transaction is applied, and both keys must be on the same tablet.
+    /// Inserts or replaces the row.
+    ///
+    /// If an update changed the key and omitted unchanged cells, `fill_from` is the old key. The
+    /// cells are filled from that key's newest earlier write. The old key is deleted by a separate
+    /// write, which follows this one.
+    ///
+    /// The first write of a chunk can be filled before it is stored, from whichever replica tablet
+    /// has the old key. Any other write is filled when its transaction is applied, so both keys
+    /// must be on the same tablet.
     Put {
         row: Row,
         /// The key that unchanged cells are filled from, if it differs from the write's key.
@@ -30,7 +38,8 @@ pub enum WriteOp {
     /// Like a delete by content key, but includes the content, so that a replica without such keys
     /// can search for the row.
     ///
-    /// With an ordinary key and no cells, it is a delete that names the version whose key it has.
+    /// With an ordinary key, the row has no cells. Its schema version then says which columns the
+    /// key consists of (rule "one key at a time").
     Remove(Row),
 }
 
@@ -80,8 +89,8 @@ pub enum Record {
         transaction: SourceTransactionId,
         /// The number of Write records, if the source counts them.
         records: Option<u64>,
-        /// When the branch was prepared, for sources where the use of the ID that it belongs to is
-        /// determined later.
+        /// When the branch was prepared. PostgreSQL lets applications reuse a gid, and this time
+        /// helps to determine which use of the gid the branch belongs to.
         prepared_at: Option<HybridTime>,
         /// The name under which the source will end this branch, if it differs from the
         /// transaction's ID: the full gid, when `gid_pattern` matches only part of it. Stored with

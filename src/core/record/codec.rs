@@ -109,6 +109,7 @@ pub fn decode<'a, T: Deserialize<'a>>(version: u8, bytes: &'a [u8]) -> Result<T,
     if stored_checksum != checksum(found, payload).to_le_bytes() {
         return Err(CodecError::Damaged("checksum does not match".into()));
     }
+    // The checksum covers the version, so a damaged version byte is not taken for an old format.
     if found < version {
         return Err(CodecError::Older { found, oldest: version });
     }

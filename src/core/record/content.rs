@@ -65,6 +65,7 @@ impl Key {
     /// position 0, and so come first. Keys with the same content sort by position.
     #[must_use]
     pub fn with_origin(&self, lsn: u64, nth: u64) -> Self {
+        // Numbers of a fixed width sort as text in the order of their values.
         let origin = format!("{lsn:016x}/{nth:016x}");
         Self([&self.0[..], origin.as_bytes(), &COLUMN_TERMINATOR].concat().into())
     }

@@ -1,4 +1,7 @@
 //! Hybrid time: a wall clock and a logical counter in one number.
+//!
+//! Commit times, safe time and read points are hybrid times. The counter orders events within one
+//! microsecond, and lets times keep increasing while the wall clock stands still or goes back.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -113,6 +113,7 @@ impl SourceTransactionId {
             }
             candidates.push(Self { id: id.as_bytes().into(), incarnation });
         }
+        // Keep only the interpretations that are really displayed as this text.
         candidates.into_iter().filter(move |candidate| candidate.to_string() == name)
     }
 
@@ -129,6 +130,7 @@ impl fmt::Display for SourceTransactionId {
             (Some((tablet, xid)), _) => write!(f, "{tablet}:{xid}")?,
             (None, Ok(text)) if text.chars().all(|c| !c.is_control()) => f.write_str(text)?,
             _ => {
+                // A binary ID, such as a UUID, is shown in hex.
                 for byte in self.id.iter() {
                     write!(f, "{byte:02x}")?;
                 }
@@ -162,9 +164,9 @@ pub struct BranchId {
 }
 
 impl BranchId {
-    /// Returns a wildcard for every undecided branch of a stream that opened before the waiting
-    /// one. Used when a branch's keys were stored before a crash and are not compared again
-    /// (`release = "atomic"`).
+    /// Returns a wildcard for the list of branches that a branch must wait for. It stands for every
+    /// undecided branch of the stream that opened earlier. It is used when the exact dependencies
+    /// are unknown, for example because the keys were stored before a crash.
     #[must_use]
     pub const fn every_earlier(stream: SourceTabletId) -> Self {
         Self { stream, opened: OpId::ZERO }

@@ -1,4 +1,5 @@
-//! A row's key as bytes.
+//! Encodes a row's key columns as one byte string, so that routers and tablets can hash and compare
+//! keys without knowing the table's schema.
 
 use bytes::Bytes;
 use memchr::memchr;
@@ -78,6 +79,7 @@ impl Key {
                 _ => return None,
             }
         }
+        // Leftover text means that the last column has no terminator.
         current.is_empty().then_some(columns)
     }
 }

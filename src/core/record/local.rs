@@ -73,6 +73,7 @@ impl LocalTable {
     /// Returns the table's schema as a source would describe it.
     #[must_use]
     pub fn schema(&self) -> TableSchema {
+        // A source reports types without their modifiers: `numeric`, not `numeric(12,2)`.
         let column = |column: &LocalColumn| Column {
             name: column.name.clone(),
             type_name: column.type_name.split('(').next().unwrap_or_default().to_owned(),
@@ -96,6 +97,7 @@ pub struct LocalHorizon {
     /// Twice the maximum transaction duration ago. Outcomes and replaced versions before this time
     /// may be garbage-collected.
     pub aged: HybridTime,
+    /// The setting `local.max_versions`. A version with this many newer ones may be collected.
     pub max_versions: u32,
 }
 

@@ -11,7 +11,8 @@ use std::str::FromStr;
 /// LSN of a change cannot serve as a position, because a transaction is sent when it commits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct OpId {
-    /// The leader's term; for PostgreSQL the end position of the ending message.
+    /// For a CDC source, the term of the tablet's leader. For PostgreSQL, the LSN at which the
+    /// transaction's commit or PREPARE ends.
     pub term: u64,
     /// The index within the term.
     pub index: u64,

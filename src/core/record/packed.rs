@@ -1,5 +1,9 @@
 //! Rows in their storage format, many in one buffer. A reader pays only for the cells that it
 //! reads, and allocates nothing per row.
+//!
+//! A packed row is the postcard encoding of a `Row`: the schema version, the number of cells, and
+//! then each cell. A cell is a tag byte, followed by a length and the text unless it is NULL. The
+//! numbers are varints, with seven bits per byte and the high bit set on all bytes but the last.
 
 use super::{Cell, HybridTime, Row};
 use bytes::Bytes;
@@ -53,11 +57,12 @@ pub fn pack_row<'a>(
     }
 }
 
-/// An iterator over the cells of a packed row, with `None` for NULL. Yields nothing if the bytes
-/// are not a valid row.
+/// An iterator over the cells of a packed row, with `None` for NULL. It ends early if the bytes are
+/// truncated.
 #[derive(Clone, Debug, Default)]
 pub struct PackedCells<'a> {
     pub schema_version: u32,
+    /// The number of cells that have not been read.
     remaining: usize,
     rest: &'a [u8],
 }
@@ -169,6 +174,7 @@ impl PackedRows {
 
         let mut part = Self::default();
         for row in rows.iter().skip_while(|row| row.key <= after) {
+            // A page has at least one row, so that the reader always makes progress.
             if !part.is_empty() && part.bytes() >= max_bytes {
                 part.more = true;
                 break;

@@ -1,4 +1,10 @@
 //! What a puller sends to replica tablets: a stream's writes, as provisional records.
+//!
+//! A provisional record is a write that a tablet has stored, but whose transaction is undecided.
+//! Writes are grouped by branch, which is one stream's share of a transaction.
+//!
+//! Every request carries two epochs: that of the transaction log's `owner`, and that of the
+//! stream's `puller`. A tablet rejects the request if it has seen a higher one (rule "fencing").
 
 use super::{
     BranchId, DroppedChunks, Epoch, Key, OpId, Row, SourceTabletId, TableId, TableSchema, Write,
@@ -74,8 +80,8 @@ pub struct ChunkBatch {
     /// This chunk's sequence number at this tablet for this transaction, starting at 1. A chunk out
     /// of sequence is rejected.
     pub number: u64,
-    /// A tablet that has stored the stream up to this position has every transaction of it that
-    /// ended before these writes were made. `None` if the sender does not provide it.
+    /// A position in the stream that covers every transaction that ended before these writes were
+    /// made. `None` if the sender does not provide it.
     pub follows: Option<OpId>,
     /// Table schemas that this tablet may not know yet.
     pub schemas: Vec<TableSchema>,
@@ -122,5 +128,6 @@ pub struct FillRequest {
     pub table: TableId,
     /// The row's old key.
     pub from: Key,
+    /// The new row, with the unchanged cells still missing.
     pub row: Row,
 }

@@ -1,4 +1,7 @@
-//! Which of its server's transactions a snapshot sees.
+//! Which transactions a PostgreSQL snapshot sees.
+//!
+//! A table is copied while its stream keeps running, so some transactions are both in the copy and
+//! in the stream. The replica uses the copy's snapshot to avoid applying those twice.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub struct XidSnapshot {
     /// Every transaction before this xid had ended.
     pub xmin: u32,
-    /// No transaction at or after this xid had started. Zero, which is not a valid xid, if the
+    /// No transaction at or after this xid had ended. Zero, which is not a valid xid, if the
     /// snapshot sees nothing.
     pub xmax: u32,
     /// The transactions in between that had not ended, in ascending order.
@@ -28,6 +31,7 @@ impl XidSnapshot {
         let xmax = number(parts.next()?)?;
         let running = parts.next()?.split(',').filter(|number| !number.is_empty());
         let mut running: Vec<u32> = running.map(number).collect::<Option<_>>()?;
+        // Truncation changes the order across a wraparound, and `contains` uses a binary search.
         running.sort_unstable();
         Some(Self { xmin, xmax, running })
     }
@@ -38,6 +42,7 @@ impl XidSnapshot {
         if xid == 0 || self.xmax == 0 {
             return false;
         }
+        // Xids are compared modulo 2^32, as in PostgreSQL's `TransactionIdPrecedes`.
         let precedes = |other: u32| xid.wrapping_sub(other) > u32::MAX / 2;
         if precedes(self.xmin) {
             return true;

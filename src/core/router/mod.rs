@@ -1,4 +1,7 @@
 //! Maps keys to replica tablets, using only the versioned map. No I/O.
+//!
+//! The map comes from the transaction log, so every process sends a key to the same tablet
+//! (rule "map in the log").
 
 use crate::coordinator::TabletMap;
 use crate::record::{Key, ReplicaTabletId, TableId};
@@ -7,6 +10,7 @@ use crate::record::{Key, ReplicaTabletId, TableId};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Router {
     map: TabletMap,
+    /// Whether each tablet stores a range of keys. Otherwise keys are distributed by their hash.
     by_range: bool,
 }
 
@@ -66,6 +70,7 @@ fn hash(table: TableId, key: &[u8]) -> u64 {
         hash ^= u64::from(byte);
         hash = hash.wrapping_mul(0x0000_0100_0000_01b3);
     }
+    // The high bits select the tablet, and in FNV-1a they hardly depend on the key's last bytes.
     hash ^= hash >> 32;
     hash = hash.wrapping_mul(0xd6e8_feb8_6659_fd93);
     hash ^ (hash >> 32)

@@ -1,5 +1,9 @@
 //! Conversions between the messages of `transaction.proto` and the types of the transaction
 //! leader's trait.
+//!
+//! The leader's gRPC client and service use them when a puller runs in another process. Reports,
+//! notices and stream terms have no messages of their own. They are sent as bytes in the
+//! transaction log's encoding, so both processes must have the same format version.
 
 use crate::leader::{Directives, Reported, StreamOpened, StreamState};
 use crate::proto::convert::problem::received;
@@ -20,7 +24,7 @@ pub fn encoded(value: &impl Serialize) -> Result<Bytes, codec::CodecError> {
     codec::encode(FORMAT_VERSION, value).map(Bytes::from)
 }
 
-/// Decodes such a value from a message field.
+/// Decodes the output of `encoded`. `field` names the message's field in an error.
 pub fn decoded<T: DeserializeOwned>(field: &'static str, bytes: &[u8]) -> Result<T, Malformed> {
     codec::decode(FORMAT_VERSION, bytes).map_err(|error| Malformed::new(field, error.to_string()))
 }
@@ -50,6 +54,7 @@ impl TryFrom<pb::PublishedColumn> for PublishedColumn {
 
 impl From<PublishedTable> for pb::PublishedTable {
     fn from(table: PublishedTable) -> Self {
+        // The message has no field for `details`, so the receiver gets `None`.
         let PublishedTable { name, relation, columns, scope, is_new, details: _ } = table;
         Self {
             name,
@@ -161,6 +166,7 @@ impl TryFrom<pb::ReportResponse> for Reported {
     }
 }
 
+/// Converts a commit order. The protocol names it after the setting `replica.release`.
 fn commit_order_to_pb(commit_order: CommitOrder) -> pb::Release {
     match commit_order {
         CommitOrder::CommonClock => pb::Release::CommonClock,

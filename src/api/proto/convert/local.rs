@@ -1,4 +1,7 @@
 //! Conversions for the messages of `local.proto`, and between errors and gRPC statuses.
+//!
+//! That protocol lets clients read and write local tables. Several reasons for an error share one
+//! gRPC code, so a status also carries the encoded error in its details.
 
 use crate::proto::local as pb;
 use crate::proto::transport::describe;
@@ -69,6 +72,7 @@ impl From<LocalError> for pb::Error {
 
 impl From<pb::Error> for LocalError {
     fn from(error: pb::Error) -> Self {
+        // A reason that this version does not know is treated as `Unavailable`.
         let reason = REASONS
             .iter()
             .find(|(_, candidate, _)| *candidate == error.reason())
@@ -88,18 +92,20 @@ pub fn to_status(error: LocalError) -> Status {
     let mut details = pb::Error::from(error);
     details.message = shortened(&details.message, STATUS_CHARS_MAX);
     if let Some(pb::Key { values }) = &mut details.key {
+        // The key's columns share one length limit.
         let max_chars = STATUS_CHARS_MAX / values.len().max(1);
         for value in values {
             *value = shortened(value, max_chars);
         }
     }
+    // The text begins with the reason, for clients that do not decode the details.
     let text =
         format!("{}: {}", reason.as_str_name().trim_start_matches("REASON_"), details.message);
     Status::with_details(code, text, details.encode_to_vec().into())
 }
 
-/// Converts a status to an error. A status without details did not come from the service and gets
-/// the reason `fallback`, unless the call was rejected before it reached the service.
+/// Converts a status to an error. A status without details comes from the transport or from access
+/// control. It gets the reason `fallback`, unless its code shows that the call was rejected.
 pub fn from_status(status: &Status, fallback: Reason) -> LocalError {
     // Empty details also decode, as an error without a reason.
     if let Ok(error) = pb::Error::decode(status.details())
@@ -154,6 +160,7 @@ pub fn cells(row: pb::Row) -> Result<Vec<Option<String>>, LocalError> {
     Ok(cells)
 }
 
+/// Like `cells`, but returns the values as bytes.
 pub fn values(row: pb::Row) -> Result<Values, LocalError> {
     Ok(cells(row)?.into_iter().map(|cell| cell.map(Bytes::from)).collect())
 }
@@ -180,6 +187,8 @@ impl From<pb::GetOutcomeResponse> for TransactionOutcome {
             pb::Outcome::Open => Self::Open,
             pb::Outcome::Committed => Self::Committed(HybridTime::from_u64(response.hybrid_time)),
             pb::Outcome::Aborted => Self::Aborted,
+            // An outcome that this version does not know must not be taken for a commit or an
+            // abort.
             pb::Outcome::TooLongAgo | pb::Outcome::Unspecified => Self::TooLongAgo,
         }
     }

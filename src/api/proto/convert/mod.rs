@@ -31,6 +31,7 @@ impl Malformed {
     }
 }
 
+/// Lets generic code treat conversions that cannot fail like those that can.
 impl From<std::convert::Infallible> for Malformed {
     fn from(never: std::convert::Infallible) -> Self {
         match never {}
@@ -97,6 +98,8 @@ impl From<Row> for pb::Row {
     fn from(row: Row) -> Self {
         let mut out = Self { schema_version: row.schema_version, ..Self::default() };
         out.values.reserve_exact(row.cells.len());
+        // A repeated protobuf field cannot contain nulls. A cell without text is sent as an empty
+        // value, and its index is listed separately.
         for (column, cell) in (0..).zip(row.cells) {
             out.values.push(match cell {
                 Cell::Text(text) => text,

@@ -1,4 +1,6 @@
 //! Converts a [`Problem`] to its protobuf message and back.
+//!
+//! The kind is sent by name, so a receiver that does not know it reads it as `Kind::Other`.
 
 use crate::proto::admin as pb;
 use untorn_core::problem::{Details, Kind, Problem, Server};

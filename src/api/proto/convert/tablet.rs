@@ -1,5 +1,9 @@
 //! Conversions for the calls of `tablet.proto` that apply decisions, read rows, or return a
 //! tablet's state.
+//!
+//! The tablet server and its client, in `store/grpc/`, use them. The client fills in the tablet's
+//! name. Some names differ in the protocol: a table switch is a `turn`, a watermark is a `mark`,
+//! and the received log position is `heard`.
 
 use crate::proto::convert::{Malformed, into_all, op_id, required, try_all};
 use crate::proto::{cdc, tablet as pb};
@@ -44,6 +48,7 @@ impl From<Decided> for pb::Decided {
                 pb::decided::Work::Discard(pb::DiscardWork { branches: into_all(branches) })
             }
             Work::TableSwitch { stream, table, switch } => {
+                // The message has no field for the kind of switch; see `table_switch`.
                 let (base, time) = match switch {
                     TableSwitch::Started { base } => (Some(base.to_u64()), None),
                     TableSwitch::Visible { base, time } => {
@@ -62,7 +67,8 @@ impl From<Decided> for pb::Decided {
                 pb::decided::Work::Left(pb::LeftWork { stream: stream.0, kept: into_all(retained) })
             }
             Work::Local(item) => item.into(),
-            // A tablet server has no readers that bypass untorn, and is never sent this.
+            // Holds and schema changes are sent only to a PostgreSQL replica, never to a tablet
+            // server. An empty discard has no effect.
             Work::Hold(_) | Work::Alter(_) => pb::decided::Work::Discard(Default::default()),
         };
         Self { position: decided.position.0, work: Some(work) }
@@ -290,6 +296,7 @@ impl TryFrom<pb::ReadResponse> for ReadPage {
 
 impl From<Option<LogBinding>> for pb::BindingResponse {
     fn from(binding: Option<LogBinding>) -> Self {
+        // A response without a log ID means that the tablet is not bound yet.
         let Some(LogBinding { log_id, owner, received }) = binding else {
             return Self::default();
         };

@@ -1,4 +1,7 @@
 //! Conversions between the local table messages of `tablet.proto` and the tablet interface's types.
+//!
+//! Local tables are written by clients instead of being replicated. The transaction leader uses
+//! these messages to store, read and garbage-collect their rows on a tablet server.
 
 use crate::proto::convert::{Malformed, required};
 use crate::proto::tablet::decided::Work;
@@ -22,6 +25,7 @@ fn transaction(id: Option<pb::LocalTransactionId>) -> Result<LocalTransactionId,
     Ok(LocalTransactionId { time: HybridTime::from_u64(id.hybrid_time), node: Epoch(id.node) })
 }
 
+/// Converts a table ID, and rejects that of a replicated table.
 fn table(id: u32) -> Result<TableId, Malformed> {
     let table = TableId(id);
     if !table.is_local() {
@@ -61,6 +65,7 @@ impl TryFrom<pb::StoreLocalRequest> for LocalBatch {
 
     fn try_from(request: pb::StoreLocalRequest) -> Result<Self, Malformed> {
         let write = |write: pb::LocalWrite| {
+            // The store limits the length of keys, and relies on their columns being terminated.
             if write.key.len() > crate::limits::KEY_BYTES_MAX || !Key::is_well_formed(&write.key) {
                 return Err(Malformed::new("writes.key", "is not an encoded key"));
             }
@@ -163,6 +168,7 @@ impl From<local::TrimResponse> for Trimmed {
     }
 }
 
+/// Converts the result of one step of garbage collection, and the key at which the next one starts.
 impl From<(Trimmed, Option<Bytes>)> for pb::TrimLocalResponse {
     fn from((trimmed, next): (Trimmed, Option<Bytes>)) -> Self {
         Self { trimmed: Some(trimmed.into()), next }

@@ -1,5 +1,9 @@
 //! Conversions for the calls of `tablet.proto` that send rows to a tablet: provisional records,
 //! chunks and copies.
+//!
+//! The tablet server and its client, in `store/grpc/`, use them. The client fills in the tablet's
+//! name. In protobuf, any nested message may be absent, so most conversions from a message can
+//! fail.
 
 use crate::proto::convert::{Malformed, into_all, op_id, required, try_all};
 use crate::proto::{cdc, tablet as pb};
@@ -51,6 +55,7 @@ impl TryFrom<pb::Write> for Write {
 
     fn try_from(write: pb::Write) -> Result<Self, Malformed> {
         let op = match required("write.operation", write.operation)? {
+            // The message does not carry `is_insert`, for which `false` also means unknown.
             pb::write::Operation::Put(put) => WriteOp::Put {
                 row: required("put.row", put.row)?.try_into()?,
                 fill_from: put.fill_from.map(Key),
@@ -346,6 +351,7 @@ impl TryFrom<pb::CopyRowsRequest> for CopyBatch {
     }
 }
 
+// These responses are empty. The conversions let the client handle all responses alike.
 impl From<pb::StageChunkResponse> for () {
     fn from(_: pb::StageChunkResponse) -> Self {}
 }

@@ -1,4 +1,8 @@
 //! The state of branches that a router retains between runs.
+//!
+//! A branch is one stream's share of a transaction. A run is a set of records that the puller
+//! stores and reports together. A branch can span many runs, and each run's report has a fact that
+//! counts the branch's new records.
 
 use crate::coordinator::{ApplyingFact, Fact};
 use crate::limits::APPLIED_BRANCHES_REMEMBERED;
@@ -10,6 +14,7 @@ use std::collections::VecDeque;
 /// A branch that still accepts records.
 #[derive(Debug)]
 pub(super) struct RoutedBranch {
+    /// The position of the branch's first record, which identifies the branch.
     pub(super) opened: OpId,
     /// See [`crate::record::BranchWrites::xid`].
     pub(super) xid: u32,
@@ -24,9 +29,9 @@ pub(super) struct RoutedBranch {
     /// The total number of its records; `None` if the branch was already open when the stream was
     /// opened.
     pub(super) total: Option<u64>,
-    /// Whether it waits for every earlier branch: either some of its records were stored before a
-    /// crash, and their keys are not compared again, or (with a common clock) some omit unchanged
-    /// columns.
+    /// Whether the branch must wait for every earlier branch of its stream. This has two causes.
+    /// Records that were stored before a crash are not checked for conflicts again. And with a
+    /// common clock, a write that omits unchanged columns may depend on any earlier branch.
     pub(super) follows_all: bool,
 }
 
@@ -84,7 +89,9 @@ impl RoutedBranch {
 /// it refers to the same branch.
 #[derive(Debug, Default)]
 pub(super) struct AppliedBranches {
+    /// The opening position of each transaction's branch.
     pub(super) opened: FxHashMap<SourceTransactionId, OpId>,
+    /// The keys of `opened`, oldest first.
     order: VecDeque<SourceTransactionId>,
 }
 
@@ -93,6 +100,7 @@ impl AppliedBranches {
         self.opened.get(transaction).copied()
     }
 
+    /// Adds a branch, and forgets the oldest one if there are too many.
     pub(super) fn remember(&mut self, transaction: SourceTransactionId, opened: OpId) {
         if self.opened.insert(transaction.clone(), opened).is_none() {
             self.order.push_back(transaction);

@@ -1,5 +1,9 @@
-//! Chunks of unfinished transactions: they are routed and numbered per tablet, then adopted by
-//! reference or dropped.
+//! Routes chunks, the fragments of a large transaction that a source sends before it ends.
+//!
+//! Each chunk is split among the replica tablets, which stage their parts. The parts are numbered
+//! per tablet, so that a tablet can detect a missing one. When the transaction commits or is
+//! prepared, its branch *adopts* the chunks: the batch refers to them instead of sending their
+//! writes again. After a rollback, the chunks are dropped.
 
 use super::branches::{RoutedBranch, WritesLocation};
 use super::writes::Target;
@@ -40,6 +44,8 @@ impl BatchRouter {
     /// The same as for [`BatchRouter::push`].
     pub fn chunk(&mut self, mut chunk: StagedChunk) -> Result<RoutedChunk, RoutingError> {
         let fill = self.fill_request(&mut chunk)?;
+
+        // Divide the writes among the tablets. `set_filled_row` must know where the first one went.
         let mut first_tablet = None;
         let mut routed: Vec<Vec<Write>> = vec![Vec::new(); self.tablets.len()];
         for mut write in chunk.writes {
@@ -56,6 +62,7 @@ impl BatchRouter {
             }
         }
 
+        // Build a batch for each tablet that has writes, with that tablet's next chunk number.
         let numbers = self
             .chunks
             .entry((chunk.connection, chunk.xid))
@@ -156,6 +163,7 @@ impl BatchRouter {
 
     /// Adopts a transaction's chunks as the start of its branch.
     pub(super) fn adopt(&mut self, origin: ChunkOrigin) -> Result<(), RoutingError> {
+        // There is no entry if the transaction has staged no chunks.
         let numbers = self.chunks.remove(&(origin.connection, origin.xid)).unwrap_or_default();
         if self.open.contains_key(&origin.transaction) {
             return Err(RoutingError::SentTwice { transaction: origin.transaction });
@@ -168,6 +176,7 @@ impl BatchRouter {
         let ChunkOrigin { connection, xid, .. } = origin;
         let drop_request = self.drop_chunks(DroppedChunks { connection, xid, sub_xid: None });
         for (index, (tablet, last_chunk)) in self.tablets.iter_mut().zip(numbers).enumerate() {
+            // Chunk numbers start at 1, so 0 means that the tablet has none of the chunks.
             if last_chunk == 0 {
                 continue;
             }
@@ -194,6 +203,7 @@ impl BatchRouter {
                 adopt: Some(adopt),
             });
         }
+
         self.gathering.unreported.push(origin.transaction.clone());
         self.open.insert(origin.transaction, branch);
         Ok(())

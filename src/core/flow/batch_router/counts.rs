@@ -21,6 +21,7 @@ impl BatchRouter {
         let Record::Applying { transaction, records: Some(counted), .. } = record else {
             return Ok(());
         };
+        // Only a CDC source has terms. The counts of other sources are not checked here.
         let Some(terms) = &self.terms else { return Ok(()) };
         let Some(received) = self.received_writes(transaction) else { return Ok(()) };
 
@@ -28,6 +29,8 @@ impl BatchRouter {
         if missing == 0 || missing > skipped_positions {
             return Ok(());
         }
+        // The writes are not needed if a copy contains the transaction, or if an operator has
+        // skipped it.
         let may_precede_copy = terms.safe_time < terms.copied_at;
         if may_precede_copy || terms.skipped.contains(transaction) {
             return Ok(());
@@ -65,6 +68,7 @@ impl BatchRouter {
         }
     }
 
+    /// Builds the problem for a record that contradicts its transaction's count of writes.
     fn miscount_problem(
         &self,
         at: OpId,

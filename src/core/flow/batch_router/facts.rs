@@ -1,4 +1,7 @@
 //! Turns the records of a stream into the facts that its report gives to the transaction leader.
+//!
+//! A fact says that a transaction began, wrote or ended, and contains no rows. Writes are only
+//! counted, in one `Fact::Branch` for many records.
 
 use super::branches::RoutedBranch;
 use super::{BatchRouter, RoutingError};
@@ -15,6 +18,8 @@ impl BatchRouter {
                 // A prepared transaction's gid may be reused, so its ID does not show that a record
                 // is a repetition.
                 let may_be_repeated = prepared_at.is_none();
+                // The branch is not open if it has no writes, or if this record is a repetition. A
+                // repetition must name the same branch as the original did.
                 let mut branch = match self.open.remove(&transaction) {
                     Some(branch) => branch,
                     None if may_be_repeated => {
@@ -54,6 +59,8 @@ impl BatchRouter {
             }
             Record::Aborted { transaction, branch } => {
                 self.push_branch_fact(&transaction);
+                // If the record names no branch, it aborts the whole transaction, possibly before
+                // its Applying record.
                 if branch.is_none() {
                     self.open.remove(&transaction);
                 }
@@ -65,6 +72,7 @@ impl BatchRouter {
                 if let Some(terms) = &mut self.terms {
                     terms.safe_time = terms.safe_time.max(time);
                 }
+                // Only the run's newest safe time becomes a fact, when the run is taken.
                 self.gathering.safe_time = self.gathering.safe_time.max(Some(time));
             }
             Record::Schema(schema) => {
@@ -92,6 +100,7 @@ impl BatchRouter {
     /// Reports the records of the branches that stay open after the current run.
     pub(super) fn push_open_branch_facts(&mut self) {
         for transaction in std::mem::take(&mut self.gathering.unreported) {
+            // A branch that was closed during this run has been reported already.
             let Some(branch) = self.open.get_mut(&transaction) else { continue };
             let has_unreported_writes = branch.records > 0 || !branch.tablets.is_empty();
             if branch.run == self.gathering.run && has_unreported_writes {

@@ -5,6 +5,11 @@
 //! ready for more, it calls [`BatchRouter::take`] for everything that has accumulated, which is
 //! called a run. The run's writes go to the tablets. Its report only counts them, and says which
 //! transactions began and ended.
+//!
+//! A *branch* is one stream's share of a transaction. A tablet's *watermark* is the position up to
+//! which it has stored the stream. After a crash, the source resends everything after the
+//! transaction log's checkpoint. Writes at or before a tablet's watermark are then counted in the
+//! report, but not sent to that tablet again (rule "exactly once").
 
 mod branches;
 mod chunks;
@@ -33,7 +38,9 @@ use std::collections::BTreeMap;
 pub struct Opening {
     /// The stream's ID in the log.
     pub stream: SourceTabletId,
+    /// The epoch of the transaction log's owner.
     pub owner: Epoch,
+    /// The epoch of this stream's puller.
     pub puller: Epoch,
     /// The key → tablet map.
     pub map: TabletMap,
@@ -79,6 +86,7 @@ impl RoutedRun {
         for (branch, after) in conflicts {
             by_branch.entry(branch.opened).or_default().extend(after);
         }
+        // A branch may have several facts in the report. The first one gets all of its conflicts.
         for fact in &mut self.report.facts {
             if let Fact::Branch { opened, after, .. } = fact
                 && let Some(more) = by_branch.remove(opened)
@@ -103,6 +111,7 @@ pub struct BatchRouter {
     router: Router,
     streams: BTreeMap<String, SourceTabletId>,
     tablets: Vec<RoutedTablet>,
+    /// Each tablet's index in `tablets`.
     tablet_indexes: FxHashMap<ReplicaTabletId, usize>,
     /// Branches that still accept records.
     open: FxHashMap<SourceTransactionId, RoutedBranch>,
@@ -121,6 +130,7 @@ pub struct BatchRouter {
     gathering: GatheringRun,
     /// The xids of the transactions whose branches open in the current batch, in reverse order.
     xids: Vec<(OpId, u32)>,
+    /// Set only for a source with a common clock, that is, a CDC source.
     terms: Option<StreamTerms>,
 }
 
@@ -134,6 +144,7 @@ struct RoutedTablet {
     touched: bool,
     /// See [`BatchRouter::force_watermark`].
     needs_watermark: bool,
+    /// The writes of the current run that the tablet must store.
     branches: Vec<BranchWrites>,
 }
 
@@ -142,6 +153,7 @@ struct RoutedTablet {
 struct GatheringRun {
     /// The number of this run.
     run: u64,
+    /// Whether there is anything to report, even if it is only a new position.
     has_content: bool,
     facts: Vec<Fact>,
     /// Transactions with records that no fact covers yet, in the order of their first record.
@@ -151,7 +163,9 @@ struct GatheringRun {
     last_commit: Option<LastCommit>,
     /// The opening positions of branches that the source rolled back.
     rolled_back: Vec<OpId>,
+    /// The position that becomes the checkpoint once this run is reported.
     upto: OpId,
+    /// The highest position that a keepalive has announced.
     head: OpId,
     bytes: usize,
 }
@@ -179,6 +193,7 @@ impl BatchRouter {
             applied.remember(transaction, opened);
         }
 
+        // The first run is number 1, so a resumed branch, whose `run` is 0, is not part of it.
         Self {
             stream: opening.stream,
             owner: opening.owner,
@@ -218,6 +233,7 @@ impl BatchRouter {
         if batch.upto < self.gathering.upto {
             return Err(RoutingError::WentBack { from: self.gathering.upto, to: batch.upto }.into());
         }
+
         self.gathering.has_content |= batch.upto > self.gathering.upto
             || batch.head > self.gathering.head
             || !batch.records.is_empty()
@@ -229,6 +245,7 @@ impl BatchRouter {
         for origin in batch.adopted {
             self.adopt(origin)?;
         }
+        // The list is reversed so that `take_xid` can pop the entries in stream order.
         self.xids = batch.xids;
         self.xids.reverse();
         self.push_records(batch.records, batch.upto)?;
@@ -245,10 +262,12 @@ impl BatchRouter {
         let record_count = records.len() as u64;
         let mut skipped_positions = 0;
         for (at, record) in records {
+            // Equal positions are allowed, because a Schema record may share the next record's.
             if at < self.last || at > upto {
                 return Err(RoutingError::OutOfOrder { at, previous: self.last, upto }.into());
             }
-            // The size of a gap is known only within one term.
+            // Unused positions may mean that a CDC source has omitted writes. The size of a gap is
+            // known only within one term.
             if self.terms.is_some() && at.term == self.last.term {
                 skipped_positions += (at.index - self.last.index).saturating_sub(1);
                 if (1..=record_count).contains(&skipped_positions) {
@@ -358,12 +377,14 @@ impl BatchRouter {
     /// Builds the batch that each tablet must store for a finished run, and advances the watermarks
     /// of those tablets.
     fn take_parts(&mut self, run: &GatheringRun) -> Vec<(ReplicaTabletId, ProvisionalBatch)> {
+        // Any tablet may need a schema for later writes, or have records of a rolled-back branch.
         let concerns_all_tablets = !run.schemas.is_empty() || !run.rolled_back.is_empty();
         let mut parts = Vec::new();
         for tablet in &mut self.tablets {
             let branches = std::mem::take(&mut tablet.branches);
             let needs_batch =
                 concerns_all_tablets || !branches.is_empty() || tablet.needs_watermark;
+            // After a crash, the tablet may have stored this whole run already.
             if !needs_batch || tablet.watermark >= run.upto {
                 continue;
             }

@@ -1,4 +1,8 @@
 //! Routes each Write record to its replica tablets, and counts it in its branch.
+//!
+//! A branch is one stream's share of a transaction. The transaction leader compares its count with
+//! the source's before it commits the transaction (rule "gate"). So every write is counted,
+//! including one that a tablet stored before a crash and is not sent again.
 
 use super::branches::{RoutedBranch, WritesLocation};
 use super::{BatchRouter, RoutedTablet, RoutingError};
@@ -30,6 +34,7 @@ impl BatchRouter {
 
         let branch = match self.open.entry(transaction) {
             Entry::Occupied(mut entry) => {
+                // The branch began in an earlier run, and needs a fact in this run's report too.
                 if entry.get().run != run {
                     self.gathering.unreported.push(entry.key().clone());
                     entry.get_mut().enter_run(run);
@@ -37,6 +42,7 @@ impl BatchRouter {
                 entry.into_mut()
             }
             Entry::Vacant(entry) => {
+                // An Applying record has declared this branch complete, so it must not be reopened.
                 if self.applied.opened(entry.key()).is_some() {
                     let transaction = entry.into_key();
                     return self.check_late_write(at, &transaction);
@@ -91,6 +97,7 @@ impl BatchRouter {
     /// Returns the tablets that must store a write. Also clears the write's `fill_from` if its row
     /// has no cells to fill.
     pub(super) fn target(&self, write: &mut Write) -> Result<Target, RoutingError> {
+        // A truncation has no key, and any tablet may have rows of the table.
         if matches!(write.op, WriteOp::Truncate) {
             return Ok(Target::AllTablets);
         }
@@ -143,6 +150,7 @@ impl RoutedTablet {
         if !branch.tablets.contains(&self.id) {
             branch.tablets.push(self.id);
         }
+        // The source resends records after a restart (rule "exactly once").
         if write.at <= self.watermark {
             return;
         }
