@@ -1,5 +1,9 @@
 //! Authentication and role assignment: by client certificate, by password, or open to everyone if
 //! neither is configured.
+//!
+//! Both listeners use the same `Authenticator`. A `Peer` is a client's identity, with the role that
+//! `[[console.access]]` grants it. A peer that has no role after connecting must log in with a
+//! password.
 
 use super::error::{Result, SqlError, SqlState};
 use crate::limits::CONSOLE_FAILED_LOGIN_DELAY;
@@ -17,13 +21,16 @@ use untorn_api::access::{
 use untorn_api::metrics::CONSOLE_REFUSED;
 use untorn_daemon::config::ConsoleConfig;
 
+/// A client's connection, without or with TLS.
 pub type Connection = Either<TcpStream, Box<TlsConnection>>;
 
 /// Authenticates the console's clients. The default value admits everyone.
 #[derive(Default)]
 pub struct Authenticator {
+    /// The TLS certificates, or `None` if the console does not use TLS.
     keys: Option<Arc<ServerKeys>>,
     grants: Vec<Grant>,
+    /// The file with the users' SCRAM verifiers, or `None` if passwords are not accepted.
     users_file: Option<PathBuf>,
     /// The secret from which salts for nonexistent users are derived.
     seed: [u8; 32],
@@ -46,6 +53,7 @@ impl Authenticator {
         self.keys.is_some()
     }
 
+    /// Returns whether authentication is off, so that every client is an administrator.
     pub(super) const fn is_open(&self) -> bool {
         self.keys.is_none() && self.users_file.is_none()
     }
@@ -97,6 +105,9 @@ impl Authenticator {
         let users = users.inspect_err(|error| {
             tracing::warn!(error, "could not read console.users_file; rejecting all passwords")
         });
+
+        // A mock salt must be the same at every attempt, as a real one is. Otherwise a client could
+        // tell which users exist.
         users.unwrap_or_default().remove(user).unwrap_or_else(|| Verifier {
             iterations: SCRAM_ITERATIONS,
             salt: Sha256::digest([&self.seed, user.as_bytes()].concat())[..16].into(),
@@ -119,6 +130,8 @@ impl Authenticator {
                 format!("password authentication failed for user \"{user}\""),
             );
             let error = record_refusal(peer, user, error);
+
+            // The delay slows down password guessing.
             tokio::time::sleep(CONSOLE_FAILED_LOGIN_DELAY).await;
             return Err(error);
         }
@@ -138,6 +151,7 @@ impl Authenticator {
         password: String,
     ) -> Result<Peer> {
         let Verifier { iterations, salt, stored_key, .. } = self.verifier(user).await;
+        // Hashing a password is slow by design, so it must not run on the runtime's worker threads.
         let derived = spawn_blocking(move || {
             let salted = gen_salted_password(&password, &salt, iterations);
             ScramSecret::verifier_from_salted_password(salt, salted, iterations)
@@ -160,6 +174,7 @@ fn no_role_error(peer: &Peer) -> SqlError {
     .with_hint("Grant one in [[console.access]].")
 }
 
+/// Records a refused login in the metrics and the audit log, and returns the error unchanged.
 fn record_refusal(peer: &Peer, user: &str, error: SqlError) -> SqlError {
     ::metrics::counter!(CONSOLE_REFUSED).increment(1);
     audit(Some(peer), "login", user, &Err::<(), _>(&error));

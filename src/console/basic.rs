@@ -18,7 +18,9 @@ struct BasicStatement {
     source: Source,
 }
 
+/// Where a statement's rows come from.
 enum Source {
+    /// The values of a single row.
     Constants(Vec<String>),
     View(Arc<dyn View>),
 }
@@ -36,6 +38,8 @@ impl Engine for BasicEngine {
         _: &[u32],
         context: &Arc<dyn Context>,
     ) -> Result<Arc<dyn Prepared>> {
+        // The statement may be valid SQL, so the error names the missing feature instead of a
+        // syntax error.
         let (fields, source) = select(statement, &**context).map_err(|_| {
             SqlError::new(
                 SqlState::FEATURE_NOT_SUPPORTED,
@@ -74,6 +78,7 @@ fn select(statement: &str, context: &dyn Context) -> Result<(Vec<Field>, Source)
     Ok(selected)
 }
 
+/// Parses one item of a select list, and returns its column and its value.
 fn constant(parser: &mut Parser<'_>, context: &dyn Context) -> Result<(Field, String)> {
     parser.eat("pg_catalog .");
     let (mut column, value) = if parser.eat("version ( )") {

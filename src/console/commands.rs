@@ -1,5 +1,8 @@
-//! Operator commands. Their command tags are fixed, so that execution can be deferred until
-//! `COMMIT`; their results are recorded in a journal.
+//! Runs the operator commands `RETRY`, `SKIP`, `RECOPY` and `TRIM`.
+//!
+//! A command cannot be rolled back, so in a transaction block the session defers it until `COMMIT`.
+//! The client gets the command tag before that, so the tag cannot contain a result. Results are
+//! recorded in the audit log, and in a journal in memory that `SHOW COMMANDS` lists.
 
 use super::daemon::{Daemon, wrong_state};
 use super::error::{Result, SqlError, SqlState};
@@ -17,8 +20,11 @@ use untorn_daemon::admin::RecopyError;
 pub struct Entry {
     pub at_micros: u64,
     pub caller: String,
+    /// The command's name.
     pub tag: &'static str,
+    /// The transaction, server or table that the command acted on. It may be empty.
     pub subject: String,
+    /// The summary of what the command did, or its error.
     pub outcome: Result<String>,
 }
 

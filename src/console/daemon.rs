@@ -7,10 +7,12 @@ use std::sync::Arc;
 use untorn_applier::Inspector;
 use untorn_daemon::admin::Inspect;
 
+/// What the views and the operator commands need from the running daemon.
 pub struct Daemon {
     pub inspect: Arc<dyn Inspect>,
     /// The daemon's configuration keys and their values, without secrets.
     pub keys: Vec<(String, String)>,
+    /// The recent operator commands of all sessions.
     pub journal: Journal,
 }
 
@@ -19,6 +21,7 @@ impl Daemon {
         Self { inspect, keys, journal: Journal::default() }
     }
 
+    /// Returns a handle for inspecting the applier. Fails if this process is not running one.
     pub fn applier(&self) -> Result<Inspector> {
         self.inspect.applier().map_err(wrong_state)
     }

@@ -1,4 +1,8 @@
 //! The console's interface for reading and writing tables. Values are in PostgreSQL's text format.
+//!
+//! Sessions and the SQL engine use these traits, and the module `replica` implements them. A
+//! *replicated* table comes from a source, and is read-only. A *local* table exists only in the
+//! replica, and clients may write to it. Five-character codes such as 23505 are SQLSTATEs.
 
 use super::error::Result;
 use async_trait::async_trait;
@@ -41,6 +45,7 @@ pub struct TableColumn {
 /// A batch of a table's rows, with only the requested columns.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
+    /// The number of rows, which is known even if no column was requested.
     pub rows: usize,
     /// The keys by which a [`Change`] identifies each row. Filled only for a local table, and only
     /// on request.
@@ -155,6 +160,7 @@ pub trait Transaction: Send + Sync {
     /// Applies all changes or none. A write conflict fails with 40001 and aborts the transaction.
     async fn write(&self, table: &Table, changes: Vec<Change>) -> Result;
 
+    /// Marks the writes so far, so that `roll_back_to` can undo later ones.
     fn savepoint(&self) -> Savepoint;
 
     /// Undoes the writes made after a savepoint, and returns the handle with which the transaction

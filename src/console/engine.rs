@@ -1,5 +1,10 @@
 //! The interface of the query engine, which runs the statements that the session does not handle
 //! itself: queries, and writes to local tables.
+//!
+//! A session has the `Engine` prepare a statement, and then executes the resulting `Prepared` any
+//! number of times. The engine reaches the session's settings and transaction through `Context`.
+//! The implementation is in `sql`, or in `basic` for builds without that feature. Five-character
+//! codes such as 42501 are SQLSTATEs.
 
 use super::database::{Database, Transaction, Values};
 use super::error::{Result, SqlError};
@@ -24,7 +29,9 @@ pub enum Access {
     /// The statement reads only views and the catalog, or reads tables at an explicit time
     /// (`AS OF`).
     Constant,
+    /// The statement reads tables from the transaction's snapshot.
     Read,
+    /// The statement writes to a local table.
     Write,
     /// The statement cannot be rolled back, and always returns this command tag.
     Single(&'static str),
@@ -97,8 +104,8 @@ pub trait Context: Send + Sync {
     /// table of the database.
     fn check_read_privilege(&self) -> Result;
 
-    /// Fails with 42501 if the user may not write. The session checks statements; a function that
-    /// writes calls this itself.
+    /// Fails with 42501 if the user may not write. The session makes this check for writing
+    /// statements, so only an SQL function that writes needs to call it.
     fn check_write_privilege(&self) -> Result;
 
     /// Returns the session's transaction, which the first call begins. The session ends it.
@@ -111,7 +118,8 @@ pub trait Engine: Send + Sync {
     /// all of its statements from running.
     fn check_syntax(&self, statement: &str) -> Result;
 
-    /// Counts memory against `query_memory` until the result is dropped. Fails with 53200.
+    /// Counts memory against `query_memory` until the returned guard is dropped. Fails with 53200
+    /// if the limit would be exceeded.
     fn reserve(&self, _bytes: usize) -> Result<Box<dyn Send + Sync>> {
         Ok(Box::new(()))
     }

@@ -2,6 +2,7 @@
 
 pub use tokio_postgres::error::SqlState;
 
+/// An error, warning or notice, with the fields of PostgreSQL's ErrorResponse message.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct SqlError {
@@ -12,7 +13,8 @@ pub struct SqlError {
     pub hint: Option<String>,
     /// The position in the statement, in characters, starting at 1.
     pub position: Option<usize>,
-    /// Whether this is [`Self::stale`].
+    /// Whether the error comes from [`Self::stale`]. The wire protocol marks such an error, so that
+    /// drivers prepare the statement again.
     pub is_stale: bool,
 }
 

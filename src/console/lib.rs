@@ -55,6 +55,7 @@ pub struct Console {
     views: Vec<Arc<dyn View>>,
     authenticator: Authenticator,
     sessions: Registry,
+    /// Canceled when the daemon shuts down, which ends the listeners and all sessions.
     stopping: CancellationToken,
 }
 

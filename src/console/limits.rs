@@ -112,13 +112,14 @@ pub const SQL_TOP_ROWS_MAX: usize = 100_000;
 pub const SQL_VALUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a regular expression, because compiling one cannot be canceled.
 pub const SQL_PATTERN_BYTES_MAX: usize = 32 << 10;
-/// Size of the transitions that a regular expression caches. With more, it starts afresh.
+/// Maximum size of the transitions that a regular expression caches. A full cache is cleared.
 pub const SQL_PATTERN_CACHE_BYTES: usize = 256 << 10;
 /// Maximum compiled regular expressions that a statement caches. One may take 10 MiB.
 pub const SQL_PATTERNS_MAX: usize = 16;
-/// The age at which a statement has the sources' catalogs read again.
+/// The age of the cached source catalogs at which a statement triggers a refresh.
 pub const SQL_CATALOG_REFRESH: Duration = Duration::from_secs(2);
-/// The age at which it also waits for that, which takes a connection and four queries.
+/// The age of the cached source catalogs at which a statement also waits for the refresh, which
+/// takes a connection and four queries.
 pub const SQL_CATALOG_AGE_MAX: Duration = Duration::from_secs(10);
 /// How long reading a source's catalog may take.
 pub const SQL_CATALOG_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,4 +1,8 @@
 //! The console's two listeners, and a task for each connection.
+//!
+//! Each listener limits its connections, and has a much smaller number of *login slots*. A
+//! connection occupies a slot until its client has logged in. This bounds the work that
+//! unauthenticated clients can cause.
 
 use super::{Console, http, wire};
 use crate::limits::{
@@ -40,6 +44,7 @@ impl Console {
         );
     }
 
+    /// Accepts connections until the console stops, and runs `serve` in a new task for each.
     async fn accept<F>(
         self: &Arc<Self>,
         listener: Option<TcpListener>,
@@ -68,12 +73,15 @@ impl Console {
                     }
                     Err(error) => {
                         tracing::warn!(%error, "could not accept a console connection");
+                        // An error such as running out of file descriptors would recur immediately.
                         sleep(Duration::from_millis(RETRY_FIRST_MS)).await;
                     }
                 },
             }
         }
 
+        // Give the sessions time to finish their commits and notify their clients. Dropping
+        // `connections` aborts the remaining tasks.
         drop(listener);
         let all_closed = async { while connections.join_next().await.is_some() {} };
         let _ = timeout(CONSOLE_DRAIN_TIMEOUT, all_closed).await;
@@ -88,14 +96,16 @@ fn configure_socket(tcp: &TcpStream) {
     SockRef::from(tcp).set_tcp_keepalive(&keepalive).ok();
 }
 
-/// Serves a connection, which occupies `slot` until its client has logged in. It is closed if that
-/// takes too long, however many requests the client makes.
+/// Serves a connection, which occupies `slot` until its client has logged in. The connection is
+/// closed if the login takes too long, however many requests the client makes.
 async fn admit(
     mut serving: impl Future<Output = ()> + Unpin,
     logged_in: LoggedIn,
     slot: Option<OwnedSemaphorePermit>,
 ) {
     if let Some(slot) = slot {
+        // The client gets one timeout for its first message, and one for logging in. While all
+        // slots are taken, it is disconnected sooner to make room for others.
         let deadline = Instant::now() + 2 * CONSOLE_LOGIN_TIMEOUT;
         let expired = async {
             sleep(CONSOLE_CROWDED_LOGIN_TIMEOUT).await;
@@ -106,7 +116,8 @@ async fn admit(
         tokio::select! {
             biased;
             () = logged_in.notified() => {}
-            // A client that disconnects instead of waiting for its refusal must gain nothing.
+            // Keep the slot for the delay of a failed login. Otherwise a client could guess
+            // passwords faster by disconnecting instead of waiting for each refusal.
             () = &mut serving => return sleep(CONSOLE_FAILED_LOGIN_DELAY).await,
             () = expired => return,
         }

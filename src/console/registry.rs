@@ -1,4 +1,8 @@
 //! The registry of open sessions, which lets one connection cancel another's statement.
+//!
+//! In PostgreSQL's protocol, a client cancels a statement by opening a second connection, and
+//! sending the process ID and secret key that it got at login. Here, a process ID is only a
+//! session's number.
 
 use super::error::{Result, SqlError, SqlState};
 use super::session::Cancel;
@@ -32,6 +36,7 @@ pub struct Registration {
 }
 
 impl Registry {
+    /// Assigns a new session its process ID and secret key. Fails if there are too many sessions.
     pub fn register(&self) -> Result<Registration> {
         let mut sessions = self.0.lock();
         if sessions.by_pid.len() >= CONSOLE_SESSIONS_MAX {

@@ -2,6 +2,9 @@
 //!
 //! A local table always has a key. A table that SQL creates without one gets a hidden key column at
 //! the end, which the console never exposes.
+//!
+//! The applier's `LocalTables` does the reading and writing, for replicated tables too. This module
+//! converts between its types and errors and those of the console.
 
 use super::database::{
     Change, Database, Page, Pages, RowChange, SEQUENCES, Savepoint, Table, TableColumn, TextColumn,
@@ -23,6 +26,7 @@ use untorn_core::local::{LocalError, LocalLayout, Reason};
 use untorn_core::record::{Key, LocalColumn, PackedRows, split_table_name, table_name};
 use untorn_daemon::admin::Inspect;
 
+/// The name of the hidden key column.
 const HIDDEN_KEY: &str = "untorn_row";
 
 /// # Errors
@@ -183,11 +187,14 @@ impl Database for Replica {
         with_rows: bool,
     ) -> Result<BoxStream<'static, Result<Update>>> {
         let width = table.columns.len();
+        // Without a key, a subscriber needs all columns of a deleted row to identify it.
         let has_key = table.columns.iter().any(|column| column.key);
         let feed = self
             .tables
             .subscribe(self.tables.table(&full_name(table))?, with_rows, !has_key)
             .await?;
+
+        // The feed's rows may include the hidden key, which is cut off here.
         let fit_to_width = move |mut values: Values| {
             values.resize(width, None);
             values
@@ -212,6 +219,8 @@ impl Database for Replica {
     }
 }
 
+/// A handle to a transaction. A rollback to a savepoint replaces the handle, but not the
+/// transaction.
 struct ReplicaTransaction {
     transaction: Arc<LocalTransaction>,
     has_written: AtomicBool,
@@ -254,10 +263,12 @@ fn row_key(layout: &LocalLayout, row: &[u8]) -> Key {
     Key::from_columns(layout.key_texts(row).iter().map(|text| &text[..]))
 }
 
+/// Returns the key columns' values from a key that `row_key` built.
 fn key_texts(key: &Key) -> Vec<Bytes> {
     key.columns().unwrap_or_default().into_iter().map(Bytes::from).collect()
 }
 
+/// Converts stored rows to a page that has only the columns at `indexes`.
 fn page(table: &AnyTable, rows: &PackedRows, indexes: &[usize], with_keys: bool) -> Page {
     let column = || TextColumn {
         text: Vec::with_capacity(8 * rows.len()),
@@ -282,13 +293,17 @@ fn page(table: &AnyTable, rows: &PackedRows, indexes: &[usize], with_keys: bool)
 /// Generates hidden keys for new rows. They increase within a statement, and over time.
 fn hidden_keys() -> impl Iterator<Item = Option<Bytes>> {
     let now = super::now_micros();
+    // The random part keeps apart statements that start in the same microsecond.
     let statement: u64 = rand::rngs::SmallRng::from_os_rng().random();
     (0_u64..).map(move |row| Some(format!("{now:013x}{statement:016x}{row:08x}").into()))
 }
 
-/// Converts the engine's changes to local changes. An update that keeps its key becomes a put. A
-/// hidden key is never kept, because subscribers must learn which row was replaced. The deletes of
-/// changed keys come before all puts, so that rows can swap keys.
+/// Converts the engine's changes to local changes.
+///
+/// An update that keeps its key becomes a put. Any other update becomes a delete and a new row.
+/// Those deletes come before all other changes, so that rows can swap keys. An update always
+/// assigns a new hidden key, because subscribers cannot see that key, and need the delete to learn
+/// which row was replaced.
 fn local_changes(layout: &LocalLayout, changes: Vec<Change>) -> Result<Vec<LocalChange>> {
     let mut hidden = has_hidden_key(layout).then(hidden_keys);
     let mut moved = Vec::new();
@@ -298,6 +313,7 @@ fn local_changes(layout: &LocalLayout, changes: Vec<Change>) -> Result<Vec<Local
             (Change::Delete(key), _) => LocalChange::Delete(key_texts(&key)),
             (Change::Insert(values), None) => LocalChange::Insert(values),
             (Change::Put(values), None) => LocalChange::Put(values),
+            // A new hidden key is unique, so there is no need to check for a duplicate.
             (Change::Insert(values) | Change::Put(values), Some(keys)) => {
                 LocalChange::Put(values.into_iter().chain(keys.next()).collect())
             }
@@ -312,6 +328,7 @@ fn local_changes(layout: &LocalLayout, changes: Vec<Change>) -> Result<Vec<Local
             }
             (Change::Update(key, values), None) => {
                 moved.push(LocalChange::Delete(key_texts(&key)));
+                // Unlike a put, an insert fails if another row has the new key.
                 LocalChange::Insert(values)
             }
         });
@@ -351,6 +368,8 @@ impl Transaction for ReplicaTransaction {
             key => key?,
         };
         let Some(row) = self.transaction.get(&table, &key).await? else { return Ok(None) };
+
+        // A local row's key must have the same form as in a scan, because `write` may receive it.
         let key = table.writable().map_or(key, |layout| row_key(layout, &row));
         Ok(Some((key, table.values(&row))))
     }
@@ -358,6 +377,9 @@ impl Transaction for ReplicaTransaction {
     async fn write(&self, table: &Table, changes: Vec<Change>) -> Result {
         let table = self.table(table)?;
         let changes = local_changes(table.writable()?, changes)?;
+
+        // A canceled statement may still be running after its session has rolled back to a
+        // savepoint. The lock ensures that its write either precedes the rollback or is refused.
         let is_replaced = self.is_replaced.lock().await;
         if *is_replaced {
             return Err(SqlError::new(SqlState::QUERY_CANCELED, "the statement was canceled"));
@@ -371,6 +393,7 @@ impl Transaction for ReplicaTransaction {
     }
 
     async fn roll_back_to(&self, savepoint: Savepoint) -> Result<Arc<dyn Transaction>> {
+        // Taking the lock waits for a write in progress.
         *self.is_replaced.lock().await = true;
         let has_written = self.has_written.load(Relaxed);
         if has_written {
@@ -385,6 +408,8 @@ impl Transaction for ReplicaTransaction {
             self.transaction.rollback();
             return Ok(());
         }
+
+        // The error includes the ID, because a failed commit's outcome may be unknown.
         let id = self.transaction.id().await?;
         self.transaction.commit().await.map(drop).map_err(|error| SqlError {
             detail: Some(format!("The transaction ID is {id}.")),

@@ -1,4 +1,7 @@
 //! Where a transaction log is stored, and how to connect to it.
+//!
+//! The daemon builds an `EngineConfig` from its `[log]` section. The `Display` implementations name
+//! a log in messages, and contain no secrets.
 
 use crate::Observed;
 use std::fmt;
@@ -39,10 +42,12 @@ impl EngineConfig {
 pub struct SharedConfig {
     pub server: ServerConfig,
     pub timing: Timing,
+    /// The state that all connections made from this configuration share.
     pub observed: Observed,
 }
 
-/// The times of requests and of the leader election. Safety depends on none of them.
+/// The intervals and timeouts of requests and of the leader election. They affect only how soon a
+/// failure is noticed; correctness does not depend on them (rule "fencing").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
     /// How often a daemon writes its heartbeat and reads the others'.
@@ -58,9 +63,11 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// The timing for PostgreSQL, etcd and directories. A leader can repeat one request before it
-    /// counts as dead, and outlasts an election among etcd's members. Of the 3 s that a failover
-    /// may take, noticing the failure takes one half, which leaves the other for the takeover.
+    /// The timing for PostgreSQL, etcd and `file:` object stores.
+    ///
+    /// A leading daemon has time to repeat one request before it counts as dead, and does not
+    /// resign during an election among etcd's members. A failover may take 3 s: one half to notice
+    /// the failure, and the other half to take over.
     pub const FAST: Self = Self {
         heartbeat_interval: HEARTBEAT_EVERY,
         request_timeout: Duration::from_millis(750),
@@ -113,6 +120,7 @@ pub struct PostgresLogConfig {
     /// The URL's hosts and database, which are safe to display.
     pub database: String,
     pub password_file: Option<PathBuf>,
+    /// The schema that contains the log's tables.
     pub schema: String,
 }
 
@@ -120,6 +128,7 @@ pub struct PostgresLogConfig {
 pub struct EtcdConfig {
     /// `host:port` of the cluster's members.
     pub members: Vec<String>,
+    /// The common prefix of the log's keys, without the trailing slash.
     pub prefix: String,
     pub tls: Option<ThirdPartyTls>,
     pub credentials: Option<Credentials>,
@@ -143,6 +152,7 @@ pub struct ObjectStoreConfig {
 }
 
 impl ObjectStoreConfig {
+    /// Returns whether the objects are files in a directory, instead of objects in a bucket.
     pub(crate) fn is_directory(&self) -> bool {
         self.url.starts_with("file:")
     }
@@ -152,9 +162,11 @@ impl ObjectStoreConfig {
 pub struct KafkaConfig {
     /// `host:port` of the bootstrap brokers.
     pub brokers: Vec<String>,
+    /// The log's topic. Heartbeats go to a second topic, whose name has the suffix `_heartbeats`.
     pub topic: String,
     pub tls: Option<ThirdPartyTls>,
     pub credentials: Option<Credentials>,
+    /// How to log in. It is ignored without `credentials`.
     pub sasl: SaslMechanism,
 }
 
@@ -165,6 +177,7 @@ pub enum SaslMechanism {
     ScramSha512,
 }
 
+/// A user name and the file with its password. For S3, these are the access key's ID and secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Credentials {
     pub user: String,

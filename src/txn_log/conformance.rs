@@ -66,6 +66,7 @@ pub struct Suite<'a> {
 }
 
 impl Suite<'_> {
+    /// Returns a new handle to the storage, which is not open yet.
     fn client(&self) -> Client {
         Client { log: Unreliable::new(self.storage.log(), self.faults, self.seed) }
     }
@@ -97,6 +98,7 @@ impl Client {
         panic!("the log cannot be opened");
     }
 
+    /// Appends an entry at position `at`, retrying until the outcome is known.
     async fn put(&mut self, at: u64, epoch: Epoch, entry: &[u8]) -> Result<LogPosition, LogError> {
         self.resolve(at, epoch, entry, false).await
     }
@@ -115,6 +117,7 @@ impl Client {
             match self.log.append(position, epoch, Bytes::copy_from_slice(entry)).await {
                 Err(LogError::Unavailable(_)) => {}
                 Err(LogError::Indeterminate(_)) => in_doubt = true,
+                // The conflict may be with an earlier attempt of this same append.
                 Err(error @ LogError::Conflict { .. }) if in_doubt => {
                     match self.outcome(position, epoch, entry).await {
                         AppendOutcome::Stored => return Ok(position),
@@ -131,6 +134,7 @@ impl Client {
         panic!("the append never completed");
     }
 
+    /// Reads the log to find out whether an append was stored.
     async fn outcome(
         &mut self,
         position: LogPosition,
@@ -173,6 +177,7 @@ impl Client {
         panic!("the snapshot never completed");
     }
 
+    /// Returns the position and the state of the newest snapshot.
     async fn newest(&mut self) -> Option<(u64, Bytes)> {
         for _ in 0..TRIES {
             match self.log.read_snapshot().await {
@@ -196,10 +201,12 @@ impl Client {
     }
 }
 
+/// Returns entry contents that are different for each number.
 fn text(number: u64) -> Vec<u8> {
     format!("entry {number}").into_bytes()
 }
 
+/// Asserts that a call failed with a conflict, and reported `next` as the log's next position.
 #[track_caller]
 fn assert_next<T: std::fmt::Debug>(result: Result<T, LogError>, next: u64) {
     assert!(
@@ -250,6 +257,7 @@ async fn a_higher_epoch_fences_every_call(suite: Suite<'_>) {
     let mut log = suite.client();
     let first = log.open("first").await.epoch;
     log.put(1, first, b"one").await.unwrap();
+
     let second = suite.take_over(&mut log).await;
     assert!(second > first);
     assert_fenced(log.put(2, first, b"two").await, second);
@@ -257,6 +265,7 @@ async fn a_higher_epoch_fences_every_call(suite: Suite<'_>) {
     assert_fenced(log.snapshot(first, 1, b"state").await, second);
     log.snapshot(second, 1, b"state").await.unwrap();
     assert_fenced(log.trim(first, 1).await, second);
+
     drop(log);
     let mut log = suite.client();
     let third = log.open("third").await.epoch;
@@ -286,6 +295,8 @@ async fn a_page_has_at_least_one_entry(suite: Suite<'_>) {
 }
 
 async fn entries_of_any_size_come_back(suite: Suite<'_>) {
+    // The sizes lie around those at which engines split an entry into parts: 4,000 bytes for sled,
+    // and 768 KiB for most servers.
     let sizes = [0, 1, 3_999, 4_000, 4_001, 8_000, 70_000, 2 << 20, 0];
     let bytes = |at: usize| -> Vec<u8> {
         (0..sizes[at]).map(|i| (i * 31 + at * 7 + i / 253) as u8).collect()
@@ -295,6 +306,7 @@ async fn entries_of_any_size_come_back(suite: Suite<'_>) {
     for at in 0..sizes.len() {
         log.put(at as u64 + 1, epoch, &bytes(at)).await.unwrap();
     }
+
     for reopened in [false, true] {
         if reopened {
             drop(log);
@@ -316,6 +328,8 @@ async fn a_snapshot_replaces_the_one_before(suite: Suite<'_>) {
         log.put(at, epoch, &text(at)).await.unwrap();
     }
     assert_next(log.snapshot(epoch, 4, b"beyond the end").await, 4);
+
+    // At 5 MiB, the snapshot has several parts in every engine that splits values.
     let large: Vec<u8> = (0..5 << 20).map(|i: u32| (i % 251) as u8).collect();
     log.snapshot(epoch, 2, &large).await.unwrap();
     assert_eq!(log.newest().await, Some((2, Bytes::from(large))));
@@ -341,6 +355,8 @@ async fn trimming_requires_a_snapshot(suite: Suite<'_>) {
     log.snapshot(epoch, 3, b"three").await.unwrap();
     assert_next(log.trim(epoch, 4).await, 6);
     log.trim(epoch, 2).await.unwrap();
+
+    // Trimming entries that are already gone succeeds, so that a trim can be retried.
     log.trim(epoch, 2).await.unwrap();
     log.trim(epoch, 1).await.unwrap();
     assert_next(log.page(2, 100).await, 6);
@@ -349,10 +365,13 @@ async fn trimming_requires_a_snapshot(suite: Suite<'_>) {
         log.all(3).await.iter().map(|record| record.position.0).collect::<Vec<_>>(),
         [3, 4, 5]
     );
+
+    // The log must remember its end even when it has no entries left.
     log.snapshot(epoch, 5, b"five").await.unwrap();
     log.trim(epoch, 5).await.unwrap();
     assert!(log.all(6).await.is_empty());
     log.put(6, epoch, b"positions go on").await.unwrap();
+
     drop(log);
     let mut log = suite.client();
     assert_eq!(log.open("second").await.last, LogPosition(6));
@@ -363,6 +382,9 @@ async fn trimming_requires_a_snapshot(suite: Suite<'_>) {
 async fn everything_survives_a_reopen(suite: Suite<'_>) {
     let mut id = None;
     let mut before = Epoch(0);
+
+    // Each round checks what the previous round left. It then appends ten entries, and trims all
+    // but the last five.
     for round in 0..6_u64 {
         let mut log = suite.client();
         let opened = log.open("again").await;
@@ -378,6 +400,7 @@ async fn everything_survives_a_reopen(suite: Suite<'_>) {
         for (at, record) in (first..).zip(log.all(first).await) {
             assert_eq!((record.position.0, record.entry.to_vec()), (at, text(at)));
         }
+
         before = opened.epoch;
         for at in round * 10 + 1..=round * 10 + 10 {
             log.put(at, opened.epoch, &text(at)).await.unwrap();
@@ -424,6 +447,7 @@ async fn exactly_one_of_two_writers_wins(suite: Suite<'_>) {
             .collect();
         outcomes.extend(writers.into_iter().map(|writer| writer.join().unwrap()));
     });
+
     let records = clients[0].all(1).await;
     assert_eq!(records.len(), 40);
     for (i, record) in records.iter().enumerate() {
@@ -445,6 +469,9 @@ async fn a_late_append_is_stored_at_most_once(suite: Suite<'_>) {
         let result = log.log.append(LogPosition(at), epoch, text(at).into()).await;
         assert!(matches!(result, Err(LogError::Indeterminate(_))), "{result:?}");
         log.log.set_faults(FaultRates::NONE);
+
+        // At even positions, the delayed append is delivered before the retry. At odd positions,
+        // the retry goes first.
         if at % 2 == 0 {
             assert!(log.log.deliver_late().await.unwrap() <= 1);
         }
@@ -471,6 +498,8 @@ async fn a_restored_log_continues_above_its_epoch(suite: Suite<'_>) {
     let mut log = suite.client();
     let snapshot = Snapshot { position: LogPosition(40), state: "forty".into() };
     assert_eq!(log.log.inspect().await.unwrap(), None);
+
+    // The same restore may be repeated, but a different log must not overwrite it.
     for _ in 0..2 {
         log.log.restore("moved", Epoch(7), snapshot.clone()).await.unwrap();
     }
@@ -478,6 +507,7 @@ async fn a_restored_log_continues_above_its_epoch(suite: Suite<'_>) {
         log.log.restore("another", Epoch(7), snapshot.clone()).await,
         Err(LogError::Unusable(_))
     ));
+
     drop(log);
     let mut log = suite.client();
     let restored = Opened { epoch: Epoch(7), log_id: "moved".into(), last: LogPosition(40) };

@@ -1,5 +1,8 @@
 //! Wraps an engine's storage, and makes its first storage failure permanent
 //! (rule "failed barrier").
+//!
+//! The sled and SQLite engines make every call through a `Handle`. After a failed sync, the kernel
+//! may have dropped the unwritten pages, so a later sync could succeed although data was lost.
 
 use untorn_api::txn_log::LogError;
 

@@ -1,6 +1,10 @@
 //! The validation rules that all engines share, and the little state that they need. An engine
 //! loads its [`Head`], checks each call against it, and stores only what it allows, so all engines
 //! reject the same calls.
+//!
+//! A log consists of entries at consecutive positions, starting at 1, and at most one snapshot,
+//! which stands for all entries up to its position. Trimming removes entries that the snapshot
+//! covers. Each new owner gets a higher epoch, and writes with any other epoch are rejected.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -59,6 +63,8 @@ impl Head {
                 self.log_id, self.last
             )));
         }
+
+        // Epochs must not decrease, and the log may have been opened since the first restore.
         let epoch = epoch.max(self.epoch);
         Ok(Self {
             log_id: log_id.into(),
@@ -74,6 +80,8 @@ impl Head {
         if epoch == self.epoch { Ok(()) } else { Err(LogError::Fenced { current: self.epoch }) }
     }
 
+    /// Accepts an append only from the current owner, and only at the position after the last
+    /// entry.
     pub(super) fn check_append(&self, expected: LogPosition, epoch: Epoch) -> Result<(), LogError> {
         if planted(Bug::LogAcceptsAnyAppend) {
             return Ok(());
@@ -82,15 +90,15 @@ impl Head {
         if expected == self.last.next() { Ok(()) } else { Err(self.conflict(expected)) }
     }
 
-    /// Returns the first position to read. Position 0 precedes the first entry, so it is treated
-    /// as 1.
+    /// Validates a read, and returns the first position to read. Fails if that entry has been
+    /// trimmed. Position 0 precedes the first entry, so it is treated as 1.
     pub(super) fn check_read(&self, from: LogPosition) -> Result<LogPosition, LogError> {
         let from = from.max(LogPosition(1));
         if from > self.trimmed { Ok(from) } else { Err(self.conflict(from)) }
     }
 
-    /// Validates a snapshot. It must not be older than the previous one: the entries before that
-    /// may have been trimmed, so their state would be lost.
+    /// Validates a snapshot's position. It must not precede the previous snapshot, because the
+    /// entries between the two may have been trimmed. Nor may it lie beyond the last entry.
     pub(super) fn check_snapshot(
         &self,
         epoch: Epoch,
@@ -111,6 +119,8 @@ impl Head {
         if up_to <= self.trimmed {
             return Ok(false);
         }
+
+        // Recovery needs every entry that the snapshot does not cover.
         if self.snapshot.is_some_and(|snapshot_at| up_to <= snapshot_at) {
             Ok(true)
         } else {
@@ -123,7 +133,8 @@ impl Head {
     }
 }
 
-/// A page of entries: at least one, then as many as fit.
+/// Collects the entries that one read returns. The last entry may exceed the size limit, so that an
+/// entry of any size can be read.
 pub(super) struct Page {
     records: Vec<LogRecord>,
     remaining_bytes: usize,

@@ -23,15 +23,16 @@ pub const LOG_REQUEST_MAX: Duration = Duration::from_secs(10);
 /// How many times one request is attempted. With the pauses, this outlasts a limit of one write per
 /// second.
 pub const LOG_REQUEST_ATTEMPTS: usize = 8;
-/// The pause between attempts, and before a silent address is joined by the next one.
+/// The pause between attempts. It is also how long connecting to one address may take before the
+/// next address is tried in parallel.
 pub const LOG_RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How long the status shows the failure of a background request: longer than the interval between
 /// compactions.
 pub const LOG_FAILURE_RETENTION: Duration = Duration::from_secs(600);
-/// Size of a PostgreSQL log's heartbeat table that shows that vacuum is blocked: about two minutes
-/// of heartbeats. It normally has one page.
+/// The size of a PostgreSQL log's heartbeat table at which vacuum is considered blocked: about two
+/// minutes of heartbeats. The table normally has one page.
 pub const LOG_HEARTBEAT_TABLE_BYTES: i64 = 128 << 10;
-/// Age in transactions from which a snapshot is blamed for that.
+/// The age, in transactions, from which a snapshot is reported as the cause of a blocked vacuum.
 pub const LOG_OLD_SNAPSHOT_AGE: i32 = 300;
 /// Revisions after which etcd should have been compacted once: over an hour of heartbeats.
 pub const LOG_ETCD_REVISIONS_MAX: i64 = 20_000;

@@ -30,8 +30,8 @@ impl Default for MemoryLog {
 }
 
 impl MemoryLog {
-    /// Calls validate before they change anything, so the store is consistent even if a thread
-    /// panicked.
+    /// Locks the store. Calls validate before they change anything, so the store is consistent even
+    /// if a thread panicked while it held the lock.
     fn store(&self) -> MutexGuard<'_, MemoryEntries> {
         self.0.lock()
     }

@@ -1,4 +1,8 @@
 //! What one process has learned about a shared log's servers, for all its connections to use.
+//!
+//! This includes the address that works, the timeline of a PostgreSQL server, and the failures of
+//! background requests, which the status shows as warnings. PostgreSQL starts a new timeline
+//! whenever a standby is promoted, so a higher timeline reveals a failover.
 
 use crate::limits::LOG_FAILURE_RETENTION;
 use parking_lot::Mutex;
@@ -20,6 +24,7 @@ pub struct Observed(Arc<State>);
 #[derive(Debug, Default)]
 struct State {
     address: AtomicUsize,
+    /// The timeline to use, or 0 if none has been seen yet.
     timeline: AtomicU32,
     is_pinned: AtomicBool,
     survives_failover: AtomicBool,
@@ -59,8 +64,9 @@ impl Observed {
         self.0.address.store(index, Ordering::Relaxed);
     }
 
-    /// Records a PostgreSQL primary's timeline, and returns the one to use: the pinned one, or else
-    /// the highest.
+    /// Records a PostgreSQL primary's timeline, and returns the only timeline that the process may
+    /// use. That is the first one seen if the timeline is pinned, and otherwise the highest one
+    /// seen.
     #[must_use]
     pub fn usable_timeline(&self, timeline: u32) -> u32 {
         let stored = &self.0.timeline;
@@ -80,9 +86,11 @@ impl Observed {
         pinned
     }
 
-    /// Makes the process use only the first timeline that it sees. On a later one, the log and the
-    /// replica beside it may have lost their last commits together, and a new process can continue
-    /// from what they have.
+    /// Makes the process use only the first timeline that it sees.
+    ///
+    /// In a failover, the log and a replica on the same server may both lose their last commits.
+    /// This process would then be ahead of them, whereas a new process can continue from what
+    /// remains.
     pub fn pin_timeline(&self) {
         self.0.is_pinned.store(true, Ordering::SeqCst);
     }
@@ -109,7 +117,8 @@ impl Observed {
         self.0.has_failed_over.load(Ordering::SeqCst)
     }
 
-    /// Records the result of a request that no caller depends on. `task` completes "could not".
+    /// Records the result of a background request. A success clears the task's earlier failure.
+    /// `task` is a phrase that can follow "could not", such as "delete trimmed entries".
     pub fn record(&self, task: &str, result: Result<(), LogError>) {
         match result {
             Ok(()) => {

@@ -1,4 +1,7 @@
 //! Exclusive ownership of a directory, through a locked file that names the owner.
+//!
+//! The operating system releases the lock when the process exits, so a crash leaves nothing to
+//! clean up. The name in the file is used only in the error that a second process gets.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -23,6 +26,7 @@ pub(super) fn create_durably(dir: &Path) -> std::io::Result<()> {
 }
 
 const FILE: &str = "owner";
+/// The pause between attempts to take the lock.
 const RETRY: Duration = Duration::from_millis(20);
 
 /// Locks a file until it is dropped, waiting briefly for a previous owner to exit. Returns `false`

@@ -54,6 +54,8 @@ impl SledLog {
         Self { dir: dir.into(), handle: Handle::Closed }
     }
 
+    /// Runs a call on the store, after opening and recovering the store if necessary. `owner` is
+    /// the name to write into the directory's lock file.
     fn with_recovered<T>(
         &mut self,
         owner: &str,
@@ -68,6 +70,7 @@ impl SledLog {
     }
 }
 
+/// An open database. No other process can write to it, so its head is kept in memory.
 struct SledStore {
     dir: PathBuf,
     head: Head,
@@ -76,6 +79,7 @@ struct SledStore {
     unsynced: usize,
     /// The first and last keys of obsolete ranges that are waiting to be removed.
     obsolete: VecDeque<(Vec<u8>, Vec<u8>)>,
+    /// Records how far the log has advanced, to detect entries that sled drops silently.
     witness: WitnessFile,
     db: Db,
     /// sled's data file, for `fdatasync`.
@@ -114,6 +118,8 @@ impl SledStore {
         })
     }
 
+    /// Loads the log, and makes it durable. The previous process may have died between a write and
+    /// its sync.
     fn recover(&mut self) -> Result<(), LogError> {
         self.load()?;
         self.sync()?;
@@ -138,6 +144,8 @@ impl SledStore {
         self.snapshot = self.get(SNAPSHOT)?;
         self.head.snapshot = self.snapshot.as_ref().map(|stored| stored.position);
 
+        // Everything is validated before the cleanup below, so that a damaged log is left as it
+        // was.
         let torn = self.check_entries()?;
         let reached = self.head.snapshot.unwrap_or(LogPosition(0)).max(self.head.trimmed);
         if reached > self.head.last {
@@ -170,6 +178,8 @@ impl SledStore {
         };
         let last =
             key_number(&last).map(LogPosition).ok_or_else(|| self.damaged("invalid entry key"))?;
+
+        // Read every entry that is not trimmed, which verifies its checksums.
         while self.head.last < last {
             let position = self.head.last.next();
             if self.get_entry(position)?.is_some() {
@@ -187,6 +197,7 @@ impl SledStore {
         Ok(None)
     }
 
+    /// Durably increments the epoch, which makes the caller the log's owner.
     fn take_over(&mut self) -> Result<Opened, LogError> {
         let epoch = Epoch(self.head.epoch.0 + 1);
         self.put(HEAD, &HeadRecord { log_id: self.head.log_id.clone(), epoch })?;
@@ -196,8 +207,11 @@ impl SledStore {
         Ok(self.head.opened())
     }
 
+    /// Creates a log that has this ID and consists only of the snapshot.
     fn restore(&mut self, log_id: &str, epoch: Epoch, snapshot: &Snapshot) -> Result<(), LogError> {
         let head = self.head.restored(log_id, epoch, snapshot.position)?;
+        // The marker is written first and the head last. After a crash in between, `load` finds the
+        // marker without a head, and discards the partial restore.
         self.put(RESTORING, &true)?;
         self.put_state(snapshot)?;
         self.put(TRIMMED, &head.trimmed)?;
@@ -221,8 +235,9 @@ impl SledStore {
             self.put(&key(ENTRIES, expected.0, part), &EntryRecord { epoch, parts, bytes })?;
         }
 
-        // A snapshot is no larger than the entries before it, and one snapshot becomes obsolete
-        // with them. At this rate, both are removed before the next snapshot.
+        // Remove about two obsolete values for each value written. A trim makes obsolete the
+        // entries and one snapshot, which is no larger than those entries. At this rate, both are
+        // gone before the next snapshot.
         self.remove_some(2 * parts as usize + 1)?;
         self.sync()?;
 
@@ -253,6 +268,7 @@ impl SledStore {
         self.witness.record(&self.head)
     }
 
+    /// Stores a snapshot under a new number, and queues the previous snapshot for removal.
     fn put_state(&mut self, snapshot: &Snapshot) -> Result<(), LogError> {
         let number = self.snapshot.as_ref().map_or(1, |stored| stored.number + 1);
         for (part, bytes) in split_into_parts(&snapshot.state) {
@@ -273,6 +289,7 @@ impl SledStore {
         Ok(())
     }
 
+    /// Records a trim durably. The entries themselves are removed during later appends.
     fn trim(&mut self, epoch: Epoch, up_to: LogPosition) -> Result<(), LogError> {
         if self.head.check_trim(epoch, up_to)? {
             self.put(TRIMMED, &up_to)?;
@@ -357,6 +374,8 @@ impl SledStore {
         Ok(())
     }
 
+    /// Removes the parts of older snapshots, and those of a newer snapshot that was never
+    /// committed.
     fn remove_snapshots_except(&mut self, current: u64) -> Result<(), LogError> {
         for stored_key in self.db.scan_prefix([STATES]).keys() {
             let stored_key = stored_key.map_err(|e| self.failed(&e))?;
@@ -390,6 +409,8 @@ impl SledStore {
         self.db.remove(key).map(drop).map_err(|e| self.failed(&e))
     }
 
+    /// Counts bytes that are about to be written, and syncs once too many have accumulated.
+    /// `SLED_UNSYNCED_BYTES` explains the limit.
     fn count_unsynced(&mut self, bytes: usize) -> Result<(), LogError> {
         self.unsynced += bytes;
         if self.unsynced > SLED_UNSYNCED_BYTES { self.sync() } else { Ok(()) }
@@ -421,6 +442,8 @@ fn sled_error(dir: &Path, error: &::sled::Error) -> LogError {
     }
 }
 
+/// Returns the error for an I/O failure, after which the handle rejects every call
+/// (rule "failed barrier").
 fn poisoned(dir: &Path, error: &dyn std::fmt::Display) -> LogError {
     LogError::Poisoned(format!("{}: {error}", dir.display()))
 }
@@ -436,7 +459,8 @@ fn open_sled(dir: &Path) -> Result<Db, LogError> {
     loop {
         // sled releases its lock shortly after it is dropped, when its last thread exits.
         match config.open() {
-            // sled reports a taken lock with this kind, which no error of the system has.
+            // sled reports a lock that is still held as `ErrorKind::Other`. Errors from the
+            // operating system never have that kind.
             Err(::sled::Error::Io(e)) if e.kind() == std::io::ErrorKind::Other => {
                 if Instant::now() > deadline {
                     return Err(LogError::Unavailable(format!("{}: {e}", dir.display())));
@@ -476,6 +500,7 @@ impl TransactionLog for SledLog {
     }
 
     async fn inspect(&mut self) -> Result<Option<Opened>, LogError> {
+        // Opening would create the database, which an inspection must not do.
         if !self.dir.join("db").exists() {
             return Ok(None);
         }

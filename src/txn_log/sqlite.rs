@@ -30,6 +30,7 @@ const APPLICATION_ID: i32 = 0x756e_746f;
 /// The version byte of every value, and SQLite's `user_version`.
 const FORMAT_VERSION: u8 = 1;
 
+/// The log's tables. `head` has a single row, and `state` has the parts of the newest snapshot.
 const SCHEMA: &str = "
     CREATE TABLE head (id INTEGER PRIMARY KEY CHECK (id = 1), value BLOB NOT NULL) STRICT;
     CREATE TABLE entry (position INTEGER PRIMARY KEY, value BLOB NOT NULL) STRICT;
@@ -71,6 +72,7 @@ impl SqliteLog {
         Self { file: file.into(), handle: Handle::Closed }
     }
 
+    /// Runs a call on the store, after opening and verifying the file if necessary.
     fn with_recovered<T>(
         &mut self,
         call: impl FnOnce(&mut SqliteStore) -> Result<T, LogError>,
@@ -108,8 +110,10 @@ impl FileKind {
     }
 }
 
+/// An open database. The head is not cached, because another process may change it at any time.
 struct SqliteStore {
     file: PathBuf,
+    /// Records how far the log has advanced, to detect entries that SQLite drops silently.
     witness: WitnessFile,
     connection: Connection,
 }
@@ -178,6 +182,8 @@ impl SqliteStore {
         }
         transaction.commit().map_err(failed)?;
 
+        // The journal mode is stored in the file, so it is set only once the file is known to be a
+        // log. It also cannot be changed inside a transaction.
         connection.pragma_update(None, "journal_mode", "WAL").map_err(failed)?;
         connection.pragma_update(None, "synchronous", "FULL").map_err(failed)?;
         connection.pragma_update(None, "journal_size_limit", SQLITE_WAL_BYTES).map_err(failed)
@@ -199,6 +205,8 @@ impl SqliteStore {
             Ok((result, head))
         };
         let (result, head) = run().map_err(|e| e.at(&self.file))?;
+
+        // The witness is written after the commit, because it must never be ahead of the log.
         self.witness.record(&head)?;
         Ok(result)
     }
@@ -263,6 +271,9 @@ impl SqliteStore {
             transaction
                 .prepare_cached("INSERT INTO entry (position, value) VALUES (?1, ?2)")?
                 .execute(params![row_id(expected)?, value])?;
+
+            // This is only for the witness file. The stored head does not contain the last
+            // position.
             head.last = expected;
             Ok(expected)
         })
@@ -337,6 +348,8 @@ fn get_head(transaction: &Transaction<'_>) -> Result<Head, Failure> {
     let last: Option<i64> = transaction
         .prepare_cached("SELECT max(position) AS last_position FROM entry")?
         .query_row([], |row| row.get("last_position"))?;
+
+    // If every entry has been trimmed, the log ends at the trimmed position.
     let last = last.map_or(Ok(stored.trimmed), position_of)?;
     Ok(Head {
         log_id: stored.log_id,
@@ -359,6 +372,7 @@ fn put_head(transaction: &Transaction<'_>, head: &Head) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Replaces the stored snapshot's state. The caller records its position in the head.
 fn put_state(transaction: &Transaction<'_>, state: &Bytes) -> Result<(), Failure> {
     transaction.execute("DELETE FROM state", [])?;
     let mut insert =
@@ -373,11 +387,15 @@ fn put_state(transaction: &Transaction<'_>, state: &Bytes) -> Result<(), Failure
     Ok(())
 }
 
+/// Reads the snapshot that the head refers to, if any. Fails if a part is missing.
 fn get_state(transaction: &Transaction<'_>, head: &Head) -> Result<Option<Snapshot>, Failure> {
     let Some(position) = head.snapshot else { return Ok(None) };
     let mut state = BytesMut::new();
     let mut parts = transaction.prepare_cached("SELECT part, value FROM state ORDER BY part")?;
     let mut rows = parts.query([])?;
+
+    // Every part states the total number of parts, which reveals missing rows at the end. A
+    // snapshot has at least one part, so an empty table fails the check too.
     let mut next = 0;
     let mut declared_parts = 1;
     while let Some(row) = rows.next()? {
@@ -401,6 +419,7 @@ fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Failure> {
     codec::encode(FORMAT_VERSION, value).map_err(|e| Failure::Damaged(e.to_string()))
 }
 
+/// Decodes a value and verifies its checksum. `describe` names the value in an error.
 fn decode<T: DeserializeOwned>(bytes: &[u8], describe: &dyn Fn() -> String) -> Result<T, Failure> {
     codec::decode(FORMAT_VERSION, bytes)
         .map_err(|e| Failure::Damaged(format!("{}: {e}", describe())))
@@ -432,6 +451,7 @@ impl TransactionLog for SqliteLog {
     }
 
     async fn inspect(&mut self) -> Result<Option<Opened>, LogError> {
+        // Opening would create the file, which an inspection must not do.
         if !self.file.exists() {
             return Ok(None);
         }

@@ -46,6 +46,7 @@ pub struct Unreliable<L> {
     engine: L,
     rng: SmallRng,
     faults: FaultRates,
+    /// The delayed appends that have not reached the engine yet, oldest first.
     late: VecDeque<LogRecord>,
 }
 
@@ -70,12 +71,15 @@ impl<L: TransactionLog> Unreliable<L> {
             match self.engine.append(position, epoch, entry).await {
                 Ok(_) => stored += 1,
                 Err(error @ (LogError::Poisoned(_) | LogError::Damaged(_))) => return Err(error),
+                // A rejection goes unnoticed, because the caller has stopped waiting for the
+                // response.
                 Err(_) => {}
             }
         }
         Ok(stored)
     }
 
+    /// Chooses the fault for the next call at random.
     fn fault(&mut self) -> Fault {
         let at = self.rng.random::<f64>();
         let FaultRates { lost_request, lost_response, late } = self.faults;
@@ -99,6 +103,8 @@ impl<L: TransactionLog> Unreliable<L> {
     }
 }
 
+/// Returns the error for a lost request. `known` is whether the caller can tell that the request
+/// never arrived.
 fn not_sent(known: bool) -> LogError {
     if known { LogError::Unavailable("injected: not sent".into()) } else { unknown() }
 }
@@ -116,6 +122,7 @@ fn lose_response<T>(result: Result<T, LogError>) -> Result<T, LogError> {
     }
 }
 
+/// Fails a call that is safe to repeat, for which an unknown outcome is reported as `Unavailable`.
 fn unavailable<T>(error: LogError) -> Result<T, LogError> {
     Err(error.for_idempotent_call())
 }
@@ -124,6 +131,7 @@ fn unavailable<T>(error: LogError) -> Result<T, LogError> {
 impl<L: TransactionLog> TransactionLog for Unreliable<L> {
     async fn open(&mut self, owner: &str) -> Result<Opened, LogError> {
         let result = match self.fault() {
+            // Only appends are ever delayed.
             Fault::None | Fault::Late => self.engine.open(owner).await,
             Fault::LostRequest { known } => unavailable(not_sent(known)),
             Fault::LostResponse => {

@@ -33,7 +33,9 @@ struct HighWaterMark {
 pub(super) struct WitnessFile {
     path: PathBuf,
     file: File,
+    /// The mark that the file contained when it was opened, or `None` if it had none.
     mark: Option<HighWaterMark>,
+    /// The number of writes since the file was opened, which selects the sector for the next one.
     writes: u64,
 }
 
@@ -68,6 +70,7 @@ impl WitnessFile {
             )));
         }
 
+        // Either sector may be the newer one, so use the most advanced mark that is readable.
         let mark = marks
             .into_iter()
             .flatten()

@@ -33,6 +33,8 @@ pub struct Credentials {
     pub password: String,
 }
 
+/// Returns a header's value. A value that is not ASCII becomes an empty string, so that it fails
+/// the checks instead of counting as absent.
 fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
@@ -49,6 +51,8 @@ impl Caller {
                 .zip(host)
                 .is_some_and(|((_, from), host)| from.eq_ignore_ascii_case(host))
         };
+
+        // Clients other than browsers usually send no `Origin`, and pass this check.
         if !header_text(headers, header::ORIGIN).is_none_or(is_same_origin) {
             return Err(SqlError::new(
                 SqlState::INSUFFICIENT_PRIVILEGE,
@@ -56,6 +60,9 @@ impl Caller {
             ));
         }
 
+        // With DNS rebinding, `Origin` and `Host` match, but both have the other site's name. An
+        // open console on a loopback address has no other protection, so it accepts only local host
+        // names.
         let is_localhost = |host: &str| {
             host.parse::<Authority>()
                 .is_ok_and(|host| is_loopback(host.host().trim_matches(['[', ']'])))
@@ -84,12 +91,15 @@ impl Caller {
             let peer = authenticator.check_password(&self.peer, &user, password).await?;
             (peer, user)
         } else {
+            // The peer already has its role, so the user name grants nothing and need not be
+            // verified.
             let certificate_name = self.peer.names.as_deref().and_then(<[String]>::first).cloned();
             let claimed_name = credentials.map(|credentials| credentials.user);
             let user = certificate_name.or(claimed_name).unwrap_or_else(|| "untorn".into());
             (self.peer.clone(), user)
         };
 
+        // This frees the connection's login slot, and ends its login timeout.
         self.logged_in.notify_one();
         Ok(Login { peer, user, database: "untorn".into() })
     }

@@ -1,4 +1,7 @@
 //! JSON encoding of results. Values are formatted as `untorn scan` formats them.
+//!
+//! Both `POST /sql` and the WebSocket use this module. It also accounts for the memory of their
+//! buffered requests and responses.
 
 use crate::database::Values;
 use crate::engine::{Engine, Field};
@@ -18,7 +21,9 @@ const PARSED_ITEM_BYTES: usize = 64;
 /// Counts JSON against `query_memory`, one buffer's worth at a time, until it is dropped.
 pub struct Reserved {
     engine: Arc<dyn Engine>,
+    /// The engine's reservations, each of which is released when it is dropped.
     counted: Vec<Box<dyn Send + Sync>>,
+    /// The bytes that have been added since the last reservation.
     uncounted: usize,
 }
 
@@ -41,7 +46,8 @@ impl Reserved {
         self.add(sizes.sum())
     }
 
-    /// Counts a part of a request with its parsed form, in which objects and items are large.
+    /// Counts a fragment of a request, plus an estimate of the memory that it takes once parsed.
+    /// The estimate counts punctuation, so a request can be refused before it is parsed.
     pub fn add_request(&mut self, part: &[u8]) -> Result {
         let objects = memchr::memchr_iter(b'{', part).count();
         let items = memchr::memchr2_iter(b',', b'[', part).count();
@@ -90,6 +96,7 @@ impl Columns {
     }
 }
 
+/// Encodes an error as an object, omitting the fields that it does not have.
 pub fn error(error: &SqlError) -> Value {
     let SqlError { code, message, detail, hint, position, .. } = error;
     let fields = [

@@ -23,6 +23,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use untorn_api::limits::GRPC_HEADER_BYTES_MAX;
 
+/// Serves one HTTP connection, and returns when all work that it started has ended.
 pub(super) async fn serve(
     console: Arc<Console>,
     tcp: TcpStream,
@@ -38,6 +39,7 @@ pub(super) async fn serve(
     };
     let Some((connection, peer)) = accepted else { return };
 
+    // Nothing is ever sent on this channel. It closes when the last `Caller` is dropped.
     let (alive, mut all_finished) = mpsc::channel(1);
     let stopping = console.stopping.clone();
     let routes = Router::new()

@@ -1,4 +1,8 @@
 //! `POST /sql`: a session that lives for one request.
+//!
+//! The response is `{"results": […]}`, with one element per statement, and is buffered until the
+//! last statement has finished. A statement's error is one of those elements, so the HTTP status is
+//! still 200.
 
 use super::auth::{self, Caller};
 use super::json::{self, Columns, Reserved};
@@ -25,6 +29,7 @@ pub async fn sql(State(caller): State<Caller>, headers: HeaderMap, body: Body) -
     }
 }
 
+/// Reads the request body, and counts its memory as it arrives.
 async fn read(body: Body, reserved: &mut Reserved) -> Result<Vec<u8>> {
     let mut parts = body.into_data_stream();
     let mut bytes = Vec::new();
@@ -39,7 +44,9 @@ async fn read(body: Body, reserved: &mut Reserved) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Authenticates the client, runs its statements, and returns the response body.
 async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<Bytes> {
+    // These checks come first, so that no body is buffered for a client that cannot log in.
     caller.reject_cross_site(&headers)?;
     let login = caller.log_in(auth::credentials(&headers)).await?;
 
@@ -53,12 +60,14 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<Bytes>
     }
 
     let (mut session, warnings) = Session::open(&caller.console, login, &request.settings())?;
+    // An unknown setting is an error here, whereas the wire protocol only warns about it.
     if let Some(unknown_setting) = warnings.into_iter().next() {
         return Err(unknown_setting);
     }
 
     let (mut sender, response) = oneshot::channel();
-    // This future is dropped if the client disconnects, which must not interrupt a commit.
+    // The statements run in a separate task. The handler's future is dropped if the client
+    // disconnects, and that must not interrupt a commit.
     tokio::spawn(async move {
         // Holding the caller makes this task count against the limit on connections.
         let _caller = caller;
@@ -68,6 +77,9 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<Bytes>
             () = request.run(&mut session, &mut results) => {}
             never = async { sender.closed().await; cancel.abandon().await } => match never {},
         }
+
+        // This rolls back a transaction that the request left open, before the client gets its
+        // response.
         drop(session);
 
         results.close();
@@ -81,11 +93,12 @@ async fn handle(caller: Caller, headers: HeaderMap, body: Body) -> Result<Bytes>
     })
 }
 
-/// The response. It stays counted until it has been sent.
+/// Builds the JSON response. Its memory counts against `query_memory` until it has been sent.
 struct Results {
     /// The results of the finished statements, each with a comma, and the rows of the running one.
     text: String,
-    /// The offset of those rows.
+    /// The length of the finished statements' results in `text`. The running statement's rows start
+    /// here.
     finished: usize,
     /// The column description of the running statement.
     description: Option<Value>,
@@ -167,6 +180,7 @@ impl Client for Results {
             },
             Reply::Notice(severity, notice) => self.notices.push(json::notice(severity, notice)),
             Reply::Error(error) => {
+                // Discard the rows that the statement returned before it failed.
                 self.text.truncate(self.finished);
                 self.finish(&format!("{{\"error\":{}", json::error(error)), "");
             }
@@ -179,6 +193,7 @@ impl Client for Results {
     }
 
     async fn flush(&mut self) -> Result {
+        // Nothing can be sent early, so a flush only reports whether the response has hit a limit.
         if self.text.len() <= CONSOLE_RESPONSE_BYTES_MAX {
             return self.failure.take().map_or(Ok(()), Err);
         }

@@ -1,4 +1,4 @@
-//! A client's JSON request.
+//! A client's JSON request: the body of `POST /sql`, or one WebSocket message.
 
 use super::json::Reserved;
 use crate::database::Values;
@@ -15,10 +15,12 @@ pub struct Request {
     /// Statements separated by semicolons, or a single statement if there are `params`.
     query: Option<String>,
     params: Option<Vec<Value>>,
+    /// Single statements with their own parameters, as an alternative to `query`.
     queries: Option<Vec<Query>>,
-    /// Only in the first message on a WebSocket.
+    /// The user to log in as. Like `password`, it is used only in a WebSocket's first message.
     pub user: Option<String>,
     pub password: Option<String>,
+    /// The session's initial settings.
     options: BTreeMap<String, Value>,
     /// Cancels the WebSocket's running statement.
     pub cancel: bool,
@@ -61,6 +63,7 @@ impl Request {
         self.query.is_some() || self.queries.is_some()
     }
 
+    /// Returns whether the request has fields that only a WebSocket's first message may have.
     pub(super) fn has_startup_fields(&self) -> bool {
         self.user.is_some() || self.password.is_some() || !self.options.is_empty()
     }
@@ -77,6 +80,9 @@ impl Request {
             (Some(query), Some(params)) => vec![Query { query, params }],
             (None, _) => self.queries.unwrap_or_default(),
         };
+
+        // The statements run like a pipeline of the extended query protocol, with one Sync at the
+        // end.
         let mut queries = queries.into_iter();
         while let Some(Query { query, params }) = queries.next() {
             let parameters: Values =
@@ -90,6 +96,8 @@ impl Request {
             if let Err(error) = result {
                 return session.fail(&error, client);
             }
+
+            // The statements may never have to wait, so give other tasks a chance to run.
             tokio::task::consume_budget().await;
         }
         session.sync(client).await;

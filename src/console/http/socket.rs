@@ -1,4 +1,7 @@
 //! `/ws`: a session that lives as long as its WebSocket.
+//!
+//! Each message from the client is a JSON `Request`, and the first one also logs in. Each reply is
+//! a message `{"type": …, "payload": …}`, and `ReadyForQuery` ends the replies to a request.
 
 use super::auth::{self, Caller, Credentials};
 use super::json::{self, Columns, Reserved};
@@ -87,6 +90,8 @@ async fn run_session(
     let cancel = session.cancel_handle();
     let mut request = Ok(first);
     loop {
+        // While the request runs, the socket is watched for a cancel request or a disconnect. A
+        // malformed request fails the transaction, but does not close the socket.
         match request {
             Ok(request) => tokio::select! {
                 biased;
@@ -98,6 +103,7 @@ async fn run_session(
         session.ready(output);
         output.flush().await?;
 
+        // Wait for the next request, unless an idle timeout or a shutdown ends the session first.
         request = tokio::select! {
             biased;
             reason = session.expiry() => return Err(reason),
@@ -117,6 +123,7 @@ struct Received {
     request: Result<Request>,
 }
 
+/// The receiving half of the WebSocket.
 struct Input {
     stream: SplitStream<WebSocket>,
     /// Requests that arrived while another was running. Anything beyond one buffer's worth stays
@@ -142,6 +149,7 @@ impl Input {
         }
     }
 
+    /// Returns the oldest queued request, or else reads one. Returns `None` after a disconnect.
     async fn next(&mut self) -> Option<Result<Request>> {
         let Received { request, .. } = match self.queued.pop_front() {
             Some(queued) => queued,
@@ -150,6 +158,8 @@ impl Input {
         Some(request)
     }
 
+    /// Like `next`, for a session that has logged in and is idle: the request must contain
+    /// statements.
     async fn next_statements(&mut self) -> Option<Result<Request>> {
         loop {
             return Some(match self.next().await? {
@@ -179,20 +189,26 @@ impl Input {
                 None => return cancel.abandon().await,
             }
         }
+
+        // The queue is full, so stop reading until the running request has finished.
         std::future::pending().await
     }
 }
 
+/// The sending half of the WebSocket, which buffers messages until they are flushed.
 struct Output {
     sink: SplitSink<WebSocket, Message>,
     messages: Vec<String>,
+    /// The total size of `messages`.
     bytes: usize,
     columns: Columns,
     reserved: Reserved,
+    /// Whether a send has failed or timed out. Nothing is sent after that.
     is_broken: bool,
 }
 
 impl Output {
+    /// Buffers a message. `payload` must already be JSON.
     fn put(&mut self, kind: &str, payload: impl Display) {
         let message = format!("{{\"type\":\"{kind}\",\"payload\":{payload}}}");
         self.bytes += message.len();

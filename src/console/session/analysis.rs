@@ -1,4 +1,8 @@
 //! Statement analysis: what is known about a statement before it runs.
+//!
+//! Analysis follows parsing. It looks up the objects that a statement names, has the engine prepare
+//! any query, and determines the parameter types and the result columns. A prepared statement is a
+//! stored `Analysis`.
 
 use super::machine::{Event, Kind};
 use super::{Client, Session, subscribe};
@@ -15,8 +19,10 @@ use std::sync::Arc;
 pub(super) struct Analysis {
     pub statement: Statement,
     pub kind: Kind,
+    /// The type OIDs of `$1`, `$2`, ….
     pub parameters: Vec<u32>,
-    /// The result columns. A `FETCH` uses those of its cursor instead; see [`Session::fields`].
+    /// The result columns, or `None` if the statement returns no rows. A `FETCH` uses the columns
+    /// of its cursor instead; see [`Session::fields`].
     pub fields: Option<Arc<[Field]>>,
     pub subject: Subject,
 }
@@ -24,9 +30,11 @@ pub(super) struct Analysis {
 /// The object that a statement was resolved to.
 pub(super) enum Subject {
     Nothing,
+    /// The query as the engine prepared it.
     Prepared(Arc<dyn Prepared>),
+    /// The table of a `SUBSCRIBE`.
     Table(Arc<Table>),
-    /// The nested statement.
+    /// The statement inside a `DECLARE`, `COPY` or `PREPARE`, or the one that an `EXECUTE` names.
     Inner(Arc<Analysis>),
 }
 
@@ -42,6 +50,7 @@ impl Analysis {
     /// Applies the parameter types that the client declared. A type that is neither declared nor
     /// inferred defaults to text.
     fn with_declared_types(mut self, declared: &[u32]) -> Self {
+        // A client may declare more parameters than the statement uses.
         self.parameters.resize(self.parameters.len().max(declared.len()), 0);
         let is_specified = |oid| oid != 0 && oid != Type::UNKNOWN.oid();
         for (index, oid) in self.parameters.iter_mut().enumerate() {
@@ -75,6 +84,7 @@ impl Session {
         declared: &[u32],
         client: &mut dyn Client,
     ) -> Result<Arc<Analysis>> {
+        // The query may refer to a table whose `CREATE TABLE` is still deferred.
         if statement.query().is_some() {
             self.create_early(client).await?;
         }
@@ -82,6 +92,7 @@ impl Session {
         self.look_up(statement, declared).await
     }
 
+    /// Fails if the transaction's state does not allow planning or binding this statement.
     pub(super) fn check_can_prepare(
         &mut self,
         statement: &Statement,
@@ -131,11 +142,14 @@ impl Session {
         })
     }
 
+    /// Has the engine prepare a query. `declared` has the parameter types that the client
+    /// specified.
     pub(super) async fn prepare(
         &mut self,
         query: &Query,
         declared: &[u32],
     ) -> Result<Arc<dyn Prepared>> {
+        // Clients leave a type open with either 0 or `unknown`, but the engine expects 0.
         let unknown_to_zero = |oid: &u32| if *oid == Type::UNKNOWN.oid() { 0 } else { *oid };
         let context = self.context();
         let declared = declared.iter().map(unknown_to_zero).collect::<Vec<_>>();
@@ -143,6 +157,8 @@ impl Session {
         self.interrupts.run(prepared).await.map_err(|error| query.adjust_position(error))
     }
 
+    /// Analyzes a statement that the session runs itself, and that has no query for the engine to
+    /// prepare.
     fn analyze_utility(&self, statement: Statement) -> Result<Analysis> {
         let text = |name: &str| field(name, &Type::TEXT);
         let analysis = |kind| Analysis::new(statement.clone(), kind);
@@ -225,6 +241,9 @@ fn analyze_wrapper(statement: Statement, inner: Arc<Analysis>) -> Result<Analysi
     }
     let kind = inner.kind;
     let parameters = inner.parameters.clone();
+
+    // The statement has no result columns of its own. Its rows are sent by `FETCH`, or as `COPY`
+    // data.
     Ok(Analysis { statement, kind, parameters, fields: None, subject: Subject::Inner(inner) })
 }
 

@@ -15,14 +15,19 @@ pub enum Protocol {
     WebSocket,
 }
 
+/// A reply to the client. Most variants correspond to a message of PostgreSQL's wire protocol, and
+/// other protocols ignore those that they do not need.
 pub enum Reply<'a> {
     /// A statement is about to run.
     Starting {
         has_rows: bool,
+        /// Whether the statement is a subscription, whose rows never end.
         is_streaming: bool,
     },
+    /// Describes the columns of the rows that follow.
     Fields(&'a [Field], &'a Formats),
     Row(&'a Values),
+    /// Announces the `CopyData` replies of a `COPY TO`.
     CopyOut {
         columns: usize,
         is_binary: bool,
@@ -43,11 +48,14 @@ pub enum Reply<'a> {
     /// A notice and its severity.
     Notice(&'static str, &'a SqlError),
     Error(&'a SqlError),
+    /// A setting's name and its new value.
     Setting(&'a str, &'a str),
-    /// The transaction status: `I`, `T` or `E`.
+    /// The session awaits the next request. The byte is the transaction status: `I` (idle), `T` (in
+    /// a transaction block) or `E` (in a failed block).
     Ready(u8),
 }
 
+/// The receiver of a session's replies. Each protocol has an implementation.
 #[async_trait]
 pub trait Client: Send {
     fn protocol(&self) -> Protocol;

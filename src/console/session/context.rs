@@ -1,4 +1,7 @@
 //! The state that a session shares with its statements: the user, the settings and the transaction.
+//!
+//! The engine sees this state as a `Context`. It may run a statement on another thread, so the
+//! mutable parts are behind locks.
 
 use crate::Console;
 use crate::database::{Database, Transaction};
@@ -16,6 +19,7 @@ use untorn_applier::ScanAt;
 pub struct Login {
     pub peer: Peer,
     pub user: String,
+    /// The database name that the client requested.
     pub database: String,
 }
 
@@ -24,6 +28,7 @@ pub(super) struct Shared {
     pub login: Login,
     pub pid: i32,
     settings: Mutex<Settings>,
+    /// The database transaction. It begins when a statement first needs a snapshot, not at `BEGIN`.
     transaction: Mutex<Option<Arc<dyn Transaction>>>,
     started_at_micros: AtomicU64,
 }
@@ -66,7 +71,8 @@ impl Shared {
         self.transaction.lock().take()
     }
 
-    /// Changes a setting, unless the transaction already depends on its value.
+    /// Changes a setting, unless the transaction already depends on its value. A `value` of `None`
+    /// resets the setting. `has_queried` is whether the transaction has run a query.
     pub fn assign(
         &self,
         name: &str,
@@ -93,6 +99,8 @@ impl Shared {
             )),
             _ => None,
         };
+
+        // Assigning the current value again is always allowed.
         let is_change = settings.get(&name) != value;
         if is_change && let Some((code, message)) = too_late {
             return Err(SqlError::new(code, message).with_hint("End the transaction first."));
@@ -114,6 +122,8 @@ impl Shared {
         }
     }
 
+    /// Fails unless the user has at least the role `needed`. `action` names the operation in the
+    /// error.
     pub fn require_role(&self, needed: Role, action: &str) -> Result {
         let role = self.login.peer.role;
         if role >= Some(needed) {
@@ -184,6 +194,8 @@ impl Context for Shared {
         if let Some(current) = &*transaction {
             return Ok(Arc::clone(current));
         }
+
+        // This is the first use of the transaction, which fixes its snapshot.
         let read_point = self.settings.lock().get("read_point").parse::<ScanAt>();
         let read_point = read_point
             .map_err(|error| SqlError::new(SqlState::INVALID_PARAMETER_VALUE, error.to_string()))?;

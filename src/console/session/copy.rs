@@ -1,4 +1,6 @@
 //! `COPY TO STDOUT` and `COPY FROM STDIN`.
+//!
+//! This module runs the statements. The data formats are in `values::copy` and `values::copy_in`.
 
 use super::analysis::Analysis;
 use super::extended::to_text_format;
@@ -21,12 +23,15 @@ use untorn_pg_client::quote;
 struct Batch {
     /// The text of the `INSERT` up to its rows.
     head: String,
+    /// The number of columns.
     width: usize,
     formats: Formats,
+    /// The values of all waiting rows, one row after another.
     values: Values,
     bytes: usize,
     /// The last prepared `INSERT`, cached because most batches have the same number of rows.
     insert: Option<Arc<dyn Prepared>>,
+    /// The number of rows that the `COPY` has inserted so far.
     written: usize,
 }
 
@@ -91,6 +96,8 @@ impl Session {
         let columns: Vec<_> = fields.iter().map(|field| quote(&field.name)).collect();
         let width = columns.len().max(1);
         let is_binary = copy.format == CopyFormat::Binary;
+
+        // As in PostgreSQL, `COPY` may supply the values of identity columns.
         let head =
             format!("INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE", copy.table, columns.join(", "));
 
@@ -115,6 +122,8 @@ impl Session {
 
         client.push(Reply::CopyIn { columns: width, is_binary });
         while !has_ended {
+            // The client's messages need not end at row boundaries, so each yields any number of
+            // rows.
             let data = self.interrupts.run(client.copy_data()).await?;
             has_ended = data.is_none();
             reader.feed(data.as_deref());
@@ -131,6 +140,7 @@ impl Session {
         Ok(format!("COPY {}", batch.written))
     }
 
+    /// Inserts the waiting rows, and empties the batch.
     async fn write_batch(&mut self, batch: &mut Batch) -> Result {
         let values = std::mem::take(&mut batch.values);
         batch.bytes = 0;
@@ -147,6 +157,7 @@ impl Session {
         }
     }
 
+    /// Inserts the rows in `values` with one statement.
     async fn insert(&mut self, batch: &mut Batch, values: &[Option<Bytes>]) -> Result {
         let insert = match batch.insert.take() {
             Some(last) if last.description().parameters.len() == values.len() => last,

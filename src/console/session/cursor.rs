@@ -1,4 +1,7 @@
-//! `DECLARE` and `FETCH`.
+//! Runs `DECLARE`, `FETCH` and `MOVE`.
+//!
+//! As in PostgreSQL, a cursor is a named portal: a started statement whose rows are read on demand.
+//! Cursors only move forward, and end with their transaction.
 
 use super::analysis::Analysis;
 use super::machine::Status;
@@ -13,6 +16,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 impl Session {
+    /// Starts the query `inner`, and stores it as a cursor. Returns the command tag.
     pub(super) async fn declare(
         &mut self,
         name: &str,
@@ -20,6 +24,7 @@ impl Session {
         parameters: &Values,
         client: &mut dyn Client,
     ) -> Result<String> {
+        // Outside a transaction block, the cursor would be closed before it could be used.
         if self.state.status == Status::Started {
             return Err(SqlError::new(
                 SqlState::NO_ACTIVE_SQL_TRANSACTION,
@@ -45,6 +50,7 @@ impl Session {
         demand: Demand,
         client: &mut dyn Client,
     ) -> Result<Option<String>> {
+        // The cursor is taken out of the session while it runs, and is put back only on success.
         let mut cursor = self.take_portal(&fetch.cursor, "cursor")?;
         // A portal of the extended protocol can be fetched from before it has been executed.
         if matches!(cursor.progress, Progress::Bound) && cursor.analysis.fields.is_some() {
@@ -75,9 +81,13 @@ impl Session {
         }
 
         let sink = if fetch.is_move { Sink::Discard } else { Sink::Rows(&encoder) };
+        // The wait applies only to a subscription, whose rows never end.
         let wait = fetch
             .timeout
             .map_or(Wait::UntilFirstRow, |timeout| Wait::Until(Instant::now() + timeout));
+
+        // There are two limits: the count in the `FETCH`, and the row limit of the Execute message.
+        // The latter does not apply to `MOVE`, which sends no rows.
         let max_rows = if fetch.is_move { u64::MAX } else { demand.rows };
         let limit = SendLimit { count: max_rows.min(*remaining), wait };
         let sent = rows.send(limit, sink, &self.interrupts, client).await?;

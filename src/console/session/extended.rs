@@ -1,5 +1,9 @@
 //! Parameterized statements, following the steps of PostgreSQL's extended query protocol. After an
 //! error the caller must call [`Session::fail`].
+//!
+//! Parse creates a prepared statement. Bind combines it with parameter values into a *portal*.
+//! Execute runs the portal, and may stop after a number of rows. Without `BEGIN`, everything up to
+//! the next Sync is one transaction.
 
 use super::machine::Status;
 use super::portal::{Portal, Progress};
@@ -12,6 +16,7 @@ use crate::statement::{self, Statement};
 use crate::values::{Formats, binary, utf8};
 use std::sync::Arc;
 
+/// A statement's result columns, or `None` if it returns no rows.
 type Fields = Option<Arc<[Field]>>;
 
 impl Session {
@@ -24,6 +29,8 @@ impl Session {
         declared: &[u32],
         client: &mut dyn Client,
     ) -> Result {
+        // This comes first, so that a Bind after a failed Parse cannot use the previous unnamed
+        // statement.
         self.statements.remove("");
         let mut statements = statement::parse(text)?;
         if statements.len() > 1 {
@@ -71,6 +78,7 @@ impl Session {
         self.statement(name).map(|analysis| (analysis.parameters.clone(), self.fields(&analysis)))
     }
 
+    /// Returns a portal's result columns, and the formats that the client requested for them.
     pub fn describe_portal(&mut self, name: &str) -> Result<(Fields, Formats)> {
         let portal = self.take_portal(name, "portal")?;
         let described = (self.fields(&portal.analysis), portal.formats.clone());
@@ -78,6 +86,7 @@ impl Session {
         Ok(described)
     }
 
+    /// Runs a portal, or resumes one that an earlier row limit suspended.
     pub async fn execute(&mut self, name: &str, demand: Demand, client: &mut dyn Client) -> Result {
         let mut portal = self.take_portal(name, "portal")?;
         if portal.analysis.statement == Statement::Empty {
@@ -88,8 +97,11 @@ impl Session {
             client.push(tag.as_deref().map_or(Reply::Suspended, Reply::Complete));
         }
 
-        // A portal ends with its transaction.
+        // Put the portal back, unless the statement has ended the transaction and with it all
+        // portals.
         if self.state.status != Status::Default {
+            // A started portal no longer needs its parameters, which count against the session's
+            // limit.
             if !matches!(portal.progress, Progress::Bound) {
                 portal.parameters.clear();
             }
@@ -158,6 +170,9 @@ pub(super) fn to_text_format(
         } else {
             utf8(value).map_err(name_parameter)?;
         }
+
+        // The limit applies after the conversion, because text can be far larger than the binary
+        // value.
         bytes += value.len();
         if bytes > CONSOLE_RETAINED_BYTES_MAX {
             return Err(SqlError::new(

@@ -1,4 +1,7 @@
 //! Interruption of a statement by a cancel request, its timeout, or daemon shutdown.
+//!
+//! A session wraps each interruptible wait in `Interrupts::run`. Commits and statements that cannot
+//! be rolled back are not wrapped, so they always run to completion.
 
 use crate::error::{Result, SqlError, SqlState};
 use crate::limits::CONSOLE_ORPHAN_TIMEOUT;
@@ -28,8 +31,9 @@ impl Cancel {
         self.is_requested.store(false, Ordering::SeqCst);
     }
 
-    /// Periodically cancels the statements of a client that has disconnected. What it sent before
-    /// gets time to finish, and a commit is never interrupted.
+    /// Cancels the statements of a client that has disconnected, and never returns. The first
+    /// cancellation is delayed, so that a write sent just before the disconnect can finish. A
+    /// commit is never interrupted.
     pub async fn abandon(&self) -> Infallible {
         loop {
             sleep(CONSOLE_ORPHAN_TIMEOUT).await;
@@ -37,7 +41,9 @@ impl Cancel {
         }
     }
 
+    /// Waits for a cancel request, and consumes it.
     async fn wait(&self) {
+        // The flag decides, because a notification may be left over from a request that was reset.
         while !self.is_requested.swap(false, Ordering::SeqCst) {
             self.requested.notified().await;
         }
@@ -49,6 +55,7 @@ impl Cancel {
 pub(super) struct Interrupts {
     pub cancel: Arc<Cancel>,
     pub stopping: CancellationToken,
+    /// When `statement_timeout` expires, or `None` if there is no timeout.
     pub deadline: Option<Instant>,
 }
 
@@ -58,8 +65,8 @@ impl Interrupts {
         let canceled = |cause| {
             SqlError::new(SqlState::QUERY_CANCELED, format!("canceling statement due to {cause}"))
         };
-        // A timer fires only when the runtime polls it, which rows that are always ready could
-        // delay.
+        // The `select!` below prefers `work` to the timer. Without this check, a statement whose
+        // rows are always ready would never time out.
         if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Err(canceled("statement timeout"));
         }
@@ -73,6 +80,7 @@ impl Interrupts {
     }
 }
 
+/// Sleeps until the deadline, or forever if there is none.
 pub(super) async fn until(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,

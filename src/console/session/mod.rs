@@ -1,5 +1,9 @@
-//! One client's session: it feeds events to the pure state [`machine`], and carries out the effects
-//! that it returns.
+//! One client's session, independent of the protocol. The modules `wire` and `http` call it with
+//! the client's requests, and it sends its replies to a `Client`.
+//!
+//! A statement is parsed, analyzed (`analysis`), bound to its parameters as a *portal* (`portal`),
+//! and run (`run`). The pure state [`machine`] decides when transactions begin and end: the session
+//! feeds it events, and carries out the effects that it returns.
 
 mod analysis;
 mod client;
@@ -51,13 +55,16 @@ pub struct Session {
     state: State,
     /// The statement that is deferred until `COMMIT`; see [`machine::Operation::SingleStatement`].
     deferred: Option<Portal>,
-    /// See [`Self::create_early`].
+    /// Whether the deferred statement is a `CREATE TABLE` that may run before `COMMIT`; see
+    /// [`Self::create_early`].
     may_create_early: bool,
+    /// The prepared statements by name. The unnamed statement has the empty name.
     statements: BTreeMap<String, Arc<Analysis>>,
     /// The open portals, including cursors.
     portals: BTreeMap<String, Portal>,
     /// The number of portals that the session has stored so far.
     portals_created: u64,
+    /// The transaction's savepoints, oldest first.
     savepoints: VecDeque<Savepoint>,
     /// The modes of a failed transaction, saved for `AND CHAIN` because its settings are rolled
     /// back immediately.
@@ -84,8 +91,8 @@ impl Session {
         let mut unknown = Vec::new();
         for (name, value) in settings {
             match shared.lock_settings().set_initial(name, value) {
-                // Drivers send settings that some PostgreSQL version knows, and cannot be
-                // configured not to.
+                // An unknown setting is only a warning. Drivers send settings of various PostgreSQL
+                // versions, and cannot be configured not to.
                 Err(error) if error.code == SqlState::UNDEFINED_OBJECT => unknown.push(error),
                 result => result?,
             }
@@ -128,7 +135,8 @@ impl Session {
     /// Returns a future that completes, with the reason, when a client that stays idle from now on
     /// must be disconnected.
     pub fn expiry(&self) -> impl Future<Output = SqlError> + Send + use<> {
-        // Some drivers prepare a statement without sending Sync, and then wait for the application.
+        // An implicit transaction that has run nothing counts as idle, because some drivers prepare
+        // a statement without sending Sync, and then wait for the application.
         let is_idle = self.state.status_indicator() == b'I'
             && !self.state.has_queried
             && !self.shared.has_transaction();
@@ -159,6 +167,7 @@ impl Session {
     /// Fails if another process has taken over. The caller then closes the connection, because a
     /// pool would keep it although it rejects everything.
     pub fn check_still_leader(&self) -> Result {
+        // A client that connected to a standby may stay connected to it.
         if !self.was_leader {
             return Ok(());
         }
@@ -190,12 +199,15 @@ impl Session {
         }
 
         let arrival = if count == 1 { Arrival::Alone } else { Arrival::WithOthers };
+        // Each statement is analyzed only when its turn comes, because earlier ones may change its
+        // meaning.
         for (index, statement) in statements.into_iter().enumerate() {
             self.start(arrival, client)?;
             let analysis = self.analyze(statement, &[], client).await?;
             let mut portal = Portal::without_parameters(analysis, Formats::default())?;
             let tag = self.run(&mut portal, Demand::ALL, client).await?;
-            // If the commit fails, its error replaces the last command tag.
+            // The commit comes before the last command tag, so that a failed commit is reported
+            // instead of that tag.
             if index + 1 == count {
                 self.end(client).await?;
             }
@@ -207,6 +219,7 @@ impl Session {
         Ok(())
     }
 
+    /// Has the engine check the syntax of its statements. The others have already been parsed.
     async fn check_syntax(&mut self, statements: &[Statement]) -> Result {
         for statement in statements {
             let Some(query) = statement.query() else { continue };
@@ -215,6 +228,8 @@ impl Session {
                 .engine
                 .check_syntax(&query.text)
                 .map_err(|error| query.adjust_position(error))?;
+
+            // Parsing never waits, so a long script would otherwise keep other tasks from running.
             tokio::task::consume_budget().await;
         }
         Ok(())
@@ -241,6 +256,8 @@ impl Session {
         client.push(Reply::Ready(self.state.status_indicator()));
     }
 
+    /// Sends the settings that have changed since the last report, or all reported settings the
+    /// first time.
     pub fn report_settings(&mut self, client: &mut dyn Client) {
         let is_standby = self.shared.console.daemon.require_leader().is_err();
         self.was_leader |= !is_standby;
@@ -251,15 +268,19 @@ impl Session {
         }
     }
 
+    /// Returns when the timeout in this setting would expire if it started now, or `None` if it is
+    /// off.
     fn deadline(&self, setting: &str) -> Option<Instant> {
         self.shared.lock_settings().timeout(setting).map(|timeout| Instant::now() + timeout)
     }
 
+    /// Starts a statement's timeout, and opens a transaction if there is none.
     fn start(&mut self, arrival: Arrival, client: &mut dyn Client) -> Result {
         self.interrupts.deadline = self.deadline("statement_timeout");
         self.apply(Event::Start { is_alone: arrival == Arrival::Alone }, client).map(drop)
     }
 
+    /// Commits an implicit transaction. A transaction that began with `BEGIN` stays open.
     async fn end(&mut self, client: &mut dyn Client) -> Result {
         match self.apply(Event::End, client)? {
             Effect::Commit => self.commit().await,
@@ -267,8 +288,9 @@ impl Session {
         }
     }
 
-    /// Advances the state machine, and carries out the part of the effect that does not need to
-    /// wait.
+    /// Advances the state machine, and returns the effect. A rollback is carried out here, and a
+    /// refusal becomes an error. Running a statement and committing are left to the caller, because
+    /// they are asynchronous.
     fn apply(&mut self, event: Event, client: &mut dyn Client) -> Result<Effect> {
         let step = machine::step(self.state, event);
         if self.state.status == Status::InTransaction && step.state.status == Status::Failed {
@@ -288,6 +310,7 @@ impl Session {
                 self.savepoints.clear();
                 self.deferred = None;
                 self.portals.clear();
+                // Dropping the transaction rolls it back.
                 drop(self.shared.take_transaction());
                 self.shared.lock_settings().roll_back();
             }
@@ -305,6 +328,8 @@ impl Session {
             Some(transaction) => transaction.commit().await,
             None => Ok(()),
         };
+
+        // As in PostgreSQL, a `SET` lasts only if its transaction commits.
         let mut settings = self.shared.lock_settings();
         if committed.is_ok() {
             settings.commit()
@@ -314,6 +339,7 @@ impl Session {
         committed
     }
 
+    /// Sends a notice, unless `client_min_messages` suppresses its severity.
     fn notify(&self, severity: &'static str, notice: &SqlError, client: &mut dyn Client) {
         if self.shared.lock_settings().wants_level(severity) {
             client.push(Reply::Notice(severity, notice));
@@ -323,7 +349,8 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // A statement that is still shutting down may hold a reference to the context.
+        // Release the transaction explicitly, because a statement that is still shutting down may
+        // keep `shared` alive.
         drop(self.shared.take_transaction());
     }
 }

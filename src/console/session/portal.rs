@@ -1,5 +1,9 @@
 //! Portals (statements with bound parameters), and a session's named prepared statements and
 //! portals.
+//!
+//! Every statement runs through a portal, and a cursor is a portal too. Prepared statements outlive
+//! transactions, whereas portals end with theirs. The empty name denotes the protocol's unnamed
+//! statement or portal.
 
 use super::Session;
 use super::analysis::{self, Analysis, Subject};
@@ -16,13 +20,17 @@ pub(super) struct Portal {
     pub analysis: Arc<Analysis>,
     /// The parameter values, in text format.
     pub parameters: Values,
+    /// Which result columns are sent in binary format.
     pub formats: Formats,
     pub progress: Progress,
-    /// A sequence number that increases with each portal that the session stores.
+    /// The portal's number in order of creation, by which `ROLLBACK TO` finds the portals that are
+    /// newer than its savepoint.
     pub sequence: u64,
 }
 
+/// How far a portal has run.
 pub(super) enum Progress {
+    /// The statement has not started yet.
     Bound,
     /// The statement has run, and these are its remaining rows.
     Open(Rows),
@@ -59,6 +67,9 @@ impl Portal {
             );
             return Err(SqlError::new(SqlState::SYNTAX_ERROR, message));
         }
+
+        // A Parse message can prepare an `EXECUTE`. Refusing to run it from another bounds the
+        // recursion.
         if matches!(inner.statement, Statement::Execute { .. }) {
             return Err(SqlError::new(
                 SqlState::FEATURE_NOT_SUPPORTED,
@@ -68,6 +79,7 @@ impl Portal {
         Self::new(Arc::clone(inner), analysis::arguments(arguments), formats)
     }
 
+    /// Creates a portal for a statement in a query string, which cannot supply parameters.
     pub fn without_parameters(analysis: Arc<Analysis>, formats: Formats) -> Result<Self> {
         if !analysis.parameters.is_empty() {
             return Err(SqlError::new(SqlState::UNDEFINED_PARAMETER, "there is no parameter $1"));
@@ -75,6 +87,7 @@ impl Portal {
         Self::new(analysis, Values::new(), formats)
     }
 
+    /// Returns the approximate memory usage, in bytes.
     fn bytes(&self) -> usize {
         let values: usize = self.parameters.iter().flatten().map(|value| value.len()).sum();
         self.analysis.bytes() + values
@@ -114,6 +127,7 @@ impl Session {
     /// "cursor".
     pub(super) fn take_portal(&mut self, name: &str, noun: &str) -> Result<Portal> {
         self.portals.remove(name).ok_or_else(|| match self.state.status {
+            // The failure may have closed the portal, so report the failed transaction instead.
             Status::Failed => super::machine::Refusal::Aborted.into(),
             _ => SqlError::missing(SqlState::UNDEFINED_CURSOR, noun, name),
         })

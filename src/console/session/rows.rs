@@ -1,4 +1,8 @@
 //! Sends a statement's rows to the client.
+//!
+//! `Rows` reads batches from a query or a subscription, and keeps its place between calls, so that
+//! a cursor can be read in steps. A subscription never ends, so its reader also says how long to
+//! wait.
 
 use super::interrupt::{Interrupts, until};
 use super::{Client, Reply};
@@ -12,14 +16,19 @@ use tokio::time::Instant;
 
 pub(super) struct Batch {
     pub rows: Vec<Values>,
-    /// Whether a subscriber has a consistent state after this batch.
+    /// Whether a subscriber has a consistent state after this batch. This is false only for the
+    /// batches of a subscription's initial snapshot.
     pub is_consistent: bool,
 }
 
+/// The rows that a running statement has not sent yet.
 pub(super) struct Rows {
     batches: Fuse<BoxStream<'static, Result<Batch>>>,
+    /// The rest of the current batch.
     buffered: std::vec::IntoIter<Values>,
+    /// The current batch's `is_consistent`.
     is_consistent: bool,
+    /// Whether the rows come from a subscription.
     is_streaming: bool,
     /// Whether the cursor is positioned on a row, because the last request was satisfied in full.
     pub is_on_row: bool,
@@ -51,6 +60,7 @@ impl SendLimit {
 pub(super) enum Sink<'a, 'b> {
     Rows(&'a RowEncoder),
     Copy(&'a RowEncoder, &'a mut CopyWriter<'b>),
+    /// The rows are only counted, as for `MOVE`.
     Discard,
 }
 
@@ -114,10 +124,14 @@ impl Rows {
                 Sink::Discard => {}
             }
             sent += 1;
+
+            // The flush waits for a slow client, which bounds the size of the buffer.
             if client.is_full() {
                 client.flush().await?;
             }
         }
+
+        // A request for zero rows does not move the cursor.
         if limit.count > 0 {
             self.is_on_row = sent == limit.count;
         }
@@ -125,6 +139,7 @@ impl Rows {
     }
 
     /// Returns the next batch, or `None` if the rows are exhausted or the wait has expired.
+    /// `has_sent` is whether the current request has already received a row.
     async fn next(
         &mut self,
         wait: Wait,
@@ -132,13 +147,14 @@ impl Rows {
         interrupts: &Interrupts,
         client: &mut dyn Client,
     ) -> Result<Option<Batch>> {
+        // Batches may always be ready, so give other tasks a chance to run.
         tokio::task::consume_budget().await;
         if !self.is_streaming {
             return interrupts.run(self.batches.try_next()).await;
         }
 
         let deadline = match wait {
-            // A `FETCH` ends only between transactions, and never in the middle of the initial
+            // The wait expires only between transactions, and never in the middle of the initial
             // snapshot.
             Wait::Until(deadline) if self.is_consistent => Some(deadline),
             Wait::UntilFirstRow if self.is_consistent && has_sent => Some(Instant::now()),

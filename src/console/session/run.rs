@@ -1,5 +1,9 @@
 //! Runs a portal. Transaction control and settings are handled here; queries go to the engine, and
 //! cursors, `COPY` and `SUBSCRIBE` to their own modules.
+//!
+//! A portal is a statement with its parameter values and its progress. `Session::run` starts the
+//! statement on the first call, and sends rows on that call and any later ones. A finished
+//! statement returns its *command tag*, such as `SELECT 3`.
 
 use super::analysis::{Analysis, Subject};
 use super::machine::{Effect, Event, Kind, Rule, Status};
@@ -45,12 +49,15 @@ impl Session {
                 has_rows: fields.is_some(),
                 is_streaming: analysis.kind == Kind::Subscribe,
             });
+
+            // `start_portal` replaces this state if the statement has rows to send.
             portal.progress = Progress::Done;
             if let Some(tag) = self.start_portal(portal, client).await? {
                 return Ok(Some(tag));
             }
         }
 
+        // A `FETCH` has no rows of its own, and reads those of its cursor.
         if let Statement::Fetch(fetch) = &analysis.statement
             && let Progress::Fetching(remaining) = &mut portal.progress
         {
@@ -69,12 +76,16 @@ impl Session {
         {
             client.push(Reply::Fields(fields, &portal.formats));
         }
+
+        // A statement without result columns runs to completion, whatever the client's row limit
+        // is.
         let sink = if fields.is_some() { Sink::Rows(&encoder) } else { Sink::Discard };
         let count = if fields.is_some() { demand.rows } else { u64::MAX };
         let sent = rows
             .send(SendLimit { count, ..SendLimit::ALL }, sink, &self.interrupts, client)
             .await?;
 
+        // As in PostgreSQL, reaching the limit suspends the portal even if no rows remain.
         let is_complete = sent < count;
         let tag = if is_complete {
             Some(rows.tag.clone().unwrap_or_else(|| format!("SELECT {sent}")))
@@ -106,6 +117,8 @@ impl Session {
         }
 
         self.authorize(&analysis)?;
+        // An HTTP response is sent only when it is complete, and a subscription never ends. A
+        // `DECLARE` for a subscription is allowed, because it returns no rows itself.
         if analysis.kind == Kind::Subscribe
             && client.protocol() == Protocol::Http
             && analysis.fields.is_some()
@@ -117,6 +130,7 @@ impl Session {
             .with_hint("Use /ws."));
         }
 
+        // The flag is read first, because the event sets it for this statement too.
         let has_queried = self.state.has_queried;
         let effect = self.apply(self.statement_event(analysis.kind), client)?;
         if analysis.kind == Kind::Single {
@@ -148,12 +162,15 @@ impl Session {
                 }
             },
         };
+
+        // `DISCARD ALL` cannot be rolled back, so its transaction ends here.
         if effect == Effect::RunAndEnd {
             self.end(client).await?;
         }
         Ok(Some(tag))
     }
 
+    /// Returns the state machine's event for running a statement under the current settings.
     pub(super) fn statement_event(&self, kind: Kind) -> Event {
         let settings = self.shared.lock_settings();
         let rule =
@@ -209,6 +226,7 @@ impl Session {
         is_chained: bool,
         client: &mut dyn Client,
     ) -> Result<&'static str> {
+        // The modes are read before the transaction ends, which resets them.
         let chained = match self.state.status {
             _ if !is_chained => None,
             Status::InTransaction => Some(self.modes()),
@@ -222,6 +240,7 @@ impl Session {
         };
 
         let effect = self.apply(event, client)?;
+        // As in PostgreSQL, a `COMMIT` of a failed transaction has the tag `ROLLBACK`.
         let tag = if effect == Effect::RollBack || event == Event::Rollback {
             "ROLLBACK"
         } else if effect == Effect::RunDeferred {
@@ -301,6 +320,7 @@ impl Session {
                 "DEALLOCATE"
             }
             (Statement::Deallocate(None), _) => {
+                // The unnamed statement belongs to the protocol, and SQL does not deallocate it.
                 self.statements.retain(|name, _| name.is_empty());
                 "DEALLOCATE ALL"
             }

@@ -1,4 +1,8 @@
 //! Privilege checks for statements, and execution of statements that cannot be rolled back.
+//!
+//! DDL and operator commands cannot be rolled back. They are called *single* statements, because
+//! each must have a transaction to itself. Without `BEGIN`, such a statement runs at once. In a
+//! transaction block it is deferred until `COMMIT`, so that `ROLLBACK` can still discard it.
 
 use super::analysis::{Analysis, Subject};
 use super::machine::{Effect, Event, Kind, Operation, Rule};
@@ -49,6 +53,8 @@ impl Session {
             return permitted;
         }
 
+        // Writes get only snapshot isolation, so they are refused if the client asked for more. The
+        // suffix also matches `strict serializable`.
         if analysis.kind == Kind::Write
             && self.shared.lock_settings().get("transaction_isolation").ends_with("serializable")
         {
@@ -73,6 +79,8 @@ impl Session {
         has_queried: bool,
         client: &mut dyn Client,
     ) -> Result<&'static str> {
+        // The statement gets a portal of its own, because the client may close this one before
+        // `COMMIT`.
         let analysis = Arc::clone(&portal.analysis);
         let parameters = std::mem::take(&mut portal.parameters);
         let tag = analysis.fixed_tag();
@@ -104,9 +112,10 @@ impl Session {
     /// Runs a deferred `CREATE TABLE` before `COMMIT`, if a query preceded it.
     ///
     /// pandas and SQLAlchemy query the catalog, create a table and fill it, all in one transaction.
-    /// That was no single-statement transaction to begin with, so the table is created when the
-    /// next query arrives.
+    /// To support them, the table is created when the next query arrives, with a warning that it
+    /// cannot be rolled back.
     pub(super) async fn create_early(&mut self, client: &mut dyn Client) -> Result {
+        // With a savepoint, the client may rely on `ROLLBACK TO` to undo the statement.
         if !self.may_create_early || !self.savepoints.is_empty() {
             return Ok(());
         }
@@ -137,7 +146,8 @@ impl Session {
                 };
                 let outcome = execution.await;
                 audit(Some(peer), "statement", &analysis.audit_summary(), &outcome);
-                // The position may refer to a query string that was sent long before.
+                // The error's position is dropped, because a deferred statement is not in the query
+                // string that the client has just sent.
                 outcome.map_err(|error| SqlError { position: None, ..error })?
             }
             _ => Vec::new(),

@@ -1,4 +1,8 @@
 //! `SUBSCRIBE`: a table's updates as rows.
+//!
+//! Each row has the change's time (`_hybrid_time`), its kind (`_change`, which is `upsert` or
+//! `delete`), and the table's columns. With the option `PROGRESS`, extra rows with `_progressed`
+//! set report that all changes up to their time have been sent.
 
 use super::rows::Batch;
 use crate::database::{RowChange, Table, Update, Values};
@@ -54,12 +58,14 @@ pub fn fields(table: &Table, options: &Subscribe) -> Vec<Field> {
     }
     fields.push(field("_change", &Type::TEXT));
     for column in &table.columns {
+        // A type that is not built in, such as an enum, is described as text.
         let ty = types::named(&column.type_name).unwrap_or(Type::TEXT);
         fields.push(field(&column.name, &ty));
     }
     fields
 }
 
+/// Starts a subscription, and returns its rows with one batch per update.
 pub async fn batches(
     context: &dyn Context,
     table: &Table,
@@ -74,14 +80,18 @@ pub async fn batches(
     Ok(updates.map_ok(move |update| layout.batch(update)).boxed())
 }
 
+/// Converts updates to rows with the columns that `fields` describes.
 #[derive(Clone, Copy)]
 struct RowLayout {
     with_progress: bool,
+    /// The number of the table's own columns.
     columns: usize,
 }
 
 impl RowLayout {
     fn batch(self, update: Update) -> Batch {
+        // More rows of the initial snapshot may follow, so the subscriber's copy is not complete
+        // yet.
         let is_consistent = !matches!(update, Update::Rows { .. });
         let rows = match update {
             Update::Rows { time, rows } => self.rows(time, rows.into_iter().map(RowChange::Upsert)),

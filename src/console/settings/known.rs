@@ -1,4 +1,7 @@
 //! All settings, and the values that each supports. Any other value is rejected.
+//!
+//! Most of these are PostgreSQL's settings, which drivers and tools set or read when they connect.
+//! `read_point` and `transaction_rule` are untorn's own.
 
 use super::read;
 use crate::error::{Result, SqlError, SqlState};
@@ -16,7 +19,9 @@ pub struct Setting {
     accepts: Accepts,
 }
 
+/// The values that a client may assign to a setting.
 enum Accepts {
+    /// The setting is read-only.
     Nothing,
     Text,
     Flag,
@@ -38,7 +43,8 @@ const fn reported(name: &'static str, default: &'static str, accepts: Accepts) -
     Setting { name, default, is_reported: true, accepts }
 }
 
-/// Every transaction reads from one snapshot, which satisfies at least the first three levels.
+/// The isolation levels. Every transaction reads from one snapshot, which satisfies the first
+/// three. At the serializable levels, the session refuses writes.
 const LEVELS: Accepts = OneOf(&[
     "read uncommitted",
     "read committed",
@@ -56,8 +62,8 @@ pub const MESSAGE_LEVELS: &[&str] = &[
 pub const SETTINGS: &[Setting] = &[
     reported("application_name", "", Text),
     unreported("bytea_output", "hex", DefaultOnly(&[])),
-    // The console creates no functions, and neither hides nor locks rows, so any value of such
-    // settings is honored.
+    // Any value of `check_function_bodies`, `row_security` and `lock_timeout` is accepted, because
+    // the console creates no functions, hides no rows and never waits for a row lock.
     unreported("check_function_bodies", "on", Flag),
     reported("client_encoding", "UTF8", Custom(encoding, "UTF8")),
     unreported("client_min_messages", "notice", OneOf(MESSAGE_LEVELS)),
@@ -124,6 +130,8 @@ impl Setting {
     /// Parses a value, and returns it in canonical form.
     pub fn parse(&self, text: &str) -> Result<String> {
         let name = self.name;
+        // Each arm gives the canonical value if the text is valid, and a description for the
+        // error's hint.
         let (value, expected) = match self.accepts {
             Nothing => {
                 return Err(SqlError::new(
@@ -165,6 +173,7 @@ impl Setting {
 }
 
 fn encoding(text: &str) -> Option<String> {
+    // As in PostgreSQL, case and punctuation do not matter in an encoding's name.
     let normalized: String = text.chars().filter(char::is_ascii_alphanumeric).collect();
     match &*normalized.to_ascii_lowercase() {
         "utf8" | "unicode" => Some("UTF8".into()),

@@ -1,4 +1,8 @@
 //! A session's settings. Changes commit or roll back with their transaction.
+//!
+//! Values are stored as text, in layers: those from the connection's start, those of committed
+//! transactions, and those of the current transaction. A rollback only has to clear the top layers.
+//! The module `known` lists the settings and their defaults.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -54,10 +58,13 @@ pub struct Changes {
 pub struct Settings {
     /// The values that the client requested when it connected, which `RESET` restores.
     initial: Layer,
+    /// The values that `SET` assigned in committed transactions.
     committed: Layer,
+    /// The values that `SET` has assigned in the current transaction.
     uncommitted: Layer,
+    /// The values of `SET LOCAL` and the transaction's modes, which even a commit discards.
     local: Layer,
-    /// The values that were last reported to the client.
+    /// The values that were last reported to the client. Lookups do not use this map.
     reported: Layer,
     /// Whether nothing has changed since the last report.
     is_reported: bool,
@@ -81,12 +88,14 @@ impl Settings {
     pub fn find(&self, name: &str) -> Option<(String, &str)> {
         match known::find(name) {
             Some(setting) => Some((setting.name.into(), self.get(setting.name))),
+            // An application-defined setting exists once it has been set.
             None => self
                 .stored(&name.to_ascii_lowercase())
                 .map(|value| (name.to_ascii_lowercase(), value)),
         }
     }
 
+    /// Returns the value from the topmost layer that has one, without falling back to a default.
     fn stored(&self, name: &str) -> Option<&str> {
         let layers = [&self.local, &self.uncommitted, &self.committed, &self.initial];
         layers.into_iter().find_map(|layer| layer.get(name)).map(String::as_str)
@@ -104,6 +113,7 @@ impl Settings {
         }
     }
 
+    /// Returns the name and value of every built-in setting.
     #[must_use]
     pub fn all(&self) -> Vec<(String, String)> {
         SETTINGS
@@ -126,6 +136,7 @@ impl Settings {
         rank(level) >= rank(self.get("client_min_messages"))
     }
 
+    /// Returns the settings that affect how values are printed.
     #[must_use]
     pub fn style(&self) -> Style {
         let zone = Zone::named(self.get("TimeZone")).map(|(zone, _)| zone).unwrap_or_default();
@@ -175,13 +186,15 @@ impl Settings {
     /// Stores a name and value that [`Self::validate`] returned.
     pub fn put(&mut self, name: String, value: String, scope: Scope) {
         self.is_reported = false;
-        // A new default applies only from the next transaction on.
+        // A new default applies only from the next transaction on, so the current transaction's
+        // mode is fixed at its present value.
         if let Some(mode) = MODES.iter().find(|mode| mode.default_from == name) {
             self.local.insert(mode.name.into(), self.get(mode.name).into());
         }
         if scope == Scope::Local || find_mode(&name).is_some() {
             self.local.insert(name, value);
         } else {
+            // As in PostgreSQL, `SET` overrides an earlier `SET LOCAL`.
             self.local.remove(&name);
             self.uncommitted.insert(name, value);
         }

@@ -43,6 +43,7 @@ impl<'a, S> TokenCursor<'a, S> {
         edges.map_or("", |(first, last)| &self.text[first.start..last.end()])
     }
 
+    /// Returns the class of the token `ahead` tokens on, where 0 is the next token.
     pub fn class(&self, ahead: usize) -> Option<Class> {
         self.tokens.get(self.next + ahead).map(|token| token.class)
     }
@@ -77,6 +78,7 @@ impl<'a, S> TokenCursor<'a, S> {
         choices.iter().copied().find(|words| self.eat(words))
     }
 
+    /// Consumes these words, or fails with a syntax error.
     pub fn expect(&mut self, words: &str) -> Result {
         if self.eat(words) { Ok(()) } else { Err(self.unexpected()) }
     }
@@ -92,6 +94,7 @@ impl<'a, S> TokenCursor<'a, S> {
         SqlError { position: error.position.map(|within| self.offset + within), ..error }
     }
 
+    /// Returns PostgreSQL's generic syntax error for the next token.
     pub fn unexpected(&self) -> SqlError {
         self.error(match self.tokens.get(self.next) {
             Some(token) => format!("syntax error at or near \"{:.200}\"", token.raw),

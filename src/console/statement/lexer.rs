@@ -1,4 +1,7 @@
-//! The SQL lexer.
+//! Splits SQL text into tokens by PostgreSQL's rules, skipping white space and comments.
+//!
+//! The session's parser and the SQL engine both use this lexer. A token is a slice of the source
+//! text; quotes and escapes are decoded only when `Token::value` is called.
 
 use crate::error::{Result, SqlError, SqlState};
 use std::borrow::Cow;
@@ -59,12 +62,14 @@ impl<'a> Token<'a> {
 
     /// Returns the decoded value, or `None` for a string whose escapes do not form valid text.
     pub fn value(&self) -> Option<String> {
+        // `edge` is the length of the delimiter at each end of the token.
         let within = |edge: usize| &self.raw[edge..self.raw.len() - edge];
         match (self.class, self.raw.as_bytes().first()) {
             (Class::Word | Class::Operator | Class::Punctuation, _) => Some(self.word().into()),
             (Class::Quoted, _) => Some(truncated(&within(1).replace("\"\"", "\"")).into()),
             (Class::Text, Some(b'\'')) => Some(within(1).replace("''", "'")),
             (Class::Text, Some(b'$')) => Some(within(dollar_tag(self.raw)?.len()).to_owned()),
+            // The remaining string syntax is `E'…'`.
             (Class::Text, _) => unescaped(&self.raw[2..self.raw.len() - 1]),
             (Class::Parameter, _) => Some(self.raw[1..].to_owned()),
             (Class::Number, _) => Some(self.raw.to_owned()),
@@ -85,7 +90,10 @@ fn unescaped(text: &str) -> Option<String> {
     while let Some(byte) = rest.split_off_first() {
         match (byte, rest) {
             (b'\\', [b'0'..=b'7', ..]) => value.push(digits(&mut rest, 8, 1..=3)? as u8),
+            // A quote can occur here only as the first of a doubled pair, so it acts like a
+            // backslash.
             (b'\\' | b'\'', _) => match *rest.split_off_first()? {
+                // Without hexadecimal digits, `\x` is a plain `x`.
                 b'x' => value.push(digits(&mut rest, 16, 1..=2).map_or(b'x', |byte| byte as u8)),
                 size @ (b'u' | b'U') => {
                     let code_point =
@@ -102,10 +110,13 @@ fn unescaped(text: &str) -> Option<String> {
             _ => value.push(*byte),
         }
     }
+
+    // Octal and hexadecimal escapes can produce any byte, so the result has to be validated.
     String::from_utf8(value).ok().filter(|value| !value.contains('\0'))
 }
 
-/// Consumes the digits of an escape sequence, and returns their value.
+/// Consumes the digits of an escape sequence, and returns their value. `count` is the allowed
+/// number of digits; with too few, the result is `None`.
 pub fn digits(rest: &mut &[u8], radix: u32, count: RangeInclusive<usize>) -> Option<u32> {
     let mut length = 0;
     let mut number = 0;
@@ -118,6 +129,8 @@ pub fn digits(rest: &mut &[u8], radix: u32, count: RangeInclusive<usize>) -> Opt
     count.contains(&length).then_some(number)
 }
 
+/// Returns a syntax error at a byte offset. Clients expect the position in characters, starting at
+/// 1.
 pub fn syntax_error(text: &str, offset: usize, message: impl Into<String>) -> SqlError {
     SqlError {
         position: Some(text[..offset].chars().count() + 1),
@@ -125,6 +138,7 @@ pub fn syntax_error(text: &str, offset: usize, message: impl Into<String>) -> Sq
     }
 }
 
+/// An iterator over the tokens of a text. It ends after the first error.
 pub struct Lexer<'a> {
     text: &'a str,
     offset: usize,
@@ -140,6 +154,7 @@ impl<'a> Lexer<'a> {
         syntax_error(self.text, std::mem::replace(&mut self.offset, self.text.len()), message)
     }
 
+    /// Skips white space and comments.
     fn skip_blanks(&mut self) -> Result {
         loop {
             let rest = &self.text.as_bytes()[self.offset..];
@@ -160,6 +175,8 @@ impl<'a> Lexer<'a> {
         let bytes = rest.as_bytes();
         let run =
             |belongs: fn(u8) -> bool| Some(bytes.iter().take_while(|byte| belongs(**byte)).count());
+
+        // The first bytes determine the class. The length is `None` if the token is malformed.
         let (class, length) = match bytes {
             [] => return Ok(None),
             [b'\'', ..] => (Class::Text, quoted(bytes, false)),
@@ -174,6 +191,7 @@ impl<'a> Lexer<'a> {
             [first, ..] if is_letter(*first) => {
                 (Class::Word, run(|b| is_letter(b) || b.is_ascii_digit() || b == b'$'))
             }
+            // A dollar-quoted string extends to the next occurrence of its opening tag.
             _ => match dollar_tag(rest) {
                 Some(tag) => {
                     (Class::Text, rest[tag.len()..].find(tag).map(|body| body + 2 * tag.len()))
@@ -203,6 +221,7 @@ impl<'a> Iterator for Lexer<'a> {
     }
 }
 
+/// Returns whether a byte can start an identifier. As in PostgreSQL, every non-ASCII byte can.
 const fn is_letter(byte: u8) -> bool {
     byte.is_ascii_alphabetic() || byte == b'_' || !byte.is_ascii()
 }
@@ -232,6 +251,7 @@ fn number(bytes: &[u8]) -> Option<usize> {
 
 /// Returns the length of an operator, or `None` if it is too long.
 fn operator(bytes: &[u8]) -> Option<usize> {
+    // The start of a comment ends an operator.
     let continues = |at: &usize| {
         is_operator(bytes[*at]) && !matches!(bytes[*at..], [b'-', b'-', ..] | [b'/', b'*', ..])
     };
@@ -249,7 +269,8 @@ fn operator(bytes: &[u8]) -> Option<usize> {
     Some(length)
 }
 
-/// Returns the length of a quoted token, including its closing quote.
+/// Returns the length of a quoted token, including both quotes, or `None` if it is unterminated.
+/// `has_escapes` is whether a backslash escapes the next byte.
 fn quoted(bytes: &[u8], has_escapes: bool) -> Option<usize> {
     let quote = *bytes.first()?;
     let mut at = 1;
@@ -258,6 +279,8 @@ fn quoted(bytes: &[u8], has_escapes: bool) -> Option<usize> {
         if bytes[at] == quote && bytes.get(at + 1) != Some(&quote) {
             return Some(at + 1);
         }
+
+        // Skip a doubled quote, or a backslash with the byte that it escapes.
         at += 2;
     }
 }

@@ -1,5 +1,9 @@
 //! Splits a client's query string into statements. Those that the session handles itself are parsed
 //! here; all others go to the engine verbatim.
+//!
+//! The session handles transaction control, settings, prepared statements, cursors, `COPY`,
+//! `SUBSCRIBE` and the operator commands. A statement's first keyword selects its parser in
+//! `PARSERS`.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -19,6 +23,8 @@ use lexer::Lexer;
 use parser::Parser;
 use std::time::Duration;
 
+/// A parsed statement. A `tag` is the command tag to return, which depends on the statement's
+/// spelling. `is_chained` stands for `AND CHAIN`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Statement {
     Empty,
@@ -37,6 +43,7 @@ pub enum Statement {
     Savepoint(String),
     Release(String),
     RollbackTo(String),
+    /// `SET` in any of its forms, or `RESET` of one setting.
     Set {
         tag: &'static str,
         assignments: Vec<Assignment>,
@@ -45,10 +52,11 @@ pub enum Statement {
     ResetAll,
     /// Shows one setting, or all if `None`.
     Show(Option<String>),
+    /// Shows a view of the schema `untorn`, as in `SHOW STREAMS`.
     ShowView(&'static str),
     DiscardAll,
-    /// A statement that drops something that sessions never have here. It only returns this command
-    /// tag.
+    /// A statement such as `UNLISTEN` or `DISCARD TEMP`, which has nothing to do in the console. It
+    /// only returns this command tag.
     NoOp(&'static str),
     Prepare {
         name: String,
@@ -57,6 +65,7 @@ pub enum Statement {
     },
     Execute {
         name: String,
+        /// The arguments as text; `None` is NULL.
         arguments: Vec<Option<String>>,
     },
     /// Deallocates one prepared statement, or all if `None`.
@@ -68,6 +77,7 @@ pub enum Statement {
     Fetch(Fetch),
     /// Closes one cursor, or all if `None`.
     Close(Option<String>),
+    /// `COPY … TO STDOUT`.
     Copy {
         inner: Box<Statement>,
         format: CopyFormat,
@@ -113,6 +123,7 @@ pub struct TableName {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
     pub cursor: String,
+    /// The number of rows, or `u64::MAX` for `ALL`.
     pub count: u64,
     /// Whether this is a `MOVE`, which only counts the rows.
     pub is_move: bool,
@@ -123,7 +134,9 @@ pub struct Fetch {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Subscribe {
     pub table: TableName,
+    /// Whether the table's existing rows are sent first (the option `SNAPSHOT`).
     pub with_rows: bool,
+    /// Whether rows that only report progress are sent too (the option `PROGRESS`).
     pub with_progress: bool,
 }
 
@@ -136,12 +149,15 @@ pub struct CopyFrom {
     pub format: CopyFormat,
 }
 
+/// The data format of a `COPY`. `Lines` is CSV if `csv` is set, and otherwise PostgreSQL's text
+/// format.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CopyFormat {
     Lines { csv: Option<Quoting>, has_header: bool, delimiter: u8, null: String },
     Binary,
 }
 
+/// The special characters of the CSV format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quoting {
     pub quote: u8,
@@ -153,6 +169,7 @@ pub struct Quoting {
 impl Quoting {
     pub const DEFAULT: Self = Self { quote: b'"', escape: b'"' };
 
+    /// Returns whether this byte must be escaped inside a quoted value.
     #[must_use]
     pub const fn escapes(self, byte: u8) -> bool {
         byte == self.quote || byte == self.escape
@@ -206,6 +223,8 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
             continue;
         }
 
+        // Find the statement's end. Using the lexer ensures that semicolons in strings and comments
+        // do not count.
         let mut end = first.end();
         while let Some(token) =
             tokens.next_if(|token| !token.as_ref().is_ok_and(|token| token.is(";")))
@@ -227,6 +246,7 @@ pub fn parse(text: &str) -> Result<Vec<Statement>> {
     Ok(statements)
 }
 
+/// Checks a statement's size, and the number of `earlier` statements in its query string.
 fn check_limits(bytes: usize, earlier: usize) -> Result {
     if bytes > CONSOLE_STATEMENT_BYTES_MAX {
         let message = format!("statement exceeds the limit of {CONSOLE_STATEMENT_BYTES_MAX} bytes");
@@ -245,6 +265,8 @@ fn check_limits(bytes: usize, earlier: usize) -> Result {
 /// Parses the rest of a statement, after its leading keywords.
 type StatementParser = fn(&mut Parser<'_>) -> Result<Statement>;
 
+/// The session's statements, by their leading keywords. No two entries may have the same first
+/// word.
 const PARSERS: &[(&str, StatementParser)] = &[
     ("abort", session::rollback),
     ("begin", session::begin),
@@ -283,6 +305,9 @@ fn statement(first: &str, query: Query) -> Result<Statement> {
         return Ok(Statement::Query(query));
     };
     let mut parser = Parser::new(&query.text, query.offset.unwrap_or_default())?;
+
+    // Only the first word has matched so far. An ordinary `EXPLAIN`, for example, goes to the
+    // engine.
     if !parser.eat(words) {
         return Ok(Statement::Query(query));
     }
@@ -295,7 +320,8 @@ fn statement(first: &str, query: Query) -> Result<Statement> {
     }
 }
 
-/// Parses a statement that is nested in another. It cannot contain a further one.
+/// Parses the statement inside a `PREPARE`, `DECLARE` or `COPY`. Of the session's statements, only
+/// those that return rows and cannot nest further are recognized. Anything else goes to the engine.
 fn inner(query: Query) -> Result<Box<Statement>> {
     let first = Lexer::new(&query.text).next().transpose()?;
     let keyword = ["subscribe", "show", "explain"]

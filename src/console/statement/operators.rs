@@ -1,4 +1,6 @@
 //! Parses the operator commands and `EXPLAIN TRANSACTION`.
+//!
+//! Each public function is called after the statement's leading keywords have been consumed.
 
 use super::lexer::Class;
 use super::parser::Parser;
@@ -14,12 +16,14 @@ pub fn skip(parser: &mut Parser<'_>) -> Result<Statement> {
     Ok(Statement::Command(Command::Skip(transaction(parser)?)))
 }
 
+/// Parses a transaction ID, which must be a string literal.
 fn transaction(parser: &mut Parser<'_>) -> Result<String> {
     parser
         .take(&[Class::Text])
         .map_err(|error| error.with_hint("Specify the transaction ID in quotes: 'order-4711'."))
 }
 
+/// Parses the `SERVER` and `TABLE` clauses of `RECOPY`, in either order. At least one is required.
 pub fn recopy(parser: &mut Parser<'_>) -> Result<Statement> {
     let mut server = None;
     let mut table = None;
@@ -39,6 +43,8 @@ pub fn recopy(parser: &mut Parser<'_>) -> Result<Statement> {
     Ok(Statement::Command(Command::Recopy { server, table }))
 }
 
+/// Parses a table's name. A string is used as it is, and an identifier defaults to the schema
+/// `public`.
 fn table_of(parser: &mut Parser<'_>) -> Result<String> {
     parser.take(&[Class::Text]).or_else(|_| {
         let TableName { schema, name } = parser.table_name()?;

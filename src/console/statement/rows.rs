@@ -1,4 +1,6 @@
 //! Parses the statements that deliver rows in a special way: cursors, `COPY` and `SUBSCRIBE`.
+//!
+//! Each public function is called after the statement's leading keyword has been consumed.
 
 use super::lexer::Class;
 use super::parser::Parser;
@@ -10,10 +12,12 @@ use crate::error::{Result, SqlError, SqlState};
 use crate::settings::read;
 use untorn_pg_client::quote;
 
+/// The hint for cursor features that are not supported.
 const FORWARD: &str = "Cursors are forward-only, return text, and end with their transaction.";
 
 pub fn declare(parser: &mut Parser<'_>) -> Result<Statement> {
     let name = parser.label()?;
+    // Every cursor behaves as these options request, so they are ignored.
     while parser.eat_any(&["no scroll", "insensitive", "asensitive"]).is_some() {}
     if let Some(words) = parser.eat_any(&["scroll", "binary", "cursor with hold"]) {
         return Err(unsupported(&format!("DECLARE {}", words.to_uppercase()), FORWARD));
@@ -24,8 +28,10 @@ pub fn declare(parser: &mut Parser<'_>) -> Result<Statement> {
     Ok(Statement::Declare { name, inner: inner(parser.rest()?)? })
 }
 
+/// Parses `FETCH`, or `MOVE` if `is_move` is set.
 pub fn fetch(parser: &mut Parser<'_>, is_move: bool) -> Result<Statement> {
     let others = ["prior", "first", "last", "absolute", "relative", "backward", "-"];
+    // The last token is the cursor's name, even if it looks like a direction.
     if parser.remaining() > 1 && parser.eat_any(&others).is_some() {
         return Err(unsupported("this fetch direction", FORWARD));
     }
@@ -80,6 +86,7 @@ pub fn subscribe(parser: &mut Parser<'_>) -> Result<Statement> {
     }
 }
 
+/// Parses an optional `[WITH] (name = value, …)`.
 fn options(parser: &mut Parser<'_>) -> Result<Vec<(String, String)>> {
     if parser.eat("with") && !parser.is_at("(") {
         return Err(parser.unexpected());
@@ -93,6 +100,8 @@ fn bad_option(name: &str, value: &str, usage: &str) -> SqlError {
 }
 
 pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
+    // A table is rewritten as a query of its columns. Only a table can be the target of
+    // `COPY FROM`.
     let (query, table) =
         if parser.eat("(") { (parser.enclosed_query()?, None) } else { table_source(parser)? };
     if parser.eat("to stdout") {
@@ -116,6 +125,7 @@ pub fn copy(parser: &mut Parser<'_>) -> Result<Statement> {
     })
 }
 
+/// Parses the options after `STDIN` or `STDOUT`.
 fn copy_options(parser: &mut Parser<'_>) -> Result<CopyFormat> {
     parser.eat("with");
     let mut options = parser.options()?;
@@ -146,6 +156,7 @@ fn table_source(parser: &mut Parser<'_>) -> Result<(Query, Option<String>)> {
 }
 
 fn copy_format(options: &[(String, String)]) -> Result<CopyFormat> {
+    // The format is determined first, because it decides the other options' defaults and validity.
     let format = options
         .iter()
         .rfind(|(name, _)| name == "format")
@@ -175,10 +186,13 @@ fn line_format(format: Option<&str>, options: &[(String, String)]) -> Result<Cop
     let mut null = if is_csv { "" } else { "\\N" };
     let mut quote = Quoting::DEFAULT.quote;
     let mut escape = None;
+
     for (name, value) in options {
         match (&**name, value.as_bytes(), read::flag(value)) {
             ("format", ..) if is_csv || format == Some("text") => {}
             ("header", _, Some(flag)) => has_header = flag,
+            // A delimiter must not be mistaken for part of an escape sequence, a line ending, a
+            // quote or the end-of-data marker.
             ("delimiter", [byte], _)
                 if !byte.is_ascii_alphanumeric() && !b"\r\n\\\".".contains(byte) =>
             {

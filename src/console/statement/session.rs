@@ -1,4 +1,7 @@
 //! Parses the statements that concern the session: transactions, settings and prepared statements.
+//!
+//! Each public function is called after the statement's leading keywords have been consumed.
+//! Transaction modes and the special forms of `SET` all become assignments to named settings.
 
 use super::keywords::quoted;
 use super::lexer::Class;
@@ -10,7 +13,7 @@ use crate::error::Result;
 const VIEWS: [&str; 7] =
     ["streams", "transactions", "tablets", "log", "config", "commands", "tables"];
 
-/// Settings that SQL names with keywords.
+/// The settings that SQL names with keywords: the keywords, and the setting's name.
 const KEYWORD_SETTINGS: [(&str, &str); 3] = [
     ("time zone", "timezone"),
     ("session authorization", "session_authorization"),
@@ -37,6 +40,7 @@ fn modes(parser: &mut Parser<'_>, prefix: &str) -> Result<Vec<Assignment>> {
     ];
     let mut modes = Vec::new();
     while parser.remaining() > 0 {
+        // As in PostgreSQL, the commas between modes are optional.
         if !modes.is_empty() {
             parser.eat(",");
         }
@@ -85,6 +89,7 @@ pub fn release(parser: &mut Parser<'_>) -> Result<Statement> {
     savepoint_name(parser).map(Statement::Release)
 }
 
+/// Parses `[SAVEPOINT] name`. A single token is the name, even if it is the word `savepoint`.
 fn savepoint_name(parser: &mut Parser<'_>) -> Result<String> {
     if parser.remaining() > 1 {
         parser.expect("savepoint")?;
@@ -97,6 +102,9 @@ pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
     if parser.eat("session characteristics as transaction") {
         return set(modes(parser, "default_")?, false);
     }
+
+    // In `SET SESSION AUTHORIZATION`, the word `SESSION` is part of the setting's name, not a
+    // scope.
     let is_local = !parser.is_at("session authorization")
         && parser.eat_any(&["session", "local"]) == Some("local");
     if parser.eat("transaction") {
@@ -119,12 +127,15 @@ pub fn set(parser: &mut Parser<'_>) -> Result<Statement> {
         return set(vec![(name, None)], is_local);
     }
     let mut values = parser.separated(",", Parser::value)?;
+
+    // The list is stored as one string and parsed again later, so its names need their quotes back.
     if name == "search_path" {
         values = values.iter().map(|schema| quoted(schema)).collect();
     }
     set(vec![(name, Some(values.join(", ")))], is_local)
 }
 
+/// Parses a setting's name, which may contain dots, and returns it in lowercase.
 fn setting(parser: &mut Parser<'_>) -> Result<String> {
     for (words, name) in KEYWORD_SETTINGS {
         if parser.eat(words) {
@@ -161,6 +172,8 @@ pub fn show(parser: &mut Parser<'_>) -> Result<Statement> {
     if !["where", "order by", "limit"].iter().any(|words| parser.is_at(words)) {
         return Ok(Statement::ShowView(view));
     }
+
+    // Filtering and sorting need the engine, so the statement is rewritten as a query.
     Ok(Statement::Query(Query {
         text: format!("SELECT * FROM untorn.{view} {}", parser.rest()?.text),
         offset: None,
@@ -178,6 +191,7 @@ pub fn discard(parser: &mut Parser<'_>) -> Result<Statement> {
 }
 
 pub fn prepare(parser: &mut Parser<'_>) -> Result<Statement> {
+    // This is `PREPARE TRANSACTION 'id'`. With more tokens, `transaction` is a statement's name.
     if parser.remaining() == 2 && parser.eat("transaction") {
         return Err(unsupported("two-phase commit", "Use COMMIT or ROLLBACK."));
     }
@@ -190,6 +204,7 @@ pub fn prepare(parser: &mut Parser<'_>) -> Result<Statement> {
 /// Parses a type name, and discards its modifier.
 fn type_name(parser: &mut Parser<'_>) -> Result<String> {
     let mut words = vec![parser.label()?];
+    // A name may have several words with a modifier between them: `timestamp(3) with time zone`.
     loop {
         parser.optional_list(Parser::value)?;
         match parser.label() {

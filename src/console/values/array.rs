@@ -5,6 +5,8 @@ use crate::limits::CONSOLE_MESSAGE_BYTES_MAX;
 use bytes::BufMut;
 use untorn_core::pg_text::array::{DIMENSIONS_MAX, TextArray};
 
+/// Converts an array from text to binary, or returns `None` if it is invalid. `element` is the
+/// element type's OID, and `write` converts one element.
 pub fn to_binary(text: &str, element: u32, write: fn(&str) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
     let TextArray { dimensions, elements } = TextArray::parse(text, usize::MAX).ok()?;
     let has_nulls = elements.contains(&None);
@@ -31,6 +33,8 @@ pub fn to_binary(text: &str, element: u32, write: fn(&str) -> Option<Vec<u8>>) -
     Some(bytes)
 }
 
+/// Converts an array from binary to text, or returns `None` if it is invalid or too large.
+/// `element` is the expected element type's OID, and `read` converts one element.
 pub fn to_text(
     mut bytes: &[u8],
     element: u32,
@@ -59,6 +63,7 @@ pub fn to_text(
     for _ in 0..count {
         let value = match usize::try_from(read_i32(bytes)?) {
             Ok(length) => Some(read(bytes.split_off(..length)?)?),
+            // A negative length means NULL.
             Err(_) => None,
         };
         remaining = remaining.checked_sub(value.as_ref().map_or(0, String::len))?;

@@ -1,4 +1,8 @@
 //! Converts between the binary and text formats of the PostgreSQL wire protocol.
+//!
+//! The console keeps all values as text. A client may send parameters and request results in
+//! binary, so they are converted on the way in and out. The formats are those of PostgreSQL's send
+//! and receive functions.
 
 use super::types::{self, Type};
 use super::{array, numeric, time, utf8};
@@ -33,6 +37,7 @@ macro_rules! number {
     };
 }
 
+/// Returns the conversions for a type that is not an array, or `None` if it is not supported.
 fn codec(ty: &Type) -> Option<Codec> {
     Some(match *ty {
         Type::BOOL => Codec::new(bool_to_binary, bool_to_text),
@@ -101,6 +106,8 @@ pub fn supported_type(oid: u32) -> Result<Type> {
     })
 }
 
+/// Converts a value from text to binary format.
+///
 /// # Errors
 /// Fails if the text is not a valid value of this type.
 pub fn from_text(ty: &Type, text: &str) -> Result<Vec<u8>> {
@@ -118,6 +125,8 @@ pub fn from_text(ty: &Type, text: &str) -> Result<Vec<u8>> {
     })
 }
 
+/// Converts a value from binary to text format.
+///
 /// # Errors
 /// Fails if the bytes are not a valid value of this type.
 pub fn to_text(ty: &Type, bytes: &[u8]) -> Result<String> {
@@ -151,6 +160,7 @@ fn bool_to_text(bytes: &[u8]) -> Option<String> {
     }
 }
 
+/// Decodes a type whose binary format is simply its text.
 fn plain(bytes: &[u8]) -> Option<String> {
     utf8(bytes).ok().map(str::to_owned)
 }
@@ -167,6 +177,8 @@ fn lsn_to_binary(text: &str) -> Option<Vec<u8>> {
     }
 }
 
+/// Encodes an `inet`, or a `cidr` if `is_network` is set. Four bytes precede the address: its
+/// family, the prefix length in bits, the `cidr` flag, and the address's length in bytes.
 fn address_to_binary(text: &str, is_network: bool) -> Option<Vec<u8>> {
     let (address, bits) =
         text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
@@ -190,6 +202,8 @@ fn address_to_text(bytes: &[u8]) -> Option<String> {
     if bits > 8 * length {
         return None;
     }
+
+    // PostgreSQL omits the prefix length of an `inet` that denotes a single host.
     let is_host = bits == 8 * length && is_network == 0;
     Some(if is_host { address.to_string() } else { format!("{address}/{bits}") })
 }

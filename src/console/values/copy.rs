@@ -30,6 +30,7 @@ impl<'a> CopyWriter<'a> {
         Some(self.row(&names))
     }
 
+    /// Encodes one row. For the binary format, the values must already be binary.
     pub fn row(&mut self, values: &[Option<Bytes>]) -> Vec<u8> {
         row(self.format, values, std::mem::take(&mut self.signature).into())
     }
@@ -37,10 +38,13 @@ impl<'a> CopyWriter<'a> {
     /// Returns the trailer, if the format has one.
     #[must_use]
     pub fn trailer(self) -> Option<Vec<u8>> {
+        // The trailer is a column count of -1. If there were no rows, the signature is still
+        // unsent.
         (*self.format == CopyFormat::Binary).then(|| [self.signature, &[0xff, 0xff]].concat())
     }
 }
 
+/// Appends an encoded row to `line`, and returns the result.
 fn row(format: &CopyFormat, values: &[Option<Bytes>], mut line: Vec<u8>) -> Vec<u8> {
     let CopyFormat::Lines { csv: quoting, delimiter, null, .. } = format else {
         tuple(values, &mut line);
@@ -69,6 +73,7 @@ pub fn tuple(values: &[Option<Bytes>], out: &mut impl BufMut) {
     }
 }
 
+/// Writes a value in the text format, with backslash escapes.
 fn text(value: &[u8], delimiter: u8, line: &mut Vec<u8>) {
     for &byte in value {
         match byte {
@@ -80,6 +85,7 @@ fn text(value: &[u8], delimiter: u8, line: &mut Vec<u8>) {
     }
 }
 
+/// Writes a value in the CSV format, with quotes only if they are needed.
 fn csv(value: &[u8], delimiter: u8, quoting: Quoting, null: &str, line: &mut Vec<u8>) {
     let is_special = |byte: &u8| [delimiter, quoting.quote, b'\r', b'\n'].contains(byte);
     // Without quotes, such a value would be read as NULL or as the end-of-data marker.

@@ -1,4 +1,8 @@
 //! Parses the rows of `COPY … FROM STDIN`, which arrive in fragments of any size.
+//!
+//! The session passes each fragment to `CopyReader::feed`, and then calls `row` until it returns
+//! `None`. The text and CSV formats are parsed in two passes: the first finds the end of a line,
+//! and the second splits the line into fields.
 
 use super::copy::SIGNATURE;
 use crate::database::Values;
@@ -12,7 +16,9 @@ const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 pub struct CopyReader<'a> {
     format: &'a CopyFormat,
+    /// The number of columns that every row must have.
     width: usize,
+    /// The input that has not been returned as rows yet.
     buffer: BytesMut,
     /// How many bytes of the buffer are known to contain no line ending.
     searched: usize,
@@ -66,6 +72,7 @@ impl<'a> CopyReader<'a> {
             CopyFormat::Binary => self.tuple()?,
             CopyFormat::Lines { csv, has_header, delimiter, null } => {
                 let mut line = self.line(*csv)?;
+                // The header line is skipped without being checked.
                 if *has_header && self.lines == 1 && line.is_some() {
                     line = self.line(*csv)?;
                 }
@@ -109,11 +116,15 @@ impl<'a> CopyReader<'a> {
         let escape = csv.map_or(b'\\', |csv| csv.escape);
         loop {
             let is_quoted = self.is_quoted;
+            // In the text format, a backslash escapes any byte. In CSV, the escape character works
+            // only inside quotes, and only before a quote or itself.
             let can_escape = |next| csv.is_none_or(|csv| is_quoted && csv.escapes(next));
             match self.buffer[self.searched..] {
                 // The meaning of these bytes depends on the next byte.
                 [] | [b'\r'] if !self.is_eof => return None,
                 [byte] if byte == escape && !self.is_eof => return None,
+                // The input has ended, either after a complete line or inside quotes. `row` reports
+                // the latter.
                 [] if self.searched == 0 || is_quoted => return None,
                 // The last line of the input needs no line ending.
                 [] => return Some(0),
@@ -137,6 +148,7 @@ impl<'a> CopyReader<'a> {
         let ending = self.buffer.split_to(ending_length).freeze();
         self.searched = 0;
 
+        // The first line ending is copied, because a slice would keep its whole buffer allocated.
         if !ending.is_empty()
             && *self.line_ending.get_or_insert_with(|| ending[..].to_vec().into()) != ending
         {
@@ -150,6 +162,7 @@ impl<'a> CopyReader<'a> {
         }
 
         self.lines += 1;
+        // A line that is empty and has no ending remains if the input was only a byte order mark.
         self.has_end_marker = line == b"\\."[..] || (line.is_empty() && ending.is_empty());
         if self.has_end_marker { Ok(None) } else { Ok(Some(line)) }
     }
@@ -167,6 +180,8 @@ impl<'a> CopyReader<'a> {
             self.lines = 1;
         }
 
+        // A row is a column count, followed by each value with its length. A count of -1 ends the
+        // data, and a length of -1 means NULL.
         let mut rest = &self.buffer[..];
         let Ok(count) = rest.try_get_i16() else { return Ok(None) };
         self.has_end_marker = count == -1;
@@ -196,6 +211,7 @@ impl<'a> CopyReader<'a> {
     }
 }
 
+/// Splits a line into decoded values. `csv` is `None` for the text format.
 fn fields(mut line: &[u8], csv: Option<Quoting>, delimiter: u8, null: &[u8]) -> Values {
     let mut values = Values::new();
     loop {
@@ -207,12 +223,15 @@ fn fields(mut line: &[u8], csv: Option<Quoting>, delimiter: u8, null: &[u8]) -> 
         // The NULL string is compared before decoding, so a quoted or escaped one is a value.
         let raw = &start[..start.len() - line.len()];
         values.push(if raw == null { None } else { Some(value.into()) });
+
+        // Skip the delimiter. If there is none, this was the last field.
         if line.split_off_first().is_none() {
             return values;
         }
     }
 }
 
+/// Consumes and decodes a CSV field, up to but not including its delimiter.
 fn csv_field(line: &mut &[u8], delimiter: u8, quoting: Quoting) -> Vec<u8> {
     let mut value = Vec::new();
     let mut is_quoted = false;
@@ -231,6 +250,7 @@ fn csv_field(line: &mut &[u8], delimiter: u8, quoting: Quoting) -> Vec<u8> {
     value
 }
 
+/// Consumes and decodes a field of the text format, up to but not including its delimiter.
 fn text_field(line: &mut &[u8], delimiter: u8) -> Vec<u8> {
     let mut value = Vec::new();
     while let [byte, rest @ ..] = *line
@@ -244,6 +264,8 @@ fn text_field(line: &mut &[u8], delimiter: u8) -> Vec<u8> {
             (b'\\', [escaped, rest @ ..]) => {
                 *line = rest;
                 value.push(match b"btnvfr".iter().position(|name| name == escaped) {
+                    // These letters name the consecutive control characters from backspace (0x08)
+                    // on.
                     Some(index) => 0x08 + index as u8,
                     None if *escaped == b'x' => {
                         digits(line, 16, 1..=2).map_or(b'x', |byte| byte as u8)

@@ -44,10 +44,13 @@ impl Formats {
 #[derive(Clone, Copy, Debug)]
 pub struct Style {
     pub zone: Zone,
+    /// The setting of that name. A positive value prints floats exactly. Any other value is added
+    /// to the type's usual number of significant digits.
     pub extra_float_digits: i8,
 }
 
 impl Style {
+    /// Returns whether this style prints a type differently from how its values are stored.
     fn affects(self, ty: &Type) -> bool {
         match *types::element(ty).unwrap_or(ty) {
             Type::TIMESTAMPTZ => self.zone != Zone::default(),
@@ -60,6 +63,7 @@ impl Style {
     fn apply(self, ty: &Type, text: &str) -> Option<String> {
         match *ty {
             Type::TIMESTAMPTZ => time::in_zone(text, self.zone),
+            // 6 and 15 are C's `FLT_DIG` and `DBL_DIG`, which PostgreSQL uses here.
             Type::FLOAT4 => rounded(text.parse::<f32>().ok()?.into(), 6 + self.extra_float_digits),
             Type::FLOAT8 => rounded(text.parse().ok()?, 15 + self.extra_float_digits),
             _ => {
@@ -76,9 +80,12 @@ impl Style {
     }
 }
 
-/// Formats a number as C's `%g` does.
+/// Formats a number with this many significant digits, as C's `%g` does. Returns `None` for
+/// infinities and NaN.
 fn rounded(number: f64, digits: i8) -> Option<String> {
     let digits = i32::from(digits.max(1));
+    // The notation depends on the exponent after rounding, so the number is formatted once to find
+    // it.
     let scientific = format!("{number:.*e}", digits as usize - 1);
     let (mantissa, exponent) = scientific.split_once('e')?;
     let exponent: i32 = exponent.parse().ok()?;
@@ -123,6 +130,8 @@ impl RowEncoder {
         Ok(Self { style, conversions })
     }
 
+    /// Converts a row's values in place.
+    ///
     /// # Errors
     /// Fails if a value is not valid for its column's type.
     pub fn encode(&self, row: &mut Values) -> Result {
@@ -139,7 +148,7 @@ impl RowEncoder {
     }
 }
 
-/// Returns the most bytes that a text takes as a JSON string or an array's element.
+/// Returns an upper bound on the size of a text as a JSON string or as an array element.
 #[must_use]
 pub fn escaped_bytes(text: &[u8]) -> usize {
     let escaped_length = |byte: &u8| match byte {
@@ -151,6 +160,8 @@ pub fn escaped_bytes(text: &[u8]) -> usize {
     text.iter().map(escaped_length).sum::<usize>() + 3
 }
 
+/// Validates bytes as text.
+///
 /// # Errors
 /// Fails if the bytes are not UTF-8 or contain a zero byte, which PostgreSQL's text never does.
 pub fn utf8(bytes: &[u8]) -> Result<&str> {

@@ -1,7 +1,13 @@
 //! The binary format of `numeric`: the number of digits, the weight of the first, the sign, the
 //! scale, and the digits in base 10,000.
+//!
+//! Each of these is a big-endian 16-bit word. The weight is the power of 10,000 by which the first
+//! digit is multiplied, and the scale is the number of decimal places to print. For example,
+//! 12345.6 has the digits 1, 2345 and 6000, the weight 1, and the scale 1.
 
+/// The sign word of a negative number. Other numbers have 0.
 const NEGATIVE: u16 = 0x4000;
+/// The special values, and the sign words that stand for them.
 const SPECIAL: [(&str, u16); 3] = [("NaN", 0xC000), ("Infinity", 0xD000), ("-Infinity", 0xF000)];
 const SCALE_MAX: u16 = 0x3FFF;
 
@@ -9,15 +15,19 @@ fn words(words: impl IntoIterator<Item = u16>) -> Vec<u8> {
     words.into_iter().flat_map(u16::to_be_bytes).collect()
 }
 
+/// Encodes a number that is written without an exponent. Returns `None` if it is invalid or out of
+/// range.
 pub fn to_binary(text: &str) -> Option<Vec<u8>> {
     if let Some((_, sign)) = SPECIAL.iter().find(|(word, _)| *word == text) {
-        // PostgreSQL sends one bit of the sign as the scale.
+        // PostgreSQL sends a scale of 32 for the infinities and 0 for NaN, because it reads the
+        // scale from bits that overlap the sign.
         return Some(words([0, 0, *sign, (sign & 0x1000) >> 7]));
     }
 
     let (sign, text) = text.strip_prefix('-').map_or((0, text), |text| (NEGATIVE, text));
     let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
-    // Each digit holds four decimal digits, aligned at the decimal point.
+    // Each digit holds four decimal digits, aligned at the decimal point. Both parts are therefore
+    // padded to a multiple of four.
     let zeros = |part: &str| &"000"[..part.len().wrapping_neg() % 4];
     let padded = [zeros(integer), integer, fraction, zeros(fraction)].concat();
     let digit = |four: &[u8]| {
@@ -36,6 +46,7 @@ pub fn to_binary(text: &str) -> Option<Vec<u8>> {
     Some(words(head.into_iter().chain(digits.iter().copied())))
 }
 
+/// Decodes a number. Returns `None` if the bytes are invalid.
 pub fn to_text(bytes: &[u8]) -> Option<String> {
     let (pairs, []) = bytes.as_chunks() else { return None };
     let words: Vec<u16> = pairs.iter().copied().map(u16::from_be_bytes).collect();
@@ -54,6 +65,8 @@ pub fn to_text(bytes: &[u8]) -> Option<String> {
         let digit = usize::try_from(position).ok().and_then(|index| digits.get(index));
         format!("{:04}", digit.unwrap_or(&0))
     };
+
+    // The digits at positions 0 to `weight` precede the decimal point.
     let integer: String = (0..=weight).map(digit_text).collect();
     let integer = match integer.trim_start_matches('0') {
         "" => "0",

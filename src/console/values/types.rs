@@ -9,7 +9,7 @@ pub use tokio_postgres::types::Type;
 /// All built-in types have OIDs less than this.
 const BUILTIN_OID_END: u32 = 10_000;
 
-/// The SQL standard's names for built-in types.
+/// The SQL standard's names for built-in types, each with the name in PostgreSQL's catalog.
 const SQL_NAMES: [(&str, &str); 14] = [
     ("bigint", "int8"),
     ("boolean", "bool"),
@@ -39,6 +39,8 @@ pub fn named(type_name: &str) -> Option<Type> {
         Some(element) => ("_", element),
         None => ("", type_name),
     };
+
+    // A type modifier does not affect which type is meant.
     let name = name.split('(').next().unwrap_or(name);
     let name =
         SQL_NAMES.iter().find(|(sql_name, _)| *sql_name == name).map_or(name, |(_, name)| name);
@@ -55,6 +57,7 @@ pub fn element(ty: &Type) -> Option<&Type> {
     }
 }
 
+/// Returns a result column of this type, without a type modifier.
 #[must_use]
 pub fn field(name: &str, ty: &Type) -> Field {
     Field { name: name.into(), type_oid: ty.oid(), type_modifier: -1 }

@@ -1,4 +1,5 @@
-//! A session's time zone.
+//! A session's time zone: parses the setting `TimeZone`, and finds the offset from UTC with which a
+//! `timestamptz` is printed.
 
 use chrono::{DateTime, Offset, TimeZone};
 use chrono_tz::{TZ_VARIANTS, Tz};
@@ -34,11 +35,15 @@ impl Zone {
             return Some((Self::default(), "UTC".into()));
         }
 
+        // Zone names are case-insensitive in PostgreSQL, so the list is searched if the exact
+        // lookup fails.
         let listed = || TZ_VARIANTS.iter().copied().find(|tz| tz.name().eq_ignore_ascii_case(text));
         if let Some(tz) = text.parse::<Tz>().ok().or_else(listed) {
             return Some((Self::Named(tz), tz.name().into()));
         }
 
+        // A bare number is in hours east of UTC. PostgreSQL shows it in POSIX syntax: 2 becomes
+        // `<+02>-02`.
         if let Ok(hours) = text.parse::<f64>() {
             let east = hours * 3600.0;
             if east.is_nan() || east.abs() >= OFFSET_LIMIT as f64 {
@@ -70,6 +75,9 @@ impl Zone {
             Self::Fixed(east) => return east,
             Self::Named(tz) => tz,
         };
+
+        // A time beyond the end of the data is moved to an equivalent year, so that daylight saving
+        // time still applies.
         let (year, ..) = civil_from_days(seconds.div_euclid(86_400) + DAYS_TO_2000);
         let shift_days = first_day(listed_year(year)) - first_day(year);
         let seconds = seconds + shift_days * 86_400;

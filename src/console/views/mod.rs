@@ -1,5 +1,8 @@
 //! The views in the schema `untorn`. `SHOW NAME` and `SELECT * FROM untorn.name` share one
 //! definition.
+//!
+//! A view is a list of columns, and a function that builds all its rows from the daemon's current
+//! state. The function must return each row's values in the order of the columns.
 
 mod replica;
 mod streams;
@@ -17,7 +20,9 @@ use futures::future::BoxFuture;
 use std::sync::Arc;
 use untorn_core::pg_text::timestamp;
 
+/// The names and types of a view's columns.
 type Columns = &'static [(&'static str, Type)];
+/// A function that builds a view's rows.
 type Read = for<'a> fn(&'a Daemon) -> BoxFuture<'a, Result<Vec<Values>>>;
 
 const COMMANDS: Columns = &[
@@ -75,6 +80,7 @@ fn fields(columns: Columns) -> Vec<Field> {
     columns.iter().map(|(name, ty)| field(name, ty)).collect()
 }
 
+/// Formats a value that is not NULL. With `Option::and_then`, a missing value becomes NULL.
 fn cell(value: impl ToString) -> Option<Bytes> {
     Some(value.to_string().into())
 }
@@ -88,10 +94,12 @@ fn seconds(value: f64) -> Option<Bytes> {
     cell((value * 1e3).round() / 1e3)
 }
 
+/// Formats microseconds since the Unix epoch as a `timestamptz`.
 fn timestamp_cell(micros: u64) -> Option<Bytes> {
     cell(timestamp::utc(micros).replace(" UTC", "+00"))
 }
 
+/// Lists the recent operator commands, oldest first.
 fn commands(daemon: &Daemon) -> Vec<Values> {
     let rows = daemon.journal.entries().into_iter().map(|entry| {
         let (outcome, result) = match entry.outcome {
@@ -110,13 +118,14 @@ fn commands(daemon: &Daemon) -> Vec<Values> {
     rows.collect()
 }
 
-/// Lists the keys that are set, then the default of each other key that is not inside an array.
+/// Lists the configuration keys that are set, followed by the defaults of the other keys.
 fn config(daemon: &Daemon) -> Vec<Values> {
     let mut rows = Vec::new();
     for (path, value) in &daemon.keys {
         rows.push(vec![cell(path), cell(value), flag(false)]);
     }
     for key in untorn_daemon::config::keys::KEYS.iter() {
+        // A key inside an array has no single value, and `tablet.*` configures tablet servers.
         let is_daemon_key = !key.path.contains("[]") && !key.path.starts_with("tablet.");
         let has_default = !key.default.starts_with("required");
         let is_set = daemon.keys.iter().any(|(path, _)| path == key.path);

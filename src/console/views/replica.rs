@@ -22,6 +22,7 @@ pub const LOG: Columns = &[
     ("trouble", Type::TEXT),
 ];
 
+/// Returns the single row of `untorn.log`, which describes the transaction log and the safe time.
 pub async fn log(daemon: &Daemon) -> Result<Vec<Values>> {
     let status = daemon.inspect.status().await;
     let (position, problem) = match daemon.applier() {
@@ -29,6 +30,7 @@ pub async fn log(daemon: &Daemon) -> Result<Vec<Values>> {
             applier.query(|log, _| log.durable().0).await.ok(),
             applier.log_stall().map(|(_, reason)| reason),
         ),
+        // This view also works on a standby, where `trouble` says why there is no position.
         Err(elsewhere) => (None, Some(elsewhere.message)),
     };
     // Without a source, the safe time is the maximum value, which is reported as NULL.
@@ -58,6 +60,7 @@ pub const TABLETS: Columns = &[
     ("disk_bytes", Type::INT8),
 ];
 
+/// Returns a row for each replica tablet.
 pub async fn tablets(daemon: &Daemon) -> Result<Vec<Values>> {
     let applier = daemon.applier()?;
     let failures = applier.apply_failures();
@@ -66,6 +69,7 @@ pub async fn tablets(daemon: &Daemon) -> Result<Vec<Values>> {
         let state = match (failure, &stats) {
             (Some(failure), _) if failure.stopped => "stopped",
             (Some(_), _) => "waiting",
+            // No failure is known, but the tablet has not returned its statistics.
             (None, None) => "silent",
             (None, Some(_)) => "running",
         };

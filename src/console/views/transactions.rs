@@ -1,4 +1,7 @@
 //! `untorn.transactions` and `EXPLAIN TRANSACTION`.
+//!
+//! Both have the same columns, which say what a replicated transaction is waiting for
+//! (rule "say why").
 
 use super::{Columns, cell, flag, seconds};
 use crate::daemon::Daemon;
@@ -30,6 +33,7 @@ pub(super) async fn waiting(daemon: &Daemon) -> Result<Vec<Values>> {
     Ok(daemon.inspect.waiting().await.into_iter().map(row).collect())
 }
 
+/// Returns a row for each transaction that matches the ID. Fails if there is none.
 pub async fn explain(daemon: &Daemon, id: &str) -> Result<Vec<Values>> {
     daemon.require_leader()?;
     let found = daemon.inspect.explain(id).await;

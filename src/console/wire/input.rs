@@ -1,4 +1,8 @@
 //! Decodes a client's bytes into messages.
+//!
+//! After the startup packet, each message consists of a type byte, a 32-bit length and a body. This
+//! module finds the message boundaries and enforces the limits on size and time; pgwire decodes the
+//! bodies.
 
 use super::message_type;
 use crate::error::{Result, SqlError, SqlState};
@@ -21,6 +25,7 @@ pub type Frame = (u8, Result<PgWireFrontendMessage>);
 pub struct Input<R> {
     io: R,
     buffer: BytesMut,
+    /// Whether the client has disconnected. The buffer may still contain its last messages.
     is_closed: bool,
 }
 
@@ -38,8 +43,8 @@ impl<R: AsyncRead + Unpin> Input<R> {
         }
     }
 
-    /// Waits until the client disconnects, as far as that can be detected without buffering much
-    /// input.
+    /// Waits until the client disconnects. Detecting this requires reading ahead, so the wait never
+    /// ends once the buffer is full.
     pub async fn wait_for_close(&mut self) {
         while !self.is_closed {
             if self.buffer.len() >= CONSOLE_BUFFER_BYTES {
@@ -61,6 +66,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
     /// Returns the next message, or `None` if the client has disconnected. A message longer than
     /// `max_bytes` is skipped. An error ends the connection.
     pub async fn next(&mut self, max_bytes: usize) -> Result<Option<Frame>> {
+        // There is no timeout here, because a client may be idle between messages.
         self.wait_for_data().await;
         if self.buffer.is_empty() {
             return Ok(None);
@@ -69,6 +75,9 @@ impl<R: AsyncRead + Unpin> Input<R> {
         self.fill(HEADER_BYTES).await?;
         let kind = self.buffer[0];
         let length = (&self.buffer[1..]).get_u32() as usize;
+
+        // After an invalid header, the start of the next message is unknown, so the connection must
+        // end.
         if !message_type::ALL.contains(&kind) {
             return Err(protocol_violation(format!("invalid frontend message type {kind}")));
         }
@@ -89,6 +98,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
         Ok(Some((kind, decode(self.buffer.split_to(length + 1)))))
     }
 
+    /// Reads once from the socket. An error counts as a disconnect.
     async fn read(&mut self) {
         // The buffer grows with the data that has arrived, not with the length that a message
         // claims.
@@ -100,6 +110,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
         }
     }
 
+    /// Reads until the buffer has `length` bytes. Fails if the client stalls or disconnects.
     async fn fill(&mut self, length: usize) -> Result {
         while self.buffer.len() < length {
             if self.is_closed {
@@ -112,6 +123,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
         Ok(())
     }
 
+    /// Discards `length` bytes of input, without buffering them all at once.
     async fn skip(&mut self, mut length: usize) -> Result {
         while length > 0 {
             let part = length.min(CONSOLE_BUFFER_BYTES);
@@ -123,9 +135,11 @@ impl<R: AsyncRead + Unpin> Input<R> {
     }
 }
 
+/// Decodes one complete message, including its header.
 fn decode(mut frame: BytesMut) -> Result<PgWireFrontendMessage> {
-    // pgwire would silently repair a string that is not UTF-8, and treat an unterminated string as
-    // empty.
+    // The strings are validated first, because pgwire would silently repair one that is not UTF-8,
+    // and treat an unterminated one as empty. The body starts with `prefix_bytes` other bytes,
+    // followed by `strings` strings.
     let (prefix_bytes, strings) = match frame[0] {
         message_type::QUERY | message_type::EXECUTE => (0, 1),
         message_type::PARSE | message_type::BIND => (0, 2),
@@ -150,6 +164,7 @@ fn decode(mut frame: BytesMut) -> Result<PgWireFrontendMessage> {
         return Err(protocol_violation("invalid message format"));
     }
 
+    // By default, pgwire expects a connection's first packet, which has no type byte.
     let mut context = DecodeContext::default();
     context.awaiting_frontend_ssl = false;
     context.awaiting_frontend_startup = false;

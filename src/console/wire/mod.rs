@@ -1,6 +1,9 @@
-//! The PostgreSQL wire protocol. pgwire provides the messages and SCRAM. The message loop is
-//! implemented here, because pgwire's tracks the transaction status itself, and neither commits at
-//! Sync nor sends results that precede an error.
+//! Serves a connection in the PostgreSQL wire protocol. After `startup` has logged the client in,
+//! the message loop turns each message into a call of its `Session`.
+//!
+//! The pgwire crate provides the message types and SCRAM. Its own message loop is not used, because
+//! that loop tracks the transaction status itself, does not commit at Sync, and does not send
+//! results that precede an error.
 
 mod input;
 mod message_type;
@@ -27,6 +30,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use untorn_api::access::Peer;
 
+/// Serves one TCP connection, from the negotiation of TLS until it closes.
 pub(super) async fn serve(
     console: Arc<Console>,
     tcp: TcpStream,
@@ -51,13 +55,15 @@ pub async fn serve_stream(
     serve_connection(console, accepted, LoggedIn::default()).await;
 }
 
+/// Handles a cancel request, or else logs the client in and runs its session.
 async fn serve_connection(
     console: &Arc<Console>,
     accepted: Accepted<impl AsyncRead + AsyncWrite + Send>,
     logged_in: LoggedIn,
 ) {
     let Accepted { connection, peer, packet, is_encrypted } = accepted;
-    // libpq before version 17 sends cancel requests without TLS.
+    // This precedes the check for TLS, because libpq before version 17 sends cancel requests
+    // unencrypted.
     if let Ok(packet) = &packet
         && let Some((pid, secret)) = startup::cancel_request(packet)
     {
@@ -88,6 +94,8 @@ async fn serve_connection(
 
     let result = serving.await;
     output.close(result.as_ref().err()).await;
+
+    // Closing a socket with unread input resets it, and the client might then never see the error.
     if result.is_err() && !console.stopping.is_cancelled() {
         let _ = timeout(CONSOLE_ORPHAN_TIMEOUT, input.drain()).await;
     }
@@ -122,20 +130,31 @@ impl MessageLoop {
                 None | Some((message_type::TERMINATE, _)) => return Ok(()),
                 Some(frame) => frame,
             };
+
+            // This message begins a new request. A cancel request that arrived before it was meant
+            // for an earlier one.
             if self.is_ready {
                 self.is_ready = false;
                 cancel.reset();
                 self.session.check_still_leader()?;
             }
+
+            // The input is watched while the message is handled, for `COPY` data and for a
+            // disconnect.
             tokio::select! {
                 biased;
                 result = Box::pin(self.handle_frame(frame, output)) => result?,
                 error = listen(input, &mut frame_requests, &cancel) => return Err(error),
             }
+
+            // A pipeline of buffered messages may never have to wait, so give other tasks a chance
+            // to run.
             tokio::task::consume_budget().await;
         }
     }
 
+    /// Handles one message. A statement's error is sent to the client; the function itself fails
+    /// only if sending does.
     async fn handle_frame(
         &mut self,
         (kind, message): Frame,
@@ -162,6 +181,9 @@ impl MessageLoop {
         if self.is_ready {
             self.session.ready(output);
         }
+
+        // Replies are buffered until the client may be waiting for them. An error is sent at once,
+        // because a following Flush message would be skipped.
         if self.is_ready || self.is_skipping || kind == message_type::FLUSH || output.is_full() {
             output.flush().await?;
             output.shrink_buffer();
@@ -193,6 +215,7 @@ impl MessageLoop {
             }
             Message::Close(close) => {
                 match close.target_type {
+                    // The target is `S` for a prepared statement, and `P` for a portal.
                     b'S' => session.close_statement(named(&close.name)),
                     b'P' => session.close_portal(named(&close.name)),
                     other => {
@@ -204,6 +227,7 @@ impl MessageLoop {
                 output.put(&CloseComplete::new());
             }
             Message::Sync(_) => session.sync(output).await,
+            // `handle_frame` does the flushing.
             Message::Flush(_) => {}
             _ => return Err(protocol_violation("unexpected message after session startup")),
         }
@@ -229,6 +253,8 @@ async fn listen(
             Some(reply) = frame_requests.recv() => reply,
             never = disconnected => match never {},
         };
+
+        // The `COPY` has already given up, so leave the next message to the message loop.
         if reply.is_closed() {
             continue;
         }
@@ -237,12 +263,14 @@ async fn listen(
                 // The `COPY` may have stopped waiting in the meantime.
                 let _ = reply.send(frame);
             }
+            // The client has disconnected. Dropping `reply` makes the `COPY` fail.
             Ok(None) => {}
             Err(error) => return error,
         }
     }
 }
 
+/// Returns the name of a statement or portal. pgwire decodes the empty name as `None`.
 fn named(name: &Option<String>) -> &str {
     name.as_deref().unwrap_or_default()
 }
@@ -257,6 +285,7 @@ fn bind(session: &mut Session, bind: Bind, output: &mut Output<impl Writer>) -> 
     Ok(())
 }
 
+/// Converts a Bind message's format codes, of which 0 is text and 1 is binary.
 fn formats(codes: &[i16]) -> Result<Formats> {
     match codes.iter().find(|code| !matches!(code, 0 | 1)) {
         Some(code) => Err(SqlError::new(
@@ -267,6 +296,7 @@ fn formats(codes: &[i16]) -> Result<Formats> {
     }
 }
 
+/// Answers a Describe message for a prepared statement (`S`) or a portal (`P`).
 fn describe(
     session: &mut Session,
     target: u8,
@@ -277,6 +307,8 @@ fn describe(
         b'S' => {
             let (parameters, fields) = session.describe_statement(name)?;
             output.put(&ParameterDescription::new(parameters));
+
+            // The result formats are not known before Bind, so the protocol reports them as text.
             (fields, Formats::default())
         }
         b'P' => session.describe_portal(name)?,

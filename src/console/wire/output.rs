@@ -1,4 +1,7 @@
 //! Encodes a session's replies as protocol messages.
+//!
+//! `Output` is the session's `Client` for the PostgreSQL wire protocol. Buffering a message never
+//! fails: a problem marks the output as broken, and the next flush reports it.
 
 use super::input::{Frame, protocol_violation};
 use crate::engine::Field;
@@ -30,8 +33,11 @@ impl<W: AsyncWrite + Unpin + Send> Writer for W {}
 pub struct Output<W> {
     io: W,
     buffer: BytesMut,
+    /// Whether encoding or sending has failed. A message may then be incomplete, so nothing more is
+    /// sent.
     is_broken: bool,
-    /// The channel for requesting the next message while one is being handled.
+    /// The channel through which `COPY FROM` asks the message loop for the client's next message.
+    /// It is `None` until the client has logged in.
     pub frame_requests: Option<mpsc::Sender<oneshot::Sender<Frame>>>,
 }
 
@@ -47,11 +53,14 @@ impl<W: Writer> Output<W> {
         }
     }
 
+    /// Buffers a RowDescription, or NoData if the statement returns no rows.
     pub fn describe(&mut self, fields: Option<&[Field]>, formats: &Formats) {
         let Some(fields) = fields else { return self.put(&NoData::new()) };
         let described =
             fields.iter().enumerate().map(|(index, Field { name, type_oid, type_modifier })| {
                 let format = formats.is_binary(index).into();
+                // The zeros are the table's OID and the column's number, which the console does not
+                // report.
                 FieldDescription::new(
                     escape_nul(name),
                     0,
@@ -77,6 +86,7 @@ impl<W: Writer> Output<W> {
 
     /// Releases the memory that a large response needed.
     pub fn shrink_buffer(&mut self) {
+        // `try_reclaim` succeeds only if the buffer's allocation has at least this size.
         if self.buffer.is_empty() && self.buffer.try_reclaim(CONSOLE_IDLE_BUFFER_BYTES) {
             self.buffer = BytesMut::new();
         }
@@ -155,6 +165,8 @@ impl<W: Writer> Client for Output<W> {
     }
 
     async fn flush(&mut self) -> Result {
+        // The timeout applies to each write, so a slow client is tolerated as long as it keeps
+        // reading.
         while !self.is_broken && !self.buffer.is_empty() {
             let written = timeout(CONSOLE_STALL_TIMEOUT, self.io.write_buf(&mut self.buffer)).await;
             self.is_broken = !matches!(written, Ok(Ok(1..)));
@@ -171,6 +183,7 @@ impl<W: Writer> Client for Output<W> {
     }
 
     async fn copy_data(&mut self) -> Result<Option<Bytes>> {
+        // The client may be waiting for the CopyInResponse that is still in the buffer.
         self.flush().await?;
         loop {
             let next = self.request_frame().await;
@@ -197,6 +210,8 @@ impl<W: Writer> Client for Output<W> {
     }
 }
 
+/// Returns the fields of an ErrorResponse or NoticeResponse, each with its type byte. The severity
+/// appears twice, because PostgreSQL translates `S` but not `V`.
 fn error_fields(severity: &str, error: &SqlError) -> Vec<(u8, String)> {
     let position = error.position.map(|position| position.to_string());
     let fields = [
@@ -207,7 +222,7 @@ fn error_fields(severity: &str, error: &SqlError) -> Vec<(u8, String)> {
         (b'D', error.detail.as_deref()),
         (b'H', error.hint.as_deref()),
         (b'P', position.as_deref()),
-        // By this routine's name, asyncpg and JDBC know to prepare the statement again.
+        // asyncpg and JDBC prepare a statement again if an error names this PostgreSQL routine.
         (b'R', error.is_stale.then_some("RevalidateCachedQuery")),
     ];
     fields.into_iter().filter_map(|(kind, text)| Some((kind, escape_nul(text?)))).collect()

@@ -1,4 +1,8 @@
 //! Connection startup: TLS, cancel requests and password authentication.
+//!
+//! A client's first messages are *packets*, which have a length and a code but no type byte. The
+//! client may first ask for encryption. It then sends either a cancel request, or the startup
+//! packet with its user name and settings.
 
 use super::input::{Input, protocol_violation};
 use super::output::{Output, Writer};
@@ -52,6 +56,7 @@ pub async fn packet(io: &mut (impl AsyncRead + Unpin)) -> Result<BytesMut> {
 }
 
 /// Negotiates encryption. A client either requests TLS first, or starts the handshake directly.
+/// Returns `None` if the connection or the handshake fails.
 pub async fn accept(
     authenticator: &Authenticator,
     mut tcp: TcpStream,
@@ -70,6 +75,8 @@ pub async fn accept(
             let (connection, peer) = authenticator.accept_plain(tcp, address);
             return Some(Accepted { connection, peer, packet, is_encrypted: false });
         }
+
+        // `S` accepts the request, and `N` declines it. GSSAPI encryption is always declined.
         wants_tls = requests_tls && authenticator.has_tls();
         tcp.write_all(if wants_tls { b"S" } else { b"N" }).await.ok()?;
         requests += 1;
@@ -125,6 +132,8 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
         )
         .with_hint("Use SUBSCRIBE."));
     }
+
+    // All remaining parameters are settings. They come last, so they override those in `options`.
     let mut settings = options(&take("options").unwrap_or_default())?;
     settings.extend(startup.parameters);
 
@@ -147,6 +156,8 @@ pub async fn log_in<R: AsyncRead + Unpin, W: Writer>(
     Ok(session)
 }
 
+/// Validates and decodes a startup packet: its length, the protocol version, and the parameters'
+/// names and values as zero-terminated strings.
 fn startup(mut packet: BytesMut) -> Result<Startup> {
     let major = (&packet[4..]).get_u16();
     if major != 3 {
@@ -174,6 +185,8 @@ fn options(text: &str) -> Result<Vec<(String, String)>> {
         match c {
             '\\' => word.extend(chars.next()),
             _ if !c.is_ascii_whitespace() => word.push(c),
+            // The space after `-c` does not end the word, so `-c name=value` becomes
+            // `-cname=value`.
             _ if word.is_empty() || word == "-c" => {}
             _ => words.push(std::mem::take(&mut word)),
         }
@@ -208,6 +221,7 @@ async fn scram<R: AsyncRead + Unpin, W: Writer>(
         server_key: server_key.into(),
     };
 
+    // The client chooses the mechanism, and sends its nonce.
     output.put(&Authentication::SASL(vec![SCRAM.into()]));
     let first = read_password_message(input, output)
         .await?
@@ -217,11 +231,14 @@ async fn scram<R: AsyncRead + Unpin, W: Writer>(
         return Err(protocol_violation("client selected an invalid SASL authentication mechanism"));
     }
 
+    // The challenge contains the salt and the iteration count.
     let started = ScramServerAuth::new()
         .on_client_first_message_with_secret(&first.data.unwrap_or_default(), secret);
     let (challenge, waiting) = started.map_err(malformed)?;
     output.put(&Authentication::SASLContinue(challenge.into()));
 
+    // The client proves that it knows the password. The signature proves in return that the server
+    // knows the verifier.
     let proof =
         read_password_message(input, output).await?.into_sasl_response().map_err(malformed)?;
     let Ok(signature) = waiting.on_client_final_message(&proof.data) else { return Ok(false) };
@@ -229,6 +246,7 @@ async fn scram<R: AsyncRead + Unpin, W: Writer>(
     Ok(true)
 }
 
+/// Sends the buffered authentication request, and reads the client's answer.
 async fn read_password_message<R: AsyncRead + Unpin, W: Writer>(
     input: &mut Input<R>,
     output: &mut Output<W>,

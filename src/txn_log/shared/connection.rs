@@ -3,10 +3,11 @@
 //! A request first gets a short timeout. After that, or after a transient error, it is sent again
 //! on a new connection, beginning with the next address, and gets a long timeout.
 //!
-//! The abandoned request may still take effect, at any later time. Every request of an engine must
-//! therefore be safe to repeat and to delay: a write is conditional on a manifest or position that
-//! never recurs, or stores the only bytes that its name can have, or deletes what no later manifest
-//! needs. Heartbeats are exempt, because they affect only timing.
+//! The abandoned request may still take effect, at any later time. Every write of an engine must
+//! therefore be safe to repeat and to delay. There are three such kinds: writes that are
+//! conditional on a manifest or position that never recurs, writes to a name that always has the
+//! same bytes, and deletions of data that no later manifest needs. Heartbeats are exempt, because
+//! they affect only timing.
 
 use super::store::{CHECK_ADDRESS, unavailable};
 use crate::limits::{LOG_REQUEST_ATTEMPTS, LOG_REQUEST_MAX, LOG_RETRY_PAUSE};
@@ -24,6 +25,7 @@ use untorn_pg_client::hosts::Search;
 pub(super) enum AttemptError {
     /// Another connection, or a later attempt, may well succeed.
     Transient(String),
+    /// Repeating the request would not help, so the caller gets this error at once.
     Final(LogError),
 }
 
@@ -41,7 +43,8 @@ pub(super) trait Connector: Send + Sync {
     /// The configured addresses, for messages.
     fn addresses(&self) -> Vec<String>;
 
-    /// Connects to one address. If there are several, it must prove that this one can serve.
+    /// Connects to the address with this index. If there are several addresses, this must also
+    /// verify that the server can serve requests, because the first successful connection is used.
     async fn connect(&self, index: usize) -> Result<Self::Session, AttemptError>;
 }
 
@@ -51,10 +54,12 @@ pub(super) struct Connection<C: Connector> {
     /// The idle session, and the index of its address. Each request takes it out, so a failed or
     /// cancelled request drops it.
     session: Option<(usize, C::Session)>,
-    /// The address that has not responded to the last request.
+    /// The index of the address at which the last request did not succeed. The next search for a
+    /// server begins after it.
     suspect: Option<usize>,
     request_timeout: Duration,
-    /// How long the last request took. On a slow link, the next one should not be sent twice.
+    /// How long the last successful attempt took. The next request gets twice as long, so that a
+    /// slow link does not cause every request to be sent twice.
     last_duration: Duration,
     /// How many requests have been repeated.
     pub(super) repeats: u64,
@@ -87,6 +92,8 @@ impl<C: Connector> Connection<C> {
         loop {
             let result = match self.session().await {
                 Ok((index, mut session)) => {
+                    // This is set before the request, so that it stays set if the future is
+                    // dropped.
                     self.suspect = Some(index);
                     let sent_at = Instant::now();
                     let result = within(limit, send(&mut session, request)).await;
@@ -113,6 +120,9 @@ impl<C: Connector> Connection<C> {
             tracing::debug!(cause, "repeating a request");
             self.repeats += 1;
             limit = longest;
+
+            // The first repetition is immediate, because a new connection may be all that is
+            // needed.
             if attempts > 1 {
                 sleep(LOG_RETRY_PAUSE).await;
             }
@@ -125,8 +135,10 @@ impl<C: Connector> Connection<C> {
         self.session = None;
     }
 
+    /// Returns the idle session or a new one, with the index of its address.
     async fn session(&mut self) -> Result<(usize, C::Session), AttemptError> {
-        // If another connection has had to move, this one follows without waiting for a timeout.
+        // If another connection of this process has switched addresses, the idle session is
+        // dropped. This saves waiting for a timeout at the old address.
         let current = self.observed.address();
         if let Some(session) = self.session.take().filter(|(index, _)| *index == current) {
             return Ok(session);
@@ -150,6 +162,7 @@ impl<C: Connector> Connection<C> {
     }
 }
 
+/// Runs a request with a timeout, which counts as a transient failure.
 async fn within<T>(
     limit: Duration,
     request: BoxFuture<'_, Result<T, AttemptError>>,
@@ -169,6 +182,7 @@ fn combine(addresses: &[String], failures: BTreeMap<usize, AttemptError>) -> Att
             AttemptError::Transient(cause) | AttemptError::Final(LogError::Unavailable(cause)) => {
                 causes.push((&addresses[index], cause));
             }
+            // Any other error concerns the log itself, so it is returned unchanged.
             AttemptError::Final(_) => return failure,
         }
     }

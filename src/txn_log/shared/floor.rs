@@ -11,6 +11,7 @@ use untorn_core::record::LogPosition;
 pub struct Floor {
     store: Box<dyn LogStore>,
     manifest: Manifest,
+    /// The number of plain writes so far, which gives each one a new name.
     parts: usize,
 }
 

@@ -1,5 +1,9 @@
 //! The storage format of a shared log, common to all engines. Every value has a magic prefix, a
 //! version byte and a checksum.
+//!
+//! A log has three kinds of values. The *manifest* names the owner and the current snapshot. Each
+//! *entry* is stored under its position. *Parts* are the pieces of a *blob*, which is a snapshot,
+//! or an entry that is too large for one value.
 
 use crate::head::Head;
 use bytes::Bytes;
@@ -25,7 +29,9 @@ pub(super) struct Manifest {
     /// A random value chosen by the process that requested the epoch. It tells that process whether
     /// it won, or a competitor with the same name did.
     pub(super) nonce: u64,
+    /// Entries up to and including this position have been trimmed.
     pub(super) trimmed: LogPosition,
+    /// The newest snapshot's position, and the blob that contains its state.
     pub(super) snapshot: Option<(LogPosition, Blob)>,
 }
 
@@ -40,6 +46,7 @@ impl Manifest {
         self.version == 0
     }
 
+    /// Returns a copy with the next version, for the caller to modify and store.
     pub(super) fn successor(&self) -> Self {
         Self { version: self.version + 1, ..self.clone() }
     }
@@ -51,6 +58,8 @@ impl Manifest {
     /// Returns the name ranges of parts that neither this nor any later manifest needs. Even a
     /// fenced owner may remove them.
     pub(super) fn obsolete_parts(&self) -> [Range<String>; 2] {
+        // The ranges exclude their ends. Snapshots with a higher number than the current one are
+        // kept too, because they may still be being written.
         let snapshot = self.snapshot.map_or(0, |(_, blob)| blob.owner.number());
         [
             BlobOwner::Entry(0).name()..BlobOwner::Entry(self.trimmed.next().0).name(),
@@ -63,12 +72,14 @@ impl Manifest {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Blob {
     pub(super) owner: BlobOwner,
-    /// Included in each part's name, so that a repeated write needs no extra space and a competing
-    /// write overwrites nothing.
+    /// The checksum of all the data. It is included in each part's name, so that a repeated write
+    /// needs no extra space and a competing write overwrites nothing.
     pub(super) digest: u64,
+    /// The number of parts.
     pub(super) parts: usize,
 }
 
+/// What a blob belongs to. This determines its parts' names, and when they become obsolete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum BlobOwner {
     /// The entry at this position.
@@ -127,6 +138,7 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, LogError> {
     codec::decode(FORMAT_VERSION, bytes).map_err(|error| LogError::Damaged(error.to_string()))
 }
 
+/// Returns the error for a location that contains foreign data.
 pub(super) fn not_a_log() -> LogError {
     LogError::Unusable(
         "it contains data that is not a complete transaction log; specify a different log.name"

@@ -16,9 +16,12 @@ pub(super) fn connector(
     protocol: &str,
 ) -> Result<WebConnector, LogError> {
     let mut tcp = HttpConnector::new();
+    // By default, the TCP connector would reject `https` URLs.
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(Some(Duration::from_millis(GRPC_CONNECT_MS)));
+
+    // The connector's type needs a TLS configuration even for plain HTTP.
     let mut tls =
         tls.map_or_else(ThirdPartyTls::without_roots, ThirdPartyTls::load).map_err(unavailable)?;
     tls.alpn_protocols = vec![protocol.into()];

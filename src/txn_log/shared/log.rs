@@ -3,6 +3,10 @@
 //! [`Head`] validates every change against the loaded state, and the change is stored on the
 //! condition that this state is still current. If it is not, the call reloads and validates again.
 //! An owner tracks its own changes, so an append is a single call to the store.
+//!
+//! The state consists of the last entry's position and the *manifest*, which names the owner and
+//! the snapshot. Snapshots and large entries are stored as *blobs*, in several parts (see
+//! `format`).
 
 use super::format::{Blob, BlobOwner, EntryBody, Manifest, StoredEntry, decode, digest, encode};
 use super::store::{LogStore, contended};
@@ -21,6 +25,7 @@ use untorn_core::record::{Epoch, LogPosition};
 const RESTORE_REMEDY: &str = "restore the server's newest data, or reinitialize with an empty log \
     and an empty replica (`untorn recopy --all` rebuilds a PostgreSQL replica in place)";
 
+/// One process's handle to a log on a server.
 pub(crate) struct SharedLog {
     store: Box<dyn LogStore>,
     /// The log's location, for messages.
@@ -51,6 +56,7 @@ impl SharedLog {
         self.store.hazards().await.map_err(|error| self.with_location(error))
     }
 
+    /// Returns the state that this handle last saw, without asking the server.
     fn head(&self) -> Head {
         let Manifest { ref log_id, epoch, trimmed, snapshot, .. } = self.manifest;
         Head {
@@ -66,6 +72,8 @@ impl SharedLog {
     async fn load(&mut self) -> Result<Head, LogError> {
         let (found, last) = self.store.load().await?;
         let Some(found) = found else {
+            // A missing manifest is normal only if this handle never saw one, and there are no
+            // entries.
             let is_new = self.manifest.is_empty() && last == LogPosition(0);
             return if is_new { Ok(self.head()) } else { Err(self.missing("its manifest")) };
         };
@@ -79,6 +87,9 @@ impl SharedLog {
 
         // If every entry has been trimmed, only the manifest knows where the log ends.
         let last = last.max(found.trimmed);
+
+        // Both this handle's last position and the snapshot's position prove how far the log once
+        // reached.
         let reached = found.snapshot.map_or(self.last, |(position, _)| position.max(self.last));
         if found.version < self.manifest.version || last < reached {
             return Err(LogError::Damaged(format!(
@@ -92,6 +103,8 @@ impl SharedLog {
         Ok(self.head())
     }
 
+    /// Replaces the manifest. Returns `false` if the stored manifest is no longer the cached one,
+    /// in which case the caller must reload.
     async fn swap(&mut self, new: Manifest) -> Result<bool, LogError> {
         let swapped = self.store.swap(&self.manifest, &new).await.map_err(in_doubt)?;
         if swapped {
@@ -104,7 +117,9 @@ impl SharedLog {
     /// Increments the epoch. If `after` is given, does so only if that is the current epoch.
     async fn take_over(&mut self, owner: &str, after: Option<Epoch>) -> Result<Opened, LogError> {
         for _ in 0..LOG_RACE_ATTEMPTS {
-            // The log's end is reliable only when it is read after the fence is in place.
+            // A takeover needs two rounds. The first stores a manifest with this handle's nonce,
+            // and the second finds that nonce. Only then is the log's end reliable, because the
+            // previous owner could append until the manifest was replaced.
             let head = self.load().await?;
             if self.manifest.nonce == self.nonce {
                 self.nonce = self.nonce.wrapping_add(1);
@@ -127,6 +142,7 @@ impl SharedLog {
         Err(contended())
     }
 
+    /// Creates a log that has this ID and consists only of the snapshot.
     async fn put_restored(
         &mut self,
         log_id: &str,
@@ -144,6 +160,7 @@ impl SharedLog {
         Err(contended())
     }
 
+    /// Appends an entry, provided that `epoch` is current and `position` is the next position.
     async fn put_entry(
         &mut self,
         position: LogPosition,
@@ -155,6 +172,7 @@ impl SharedLog {
             self.load().await?.check_append(position, epoch)?;
         }
 
+        // A large entry's parts are stored first. Nothing refers to them until the append succeeds.
         let body = if entry.len() > self.store.part_bytes() {
             EntryBody::Parts(self.put_blob(BlobOwner::Entry(position.0), &entry).await?)
         } else {
@@ -178,8 +196,13 @@ impl SharedLog {
             } else {
                 self.load().await?;
             }
+
+            // Both branches have reloaded the state. If it still allows the append, try again.
             self.head().check_append(position, epoch)?;
         }
+
+        // If a request was repeated, its abandoned attempt may still arrive, so the outcome is
+        // unknown.
         Err(if self.store.repeats() == repeats { contended() } else { in_doubt(contended()) })
     }
 
@@ -188,11 +211,13 @@ impl SharedLog {
         if self.load().await?.last < position {
             return Ok(false);
         }
-        // A successor may have trimmed the entry, and with it the answer.
+        // If a new owner has trimmed the entry, there is no telling who wrote it, and the call
+        // fails.
         let stored = self.store.entries(position.0..=position.0).await?.pop();
         Ok(stored.ok_or_else(contended)? == value)
     }
 
+    /// Reads consecutive entries, starting at `from`, until they reach `max_bytes` or the log ends.
     async fn page(
         &mut self,
         from: LogPosition,
@@ -221,7 +246,8 @@ impl SharedLog {
             }
 
             if next == first {
-                // The owner may have trimmed the entry in the meantime.
+                // The entry could not be read. Reload to tell a concurrent trim, which is a
+                // conflict, from damage.
                 self.load().await?.check_read(next)?;
                 return Err(self.missing(&format!("entry {next}")));
             }
@@ -230,6 +256,8 @@ impl SharedLog {
         Ok(page.into_records())
     }
 
+    /// Decodes a stored entry, and fetches its parts if it has any. Returns `None` if a part is
+    /// missing.
     async fn record(&mut self, value: &[u8]) -> Result<Option<LogRecord>, LogError> {
         let StoredEntry { position, epoch, body } = decode(value)?;
         let entry = match body {
@@ -257,6 +285,7 @@ impl SharedLog {
         Ok(Manifest { snapshot: Some((snapshot.position, blob)), ..new })
     }
 
+    /// Reads the newest snapshot. Returns `None` if the log has none.
     async fn snapshot(&mut self) -> Result<Option<Snapshot>, LogError> {
         let mut incomplete = None;
         for _ in 0..LOG_RACE_ATTEMPTS {
@@ -275,6 +304,8 @@ impl SharedLog {
         Err(contended())
     }
 
+    /// Trims the log. The manifest records the trim before anything is deleted, so that readers
+    /// never mistake trimmed entries for lost ones.
     async fn put_trimmed(&mut self, epoch: Epoch, trimmed: LogPosition) -> Result<(), LogError> {
         for _ in 0..LOG_RACE_ATTEMPTS {
             let advances = self.load().await?.check_trim(epoch, trimmed)?;
@@ -293,6 +324,7 @@ impl SharedLog {
         Err(contended())
     }
 
+    /// Stores bytes as parts, and returns the reference to put in an entry or a manifest.
     async fn put_blob(&mut self, owner: BlobOwner, bytes: &Bytes) -> Result<Blob, LogError> {
         let parts = bytes.chunks(self.store.part_bytes());
         let blob = Blob { owner, digest: digest(bytes), parts: parts.len() };
@@ -353,6 +385,8 @@ impl TransactionLog for SharedLog {
     }
 
     async fn open_after(&mut self, owner: &str, seen: Option<Epoch>) -> Result<Opened, LogError> {
+        // `None` means that the caller saw no log, which is epoch 0. To `take_over`, it would mean
+        // any epoch.
         self.take_over(owner, seen.or(Some(Epoch(0))))
             .await
             .map_err(|error| self.with_location(error.for_idempotent_call()))

@@ -1,4 +1,7 @@
 //! The interface between a shared log and its server.
+//!
+//! `SharedLog` validates each call and then uses a `LogStore`, which the PostgreSQL, etcd,
+//! object-store and Kafka engines implement. The module `format` explains manifests and parts.
 
 use super::format::Manifest;
 use crate::Hazard;
@@ -19,8 +22,9 @@ pub(super) trait LogStore: LogWatch {
     /// in time.
     async fn load(&mut self) -> Result<(Option<Manifest>, LogPosition), LogError>;
 
-    /// Replaces the most recently loaded manifest, if it is still current. From then on, an entry
-    /// of a lower epoch is valid only if the next `load` includes it.
+    /// Replaces `old`, the most recently loaded manifest, and returns `true`. Returns `false` if
+    /// `old` is no longer current. After a swap, an entry of a lower epoch is valid only if the
+    /// next `load` includes it.
     async fn swap(&mut self, old: &Manifest, new: &Manifest) -> Result<bool, LogError>;
 
     /// Stores an entry, if the manifest's epoch is the highest and the position is the next one.
@@ -39,6 +43,7 @@ pub(super) trait LogStore: LogWatch {
     /// Stores a part durably. A given name always has the same bytes.
     async fn put_part(&mut self, name: &str, bytes: Bytes) -> Result<(), LogError>;
 
+    /// Reads a part. Returns `None` if it does not exist.
     async fn part(&mut self, name: &str) -> Result<Option<Bytes>, LogError>;
 
     /// Deletes trimmed entries and obsolete parts to free their space.
@@ -103,6 +108,7 @@ pub(super) fn unavailable(message: impl Display) -> LogError {
     LogError::Unavailable(message.to_string())
 }
 
+/// Returns the error for a call that lost a race with other processes, and may be tried again.
 pub(super) fn contended() -> LogError {
     unavailable("too many concurrent changes by other processes; try again")
 }

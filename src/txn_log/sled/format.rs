@@ -32,8 +32,10 @@ pub(super) struct HeadRecord {
     pub(super) epoch: Epoch,
 }
 
+/// The value that makes a snapshot the current one.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct SnapshotRecord {
+    /// The number in the keys of the snapshot's parts. Each snapshot gets the next number.
     pub(super) number: u64,
     pub(super) position: LogPosition,
     pub(super) parts: u32,
@@ -66,6 +68,7 @@ pub(super) fn part_count(bytes: &Bytes) -> u32 {
     u32::try_from(bytes.len().div_ceil(SLED_VALUE_BYTES).max(1)).unwrap_or(u32::MAX)
 }
 
+/// Splits bytes into values that are small enough for sled, each with its part number.
 pub(super) fn split_into_parts(bytes: &Bytes) -> impl DoubleEndedIterator<Item = (u32, Bytes)> {
     (0..part_count(bytes)).map(|part| {
         let from = part as usize * SLED_VALUE_BYTES;

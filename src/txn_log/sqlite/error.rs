@@ -6,12 +6,15 @@ use untorn_api::txn_log::LogError;
 
 /// An error inside a SQLite transaction. The caller adds the file name.
 pub(super) enum Failure {
+    /// The log rejected the call, for example because the caller is fenced.
     Refused(LogError),
+    /// The stored data is invalid.
     Damaged(String),
     Sqlite(rusqlite::Error),
 }
 
 impl Failure {
+    /// Converts the failure to a `LogError`, adding the file's name unless it is a refusal.
     pub(super) fn at(self, file: &Path) -> LogError {
         match self {
             Self::Refused(error) => error,

@@ -1,4 +1,7 @@
 //! Which statements may share a transaction.
+//!
+//! The state machine summarizes a transaction's statements so far as an `Operation`. For each new
+//! statement, `merge` combines that summary with the statement's `Kind`, or refuses the statement.
 
 use super::Refusal;
 
@@ -43,6 +46,7 @@ pub enum Rule {
 
 type Merged = Result<Operation, Refusal>;
 
+// These short names keep each row of the table below on one line.
 const NONE: Merged = Ok(Operation::None);
 const READS: Merged = Ok(Operation::Reads);
 const SUBSCRIBE: Merged = Ok(Operation::Subscribe);
@@ -53,7 +57,9 @@ const NO_OTHER: Merged = Err(Refusal::SubscribeOnly);
 const TOO_LATE: Merged = Err(Refusal::SubscribeAfterRead);
 const NO_BLOCK: Merged = Err(Refusal::InBlock);
 
-/// A row for each [`Operation`], a column for each [`Kind`].
+/// The results under `Rule::Mixed`, with a row for each [`Operation`] and a column for each
+/// [`Kind`]. Both are in the order of their variants, so the rows are `None`, `Reads`, `Subscribe`,
+/// `Writes` and `SingleStatement`.
 #[rustfmt::skip]
 const MIXED: [[Merged; 8]; 5] = [
     // Handle   Setting    Constant   Read       Subscribe  Write      Single     Alone

@@ -2,15 +2,21 @@
 
 use crate::error::{SqlError, SqlState};
 
+/// Why a statement is not allowed in the transaction's current state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
+    /// The transaction has failed, and can only be rolled back.
     Aborted,
+    /// The statement must run outside a transaction block.
     InBlock,
+    /// A savepoint was used outside a transaction block.
     NoBlock,
+    /// The session did not send `Event::Start` first, which is a bug.
     NotStarted,
     ReadOnly,
     ReadAfterWrite,
     WriteAfterRead,
+    /// A statement that cannot be rolled back would share its transaction with another.
     SingleStatement,
     SubscribeOnly,
     SubscribeAfterRead,
@@ -73,7 +79,9 @@ impl From<Refusal> for SqlError {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Warning {
+    /// `BEGIN` inside a transaction block.
     InTransaction,
+    /// `COMMIT` or `ROLLBACK` without `BEGIN`.
     NoTransaction,
 }
 

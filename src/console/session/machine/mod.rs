@@ -4,6 +4,9 @@
 //! A handler sends [`Event::Start`] before each statement, [`Event::Error`] after every error
 //! (including a refusal by this machine), and [`Event::End`] at the end of a request. `tests.rs`
 //! checks every reachable state.
+//!
+//! The behavior follows PostgreSQL's, with one addition. DDL and operator commands cannot be rolled
+//! back, so inside `BEGIN` such a statement is *deferred*: it is stored, and runs at `COMMIT`.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -61,6 +64,7 @@ pub enum Event {
     Prepare {
         is_query: bool,
     },
+    /// A statement other than transaction control is about to run.
     Statement {
         kind: Kind,
         rule: Rule,
@@ -84,6 +88,7 @@ pub enum Effect {
     Nothing,
     /// A transaction begins.
     Open,
+    /// Run the statement in the current transaction.
     Run,
     /// Run the statement and send [`Event::End`]: it cannot be rolled back, so nothing else may
     /// share its transaction.
@@ -97,6 +102,7 @@ pub enum Effect {
     RollBack,
     /// Roll back, unless there is a savepoint to return to.
     Fail,
+    /// Fail the statement with this error.
     Refuse(Refusal),
 }
 
@@ -116,13 +122,16 @@ pub fn step(state: State, event: Event) -> Step {
     let stay = |effect| transition(state, effect);
     let warned = |step, warning| Step { warning: Some(warning), ..step };
     let is_deferred = state.operation == Operation::SingleStatement;
+
     match (state.status, event) {
+        // Every statement runs in a transaction, so one is opened if there is none.
         (Default, Event::Start { is_alone: true }) => reset(Started, Effect::Open),
         (Default, Event::Start { is_alone: false }) => reset(InTransactionImplicit, Effect::Open),
         (Started, Event::Start { is_alone: false }) => {
             transition(State { status: InTransactionImplicit, ..state }, Effect::Nothing)
         }
         (_, Event::Start { .. }) | (Default | Failed, Event::Error) => stay(Effect::Nothing),
+        // A transaction block outlives the request that began it.
         (Default | InTransaction | Failed, Event::End) => stay(Effect::Nothing),
         (Default, _) => stay(Effect::Refuse(Refusal::NotStarted)),
 
@@ -136,6 +145,7 @@ pub fn step(state: State, event: Event) -> Step {
         ),
         (Failed, _) => stay(Effect::Refuse(Refusal::Aborted)),
 
+        // No query may follow a deferred statement, whose effects it could not see.
         (_, Event::Prepare { is_query: true }) if is_deferred => {
             stay(Effect::Refuse(Refusal::SingleStatement))
         }
@@ -153,17 +163,21 @@ pub fn step(state: State, event: Event) -> Step {
         (InTransaction, Event::Error) => reset(Failed, Effect::Fail),
         (InTransaction, Event::Savepoint) => stay(Effect::Nothing),
 
+        // Without `BEGIN`, the transaction commits at the end of the request.
         (Started | InTransactionImplicit, event) => match event {
+            // The request's earlier statements become part of the new block, as in PostgreSQL.
             Event::Begin => transition(State { status: InTransaction, ..state }, Effect::Nothing),
             Event::Commit => warned(reset(Default, Effect::Commit), Warning::NoTransaction),
             Event::Rollback => warned(reset(Default, Effect::RollBack), Warning::NoTransaction),
             Event::Savepoint | Event::RollbackTo(_) => stay(Effect::Refuse(Refusal::NoBlock)),
             Event::End => reset(Default, Effect::Commit),
+            // Only `Event::Error` remains.
             _ => reset(Default, Effect::RollBack),
         },
     }
 }
 
+/// Decides whether a statement runs now, is deferred or is refused, and returns the state after it.
 fn statement(
     state: State,
     kind: Kind,
@@ -173,6 +187,9 @@ fn statement(
     if is_read_only && matches!(kind, Kind::Write | Kind::Single) {
         return Err(Refusal::ReadOnly);
     }
+
+    // Such a statement runs at once and ends its transaction. It is refused if that would also
+    // commit earlier writes, or split a block or a query string.
     let is_final =
         kind == Kind::Alone || (kind == Kind::Single && state.status != Status::InTransaction);
     if is_final {
@@ -181,6 +198,7 @@ fn statement(
             && matches!(state.operation, Operation::None | Operation::Reads);
         return if can_run { Ok((state, Effect::RunAndEnd)) } else { Err(Refusal::InBlock) };
     }
+
     let operation = merge::merge(rule, state.operation, kind)?;
     let has_queried = state.has_queried || !matches!(kind, Kind::Handle | Kind::Setting);
     let effect = if kind == Kind::Single { Effect::Defer } else { Effect::Run };

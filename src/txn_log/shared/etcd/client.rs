@@ -1,4 +1,5 @@
-//! A client for an etcd cluster.
+//! The gRPC client through which the etcd engine sends its requests. It connects to one member of
+//! the cluster at a time, logs in, and decides which errors are worth repeating a request for.
 
 use super::wire::{AuthenticateRequest, AuthenticateResponse, KeySpan};
 use crate::shared::connection::{AttemptError, Connection, Connector};
@@ -34,6 +35,8 @@ impl EtcdClient {
         Self { connection: Connection::new(etcd.clone(), config) }
     }
 
+    /// Calls a gRPC method, and repeats the call after transient failures. `A` is the response
+    /// type.
     pub(super) async fn call<A: Message + Default + 'static>(
         &mut self,
         method: &'static str,
@@ -44,8 +47,9 @@ impl EtcdClient {
             .await
     }
 
-    /// Sends a request only to learn whether etcd allows it. Returns the code of a refusal that
-    /// depends on the user's role or on compaction, or else `Code::Ok`.
+    /// Sends a request that etcd may refuse, and discards the response. Returns
+    /// `Code::PermissionDenied` if the user's role forbids the request, `Code::OutOfRange` if its
+    /// revision has been compacted, and `Code::Ok` on success. Any other failure is an error.
     pub(super) async fn attempt(
         &mut self,
         method: &'static str,
@@ -72,8 +76,10 @@ impl EtcdClient {
     }
 }
 
+/// A connection to one member.
 pub(in crate::shared) struct EtcdSession {
     grpc: Grpc<Channel>,
+    /// The headers of every request, including the login token.
     metadata: MetadataMap,
 }
 
@@ -149,7 +155,7 @@ impl Connector for EtcdConfig {
 
 /// Decides whether a failed request is worth repeating, and adds the remedy to its message.
 fn classify(method: &str, status: &Status) -> AttemptError {
-    // Only a status that the client has made itself has a source.
+    // A status has a source error only if it arose in this client, as when the connection fails.
     if let Some(error) = status.source() {
         return AttemptError::Transient(connection_error(error));
     }

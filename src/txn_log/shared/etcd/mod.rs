@@ -4,6 +4,9 @@
 //! and the previous one is occupied. Heartbeats have a lease, so those of dead daemons expire;
 //! nothing else depends on a lease. etcd retains every old value until compaction, which runs after
 //! each trim.
+//!
+//! The keys under the prefix are `manifest`, `last`, `entry/POSITION`, `part/NAME` and
+//! `heartbeat/DAEMON`. The module `shared::format` explains manifests and parts.
 
 mod client;
 mod wire;
@@ -42,6 +45,7 @@ pub(super) struct EtcdStore {
     observed: Observed,
     client: EtcdClient,
     prefix: String,
+    /// Whether untorn compacts the cluster's history (`log.compact`).
     compacts: bool,
     /// The cluster's revision in the last response.
     revision: i64,
@@ -73,6 +77,7 @@ impl EtcdStore {
     }
 
     fn entry_key(&self, position: u64) -> String {
+        // The padding makes the keys sort in position order, on which range requests rely.
         self.key(&format!("entry/{position:020}"))
     }
 
@@ -84,6 +89,7 @@ impl EtcdStore {
         self.key(&format!("heartbeat/{daemon}"))
     }
 
+    /// Returns the condition that the stored manifest is still this one.
     fn is_current(&self, manifest: &Manifest) -> Result<Compare, LogError> {
         let key = self.key(MANIFEST);
         Ok(if manifest.is_empty() {
@@ -93,6 +99,7 @@ impl EtcdStore {
         })
     }
 
+    /// Runs the operations in `success` atomically, provided that all conditions in `compare` hold.
     async fn transaction(
         &mut self,
         compare: Vec<Compare>,
@@ -157,11 +164,14 @@ impl EtcdStore {
             )));
         }
 
-        // This updates `revision`.
+        // Otherwise, try to read an old revision, which fails if it has been compacted. The load is
+        // needed only to learn the current revision.
         self.load().await?;
         let revision = (self.revision - LOG_ETCD_RETAINED_MAX).max(1);
         let oldest = KeySpan { revision, ..self.key(MANIFEST).into() };
         let is_compacted = self.client.attempt(RANGE, oldest).await? == Code::OutOfRange;
+
+        // A young cluster may not have had its first compaction yet.
         if is_compacted || self.revision <= LOG_ETCD_REVISIONS_MAX {
             return Ok(None);
         }
@@ -198,6 +208,8 @@ impl LogStore for EtcdStore {
     ) -> Result<bool, LogError> {
         let mut compare =
             vec![self.is_current(manifest)?, Compare::is_absent(self.entry_key(position.0))];
+
+        // The log must have no gap, so the previous entry must exist unless it has been trimmed.
         if position > manifest.trimmed.next() {
             compare.push(Compare::exists(self.entry_key(position.0 - 1)));
         }
@@ -250,6 +262,7 @@ impl LogStore for EtcdStore {
 #[async_trait]
 impl LogWatch for EtcdStore {
     async fn poll(&mut self) -> Result<WatchState, LogError> {
+        // One transaction reads the manifest and every key that starts with `heartbeat/`.
         let first = self.heartbeat_key("");
         let all = RequestOp::get(first.clone()..self.heartbeat_key(&char::MAX.to_string()));
         let mut found = self.run(vec![RequestOp::get(self.key(MANIFEST)), all]).await?;

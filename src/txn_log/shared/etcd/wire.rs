@@ -1,9 +1,13 @@
 //! The few fields of etcd's protocol that the log uses. They are defined here because etcd's client
 //! crates need `protoc` to build.
+//!
+//! The tags are the field numbers in etcd's `rpc.proto` and `kv.proto`. Fields that are not
+//! declared here are skipped in responses, and have their default values in requests.
 
 use bytes::Bytes;
 use prost::Message;
 
+/// A transaction, which runs `success` atomically if every condition in `compare` holds.
 #[derive(Clone, Message)]
 pub(super) struct TxnRequest {
     #[prost(message, repeated, tag = "1")]
@@ -12,10 +16,13 @@ pub(super) struct TxnRequest {
     pub(super) success: Vec<RequestOp>,
 }
 
+/// A condition on one key.
 #[derive(Clone, Message)]
 pub(super) struct Compare {
+    /// The operator: `EQUAL` or `GREATER`.
     #[prost(int32, tag = "1")]
     pub(super) result: i32,
+    /// The key's property to compare: `VERSION` or `VALUE`. The field of that name is the operand.
     #[prost(int32, tag = "2")]
     pub(super) target: i32,
     #[prost(string, tag = "3")]
@@ -33,6 +40,7 @@ impl Compare {
     const VALUE: i32 = 3;
 
     pub(super) fn is_absent(key: String) -> Self {
+        // A key's version counts its writes, and is 0 if the key does not exist.
         Self { result: Self::EQUAL, target: Self::VERSION, key, version: Some(0), value: None }
     }
 
@@ -110,6 +118,7 @@ pub(super) struct PutRequest {
 pub(super) struct TxnResponse {
     #[prost(message, optional, tag = "1")]
     pub(super) header: Option<ResponseHeader>,
+    /// Whether all conditions held.
     #[prost(bool, tag = "2")]
     pub(super) succeeded: bool,
     #[prost(message, repeated, tag = "3")]
@@ -118,12 +127,14 @@ pub(super) struct TxnResponse {
 
 #[derive(Clone, Message)]
 pub(super) struct ResponseHeader {
+    /// The cluster's revision, a counter that every modification increments.
     #[prost(int64, tag = "3")]
     pub(super) revision: i64,
 }
 
 #[derive(Clone, Message)]
 pub(super) struct ResponseOp {
+    /// The result of a read, or `None` for a put or a delete.
     #[prost(message, optional, tag = "1")]
     pub(super) range: Option<RangeResponse>,
 }
@@ -142,12 +153,14 @@ pub(super) struct EtcdPair {
     pub(super) value: Bytes,
 }
 
+/// Discards the values that were overwritten or deleted before a revision.
 #[derive(Clone, Message)]
 pub(super) struct CompactionRequest {
     #[prost(int64, tag = "1")]
     pub(super) revision: i64,
 }
 
+/// Creates a lease. When the lease expires, etcd deletes the keys that were stored with it.
 #[derive(Clone, Message)]
 pub(super) struct LeaseGrantRequest {
     #[prost(int64, tag = "1")]

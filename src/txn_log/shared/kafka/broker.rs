@@ -39,7 +39,8 @@ const SASL_AUTHENTICATE: Api = (36, 0);
 pub(super) struct Brokers {
     pub(super) config: KafkaConfig,
     pub(super) topic: String,
-    /// The highest epoch of the partition's leader so far.
+    /// The highest leader epoch seen so far. Kafka increments this number when the partition's
+    /// leader changes; it is unrelated to the log's epochs.
     pub(super) leader_epoch: AtomicI32,
 }
 
@@ -56,7 +57,8 @@ impl Connector for Brokers {
         let mut broker = Broker::open(&self.config, address).await?;
         let (leader, topic) = broker.find_leader(&self.topic).await?;
 
-        // On a deposed leader, the log would appear to have gone backward.
+        // A broker with outdated metadata may name a former leader, on which the log would appear
+        // to have gone backward. A negative epoch is unknown, and passes the check.
         let highest = self.leader_epoch.fetch_max(topic.leader_epoch, Ordering::Relaxed);
         if (0..highest).contains(&topic.leader_epoch) {
             return Err(AttemptError::Transient(
@@ -67,7 +69,8 @@ impl Connector for Brokers {
         }
 
         if leader != *address {
-            // The cluster needs some seconds to notice that a leader has died.
+            // The cluster needs some seconds to notice that a leader has died and to elect another,
+            // so a failure to reach the leader is transient.
             broker =
                 Broker::open(&self.config, &leader).await.map_err(|failure| match failure {
                     AttemptError::Final(LogError::Unavailable(cause)) => {
@@ -80,22 +83,26 @@ impl Connector for Brokers {
     }
 }
 
+/// A connection to one broker.
 pub(in crate::shared) struct Broker {
     socket: Box<dyn Socket>,
+    /// The request versions that the broker supports, by API key.
     versions: BTreeMap<i16, RangeInclusive<i16>>,
     pub(super) topic: Description,
 }
 
+/// What the cluster reported about the topic when the session began.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Description {
     pub(super) replicas: i32,
-    /// Negative if the broker does not say.
+    /// The epoch of the partition's leader, which is negative if the broker does not report it.
     leader_epoch: i32,
     /// Whether the broker says that the user's ACLs do not allow writing.
     pub(super) is_read_only: bool,
 }
 
 impl Broker {
+    /// Connects to a broker, asks for its request versions, and logs in if there are credentials.
     async fn open(config: &KafkaConfig, address: &str) -> Result<Self, AttemptError> {
         let refused = |error: std::io::Error| unavailable(connection_error(&error));
         let tcp = TcpStream::connect(address).await.map_err(refused)?;
@@ -119,6 +126,7 @@ impl Broker {
     }
 
     fn supports(&self, (key, version): Api) -> bool {
+        // ApiVersions is the request that fills `versions`, so it must always be allowed.
         key == API_VERSIONS || self.versions.get(&key).is_some_and(|range| range.contains(&version))
     }
 
@@ -147,19 +155,24 @@ impl Broker {
         }
         let mut response = vec![0; length];
         self.socket.read_exact(&mut response).await.map_err(lost)?;
+
+        // The first four bytes are the correlation ID.
         Ok(Bytes::from(response).slice(4..))
     }
 
     async fn read_versions(&mut self) -> Result<(), AttemptError> {
-        // Version 3 has compact strings and empty lists of tagged fields.
+        // Version 3 sends the client's name and version ("untorn", "1"), each preceded by its
+        // length plus one. The two zero bytes are empty lists of tagged fields.
         let mut response = self.call((API_VERSIONS, 3), b"\0\x07untorn\x021\0").await?;
         let code = response.try_get_i16()?;
         let (count, tag_bytes) = if code == UNSUPPORTED_VERSION {
+            // An older broker understands version 0, whose response has no tagged fields.
             response = self.call((API_VERSIONS, 0), &[]).await?;
             check(response.try_get_i16()?)?;
             (response.try_get_u32()?.into(), 0)
         } else {
             check(code)?;
+            // A compact array stores its length plus one.
             let count = prost::encoding::decode_varint(&mut response).map_err(|_| malformed())?;
             (count.saturating_sub(1), 1)
         };
@@ -198,6 +211,7 @@ impl Broker {
             .start_suggested(&[Mechname::parse(name.as_bytes()).map_err(failed)?])
             .map_err(failed)?;
 
+        // PLAIN needs one round trip, and SCRAM needs two.
         let mut challenge: Option<Bytes> = None;
         loop {
             let mut message = Vec::new();
@@ -218,8 +232,11 @@ impl Broker {
         }
     }
 
-    /// Returns the address of the leader of the topic's only partition.
+    /// Returns the address of the leader of the topic's only partition, and the topic's
+    /// description.
     async fn find_leader(&mut self, topic: &str) -> Result<(String, Description), AttemptError> {
+        // Version 8 reports the leader's epoch and the user's permissions. Version 4 is the first
+        // that can ask for a topic without creating it.
         let version = [8, 4].into_iter().find(|version| self.supports((METADATA, *version)));
         let version = version.unwrap_or(1);
         let request = metadata::request(version, topic);
@@ -234,6 +251,8 @@ impl Broker {
         for _ in 0..topic_count {
             let TopicMetadata { code, name, partitions, is_read_only } =
                 metadata::read_topic(&mut response, version)?;
+
+            // With version 1, the response lists all of the cluster's topics.
             if name != topic || matches!(code, UNKNOWN_TOPIC | TOPIC_AUTHORIZATION_FAILED) {
                 continue;
             }

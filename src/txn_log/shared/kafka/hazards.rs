@@ -1,4 +1,7 @@
 //! Checks a topic's settings and the user's ACLs.
+//!
+//! A hazard is a finding that endangers the log. For example, Kafka deletes old records by default,
+//! whereas the log needs every record until untorn trims it.
 
 use super::error_code::GRANT_REMEDY;
 use super::topic::Topic;
@@ -29,7 +32,7 @@ pub(super) async fn find(topic: &mut Topic, contents: Contents) -> Result<Vec<Ha
         ));
     }
 
-    // No record precedes offset 0, so this deletes nothing.
+    // Test the permission to delete. No record precedes offset 0, so this deletes nothing.
     if let Err(error) = topic.delete_before(0).await {
         found.push(Hazard::warning(
             format!("topic {name} will grow without limit ({error})"),
@@ -53,6 +56,7 @@ pub(super) async fn find(topic: &mut Topic, contents: Contents) -> Result<Vec<Ha
     Ok(found)
 }
 
+/// Returns the hazard that one setting of a topic causes, or `None` if its value is safe.
 fn setting_hazard(topic: &str, key: &str, value: &str, contents: Contents) -> Option<Hazard> {
     let number = value.parse::<i64>().unwrap_or(0);
     let (effect, wanted) = match key {
@@ -60,6 +64,7 @@ fn setting_hazard(topic: &str, key: &str, value: &str, contents: Contents) -> Op
         "compression.type" if !matches!(value, "producer" | "uncompressed") => {
             ("untorn cannot read its records", "producer")
         }
+        // The remaining settings matter only for the log's own topic.
         _ if contents == Contents::Heartbeats => return None,
         "retention.ms" | "retention.bytes" if number >= 0 => ("retention deletes the log", "-1"),
         "unclean.leader.election.enable" if value == "true" => {
@@ -72,7 +77,8 @@ fn setting_hazard(topic: &str, key: &str, value: &str, contents: Contents) -> Op
         _ => return None,
     };
     Some(Hazard {
-        // A cluster of one broker cannot do better.
+        // Too few in-sync replicas cause only a warning, because a cluster of one broker cannot
+        // have more.
         is_error: key != "min.insync.replicas",
         what: format!("topic {topic} has {key}={value}, so {effect}"),
         remedy: format!("run kafka-configs.sh --alter --topic {topic} --add-config {key}={wanted}"),

@@ -35,7 +35,7 @@ pub(super) fn request(version: i16, topic: &str) -> Writer {
     const WITHOUT_CLUSTER_OPERATIONS: i8 = 0;
     const WITH_TOPIC_OPERATIONS: i8 = 1;
 
-    // Version 1 would create a topic that it names.
+    // Version 1 cannot turn off the automatic creation of a named topic, so it asks for all topics.
     if version < 4 {
         return Writer::default().i32(ALL_TOPICS);
     }
@@ -87,6 +87,7 @@ pub(super) fn read_topic(
         partitions.push(read_partition(response, version)?);
     }
 
+    // The authorized operations are a bit set. A value that is not positive is treated as unknown.
     let operations = if version >= 8 { response.try_get_i32()? } else { 0 };
     let is_read_only = operations > 0 && operations & MAY_WRITE == 0;
     Ok(TopicMetadata { code, name, partitions, is_read_only })

@@ -30,8 +30,10 @@ use untorn_core::record::LogPosition;
 
 pub(super) struct KafkaStore {
     log: Topic,
+    /// The result of replaying `log` so far. Entries and parts are read from here.
     state: TopicState,
     heartbeat_topic: Topic,
+    /// The newest heartbeat of each daemon.
     heartbeats: BTreeMap<String, Bytes>,
     observed: Observed,
     /// The log topic's first offset, and when the owner last asked for it.
@@ -63,7 +65,8 @@ impl KafkaStore {
         }
         self.first_offset = Some((self.log.first_offset().await?, Instant::now()));
         if self.needs_snapshot() {
-            // A successor may have trimmed them instead.
+            // A new owner may have deleted the records in an ordinary trim. If so, replaying that
+            // trim advances the anchor, and the second check passes.
             self.catch_up(|| true).await?;
         }
         if self.needs_snapshot() {
@@ -77,6 +80,8 @@ impl KafkaStore {
         Ok(())
     }
 
+    /// Applies the record at `offset`, moves the read position past it, and returns whether the
+    /// proposal was accepted.
     fn apply(&mut self, offset: i64, proposal: Proposal) -> Result<bool, LogError> {
         let accepted = self.state.apply(offset, proposal)?;
         self.log.next = Some(offset + 1);
@@ -87,6 +92,8 @@ impl KafkaStore {
     /// it was accepted. Returns the topic's end offset.
     async fn replay_next(&mut self, mut on_record: impl FnMut(i64, bool)) -> Result<i64, LogError> {
         let fetched = self.log.fetch().await?;
+        // The read has started over at the topic's first record, so the state is rebuilt from
+        // there.
         if let Some(anchor) = fetched.start {
             self.state = TopicState { anchor, ..TopicState::default() };
         }
@@ -121,6 +128,8 @@ impl KafkaStore {
             self.log.next = None;
         }
 
+        // Other records precede this one, and may include a takeover. Replay them all to learn the
+        // outcome.
         let mut outcome = None;
         let mut at_end = false;
         while outcome.is_none() && !at_end {
@@ -139,13 +148,15 @@ impl KafkaStore {
 #[async_trait]
 impl LogStore for KafkaStore {
     async fn load(&mut self) -> Result<(Option<Manifest>, LogPosition), LogError> {
-        // A read that ends early, as a new partition leader's may, would miss entries.
+        // A newly elected partition leader may not serve all acknowledged records yet. Wait until
+        // it does, or the replay would miss entries.
         self.log.until_current().await?;
         self.catch_up(|| true).await?;
         Ok((self.state.manifest.clone(), self.state.last))
     }
 
     async fn swap(&mut self, _: &Manifest, new: &Manifest) -> Result<bool, LogError> {
+        // The old manifest is not needed, because the replay accepts only the next version.
         self.propose(Proposal::Manifest(new.clone())).await
     }
 
@@ -190,6 +201,8 @@ impl LogStore for KafkaStore {
     }
 
     fn needs_snapshot(&self) -> bool {
+        // A replay must start at the anchor. If that record is gone, no other process can load the
+        // log.
         self.first_offset.is_some_and(|(first, _)| first > self.state.anchor)
     }
 }
@@ -206,6 +219,7 @@ impl LogWatch for KafkaStore {
         if self.state.manifest.is_some() || self.state.anchor == 0 {
             self.polled.clone_from(&self.state.manifest);
         }
+
         loop {
             let fetched = self.heartbeat_topic.fetch().await?;
             for found in fetched.records {
@@ -228,6 +242,8 @@ impl LogWatch for KafkaStore {
 
     async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
         let offset = self.heartbeat_topic.produce(Some(daemon), Some(&heartbeat)).await?;
+        // Only each daemon's newest heartbeat matters. The daemon whose record lands on a multiple
+        // of `LOG_HEARTBEATS_KEPT` deletes the old ones.
         if offset > LOG_HEARTBEATS_KEPT && offset % LOG_HEARTBEATS_KEPT == 0 {
             let deleted = self.heartbeat_topic.delete_before(offset - LOG_HEARTBEATS_KEPT).await;
             self.observed.record("delete old heartbeats", deleted);

@@ -1,5 +1,9 @@
 //! Replays the records of the log's topic into a state. Any process may write a record; every
 //! reader accepts or rejects it identically.
+//!
+//! Kafka has no conditional write, so the conditions are evaluated here, in the order of the
+//! records. Kafka can also delete only a prefix of a topic. The *anchor* is the record from which a
+//! replay still arrives at the current state, so a trim deletes the records before it.
 
 use crate::shared::format::Manifest;
 use bytes::Bytes;
@@ -8,6 +12,8 @@ use std::collections::BTreeMap;
 use untorn_api::txn_log::LogError;
 use untorn_core::record::LogPosition;
 
+/// A record in the topic: a change that its writer wants to make to the log. A `Part`, which is a
+/// piece of a snapshot or of a large entry, is always accepted.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Proposal {
     /// Accepted if its version is the next one.
@@ -52,8 +58,10 @@ impl TopicState {
             Proposal::Part { name, value } => {
                 self.parts.entry(name).or_insert(Stored { offset, value });
             }
+            // The record is a duplicate, or its writer lost the race for this version.
             Proposal::Manifest(new) if new.version <= version => return Ok(false),
             Proposal::Manifest(new) if new.version == version + 1 => self.replace(new),
+            // The writer had seen a manifest that this replay has not.
             Proposal::Manifest(_) => return Err(records_lost(offset)),
             Proposal::Entry { manifest, position, value } => {
                 if self.manifest.is_none() {
@@ -62,6 +70,7 @@ impl TopicState {
                 } else if manifest.version > version || position > self.last.next() {
                     return Err(records_lost(offset));
                 } else if self.manifest != Some(manifest) || position != self.last.next() {
+                    // The writer's manifest is outdated, or the position is already taken.
                     return Ok(false);
                 }
                 self.last = position;
@@ -71,18 +80,22 @@ impl TopicState {
         Ok(true)
     }
 
+    /// Installs a new manifest, drops the entries and parts that it makes obsolete, and advances
+    /// the anchor.
     fn replace(&mut self, manifest: Manifest) {
         let obsolete = manifest.obsolete_parts();
         self.parts.retain(|name, _| !obsolete.iter().any(|names| names.contains(name)));
         let retained = self.entries.split_off(&manifest.trimmed.next().0);
         let trimmed = std::mem::replace(&mut self.entries, retained);
 
-        // A replay from the anchor must still find every part that is in use.
+        // The anchor becomes the last trimmed entry that precedes every part in use, so that a
+        // replay from the anchor still finds those parts.
         let first_part = self.parts.values().map(|part| part.offset).min().unwrap_or(i64::MAX);
         if let Some(entry) = trimmed.values().rfind(|entry| entry.offset < first_part) {
             self.anchor = entry.offset;
         }
 
+        // A restored log has no entries, and ends at its trimmed position.
         self.last = self.last.max(manifest.trimmed);
         self.manifest = Some(manifest);
     }

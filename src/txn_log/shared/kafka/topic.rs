@@ -1,4 +1,8 @@
 //! A single-partition topic, and the read position in it.
+//!
+//! The Kafka engine has one `Topic` for the log and one for heartbeats. The methods here write
+//! requests and read responses field by field, in the order that Kafka's protocol guide gives for
+//! the versions below.
 
 use super::broker::{Api, Brokers, Description};
 use super::error_code::{OFFSET_OUT_OF_RANGE, REQUEST_TIMED_OUT, check};
@@ -90,6 +94,7 @@ impl Topic {
         .await
     }
 
+    /// Builds a Fetch request that returns at once, even if there are no new records.
     fn fetch_request(&self, from: i64, max_bytes: i32) -> Writer {
         const MAX_WAIT_MS: i32 = 0;
         const MIN_BYTES: i32 = 1;
@@ -115,7 +120,7 @@ impl Topic {
             };
             let request = self.fetch_request(from, bytes);
             match self.request(FETCH, request, parse_fetch).await? {
-                // A response that exceeds the quota is never sent.
+                // The broker never sends a response that exceeds the quota, so ask for less.
                 FetchResponse::Throttled => bytes /= 2,
                 FetchResponse::OutOfRange => next = None,
                 FetchResponse::Records(mut records, end) => {
@@ -133,6 +138,8 @@ impl Topic {
                 }
             }
         }
+
+        // If `bytes` was never halved, every attempt found its offset out of range.
         Err(match bytes {
             FETCH_BYTES => contended(),
             _ => unavailable("the broker's quota admits no record; raise consumer_byte_rate"),
@@ -145,13 +152,16 @@ impl Topic {
         self.offset(EARLIEST).await
     }
 
-    /// Returns once fetches include every acknowledged record. A new leader's may not, until its
-    /// followers have caught up, and only this request says so.
+    /// Returns once fetches include every acknowledged record.
+    ///
+    /// A newly elected leader may omit the last records until its followers have caught up. A fetch
+    /// does not reveal this, but a request for the latest offset fails meanwhile, and is repeated.
     pub(super) async fn until_current(&mut self) -> Result<(), LogError> {
         const LATEST: i64 = -1;
         self.offset(LATEST).await.map(drop)
     }
 
+    /// Sends a ListOffsets request. The special times -2 and -1 select the topic's start and end.
     async fn offset(&mut self, time: i64) -> Result<i64, LogError> {
         let request =
             Writer::default().i32(CONSUMER).i8(READ_UNCOMMITTED).partition(&self.name).i64(time);
@@ -225,6 +235,8 @@ impl Topic {
         request: Writer,
         parse: fn(&mut Bytes) -> Result<(i32, T), AttemptError>,
     ) -> Result<T, LogError> {
+        // The wait comes before the request, so that it does not count toward the request's
+        // timeout.
         if let Some(until) = self.throttled_until {
             sleep_until(until).await;
         }
@@ -249,6 +261,7 @@ fn partition_result(response: &mut Bytes) -> Result<(), AttemptError> {
     if response.partition()? { check(response.try_get_i16()?) } else { Err(malformed()) }
 }
 
+/// Parses a Fetch response, and returns the throttle time in milliseconds with the result.
 fn parse_fetch(response: &mut Bytes) -> Result<(i32, FetchResponse), AttemptError> {
     let throttle_ms = response.try_get_i32()?;
     if !response.partition()? {

@@ -1,4 +1,7 @@
 //! The encodings of Kafka's protocol that the log uses: primitive types and record batches.
+//!
+//! Integers are big-endian, and strings, bytes and arrays are preceded by their lengths. Inside a
+//! record, numbers and lengths are variable-length integers, as in Protocol Buffers.
 
 use crate::shared::connection::AttemptError;
 use crate::shared::store::unavailable;
@@ -46,11 +49,14 @@ impl Writer {
     }
 
     fn varint(mut self, value: i64) -> Self {
+        // Zigzag encoding moves the sign to the lowest bit, which keeps small negative numbers
+        // short.
         let zigzag = (value << 1) ^ (value >> 63);
         encode_varint(zigzag.cast_unsigned(), &mut self.0);
         self
     }
 
+    /// Writes bytes with a variable-length size, which is -1 for `None`.
     fn varbytes(self, bytes: Option<&[u8]>) -> Self {
         self.varint(bytes.map_or(-1, |bytes| bytes.len() as i64)).raw(bytes.unwrap_or_default())
     }
@@ -125,7 +131,9 @@ pub(super) struct Record {
     pub(super) value: Option<Bytes>,
 }
 
+/// The version of the record batch format, which Kafka calls its magic byte.
 const MAGIC: i8 = 2;
+/// The bits of a batch's attributes that name its compression codec.
 const COMPRESSION_BITS: i16 = 0b111;
 const CONTROL_BIT: i16 = 1 << 5;
 
@@ -162,11 +170,14 @@ pub(super) fn encode_batch(key: Option<&[u8]>, value: Option<&[u8]>) -> Vec<u8> 
 /// Decodes the records of a fetch. The broker may cut its last batch short.
 pub(super) fn decode_batches(mut bytes: Bytes) -> Result<Vec<Record>, AttemptError> {
     let mut records = Vec::new();
+    // An incomplete batch ends the loop without an error. The next fetch reads it again.
     while let Ok(first) = bytes.try_get_i64()
         && let Ok(mut batch) = bytes.sized()
     {
         let _leader_epoch = batch.try_get_i32()?;
         let magic = batch.try_get_i8()?;
+
+        // The checksum covers everything in the batch that follows it.
         if magic != MAGIC || batch.try_get_u32()? != crc32c::crc32c(&batch) {
             return Err(AttemptError::Transient(format!(
                 "the record at offset {first} is corrupt"

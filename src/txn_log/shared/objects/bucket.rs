@@ -1,4 +1,7 @@
 //! The requests that the log sends to an object store.
+//!
+//! `Bucket` wraps the `object_store` library with retries and the log's error types. Object names
+//! are relative to the log's directory.
 
 use super::connect::connect;
 use super::refusal::{ALLOW_REMEDY, NO_CONDITIONAL_PUT, classify, if_allowed};
@@ -23,6 +26,8 @@ impl Connector for ObjectStoreConfig {
 
     async fn connect(&self, index: usize) -> Result<Self::Session, AttemptError> {
         let client = connect(self, self.endpoints.get(index))?;
+        // Creating a client sends nothing, so a request must show that this endpoint works. The
+        // object need not exist.
         if self.endpoints.len() > 1 {
             get(Arc::clone(&client), "probe".into()).await.map_err(|error| classify(&error))?;
         }
@@ -33,6 +38,7 @@ impl Connector for ObjectStoreConfig {
 pub(super) struct Bucket {
     pub(super) connection: Connection<ObjectStoreConfig>,
     store: ObjectStoreConfig,
+    /// Whether the store has been seen to honor put-if-absent.
     has_conditional_put: bool,
 }
 
@@ -42,6 +48,7 @@ impl Bucket {
         Self { connection, store: store.clone(), has_conditional_put: false }
     }
 
+    /// Runs a request, and repeats it after transient failures.
     async fn request<T: 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
         &mut self,
         request: impl Fn(Arc<dyn ObjectStore>) -> F + Sync,
@@ -54,7 +61,8 @@ impl Bucket {
         response.await
     }
 
-    /// Writes and deletes an object, because a store cannot be asked what it would allow.
+    /// Checks the permissions and the bucket's versioning. This writes and deletes an object,
+    /// because a store cannot be asked what it would allow.
     pub(super) async fn hazards(&mut self) -> Result<Vec<Hazard>, LogError> {
         const NAME: &str = "check";
         if self.store.is_directory() {
@@ -68,7 +76,8 @@ impl Bucket {
         };
 
         let mut found = Vec::new();
-        // Google numbers every write, even if it keeps only the last.
+        // A version ID shows that the bucket is versioned, except on Google Cloud Storage, which
+        // returns one for every write.
         if version.is_some_and(|id| id != "null") && !self.store.url.starts_with("gs:") {
             found.push(Hazard::warning(
                 "the bucket is versioned, so it keeps every heartbeat and trimmed entry",
@@ -102,6 +111,8 @@ impl Bucket {
         self.request(|client| get(client, name.clone())).await
     }
 
+    /// Reads objects concurrently. The results are in the order of `names`, with `None` for a
+    /// missing object.
     pub(super) async fn get_all(
         &mut self,
         names: Vec<String>,
@@ -140,6 +151,7 @@ impl Bucket {
         self.put_as(PutMode::Create, name, bytes).await
     }
 
+    /// Writes an object. Returns `false` if the mode is `Create` and the object already exists.
     async fn put_as(
         &mut self,
         mode: PutMode,
@@ -171,6 +183,7 @@ impl Bucket {
     }
 }
 
+/// Deletes objects. A missing object is not an error, so the request can be repeated.
 async fn delete(client: Arc<dyn ObjectStore>, names: Vec<String>) -> Result<(), Error> {
     let paths = Vec::from_iter(names.into_iter().map(|name| Ok(Path::from(name))));
     let results: Vec<_> = client.delete_stream(stream::iter(paths).boxed()).collect().await;

@@ -23,6 +23,7 @@ use object_store::{ClientOptions, ObjectStore, RetryConfig};
 use std::sync::Arc;
 use untorn_api::txn_log::LogError;
 
+/// The HTTP client that the library uses. It turns error responses into `Refusal` errors.
 #[derive(Clone, Debug)]
 struct Hyper(Client<WebConnector, HttpRequestBody>);
 
@@ -36,7 +37,8 @@ impl HttpConnector for Hyper {
 impl HttpService for Hyper {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_post = request.method() == "POST";
-        // The library falls back to an older protocol if EC2 refuses this request for a token.
+        // If EC2 refuses a request for a metadata token, the library falls back to an older
+        // protocol. It must therefore see that response unchanged.
         let is_exempt = request.headers().contains_key("x-aws-ec2-metadata-token-ttl-seconds");
         let response = self.0.request(request).await.map_err(|error| {
             let kind = if error.is_connect() {
@@ -73,7 +75,8 @@ pub(super) fn connect(
     let http = Hyper(
         Client::builder(TokioExecutor::new()).build(connector(config.tls.as_ref(), "http/1.1")?),
     );
-    // The log repeats requests itself, because it must know that it has.
+    // The library must not retry. A repeated put may be rejected because its first attempt
+    // succeeded, so the log needs to know of every repetition.
     let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
 
     let store: Box<dyn ObjectStore> = match scheme {
@@ -97,6 +100,7 @@ pub(super) fn connect(
                 builder.with_http_connector(http).with_retry(retry).build().map_err(unavailable)?,
             )
         }
+        // A `file:` URL names a local directory.
         _ => Box::new(LocalFileSystem::new().with_fsync(true)),
     };
     Ok(Arc::new(PrefixStore::new(store, dir)))

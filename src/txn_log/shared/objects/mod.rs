@@ -9,6 +9,9 @@
 //!   listed, and a second root records where the new epoch starts, so anything that arrives later
 //!   under the old epoch is never read. Any process that finds only the first step done performs
 //!   the second.
+//!
+//! The objects are `root/NUMBER`, `entry/POSITION-EPOCH`, `part/NAME` and `heartbeat/DAEMON`. The
+//! module `shared::format` explains manifests and parts.
 
 mod bucket;
 mod connect;
@@ -33,19 +36,23 @@ use untorn_core::record::{Epoch, LogPosition};
 /// older ones because they were deleted.
 const ROOTS_KEPT: u64 = 4;
 
+/// A manifest, together with the ranges of positions that belong to each epoch.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Root {
     number: u64,
+    /// `None` only in the placeholder for a log that has no root yet.
     manifest: Option<Manifest>,
     /// For each start position, the epoch whose entries are valid from there on.
     starts: BTreeMap<u64, Epoch>,
 }
 
 impl Root {
+    /// Returns the epoch whose entry is the valid one at this position.
     fn epoch_at(&self, position: u64) -> Option<Epoch> {
         self.starts.range(..=position).next_back().map(|(_, epoch)| *epoch)
     }
 
+    /// Returns the newest epoch whose takeover has completed its second step.
     fn newest_started_epoch(&self) -> Option<Epoch> {
         self.starts.values().next_back().copied()
     }
@@ -57,10 +64,13 @@ impl Root {
             self.manifest.is_none() || self.epoch_at(*position) == Some(*epoch)
         });
         let last_stored = last_valid.map_or(0, |(_, position)| *position);
+
+        // The log reached the position before the newest epoch's start, even if that entry is gone.
         let newest_start = self.starts.keys().next_back().copied().unwrap_or(0);
         LogPosition(last_stored.max(newest_start.saturating_sub(1)))
     }
 
+    /// Returns the next root, which stores `manifest`.
     fn successor(&self, manifest: &Manifest) -> Self {
         // Epochs whose entries have all been trimmed are dropped.
         let first = self
@@ -95,6 +105,7 @@ impl BucketStore {
         Self { bucket: Bucket::new(store, config), root: Root::default() }
     }
 
+    /// Lists the numbers of the stored roots, in ascending order.
     async fn roots(&mut self) -> Result<Vec<u64>, LogError> {
         self.bucket
             .list("root")
@@ -108,16 +119,19 @@ impl BucketStore {
         Ok(self.roots().await?.pop().unwrap_or(0) == number)
     }
 
+    /// Reads the highest root into `self.root`, and returns its manifest.
     async fn read_root(&mut self) -> Result<Option<Manifest>, LogError> {
         self.root = match self.roots().await?.pop() {
             None => Root::default(),
             Some(number) => {
+                // A root that has vanished since the listing was superseded and swept.
                 decode(&self.bucket.get(root_name(number)).await?.ok_or_else(contended)?)?
             }
         };
         Ok(self.root.manifest.clone())
     }
 
+    /// Creates a root, and returns whether it is now the current one.
     async fn write_root(&mut self, root: Root) -> Result<bool, LogError> {
         let is_created = self.bucket.create(root_name(root.number), encode(&root)?).await?;
         if !is_created {
@@ -162,6 +176,7 @@ impl LogStore for BucketStore {
                     second.starts.insert(start.0, manifest.epoch);
                     self.write_root(second).await?
                 }
+                // The listed entries match the root only if no newer root has appeared meanwhile.
                 _ => self.is_highest(self.root.number).await?,
             };
             if is_current {
@@ -181,6 +196,8 @@ impl LogStore for BucketStore {
         position: LogPosition,
         value: Bytes,
     ) -> Result<bool, LogError> {
+        // The cached root must have the caller's manifest, and its takeover must be complete.
+        // Otherwise the caller reloads and tries again.
         let is_settled = self.root.manifest.as_ref() == Some(manifest)
             && self.root.epoch_at(position.0) == Some(manifest.epoch);
         if !is_settled {
@@ -190,11 +207,15 @@ impl LogStore for BucketStore {
         if !self.bucket.create(entry_name(manifest.epoch, position.0), value).await? {
             return Ok(false);
         }
+
+        // If no newer root exists yet, any later takeover will find this entry in its listing.
         if self.is_highest(self.root.number).await? {
             return Ok(true);
         }
 
-        // A newer root exists, but the entry may have been stored before the fence.
+        // A newer root exists. The entry is valid if the takeover listed it, in which case its
+        // position still belongs to this epoch. At a trimmed position, however, the put may have
+        // succeeded only because a sweep had freed the name.
         let (Some(current), _) = self.load().await? else { return Ok(false) };
         let is_same_log = current.log_id == manifest.log_id && current.version >= manifest.version;
         Ok(is_same_log
@@ -268,6 +289,8 @@ impl LogWatch for BucketStore {
             .bucket
             .get_all(daemons.iter().map(|daemon| format!("heartbeat/{daemon}")).collect())
             .await?;
+
+        // A heartbeat may have been removed since the listing.
         let heartbeats =
             daemons.into_iter().zip(values).filter_map(|(daemon, value)| Some((daemon, value?)));
         Ok(WatchState { owner, heartbeats: heartbeats.collect() })

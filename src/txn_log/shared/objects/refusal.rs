@@ -23,6 +23,7 @@ pub(super) struct Refusal {
     message: String,
 }
 
+/// The reason for a failure, independent of the provider's status and error codes.
 #[derive(PartialEq)]
 enum Cause {
     Unsupported,
@@ -37,13 +38,16 @@ enum Cause {
 }
 
 impl Refusal {
-    /// Returns `None` for a success, and for a missing or existing object.
+    /// Parses a response. Returns `None` if the library should handle it: a success, or a report
+    /// that the object is missing or already exists.
     pub(super) fn of(status: u16, body: &[u8]) -> Option<Self> {
         let body = String::from_utf8_lossy(body);
         let code = element_text(&body, "<Code>").unwrap_or_default().to_owned();
         let message = element_text(&body, "<Message>").unwrap_or_default().to_owned();
         let refusal = Self { status, code, message };
 
+        // The status alone is not enough. For example, 404 can also mean that the bucket is
+        // missing.
         let is_expected_status = matches!(status, ..400 | 404 | 409 | 412);
         if is_expected_status && refusal.cause() == Cause::Other { None } else { Some(refusal) }
     }
@@ -84,6 +88,8 @@ fn element_text<'a>(xml: &'a str, tag: &str) -> Option<&'a str> {
     Some(text)
 }
 
+/// Finds the reason for a library error. A store in a local directory fails with I/O errors instead
+/// of HTTP responses.
 fn cause(error: &Error) -> Cause {
     use io::ErrorKind::{PermissionDenied, QuotaExceeded, StorageFull};
     match (error, find_cause::<io::Error>(error).map(io::Error::kind)) {
@@ -103,6 +109,7 @@ pub(super) fn if_allowed<T>(result: Result<T, Error>) -> Result<Option<T>, Error
     }
 }
 
+/// Decides whether a failed request is worth repeating, and adds the remedy to its message.
 pub(super) fn classify(error: &Error) -> AttemptError {
     let refusal = find_cause::<Refusal>(error).map(Refusal::to_string);
     let with_remedy = |remedy| {

@@ -28,6 +28,7 @@ impl PostgresStore {
         Ok(found)
     }
 
+    /// Checks for server settings that can lose committed entries, or that prevent writing.
     async fn setting_hazards(&mut self) -> Result<Vec<Hazard>, LogError> {
         let mut found = Vec::new();
         let settings = self.query_row(SETTINGS, &[]).await?;
@@ -38,7 +39,8 @@ impl PostgresStore {
             ));
         }
 
-        // One host name may lead to whichever server is the primary.
+        // A failover is possible even with one host in the URL, because its name may lead to
+        // whichever server is the primary.
         let can_fail_over = self.has_several_hosts || column(&settings, "has_standby")?;
         let is_asynchronous: bool = column(&settings, "is_asynchronous")?;
         if can_fail_over && is_asynchronous && !self.survives_failover {
@@ -74,6 +76,8 @@ impl PostgresStore {
             found.push(Hazard::warning("the user cannot vacuum trimmed entries", own_tables));
         }
 
+        // Every heartbeat leaves a dead row version, so a large heartbeat table shows that vacuum
+        // is blocked.
         for row in
             self.query(VACUUM_BLOCKER, &[&LOG_OLD_SNAPSHOT_AGE, &LOG_HEARTBEAT_TABLE_BYTES]).await?
         {

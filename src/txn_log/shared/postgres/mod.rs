@@ -4,6 +4,10 @@
 //! row. An append therefore either commits before the takeover, or waits and then finds a different
 //! manifest. Without the lock, it could compare against the old row and store an entry after the
 //! next owner has read the log's end. Every statement runs in its own transaction.
+//!
+//! The only row of `head` has the manifest, which names the owner and the snapshot. `entry` has the
+//! entries, `part` the pieces of snapshots and of large entries, and `heartbeat` one row per
+//! daemon.
 
 mod hazards;
 mod session;
@@ -42,6 +46,7 @@ const FIND_TABLES: &str = "
               AND relname IN ('head', 'entry', 'part', 'heartbeat')) AS table_count
     FROM pg_namespace n WHERE nspname = $1";
 
+/// Reads the manifest and the last position in one statement, and therefore from one snapshot.
 const LOAD: &str = "
     SELECT (SELECT manifest FROM head WHERE id = 1) AS manifest,
            coalesce((SELECT max(position) FROM entry), 0) AS last_position";
@@ -68,11 +73,12 @@ pub(super) struct PostgresStore {
     connection: Connection<Hosts>,
     schema: String,
     has_several_hosts: bool,
+    /// Whether the sources retain what an asynchronous standby of this server lacks.
     survives_failover: bool,
     /// Whether the tables are known to exist. After a failed request they are looked up again.
     has_tables: bool,
-    /// Whether the last write was not confirmed. An attempt of it may then be visible on the
-    /// primary before the standby has it.
+    /// Whether the last conditional write was not confirmed. One of its attempts may then be
+    /// visible on the primary before the synchronous standby has it.
     is_in_doubt: bool,
 }
 
@@ -110,7 +116,8 @@ impl PostgresStore {
         result
     }
 
-    /// Runs a conditional write, and returns whether it took effect.
+    /// Runs a conditional write, and returns whether it took effect. The statement must return a
+    /// row only in that case.
     async fn write(
         &mut self,
         text: &'static str,
@@ -126,6 +133,9 @@ impl PostgresStore {
             self.has_tables = false;
         }
         let took_effect = !result?.is_empty();
+
+        // A rejected write stays in doubt, because its own earlier attempt may have caused the
+        // rejection.
         self.is_in_doubt = !took_effect;
         Ok(took_effect)
     }
@@ -138,6 +148,7 @@ impl PostgresStore {
         self.query(text, parameters).await?.pop().ok_or_else(not_a_log)
     }
 
+    /// Returns whether the log's tables exist. Fails if only some of them do.
     async fn has_tables(&mut self) -> Result<bool, LogError> {
         if self.has_tables {
             return Ok(true);
@@ -169,6 +180,7 @@ impl PostgresStore {
         self.connection.request(&script, |session, script| session.run_script(script).boxed()).await
     }
 
+    /// Creates the schema and the tables, unless they exist.
     async fn create_tables(&mut self) -> Result<(), LogError> {
         if self.has_tables().await? {
             return Ok(());
@@ -195,9 +207,12 @@ impl LogStore for PostgresStore {
             return Ok((None, LogPosition(0)));
         }
         let row = self.query_row(LOAD, &[]).await?;
+
+        // The caller may conclude from this result that its write succeeded. What was just read
+        // must therefore reach the standby first, or a failover could lose an acknowledged entry.
         if self.is_in_doubt {
             self.write(AWAIT_STANDBY, &[]).await?;
-            // An abandoned attempt may still arrive.
+            // `write` has cleared the flag, but an abandoned attempt may still arrive later.
             self.is_in_doubt = true;
         }
         let manifest = column::<Option<&[u8]>>(&row, "manifest")?.map(decode).transpose()?;
@@ -209,6 +224,9 @@ impl LogStore for PostgresStore {
         let epoch = new.epoch.0.cast_signed();
         let before = encode(old)?;
         let after = encode(new)?;
+
+        // If two daemons create the log at once, the primary key lets only one of them insert the
+        // head.
         if old.is_empty() {
             self.create_tables().await?;
             let insert =
@@ -245,6 +263,8 @@ impl LogStore for PostgresStore {
     }
 
     async fn put_part(&mut self, name: &str, bytes: Bytes) -> Result<(), LogError> {
+        // A restore stores its snapshot's parts before the first manifest, so the tables may be
+        // missing.
         self.create_tables().await?;
         self.query("INSERT INTO part VALUES ($1, $2) ON CONFLICT DO NOTHING", &[&name, &&bytes[..]])
             .await
@@ -318,6 +338,7 @@ impl LogWatch for PostgresStore {
     }
 }
 
+/// Reads a column. An unexpected type means that the tables belong to something other than a log.
 fn column<'a, T: FromSql<'a>>(row: &'a Row, name: &str) -> Result<T, LogError> {
     row.try_get(name).map_err(|_| not_a_log())
 }

@@ -1,4 +1,8 @@
 //! A session on the log's primary server.
+//!
+//! `Hosts` connects to the hosts in `log.url`, and accepts only the current primary. `LogSession`
+//! runs the PostgreSQL engine's statements there, and classifies their errors as transient or
+//! final.
 
 use crate::Observed;
 use crate::limits::{LOG_LOCK_MS, LOG_RACE_ATTEMPTS, LOG_REQUEST_MAX};
@@ -29,6 +33,7 @@ pub(super) const PRIVILEGES_REMEDY: &str =
 pub(super) type Arguments<'a> = &'a [&'a (dyn ToSql + Sync)];
 
 pub(super) struct Hosts {
+    /// Each host's address for messages, and its connection parameters.
     pub(super) targets: Vec<(String, Target)>,
     pub(super) schema: String,
     pub(super) observed: Observed,
@@ -54,7 +59,8 @@ impl Connector for Hosts {
             ("statement_timeout", &statement),
             // A plan created for a freshly trimmed table must also suit a full one.
             ("enable_seqscan", "off"),
-            // Otherwise the inflated cost of an unavoidable scan starts workers.
+            // With `enable_seqscan` off, an unavoidable sequential scan gets a huge cost estimate,
+            // which would make the planner start parallel workers.
             ("max_parallel_workers_per_gather", "0"),
         ];
         let (_, target) = &self.targets[index];
@@ -75,6 +81,8 @@ impl Hosts {
             return Err(unavailable(message).into());
         }
 
+        // Each promotion starts a higher timeline, which tells the current primary from a former
+        // one.
         if self.targets.len() > 1 || self.observed.is_pinned() {
             let timeline = sql.text(TIMELINE).await.map_err(classify)?.unwrap_or_default();
             let timeline = u32::from_str_radix(&timeline, 16).map_err(unavailable)?;
@@ -86,6 +94,8 @@ impl Hosts {
                 ))
                 .into());
             }
+
+            // This happens only if the timeline is pinned; see `Observed::pin_timeline`.
             if timeline > usable {
                 return Err(
                     unavailable("a standby has taken over, and may lack the last commits").into()
@@ -98,6 +108,7 @@ impl Hosts {
 
 pub(super) struct LogSession {
     sql: Sql,
+    /// The statements prepared in this session, by their text.
     prepared: BTreeMap<&'static str, Statement>,
 }
 
@@ -117,11 +128,14 @@ impl LogSession {
                 result => return result.map_err(classify),
             };
         }
+
+        // On the last attempt, a lock timeout is returned like any other error.
         self.query_once(text, parameters).await.map_err(classify)
     }
 
-    /// Like [`Self::query`], for a write that must survive a failover. If its wait for a
-    /// synchronous standby is cancelled, the server reports success, with only a warning.
+    /// Like [`Self::query`], for a write that must survive a failover. If the wait for a
+    /// synchronous standby is cancelled, the server reports success with only a warning. Any
+    /// warning is therefore treated as a failure.
     pub(super) async fn write(
         &mut self,
         text: &'static str,
@@ -166,6 +180,7 @@ fn classify_connect(failure: Failure) -> AttemptError {
 /// Decides whether a failed request is worth repeating, and adds the remedy to its message.
 fn classify(Failure { code, message, .. }: Failure) -> AttemptError {
     let remedy = match SqlState::from_code(&code) {
+        // An error without an SQLSTATE comes from the connection, not from the server.
         _ if code.is_empty() => {
             return AttemptError::Transient(format!("{message}; {CHECK_ADDRESS}"));
         }
@@ -183,6 +198,7 @@ fn classify(Failure { code, message, .. }: Failure) -> AttemptError {
             "end the transaction that locks the log's tables (see pg_locks), or bring back the \
              synchronous standby that it waits for"
         }
+        // The tables have the log's names, but other columns.
         SqlState::UNDEFINED_COLUMN => return not_a_log().into(),
         _ => return unavailable(message).into(),
     };
