@@ -70,6 +70,7 @@ impl AdminArgs {
         Ok(self.options().connect().await?)
     }
 
+    /// Returns `None` if no TLS files are given. clap ensures that there are all three or none.
     fn tls_files(&self) -> Option<ClientFiles> {
         Some(ClientFiles {
             section: "--tls".into(),

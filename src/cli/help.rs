@@ -39,6 +39,8 @@ pub fn command() -> Command {
 
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     template += &command_list(&command);
+
+    // `{header}` turns the style on, and `{header:#}` resets it.
     template += &format!("\n{header}Options:{header:#}\n");
     template += "{options}{after-help}";
     command.help_template(template).after_help(FIRST_STEPS)

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal};
 use untorn_setup::{SetupError, User};
 
-/// The user's terminal, by how a command gets its confirmation there.
+/// The user's terminal. The variant says how a command gets its confirmation.
 #[derive(Clone, Copy)]
 pub enum Terminal {
     /// `--yes` was given.

@@ -1,4 +1,5 @@
-//! Sets servers up with `untorn init`.
+//! Sets up the servers of a test or benchmark by running `untorn init`, and returns the generated
+//! configuration for the caller to adapt.
 
 use std::io;
 use std::path::Path;
@@ -50,6 +51,8 @@ impl Init<'_> {
         let config = dir.join("written-by-init.toml");
         let output = self.command(&config).arg("--yes").output()?;
         let written = std::fs::read_to_string(&config);
+
+        // Without the file, a later run writes a whole configuration instead of appending.
         std::fs::remove_file(&config).ok();
         let printed = String::from_utf8_lossy(&output.stderr).into_owned();
         let failure = || io::Error::other(format!("untorn init: {}\n{printed}", output.status));

@@ -34,6 +34,8 @@ pub fn free_ports(count: u16) -> io::Result<u16> {
         }
         let ports = unused.start..unused.start + count;
         unused.start = ports.end;
+
+        // Unrelated programs know nothing of the reservation, so each port is probed too.
         if ports.clone().try_for_each(bind).is_ok() {
             return Ok(ports.start);
         }
@@ -48,6 +50,7 @@ fn reserve_block() -> io::Result<Range<u16>> {
     blocks.shuffle(&mut SmallRng::from_os_rng());
     for first in blocks {
         if let Ok(lock) = UdpSocket::bind(("127.0.0.1", first)) {
+            // The socket stays open, and so holds the lock, until the process exits.
             std::mem::forget(lock);
             return Ok(first..first + BLOCK);
         }
@@ -55,8 +58,8 @@ fn reserve_block() -> io::Result<Range<u16>> {
     Err(io::Error::other(format!("all ports in {PORTS:?} are reserved")))
 }
 
-/// Succeeds if a port is free. The probe does not listen: a child forked by another thread has a
-/// copy of it until `exec`, and would keep the port occupied.
+/// Succeeds if a port is free. The probe does not listen, because a child that another thread forks
+/// inherits the socket until `exec`, and would keep the port occupied.
 fn bind(port: u16) -> io::Result<()> {
     let probe = TcpSocket::new_v4()?;
     probe.set_reuseaddr(true)?;

@@ -31,7 +31,7 @@ impl Process {
 
     /// Sends a signal, and waits for the process to exit.
     pub fn end_with(&mut self, signal: &str) -> io::Result<ExitStatus> {
-        // The ID of a process that has been waited for may belong to another one by now.
+        // Once a process has been reaped, its ID may be reused by another process.
         if self.try_wait()?.is_none() {
             self.signal(signal)?;
         }
@@ -73,10 +73,13 @@ pub fn signal(name: &str, pids: &[u32]) -> io::Result<()> {
     kill.output().map(drop).map_err(|error| not_started(&kill, &error))
 }
 
-/// Returns the fields of `/proc/PID/stat` that follow the name, which may contain any character.
+/// Returns the fields of `/proc/PID/stat` after the process's name, or `None` if the process is
+/// gone.
 #[must_use]
 pub fn stat(pid: u32) -> Option<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+
+    // The name is in parentheses, and may itself contain spaces and parentheses.
     let (_, after_name) = text.rsplit_once(')')?;
     Some(after_name.split_whitespace().map(str::to_owned).collect())
 }

@@ -1,4 +1,7 @@
 //! A small TCP proxy that injects network faults.
+//!
+//! A test or benchmark points a client at `Proxy::address` instead of the server. One fault is in
+//! effect at a time, and a change also applies to existing connections.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// How many reads may be on their way in one direction of a connection.
+/// How many delayed reads may be queued in one direction of a connection.
 const DELAYED_MAX: usize = 1024;
 
 /// A limited bandwidth is divided into this many reads per second.
@@ -38,9 +41,10 @@ pub enum Fault {
     Delay(Duration),
 }
 
-/// A fault of the connections whose first bytes contain a text.
+/// The current fault, and the connections that it applies to.
 struct Rule {
     fault: Fault,
+    /// The text that a connection's first bytes must contain. The empty text matches all.
     text: String,
 }
 
@@ -49,6 +53,7 @@ pub struct Proxy {
     /// Where it listens.
     pub address: SocketAddr,
     rule: watch::Sender<Rule>,
+    /// The task that accepts connections. Dropping the set aborts it.
     _task: JoinSet<()>,
 }
 
@@ -131,6 +136,7 @@ async fn forward(
     server: String,
     mut rules: watch::Receiver<Rule>,
 ) -> io::Result<()> {
+    // The client's first bytes decide which rules apply. Peeking leaves them to be forwarded.
     let mut first = vec![0; 4 << 10];
     let length = client.peek(&mut first).await?;
     let connection = Connection {
@@ -138,6 +144,8 @@ async fn forward(
         rules: rules.clone(),
         passed: AtomicU64::new(0),
     };
+
+    // During a blackhole, the server must not even see the new connection.
     rules
         .wait_for(|rule| connection.fault(rule) != Fault::Blackhole)
         .await
@@ -174,6 +182,8 @@ async fn pump(
     let mut delayed: VecDeque<Delayed> = VecDeque::new();
     loop {
         let fault = connection.fault(&rules.borrow_and_update());
+
+        // This is never undone: after a gap, the rest of the byte stream would be garbage.
         if fault == Fault::HalfOpen && direction == Direction::ToClient {
             discards_data = true;
         }
@@ -195,6 +205,8 @@ async fn pump(
         }
         let limit = allowed_bytes.min(buffer.len());
 
+        // Wait for a new rule, for delayed data to become due, or for more input. A new rule has
+        // priority, so that it applies before any more data is forwarded.
         let due = delayed.front().map(|oldest| oldest.due);
         let has_ended = delayed.back().is_some_and(|newest| newest.data.is_empty());
         let may_read = !has_ended && delayed.len() < DELAYED_MAX;

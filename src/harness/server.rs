@@ -1,4 +1,7 @@
-//! PostgreSQL servers. Each has a directory with its cluster in `data`, its `log` and its socket.
+//! Creates and runs temporary PostgreSQL servers for tests and benchmarks.
+//!
+//! Each server has its own directory, which holds the cluster in `data`, the file `log`, and the
+//! Unix socket.
 
 use crate::process::{Process, children, run, signal};
 use std::io;
@@ -71,7 +74,7 @@ impl Server {
 
     /// Suspends all of the server's processes, and returns their IDs.
     pub fn freeze(&self) -> io::Result<Vec<u32>> {
-        // A stopped postmaster forks no more children.
+        // Stop the postmaster first, so that it cannot fork a child that the list would miss.
         self.0.signal("STOP")?;
         let mut pids = children(self.pid());
         signal("STOP", &pids)?;
@@ -128,6 +131,8 @@ pub fn as_server_user(mut command: Command) -> io::Result<Command> {
     if let Some((user, group)) = server_user()? {
         command.uid(user).gid(group);
     }
+
+    // The server's user may have no access to this process's working directory.
     command.current_dir("/");
     Ok(command)
 }

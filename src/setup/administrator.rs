@@ -1,13 +1,17 @@
 //! An administrator's session at one server, for the commands that set untorn up and remove it.
+//!
+//! An `Address` is a URL from the command line, and an `Administrator` is the session opened with
+//! it. The daemon never gets this login: `Address::url_as` derives the URLs for untorn's own roles.
 
 use crate::error::SetupError;
 use std::fmt::Display;
 use std::{env, fs};
 use untorn_pg_client::{Failure, Sql, Target};
 
-/// The parameters of a URL that identify its user, and so are never passed on to another.
+/// The URL parameters that identify the administrator. They are left out of other users' URLs.
 const CREDENTIALS: [&str; 6] = ["user", "password", "passfile", "sslcert", "sslkey", "sslpassword"];
 
+/// With an empty `search_path`, the application's objects cannot shadow those of `pg_catalog`.
 const SESSION_SETTINGS: [(&str, &str); 3] =
     [("search_path", ""), ("lock_timeout", "10s"), ("default_transaction_read_only", "off")];
 
@@ -60,7 +64,7 @@ impl Address {
 
     /// Returns the same login for another database of the server.
     pub(crate) fn in_database(&self, database: &str) -> Self {
-        // The last value in a URL counts.
+        // The parameter overrides any database that is named earlier in the URL.
         let mark = if self.url.contains('?') { '&' } else { '?' };
         let url = format!("{}{mark}dbname={}", self.url, percent_encode(database));
         Self { url, ..self.clone() }

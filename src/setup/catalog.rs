@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 use untorn_schema::{Catalog, Watch};
 
-/// Reads a schema. An attempt fails if a migration's locks are in its way, so it is repeated until
-/// the timeout.
+/// Reads a database's schema. A migration's locks can make an attempt fail, so failed attempts are
+/// repeated until `SCHEMA_READ_TIMEOUT` has passed.
 pub(crate) async fn read_catalog(watch: &mut Watch) -> Result<Arc<Catalog>, SetupError> {
     let started_at = Instant::now();
     loop {

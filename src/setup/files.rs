@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Creates a file unless it exists. An interruption leaves all of it or nothing.
+/// Creates a file unless it exists. After a crash, the file is either complete or absent.
 pub(crate) fn create_file(path: &Path, mode: u32, text: &str) -> Result<(), SetupError> {
     if path.exists() {
         return Ok(());
@@ -29,13 +29,14 @@ fn create_atomically(path: &Path, mode: u32, text: &str) -> io::Result<()> {
     let dir = std::path::absolute(path)?.parent().map(Path::to_owned).unwrap_or_default();
     fs::create_dir_all(&dir)?;
 
+    // The temporary file is in the same directory, because a rename cannot cross file systems.
     let mut file =
         tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(&dir)?;
     file.write_all(text.as_bytes())?;
     file.as_file().sync_all()?;
 
     file.persist_noclobber(path)?;
-    // The new name is durable only once its directory is.
+    // The new name is durable only after the directory has been synced.
     File::open(dir)?.sync_all()
 }
 

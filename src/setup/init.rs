@@ -1,7 +1,12 @@
-//! `untorn init`: from administrators' URLs to a working installation.
+//! `untorn init`: sets up the servers with administrators' logins, and writes the configuration.
 //!
-//! It rehearses on all servers before it commits on any, and does only what is missing. So after a
-//! failure it can simply be run again.
+//! The command first *rehearses* on every server: it runs the set-up in a transaction, and rolls
+//! that back. The result is a `Plan`. Once the user has confirmed the plan, the same code runs
+//! again and commits. Each step adds only what is missing, so the command can be repeated after a
+//! failure.
+//!
+//! The *way back* is the opposite direction of replication, which `--way-back` prepares for a later
+//! switchover.
 
 mod configuration;
 mod context;
@@ -55,6 +60,7 @@ pub async fn init(
     let mut run = Box::pin(Run::connect(options, user)).await?;
     let mut plan = run.rehearse().await?;
     if options.dry_run {
+        // A dry run prints the SQL even if an obstacle then makes the command fail.
         plan.print_sql(&run.context, out)?;
         plan.check()?;
     } else {
@@ -86,8 +92,8 @@ pub async fn init(
     Ok(())
 }
 
-/// Combines the options with an existing configuration. The way back is known only once the servers
-/// have been asked.
+/// Combines the options with an existing configuration. The caller fills in `way_back`, which
+/// depends on the state of the servers.
 fn initial_context<'a>(
     options: &'a InitOptions,
     user: &'a dyn User,
@@ -130,9 +136,10 @@ fn initial_context<'a>(
 /// One run, after it has connected to all servers.
 struct Run<'a> {
     context: Context<'a>,
+    /// The existing configuration file, if there is one.
     installed: Option<Installed>,
     servers: Servers,
-    /// `None` without a PostgreSQL replica.
+    /// What the replica copies from the primary. `None` without a PostgreSQL replica.
     model: Option<Model>,
 }
 
@@ -162,8 +169,8 @@ impl<'a> Run<'a> {
         Box::pin(Plan::rehearse(servers, model.as_ref(), installed.as_ref(), context)).await
     }
 
-    /// Creates the replica's missing databases, and returns the plan of a rehearsal in them. If
-    /// that fails, they are dropped again. Returns `None` if none was missing.
+    /// Creates the replica's missing databases, rehearses again, and returns the new plan. Returns
+    /// `None` if no database was missing. On failure, the new databases are dropped again.
     async fn create_databases(&mut self) -> Result<Option<Plan>, SetupError> {
         let mut created = Vec::new();
         let create_and_rehearse = async {
@@ -208,6 +215,8 @@ impl<'a> Run<'a> {
             }
         }
 
+        // The schema is read and built with the daemon's logins, so both sides must have their
+        // roles by now.
         let warnings = if changes_replica || self.context.is_reversed() {
             self.build_schemas().await?
         } else {
@@ -225,6 +234,8 @@ impl<'a> Run<'a> {
             Box::pin(set_up_replica(&mut replica.server, model, &self.context, Mode::Commit))
                 .await?;
         }
+
+        // The log's database is owned by the writing role, which the loop above has created.
         if let Some(log) = &plan.log
             && let Some(first) = self.servers.replicas.first_mut()
         {
@@ -238,6 +249,7 @@ impl<'a> Run<'a> {
     async fn build_schemas(&mut self) -> Result<Vec<String>, SetupError> {
         let mut warnings = Vec::new();
         for following in self.servers.following(&self.context)? {
+            // A promoted database no longer follows its former sources.
             if following.server.holds(IS_PROMOTED).await? {
                 continue;
             }

@@ -5,8 +5,9 @@ use std::time::Duration;
 /// How often a daemon looks for a configuration that a Kubernetes job has yet to store.
 pub const CONFIG_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many transactions of `untorn uninstall` share a round trip. 3,000 tables that are 80 ms away
-/// then take ten seconds. `join_all` polls up to 30 futures together, as a session requires.
+/// How many transactions of `untorn uninstall` share a round trip. With a round trip of 80 ms,
+/// 3,000 tables then take ten seconds. The value must not exceed 30: a session needs its futures
+/// polled together, and `join_all` does that only up to that number.
 pub const UNINSTALL_PIPELINE_MAX: usize = 25;
 
 /// How often `untorn uninstall` plans for one server: to join untorn's role, to remove, to catch up
@@ -20,7 +21,8 @@ pub const UNINSTALL_SHOWN_MAX: usize = 5;
 /// How often a switchover checks whether its next step can begin.
 pub const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a switchover makes writers wait before it leaves the way back to a rebuild.
+/// How long `switchover --back` tries to lock the new primary's tables. After that, the opposite
+/// direction needs a rebuild.
 pub const SWITCHOVER_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How many warnings of one kind `untorn init` prints, so that its output fits on a screen.
@@ -29,7 +31,7 @@ pub const INIT_WARNINGS_PRINTED: usize = 6;
 /// How many statements share a round trip when `untorn init` sets up roles and privileges.
 pub const INIT_STEPS_AT_ONCE: usize = 100;
 
-/// A sequence is taken to collide with another shard's if it comes this close to that one's first
+/// Two shards' sequences count as colliding if one is within this many steps of the other's first
 /// value.
 pub const INIT_SEQUENCE_GAP_MIN: i128 = 100_000;
 

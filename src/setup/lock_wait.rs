@@ -1,5 +1,7 @@
-//! Waits for the application's locks by trying again, since its queries would queue behind a long
-//! request for a lock (rule "give way").
+//! Lets `untorn init` and `untorn uninstall` wait for locks without blocking the application.
+//!
+//! PostgreSQL queues new queries behind a waiting lock request. So these commands request each lock
+//! with a brief timeout, and pause before they try again (rule "give way").
 
 use crate::limits::{LOCK_RETRY_INTERVAL, LOCK_WAIT_MAX};
 use crate::user::User;
@@ -11,6 +13,7 @@ use untorn_pg_client::limits::{AUTOVACUUM_LOCK_TIMEOUT, BRIEF_LOCK_TIMEOUT_MS};
 pub(crate) struct LockWait<'a> {
     user: &'a dyn User,
     deadline: Instant,
+    /// The last reason for waiting that the user was shown.
     announced: Option<String>,
 }
 
@@ -44,7 +47,10 @@ impl<'a> LockWait<'a> {
 }
 
 /// Returns SQL that runs `statements` with a brief lock timeout, after canceling any autovacuum of
-/// `table`. The first lock blocks no query, so it can be requested for as long as that takes.
+/// `table`.
+///
+/// PostgreSQL cancels an autovacuum only after a lock request has waited for `deadlock_timeout`.
+/// The first lock can wait that long, because its mode blocks neither reads nor writes.
 pub(crate) fn after_canceling_autovacuum(table: &str, statements: &str) -> String {
     format!(
         "SET LOCAL lock_timeout = '{AUTOVACUUM_LOCK_TIMEOUT}';

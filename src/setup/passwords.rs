@@ -15,6 +15,7 @@ pub(crate) fn new_password() -> String {
 }
 
 pub(crate) struct Passwords {
+    /// The path of the configuration file.
     config: PathBuf,
     by_role: BTreeMap<String, String>,
 }
@@ -40,6 +41,7 @@ impl Passwords {
         self.config.with_file_name(format!("{role}.password"))
     }
 
+    /// Returns a role's password, or an empty string if the role was not loaded.
     pub(crate) fn of(&self, role: &str) -> &str {
         self.by_role.get(role).map_or("", String::as_str)
     }

@@ -33,8 +33,8 @@ pub struct PromoteOptions {
     pub client: ClientOptions,
 }
 
-/// Performs the action, and passes the daemon's report to `print_report`, also if that report makes
-/// the operation fail.
+/// Performs the action, and passes the daemon's report to `print_report`. The report is printed
+/// even if its contents then make the operation fail.
 pub async fn promote(
     options: &PromoteOptions,
     user: &dyn User,
@@ -59,6 +59,8 @@ pub async fn promote(
     let mut report = client.promote_with(request, options.timeout).await?;
     let is_promoted = !report.promoted_at.is_empty();
 
+    // Keep the application from writing to both sides. The promotion has already happened, so a
+    // failure here is only a warning.
     if ends_replication
         && is_promoted
         && let Some(installation) = installation
@@ -146,6 +148,7 @@ async fn close_sources(file: &Path, reversals: u32, report: &mut Report) -> Resu
         side.end_sessions().await?;
         side.close().await?;
 
+        // The daemon's warning about this server is no longer true.
         report
             .warnings
             .retain(|warning| !warning.starts_with(&format!("{name} still accepts writes")));
@@ -156,7 +159,8 @@ async fn close_sources(file: &Path, reversals: u32, report: &mut Report) -> Resu
     Ok(())
 }
 
-/// Takes the remaining steps, and removes the gaps that they close, or will close at a promotion.
+/// Runs the report's remaining steps with the administrators' logins. Afterward, the report lists
+/// only the steps that failed, and the gaps that an administrator's step does not close.
 async fn finish_as_administrator(urls: &[String], report: &mut Report) -> Result<(), SetupError> {
     if urls.is_empty() {
         return Ok(());

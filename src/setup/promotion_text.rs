@@ -1,4 +1,7 @@
 //! Prints the report of a promotion, which `untorn promote` and `untorn switchover` share.
+//!
+//! A *risk* is a reason why transactions may be lost. A *gap* is a difference that may keep the
+//! application from working on the replica.
 
 use crate::limits::SEQUENCES_LISTED;
 use std::io::{self, Write};

@@ -39,9 +39,9 @@ pub async fn retire(
         SlotList::restore(&data_dir, slots).map_err(SetupError::other)?;
     }
 
-    // A daemon that never started, perhaps for lack of a password file, has created nothing. So an
-    // error in the configuration is reported only after this check. A missing data directory proves
-    // nothing if it is only scratch space.
+    // A daemon that never started, perhaps for lack of a password file, has created no slots. So a
+    // missing data directory is checked for before an invalid configuration is reported. If rows
+    // are staged in the log, the directory is only scratch space, and its absence proves nothing.
     let config = Configuration::load(file, &vars).and_then(Configuration::daemon);
     let is_scratch = config.as_ref().is_ok_and(|config| config.staging.is_some());
     if !is_scratch && !data_dir.try_exists().map_err(SetupError::other)? {

@@ -5,6 +5,10 @@
 //! `demotion` of the old primary, and the record that makes the daemon change its direction. The
 //! servers show how far it has come, so a command that is repeated continues there. The replica
 //! accepts writes only after the old primary has been closed.
+//!
+//! A switchover is planned, and loses nothing. A rejoin follows a failover with `untorn promote`,
+//! so the old primary may have commits that the new one lacks. In these modules, `old` and `new`
+//! are the primaries before and after the reversal.
 
 mod access;
 mod administrators;
@@ -44,6 +48,8 @@ pub async fn switchover(
     let (mut reversal, stage) = Box::pin(Reversal::connect(&options.common, user)).await?;
     let old = reversal.old_name();
     let new = reversal.new_name();
+
+    // With `--to`, repeating a finished switchover does not switch back.
     let is_to_old = match &options.to {
         Some(name) => reversal.is_old(name)?,
         None => false,
@@ -80,6 +86,7 @@ async fn begin(
     let old = reversal.old_name();
     let new = reversal.new_name();
     if !options.only_check {
+        // An interrupted attempt may have left the application locked out.
         reversal.let_application_back(out).await?;
     }
     let plan = Box::pin(reversal.preflight(options, out)).await?;
@@ -96,6 +103,8 @@ async fn begin(
     let mut signals = Signals::new()?;
     let paused_at = reversal.promote(options.clients, &mut signals, out).await?;
     let starts = reversal.open(&plan, paused_at, out).await.map_err(SetupError::unfinished)?;
+
+    // The application can write again, so a signal may interrupt the rest.
     tokio::select! {
         result = Box::pin(reversal.complete(plan, starts, options.clients, out)) => result,
         () = signals.terminated() => Err(SetupError::Interrupted.unfinished()),
@@ -116,8 +125,9 @@ async fn resume(
         &format!("{new} has been promoted. Make {old} its replica?"),
     )?;
 
-    // While the application is locked out, nobody may be able to write, so the daemon is asked only
-    // later.
+    // If the application is not locked out, it may have written to the old primary since the
+    // promotion. If it is locked out, possibly neither side accepts writes, so this check is left
+    // until the new primary is open.
     if !reversal.old[0].is_locked_out().await? {
         let report = reversal.ask_daemon(PromoteAction::UpdateMissing).await?;
         if report.missing_committed + report.missing_prepared > 0 {
@@ -168,6 +178,8 @@ pub async fn rejoin(
     reversal.finish(replica, out).await
 }
 
+/// Makes the old primary the replica. The two sides may have diverged, so its rows are always
+/// rebuilt.
 async fn demote_after_failover(
     reversal: &mut Reversal<'_>,
     options: &RejoinOptions,

@@ -58,6 +58,7 @@ pub async fn uninstall(
         wait_for_daemons(&servers, &configured, options.timeout).await?;
     }
 
+    // These plans are only shown. `clean` plans again before it changes a database.
     let mut plans = Vec::new();
     for (index, server) in servers.iter().enumerate() {
         plans.push(plan(server, &servers[..index]).await?);
@@ -134,6 +135,8 @@ async fn wait_for_daemons(
 
 /// Plans for one database. `earlier` has the servers that are cleaned before this one.
 async fn plan(server: &Server, earlier: &[Server]) -> Result<Plan, SetupError> {
+    // Roles are shared by all databases of a server, so the last database to be cleaned drops
+    // untorn's role.
     let cleaned: Vec<&str> = earlier
         .iter()
         .filter(|other| other.cluster == server.cluster && other.side == server.side)

@@ -1,4 +1,6 @@
 //! `untorn check`: prints what would keep a configuration from running.
+//!
+//! The checks themselves are in `untorn_service::check`.
 
 use crate::args::{ConfigArgs, duration, http_url};
 use crate::error::CommandError;

@@ -1,4 +1,7 @@
 //! `untorn cut`: saves what is needed to restore all source servers to the same point in time.
+//!
+//! A *cut* is one WAL position for each server, with the prepared transactions to commit after
+//! recovering to it. The daemon chooses the cut, and this module writes it to a directory.
 
 mod files;
 
@@ -79,6 +82,7 @@ pub async fn cut(args: &CutArgs, out: &mut impl Write) -> Result<(), CommandErro
 fn server_files(time: &str, servers: &[ServerCut]) -> Result<Vec<(String, String)>, CommandError> {
     let mut contents = Vec::new();
     for server in servers {
+        // The name comes from the daemon, and must not lead out of the cut's directory.
         if server.name.contains(std::path::is_separator) {
             return Err(CommandError::other(format!(
                 "server name {:?} is not a valid file name",
@@ -120,6 +124,7 @@ fn write_dir(dir: &Path, name: &str, files: &[(String, String)]) -> io::Result<P
         return Err(error);
     }
 
+    // Syncing the parent directory makes the rename durable.
     File::open(dir)?.sync_all()?;
     Ok(complete)
 }

@@ -109,6 +109,7 @@ impl InitArgs {
     }
 }
 
+/// Parses `--prefix`. The value is used in SQL without quotes, and in the names of slots.
 fn prefix(text: &str) -> Result<String, Expected> {
     let is_valid = text.len() <= 20
         && text.starts_with(|c: char| c.is_ascii_lowercase())
@@ -136,6 +137,7 @@ pub async fn init(args: &InitArgs, out: &mut impl Write) -> Result<(), CommandEr
         return Ok(());
     }
 
+    // Only a check with the written configuration shows whether the daemon's logins work.
     let options = CheckOptions {
         config_file: &args.config,
         connect: true,
@@ -148,6 +150,7 @@ pub async fn init(args: &InitArgs, out: &mut impl Write) -> Result<(), CommandEr
     findings.errors.or(())?;
     writeln!(out, "to start: {}", command("run --config", &args.config.to_string_lossy()))?;
 
+    // The daemon's pod starts once the Secret has a configuration, so this comes last.
     if let Some(secret) = &mut secret {
         secret.store_configuration(&args.config).await?;
     }

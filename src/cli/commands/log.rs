@@ -101,6 +101,7 @@ fn print_entry(entry: &Entry, format: Format, out: &mut impl Write) -> Result<()
     Ok(())
 }
 
+/// Prints the state of the replayed log. In text format, the line begins with `prefix`.
 fn print_summary(
     replay: &ReplayedLog,
     format: Format,

@@ -1,4 +1,6 @@
 //! `untorn promote`: ends replication for good, and says what is missing.
+//!
+//! `untorn_setup::promotion` does the work. This module has the arguments and the JSON output.
 
 use crate::args::{AdminArgs, ConfirmArgs, duration};
 use crate::error::CommandError;

@@ -29,8 +29,10 @@ pub struct SkipArgs {
 }
 
 /// Skips a transaction that the replica rejects, and prints the transactions that depend on it.
+/// With `--table`, accepts that a table differs from its source instead.
 ///
 /// # Errors
+///
 /// The replica is not rejecting that transaction, or the daemon does not respond.
 pub async fn skip(args: &SkipArgs, out: &mut impl Write) -> Result<(), CommandError> {
     let request = SkipRequest {
@@ -125,6 +127,8 @@ pub async fn recopy(args: &RecopyArgs, out: &mut impl Write) -> Result<(), Comma
     } else {
         args.admin.connect().await?
     };
+
+    // With `--all`, both arguments are `None`, which requests a rebuild.
     let copies = client.recopy(args.tablet.as_deref(), args.table.as_deref()).await?;
 
     if args.all && args.format == Format::Text {

@@ -82,6 +82,7 @@ pub fn daemon(args: &RunArgs) -> Result<(), CommandError> {
     if args.await_config && !file.exists() {
         let has_appeared = block_on(await_config(file, &Terminal::NeverAsks))?;
         if !has_appeared {
+            // A signal has ended the wait, which is a normal shutdown.
             return Ok(());
         }
     }

@@ -54,6 +54,7 @@ pub enum RowFormat {
     Csv,
 }
 
+/// Parses `SERVER=LSN`. A bare LSN gives an empty server name.
 fn server_position(text: &str) -> Result<ServerPosition, Expected> {
     let (server, lsn) = text.split_once('=').unwrap_or(("", text));
     let position = parse_lsn(lsn).ok_or(Expected(

@@ -71,6 +71,7 @@ pub struct SourceForgetArgs {
 /// The JSON output for one slot.
 #[derive(Serialize)]
 struct SlotReport<'a> {
+    /// The name of the source server.
     tablet: &'a str,
     slot: &'a str,
     outcome: &'static str,

@@ -64,6 +64,8 @@ pub async fn status(args: &WaitArgs, out: &mut impl Write) -> Result<(), Command
 /// The daemon does not respond. Once the screen is active, it waits for the daemon instead.
 pub async fn top(args: &StatusArgs) -> Result<(), CommandError> {
     let daemon = args.admin.options().daemon()?;
+
+    // Fail before taking over the screen if no daemon responds.
     daemon.connect().await?;
     Ok(Top::new(daemon.address, args.format).run().await?)
 }

@@ -92,6 +92,8 @@ pub fn switchover(args: &SwitchoverArgs, out: &mut impl Write) -> Result<(), Com
     start_logging(REVERSAL_LOG_FILTER)?;
     let terminal = args.common.confirm.terminal();
     let common = args.common.options();
+
+    // `--force` comes only together with `--unlock`, so it must be tested first.
     if args.force {
         return block_on(switchover::reopen(&common, &terminal, out));
     }

@@ -53,6 +53,8 @@ impl UninstallArgs {
 pub async fn uninstall(args: &UninstallArgs, out: &mut impl Write) -> Result<(), CommandError> {
     let secret = args.secret.read().await?;
     if let Some(secret) = &secret {
+        // Without a configuration, this Helm release never completed `untorn init`. What the
+        // servers have may then belong to another release.
         if !secret.has_configuration() {
             eprintln!("nothing was changed, because the Secret has no configuration");
             return Ok(());

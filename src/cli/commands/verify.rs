@@ -1,4 +1,8 @@
 //! `untorn verify`: compares the replica's rows or schema with those of its sources.
+//!
+//! The daemon compares the rows, one table for each request. Schemas are compared in this process.
+//! With `--resume`, each table's result is saved as a line of JSON, so that a later run can skip
+//! the equal tables.
 
 use crate::args::AdminArgs;
 use crate::error::CommandError;
@@ -106,6 +110,7 @@ async fn verify_rows(args: &VerifyArgs, out: &mut impl Write) -> Result<bool, Co
     Ok(report.equal)
 }
 
+/// Has the daemon compare one table, and shows the progress meanwhile.
 async fn compare(client: &mut AdminClient, table: String) -> Result<TableReport, CommandError> {
     let mut events = client.verify(&table).await?;
     let mut differences = Vec::new();
@@ -158,6 +163,7 @@ fn append_report(file: &Path, report: &TableReport) -> Result<(), CommandError> 
     line.push('\n');
     let opened = OpenOptions::new().create(true).read(true).append(true).open(file);
     let written = opened.and_then(|mut opened| {
+        // End the line that an interrupted run has left, or this result would be unreadable too.
         if ends_mid_line(&opened)? {
             line.insert(0, '\n');
         }

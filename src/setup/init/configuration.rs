@@ -1,5 +1,6 @@
-//! The text of the configuration. A file that exists is only appended to, so its edits and comments
-//! stay.
+//! Generates the text that `untorn init` writes to the configuration file.
+//!
+//! An existing file is only appended to, which preserves the user's edits and comments.
 
 use super::context::Context;
 use super::installed::Installed;
@@ -22,15 +23,16 @@ pub(super) struct Entry {
 pub(super) struct Additions {
     pub(super) sources: Vec<Entry>,
     pub(super) replicas: Vec<Entry>,
-    /// The `[log]` section.
+    /// The `[log]` section, or `None` if the transaction log stays in the data directory.
     pub(super) log: Option<String>,
+    /// Whether to add a `[way_back]` section.
     pub(super) has_way_back: bool,
     /// The tables of which only the rows of `first_source` are replicated.
     pub(super) shared: Vec<String>,
     pub(super) first_source: String,
 }
 
-/// Returns a line for a list of strings, unless it is empty.
+/// Returns the TOML line `key = [values]`, or an empty string if there are no values.
 fn list_key(key: &str, values: &[String]) -> String {
     if values.is_empty() {
         return String::new();
@@ -40,6 +42,7 @@ fn list_key(key: &str, values: &[String]) -> String {
 }
 
 impl Entry {
+    /// Formats the server as an element of the TOML array `list`, with the password file of `role`.
     fn text(&self, list: &str, role: &str) -> String {
         let name = string(&self.name);
         let url = string(&self.url);
@@ -139,6 +142,8 @@ impl Additions {
         let text = self.sources_text(installed.list_key(), context)
             + &self.shared_text()
             + &self.way_back_text(context);
+
+        // TOML does not allow `[[source.servers]]` to extend an array that was written inline.
         if format!("{}{text}", installed.text).parse::<toml::Table>().is_err() {
             let file = context.options.config.display();
             return Err(SetupError::other(format!(
@@ -194,7 +199,8 @@ fn validate(text: &str, context: &Context<'_>) -> Result<(), SetupError> {
     create_file(&file, 0o600, &text)?;
 
     let mut vars = config::process_vars();
-    // A sharding rule may name servers that this text lacks. The final check reads it.
+    // A sharding rule in the environment may name servers that this text lacks. Such rules are left
+    // to the check at the end of `untorn init`.
     vars.retain(|name, _| !name.to_uppercase().starts_with("UNTORN__WAY_BACK__"));
     Configuration::load(&file, &vars)?.daemon()?;
     Ok(())

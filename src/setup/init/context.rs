@@ -20,6 +20,7 @@ pub(super) struct Context<'a> {
     /// The schemas whose definitions follow to the replica.
     pub(super) schemas: Arc<Selection>,
     pub(super) table_patterns: TablePatterns,
+    /// `None` if the installation has no way back, and none was requested.
     pub(super) way_back: Option<WayBack>,
 }
 
@@ -43,7 +44,7 @@ pub(super) struct WayBack {
     pub(super) is_reversed: bool,
     /// The name of the source whose server gets the transaction log.
     pub(super) first_source: String,
-    /// Whether the sources are shards that no distribution column describes, so that their schemas
-    /// cannot follow.
+    /// Whether there are several sources, and no distribution column says how rows are divided
+    /// among them. Migrations cannot be replicated back to such shards.
     pub(super) has_shards: bool,
 }

@@ -1,5 +1,8 @@
-//! The databases that `untorn init` creates on the replica's server. CREATE DATABASE cannot be part
-//! of a transaction, and so cannot be rehearsed.
+//! Creates the replica's database and the transaction log's database, for `untorn init`.
+//!
+//! The rest of the set-up is rehearsed in a transaction that is rolled back. `CREATE DATABASE`
+//! cannot run in a transaction, so here the statements are only described until the user has
+//! confirmed them.
 
 use super::context::Context;
 use super::report::Report;
@@ -16,7 +19,8 @@ const MAY_CREATE: &str =
 pub(super) struct ReplicaDatabase {
     pub(super) address: Address,
     pub(super) target: Target,
-    /// A session in that database, or in another one of its server while it is missing.
+    /// A session in the replica's database. While `exists` is false, the session is in another
+    /// database of the same server.
     pub(super) server: Administrator,
     pub(super) exists: bool,
 }
@@ -48,6 +52,8 @@ impl ReplicaDatabase {
 
     fn create_sql(&self, locale: Option<&Locale>) -> String {
         let options = locale.map(Locale::options_sql).unwrap_or_default();
+
+        // Only `template0` can be copied with a different encoding or locale.
         format!("CREATE DATABASE {} TEMPLATE template0 {options};", quote(self.target.database()))
     }
 
@@ -97,6 +103,7 @@ impl ReplicaDatabase {
 
     /// Undoes [`Self::create`], with the session that it has returned.
     pub(super) async fn drop_again(&mut self, session: Administrator) -> Result<(), SetupError> {
+        // This closes the session in the new database, which would prevent dropping it.
         self.server = session;
         self.exists = false;
         self.server.text(&format!("DROP DATABASE {}", quote(self.target.database()))).await?;
@@ -104,8 +111,8 @@ impl ReplicaDatabase {
     }
 }
 
-/// The statements that set up the transaction log's database, as far as it is missing. In a
-/// database of its own, long queries on the replica do not block its vacuum.
+/// The statements that are still needed to set up the transaction log's database. The log has a
+/// separate database so that long queries on the replica do not hold back its vacuum.
 pub(super) struct LogCreation {
     name: String,
     statements: Vec<String>,
@@ -172,8 +179,9 @@ impl LogDatabase {
         let server = &mut replica.server;
         let Some(creation) = LogCreation::plan(server, context).await? else { return Ok(None) };
 
-        // The log is named after the OID of the replica's database. Another replica on this server,
-        // or one that was dropped, has another OID.
+        // The log is named after the OID of the replica's database, so it cannot be confused with
+        // the log of another replica, or of a dropped one. A missing database gets a placeholder
+        // until it has been created and the plan is made again.
         let oid_query = "SELECT oid FROM pg_database WHERE datname = current_database()";
         let oid = if replica.exists { server.text(oid_query).await? } else { None };
 

@@ -1,4 +1,5 @@
-//! `--distribute-by`: a replica of several servers, or a Citus cluster.
+//! Checks and describes `untorn init --distribute-by`, which spreads the replica over several
+//! servers or a Citus cluster. The value of the *distribution column* selects each row's server.
 
 use super::context::Context;
 use super::installed::Installed;
@@ -10,8 +11,8 @@ use crate::error::SetupError;
 use untorn_pg_client::citus_version;
 use untorn_schema::distribution::{Effects, effects};
 
-/// Returns the distribution column. Refuses options that would change that of an existing
-/// configuration.
+/// Returns the distribution column, or `None` if the replica is not distributed. Fails if the
+/// options contradict an existing configuration.
 pub(super) fn column(
     options: &InitOptions,
     installed: Option<&Installed>,
@@ -43,8 +44,7 @@ pub(super) fn column(
     Ok(column)
 }
 
-/// Returns the lines that say where the tables go, and list every constraint that suffers from
-/// that.
+/// Returns the summary's lines about where the tables go, and which constraints are affected.
 pub(super) fn describe(survey: &Survey, context: &Context<'_>) -> Result<Vec<String>, SetupError> {
     let Some(column) = &context.schemas.distribution_column else { return Ok(Vec::new()) };
     let Effects { distributed, everywhere, on_coordinator, constraints } =
@@ -75,7 +75,8 @@ pub(super) fn describe(survey: &Survey, context: &Context<'_>) -> Result<Vec<Str
     Ok(lines)
 }
 
-/// Refuses a distribution that only Citus could do, and what does not work with Citus.
+/// Fails if the options need Citus and the replica lacks it, or if the replica has Citus and the
+/// options do not work with it.
 pub(super) async fn check_citus(
     servers: &Servers,
     context: &Context<'_>,
@@ -84,6 +85,8 @@ pub(super) async fn check_citus(
         let server = &replica.server;
         let version =
             citus_version(&server.sql).await.map_err(|failure| server.error(&failure.message))?;
+
+        // If the database is missing, the version was read from another database.
         let has_citus = replica.exists && version.is_some();
         if context.schemas.is_for_citus && !has_citus {
             return Err(server.error(

@@ -1,5 +1,8 @@
 //! Gives a replica what only an administrator can copy from the sources: their roles, extensions,
 //! parameters and owner. These steps run in the transaction that `replica` has begun.
+//!
+//! The replica's tables are not created here. A rehearsal, whose transaction is rolled back, only
+//! previews them for the report. The `schema` module builds them after the commit.
 
 use super::context::Context;
 use super::model::Model;
@@ -13,6 +16,7 @@ use untorn_schema::{Blueprint, Preview};
 /// What earlier runs have made of the database.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum State {
+    /// The database has no schema `untorn` yet.
     New,
     Replica,
     /// A former replica, which must not get the roles of its former sources again.
@@ -40,6 +44,7 @@ pub(super) async fn imitate_sources(
         ));
     }
 
+    // The roles come first, because the later steps refer to them.
     let count = script.steps(&roles.new_roles()).await?;
     script.describe(format!("create {} of the sources", counted(count, "role")));
     if context.has_logins() {
@@ -49,6 +54,7 @@ pub(super) async fn imitate_sources(
     script.steps(&roles.memberships()).await?;
     script.describe("give the roles their memberships, attributes and CONNECT privileges");
 
+    // To run migrations, untorn's role needs the privileges of the objects' owners.
     let blueprint = Blueprint::new(script.sql, described, &context.schemas, role).await?;
     let count =
         script.steps(&roles.trust(&blueprint.owners()).map_err(Failure::connection)?).await?;
@@ -76,6 +82,8 @@ pub(super) async fn imitate_sources(
     if mode == Mode::Commit {
         return roles.record(script.sql).await;
     }
+
+    // The preview runs as untorn's role, which will also build the schema.
     script.sql.text(&format!("SET LOCAL ROLE {role}")).await?;
     let preview = blueprint.preview(script.sql).await?;
     script.sql.text("RESET ROLE").await?;
@@ -86,7 +94,8 @@ pub(super) async fn imitate_sources(
     Ok(())
 }
 
-/// Gives untorn's role what it needs to take the database's own objects over after a switchover.
+/// Prepares a database whose schema does not follow now. untorn's role gets the privileges to take
+/// over the database's objects after a switchover.
 pub(super) async fn prepare_following(
     script: &mut Script<'_>,
     survey: &Survey,

@@ -1,7 +1,8 @@
-//! A configuration that exists already, and which of its servers the command line names.
+//! Reads the configuration file of an earlier `untorn init`, and matches its servers with those on
+//! the command line.
 //!
-//! It is read without the daemon's checks, because files that it names may be missing until this
-//! run.
+//! The file is parsed without the daemon's validation, because it may name password files that this
+//! run has yet to create.
 
 use super::context::Context;
 use super::databases::ReplicaDatabase;
@@ -41,6 +42,7 @@ struct Section {
     distribution_column: Option<String>,
 }
 
+/// A server's entry, or the `[log]` section.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct Entry {
@@ -76,6 +78,7 @@ fn is_same_address(one: &Target, other: &Target) -> bool {
 }
 
 impl Installed {
+    /// Returns `None` if the file does not exist.
     pub(super) fn read(file: &Path) -> Result<Option<Self>, SetupError> {
         if !file.exists() {
             return Ok(None);
@@ -158,12 +161,14 @@ impl Installed {
         section.servers.iter().chain(&section.tablets).map(target).collect()
     }
 
-    /// Returns the index of the server that an entry stands for. The entry's URL may be another way
-    /// to it, or one that only the daemon's network has.
+    /// Returns the index of the command line's server that a configured `entry` refers to. `asked`
+    /// has the command line's addresses, and `servers` has the sessions, in the same order.
     async fn find(entry: &Target, servers: &[&Administrator], asked: &[Target]) -> Option<usize> {
         if let Some(index) = asked.iter().position(|target| is_same_address(target, entry)) {
             return Some(index);
         }
+
+        // Different addresses may lead to the same database, so ask the server who it is.
         let read_identity = async { Identity::read(&mut entry.sql().await?).await };
         match read_identity.await {
             Ok(identity) => servers.iter().position(|server| server.identity == identity),
@@ -188,9 +193,8 @@ impl Installed {
         Err(SetupError::at(entry, message))
     }
 
-    /// Gives the sources the names that they have in the file, and the new ones names that are
-    /// free. Returns the file's entries, each with the index of its source if the command line has
-    /// it.
+    /// Renames each source that the file already has to its configured name, and gives new sources
+    /// unused names. Returns the file's sources.
     pub(super) async fn match_sources(
         &self,
         sources: &mut [Administrator],

@@ -1,4 +1,7 @@
 //! `--with-logins`: lets the sources' users log in at the replica.
+//!
+//! Passwords are copied as *verifiers*, the hashes that PostgreSQL stores in `pg_authid`. If the
+//! administrator may not read that catalog, the roles get no password, and the user is warned.
 
 use super::report::listed;
 use super::script::Script;
@@ -41,8 +44,8 @@ pub(super) struct Logins {
 }
 
 impl Logins {
-    /// Adds a server's logins, unless an earlier one has them. Returns whether their passwords are
-    /// readable.
+    /// Adds a server's logins, except for roles that an earlier server has provided. Returns
+    /// whether this session may read the passwords.
     pub(super) async fn read(&mut self, sql: &mut Sql) -> Result<bool, Failure> {
         let has_passwords = sql.text(MAY_READ_PASSWORDS).await?.is_some();
         let catalog = if has_passwords { "pg_authid" } else { "pg_roles" };
@@ -77,6 +80,8 @@ impl Logins {
         for (role, is_untorns) in roles {
             let Some(login) = self.logins.get(role) else { continue };
             let existing = at_replica.logins.get(role);
+
+            // A role that untorn has not created may be an unrelated user with the same name.
             if !is_untorns {
                 if existing.is_none() {
                     withheld.push(role);
@@ -84,6 +89,7 @@ impl Logins {
                 continue;
             }
             if let Some(existing) = existing {
+                // The passwords can be compared only if they are readable on both sides.
                 let has_other_password = has_passwords
                     && login.verifier.is_some()
                     && existing.verifier != login.verifier;

@@ -11,6 +11,7 @@ use crate::error::SetupError;
 pub(super) const IS_PROMOTED: &str =
     "EXISTS (SELECT FROM pg_tables WHERE (schemaname, tablename) = ('untorn', 'promotion'))";
 
+/// Everything that `untorn init` reads from the primary in order to set up a replica.
 pub(super) struct Model {
     pub(super) survey: Survey,
     /// The primary's logins. They are read only if the replica is to get them.
@@ -31,6 +32,7 @@ impl Model {
         }
     }
 
+    /// Reads the model after a switchover has made the configured replica the primary.
     async fn of_configured_replica(
         servers: &mut Servers,
         context: &Context<'_>,
@@ -53,8 +55,8 @@ impl Model {
         let survey = Survey::read(&servers.surveyed().await, context).await?;
         let mut model = Self { survey, logins: Logins::default(), is_way_back: false };
 
-        // The first source that has a login decides it, so they are read in the configuration's
-        // order. Only those on the command line have an administrator's session.
+        // If several sources have the same login, the first one in the configuration wins. Sources
+        // that are not on the command line are skipped, for lack of an administrator's session.
         for (index, target) in servers.all_sources.iter().enumerate() {
             let given =
                 servers.sources.iter_mut().find(|source| source.target.name() == target.name());

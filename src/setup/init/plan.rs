@@ -1,4 +1,7 @@
-//! Everything that one run changes, as the rehearsals on all servers have found it.
+//! Works out and prints what one run of `untorn init` will change.
+//!
+//! Each server's set-up is *rehearsed*: it runs in a transaction that is rolled back, and yields a
+//! `Report`. A `Plan` combines those reports with the changes to the configuration file.
 
 use super::configuration::{Additions, Entry};
 use super::context::Context;
@@ -23,9 +26,11 @@ use untorn_source::postgres::Pattern;
 pub(super) struct Plan {
     /// The rehearsal at each source, in the order of [`Servers::sources`].
     pub(super) sources: Vec<(Server, Report)>,
+    /// The rehearsal at each of the replica's servers.
     pub(super) replicas: Vec<(Server, Report)>,
     /// The lines of [`distribution::describe`].
     distribution: Vec<String>,
+    /// `None` if this run does not place the transaction log on the replica's server.
     pub(super) log: Option<LogDatabase>,
     /// What to write or append to the configuration.
     pub(super) configuration: String,
@@ -126,6 +131,8 @@ impl Plan {
             }
         }
 
+        // After a failover, the log and the staged rows must be on the side that survives
+        // (rule "one primary").
         let stages_in_log = match installed {
             Some(installed) => installed.stages_in_log(),
             None => self.log.is_some(),

@@ -1,6 +1,11 @@
-//! Publishes a source's tables in an order in which none of them ever rejects an update: first the
-//! event triggers for future tables, then the replica identities of the existing ones, and the
-//! publication last.
+//! Publishes a source's tables, for `untorn init`.
+//!
+//! PostgreSQL rejects updates and deletes on a published table that has no replica identity. The
+//! application keeps running, so the order matters: first come the event triggers, which give
+//! future tables an identity, then the identities of the existing tables, and the publication last.
+//!
+//! `Publication::plan` finds out what is missing, `prepare` runs in the set-up's transaction, and
+//! `apply` runs after its commit. A *dormant* publication publishes nothing until a switchover.
 
 use super::options::InitOptions;
 use super::report::{counted, listed};
@@ -11,8 +16,8 @@ use untorn_pg_client::triggers::identity::{self, Unsuitable};
 use untorn_pg_client::triggers::{ADMINISTRATORS, State, Triggers, generated};
 use untorn_pg_client::{Failure, Sql, citus_version, literal, quote};
 
-/// The transactions that may be creating or altering a permanent table, each with a description. A
-/// transaction's own lock on a temporary table cannot be told apart until that table is committed.
+/// Lists the transactions that may be creating or altering a permanent table. An uncommitted table
+/// is not visible in `pg_class`, so a transaction that creates a temporary table is listed too.
 const MIGRATIONS: &str = "
     SELECT DISTINCT virtualtransaction AS id,
         coalesce('process ' || pid, 'a prepared transaction') AS description
@@ -30,7 +35,7 @@ const FOREIGN_TABLES: &str = "
 /// the clause is omitted from statements that somebody else must run.
 const DORMANT: &str = " WITH (publish = '')";
 
-/// A database's part as a source.
+/// How a database is to publish its tables.
 #[derive(Clone, Copy)]
 pub(super) struct Publishing<'a> {
     /// The name of the publication, and the prefix of its reader.
@@ -125,6 +130,8 @@ impl Publication {
             definition
                 .push(format!("CREATE PUBLICATION {} FOR ALL TABLES{parameters};", quote(name)));
         }
+
+        // The publication may also have to be altered to include generated columns.
         let mut left_to_owner = None;
         if let Some(statements) = generated::publish_sql(sql, name).await? {
             let is_foreign = format!("{exists} AND NOT pg_has_role(pubowner, 'USAGE')");
@@ -152,8 +159,8 @@ impl Publication {
         })
     }
 
-    /// Describes the tables that a new publication would break, and the owner's statements that new
-    /// event triggers rely on.
+    /// Returns what must be fixed first: tables whose updates a new publication would break, and
+    /// statements that the publication's owner must run before the event triggers are installed.
     fn obstacles(&self) -> Vec<String> {
         let mut obstacles = Vec::new();
         for Unsuitable { table, fix, .. } in &self.tables {
@@ -201,6 +208,7 @@ impl Publication {
         self.prepare_definition(script).await
     }
 
+    /// Reports the statements that will set the replica identities, without running them.
     async fn prepare_identities(&self, script: &mut Script<'_>) -> Result<(), Failure> {
         let fixable = || self.tables.iter().filter(|table| table.fix.is_some());
         let names: Vec<&str> = fixable().map(|table| &*table.table).collect();
@@ -223,6 +231,7 @@ impl Publication {
         Ok(())
     }
 
+    /// Tests whether this user may define the publication, and reports the statements.
     async fn prepare_definition(&self, script: &mut Script<'_>) -> Result<(), Failure> {
         let name = &self.name;
         if let Err(reason) = script.probe(&self.definition.concat()).await? {
@@ -250,12 +259,17 @@ impl Publication {
             return self.define(sql).await;
         }
         if self.is_new {
+            // A migration that began before the event triggers existed may still commit a table
+            // without an identity.
             wait_for_migrations(sql, user).await?;
         } else {
             // REPLICA IDENTITY FULL requires that the generated columns are published first.
             self.define(sql).await?;
         }
         self.set_identities(sql, user).await?;
+
+        // The tables have been read again, and may now include one that cannot be given an
+        // identity.
         if let Some(obstacle) = self.obstacles().first() {
             return Err(Failure::connection(obstacle));
         }
@@ -285,6 +299,8 @@ impl Publication {
                 let Some(fix) = fix else { continue };
                 match sql.text(&after_canceling_autovacuum(table, fix)).await {
                     Ok(_) => wait.record_progress(),
+                    // The table is busy, or was just dropped or renamed. The next round looks
+                    // again.
                     Err(failure) if failure.is_lock_conflict() || failure.is_undefined_table() => {
                         blocked_table = Some(table);
                     }

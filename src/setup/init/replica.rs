@@ -1,5 +1,9 @@
 //! Makes a database a replica, or brings one up to date: everything that needs an administrator, in
 //! one transaction. `schema` creates the sources' objects afterward.
+//!
+//! Hosted services restrict their administrators in different ways, so most grants are simply
+//! tried. A refusal becomes an *obstacle* in the report if replication needs the grant, and
+//! otherwise a warning.
 
 use super::context::Context;
 use super::imitation::{State, imitate_sources, prepare_following};
@@ -27,7 +31,7 @@ const MAY_ACT_AS_REPLICA: &str = "
             AND setdatabase IN (
                 0, (SELECT d.oid FROM pg_database d WHERE datname = current_database())))";
 
-/// A database's part as a replica.
+/// How a database is to be set up as a replica.
 #[derive(Clone, Copy)]
 pub(super) struct Receiving<'a> {
     /// Whether its schema and roles follow now. Otherwise they are left as they are.
@@ -71,6 +75,7 @@ pub(super) async fn set_up(
         ));
     }
 
+    // With a way back, the database also needs the objects that a switchover uses.
     let mut way_back_sql = None;
     if let Some(name) = receiving.publication
         && !server.holds(&side::is_installed_sql(name)).await?
@@ -129,8 +134,8 @@ impl ReplicaSetup<'_> {
         Ok(report)
     }
 
-    /// Stops early, and without an error, once the script's report has an obstacle for the later
-    /// steps.
+    /// Runs the steps of the set-up. If an obstacle prevents the later steps, it returns `Ok`
+    /// early, with the obstacle in the script's report.
     async fn take_steps(&self, script: &mut Script<'_>) -> Result<(), Failure> {
         let Self { receiving, model, context, mode, state, .. } = *self;
         let role = script.role;
@@ -197,6 +202,7 @@ async fn grant_privileges(script: &mut Script<'_>, database: &str) -> Result<(),
         ));
     }
 
+    // If the role may not set the parameter itself, a default for its sessions is enough.
     let grants = [
         format!("GRANT SET ON PARAMETER session_replication_role TO {role};"),
         format!("ALTER ROLE {role} IN DATABASE {database} SET session_replication_role = replica;"),

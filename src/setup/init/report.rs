@@ -11,9 +11,9 @@ pub(super) struct Report {
     pub(super) statements: Vec<String>,
     /// What the statements do, in words.
     pub(super) changes: Vec<String>,
-    /// What will not work, although replication does.
+    /// Limitations that do not prevent replication.
     pub(super) warnings: Vec<String>,
-    /// What an administrator must do first.
+    /// Problems that prevent the set-up until an administrator has fixed them.
     pub(super) obstacles: Vec<String>,
 }
 

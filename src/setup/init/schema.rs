@@ -1,6 +1,7 @@
-//! Creates the sources' objects at the replica. It logs in as the daemon will, so it sees the same
-//! definitions, and no code of a source runs with the administrator's privileges unless it needs
-//! them.
+//! Creates the sources' tables and other objects at the replica, near the end of `untorn init`.
+//!
+//! This step uses the daemon's logins, so it sees the same definitions as the daemon will. Code
+//! from a source then also runs without the administrator's privileges, unless it needs them.
 
 use super::context::Context;
 use super::servers::Following;
@@ -31,7 +32,7 @@ pub(super) async fn build(
     let built = async {
         let mut sql = writer.sql_with(&[("default_transaction_read_only", "off")]).await?;
         sql.adapt_to_citus().await?;
-        // Nobody queues behind this session's locks yet, so it need not give way.
+        // No readers queue behind this session's locks yet, so it can use a long lock timeout.
         sql.text(&format!("{ACT_AS_REPLICA}; SET {DDL_LOCK_TIMEOUT} = '10s'")).await?;
         let blueprint =
             Blueprint::new(&mut sql, &survey.described, &context.schemas, writer.user()).await?;

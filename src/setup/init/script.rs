@@ -2,6 +2,9 @@
 //!
 //! What a login may do differs between hosted services and their versions, so it is found by
 //! trying. A rehearsal runs the same statements, and rolls them back.
+//!
+//! Several methods return a nested `Result`. The outer error ends the set-up. The inner `Refusal`
+//! only means that the server rejected a statement, and the caller decides whether that matters.
 
 use super::context::Context;
 use super::report::Report;
@@ -29,9 +32,10 @@ pub(super) struct Script<'a> {
     pub(super) sql: &'a mut Sql,
     /// untorn's role at this server. Its name needs no quotes.
     pub(super) role: &'a str,
+    /// The hosted service that runs the server, if one was recognized.
     pub(super) service: Option<&'static ManagedService>,
     pub(super) report: Report,
-    /// How many statements the report's changes describe.
+    /// How many of `report.statements` are already summarized in `report.changes`.
     described: usize,
 }
 
@@ -52,7 +56,8 @@ impl<'a> Script<'a> {
         }
     }
 
-    /// Summarizes the statements since the last call, if there are any.
+    /// Adds `change` to the report as the summary of the statements since the last call. Does
+    /// nothing if there were none.
     pub(super) fn describe(&mut self, change: impl Into<String>) {
         if self.described < self.report.statements.len() {
             self.described = self.report.statements.len();
@@ -142,8 +147,7 @@ impl<'a> Script<'a> {
         Ok(result)
     }
 
-    /// Takes steps that replication can do without, warns of those that fail, and counts the
-    /// others.
+    /// Runs optional steps, and returns how many succeeded. Each refused step adds a warning.
     pub(super) async fn steps(&mut self, steps: &[SetupStep]) -> Result<usize, Failure> {
         let before = self.report.statements.len();
         for batch in steps.chunks(INIT_STEPS_AT_ONCE) {

@@ -45,7 +45,8 @@ impl TablePatterns {
     }
 }
 
-/// Splits a name off the beginning of a pattern. It ends at a dot, unless it is quoted as in SQL.
+/// Splits a pattern into its first name and the rest. The name ends at a dot, unless it is quoted
+/// as in SQL. Returns `None` if a quote is not closed.
 fn split_name(text: &str) -> Option<(String, &str)> {
     let Some(mut rest) = text.strip_prefix('"') else {
         let (name, rest) = text.split_at(text.find('.').unwrap_or(text.len()));

@@ -1,5 +1,8 @@
-//! The servers of one run: those of the command line, and the other sources of an existing
-//! configuration.
+//! Connects to the servers of one `untorn init`, and matches them with an existing configuration.
+//!
+//! Only the servers on the command line have an administrator's session. The configuration's other
+//! sources are read with the daemon's login. "Source" and "replica" mean the sides as configured,
+//! even after a switchover has exchanged them.
 
 use super::configuration::Entry;
 use super::context::Context;
@@ -28,10 +31,12 @@ pub(super) struct Servers {
     pub(super) new_sources: Vec<Entry>,
 }
 
-/// The server whose schema follows now, with the daemon's logins at its sources and there.
+/// A server that currently receives the primary's schema.
 pub(super) struct Following<'a> {
     pub(super) server: &'a mut Administrator,
+    /// The daemon's logins at the primary's servers.
     pub(super) readers: Vec<Target>,
+    /// The daemon's login at `server`.
     pub(super) writer: Target,
 }
 
@@ -63,6 +68,8 @@ impl Servers {
         servers.require_password_files(context).await?;
         servers.place_sources(installed, context).await?;
         servers.place_replicas(installed, context).await?;
+
+        // This check needs the sources' final names, from which the slots' names are derived.
         servers.refuse_foreign_slots(context).await?;
         Ok(servers)
     }
@@ -71,8 +78,9 @@ impl Servers {
         self.all_sources.first().map(|first| first.name().to_owned()).unwrap_or_default()
     }
 
-    /// Returns a login for reading each source's schema. A description omits its reader's own
-    /// privileges, so only the daemon's login gives exactly what the replica gets.
+    /// Returns a login for reading each source's schema: the daemon's if it already works, and
+    /// otherwise the administrator's. The daemon's is preferred because a schema's description
+    /// omits the privileges of the role that reads it.
     pub(super) async fn surveyed(&self) -> Vec<Target> {
         let logins = self.all_sources.iter().zip(&self.readers).map(async |(given, reader)| {
             let is_new = self.new_sources.iter().any(|new| new.name == reader.name());
@@ -106,6 +114,7 @@ impl Servers {
         let readers = self.reverse_readers(context)?;
         let mut all = Vec::new();
         if readers.is_empty() {
+            // Replication runs in the configured direction.
             for (replica, writer) in self.replicas.iter_mut().zip(self.writers.clone()) {
                 all.push(Following {
                     server: &mut replica.server,
@@ -114,6 +123,7 @@ impl Servers {
                 });
             }
         } else if context.way_back.as_ref().is_some_and(|way_back| !way_back.has_shards) {
+            // The direction is reversed, so the configured sources follow.
             for server in &mut self.sources {
                 let url = server.address.url_as(&context.writer, server.target.database());
                 let writer = login(&server.target, &url, &context.writer, context)?;
@@ -135,8 +145,9 @@ impl Servers {
         Ok(())
     }
 
-    /// Fails if another installation uses the name of a new source's slot. That slot may exist only
-    /// if its replica does too, as when the configuration was lost.
+    /// Fails if another installation uses the name of a new source's slot. An existing slot is
+    /// accepted if it is in the source's database and the replica is not new, as when only the
+    /// configuration was lost.
     async fn refuse_foreign_slots(&mut self, context: &Context<'_>) -> Result<(), SetupError> {
         let is_replica_new = match self.replicas.first_mut() {
             Some(replica) => {
@@ -253,8 +264,8 @@ impl Servers {
         Ok(())
     }
 
-    /// Whether the replica has a server of its own. On a source's, the WAL of a transaction log
-    /// would keep the stream busy.
+    /// Whether the replica's first server differs from the servers of all given sources. On a
+    /// source's server, the transaction log's own WAL would keep the stream busy.
     pub(super) fn is_replica_apart(&self) -> bool {
         self.replicas.first().is_some_and(|replica| {
             self.sources
@@ -264,7 +275,8 @@ impl Servers {
     }
 }
 
-/// Returns the daemon's login to a server.
+/// Returns the daemon's login to a server. `role` selects the password file, and `url` names the
+/// user.
 fn login(
     server: &Target,
     url: &str,

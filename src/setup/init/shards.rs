@@ -1,4 +1,8 @@
-//! Finds the keys that several shards of one application have, or will have.
+//! Finds the tables whose rows would clash when several shards are merged into one replica.
+//!
+//! `untorn init` replicates a framework's migration history from the first shard only. It warns
+//! about tables without a usable key, and about sequences that give out the same keys on several
+//! shards.
 
 use super::report::listed;
 use super::survey::open;
@@ -9,8 +13,9 @@ use std::ops::RangeInclusive;
 use untorn_pg_client::{Failure, Target};
 use untorn_source::postgres::TableRules;
 
-/// The tables in which frameworks record their migrations. Each shard has its own times in them. A
-/// name that an application could use for its own data, such as `migrations`, must not be here.
+/// The tables in which frameworks record their migrations. The shards have the same keys there, but
+/// different timestamps. Do not add a name that an application could use for its own data, such as
+/// `migrations`.
 const HISTORIES: [&str; 28] = [
     "SequelizeMeta",
     "__EFMigrationsHistory",
@@ -54,11 +59,14 @@ const FIND_KEYLESS: &str = "
               FROM pg_index WHERE indrelid = c.oid AND indisunique)
         THEN pg_relation_size(c.oid) > 0 END";
 
-/// The values that a sequence gives out, mirrored if it descends.
+/// The values that a sequence gives out. Those of a descending sequence are negated, so that every
+/// series ascends.
 #[derive(Clone, Copy)]
 struct Series {
     first: i128,
+    /// The latest value, or the first if the latest is unknown.
     last: i128,
+    /// The highest value that the series can reach.
     limit: i128,
     step: i128,
     is_descending: bool,

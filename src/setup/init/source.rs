@@ -1,4 +1,7 @@
 //! Prepares a source: untorn's role, the event triggers and the publication.
+//!
+//! `untorn init` calls `set_up` first as a rehearsal, which is rolled back, and then to commit.
+//! What the administrator may not do is recorded in the report, as an obstacle or a warning.
 
 use super::context::Context;
 use super::publication::{Publication, Publishing};
@@ -103,7 +106,8 @@ async fn require_logical_decoding(script: &mut Script<'_>) -> Result<(), Failure
     Ok(())
 }
 
-/// Lets the role use PL/pgSQL, because the session that makes a copy give way runs a DO block.
+/// Lets the role use PL/pgSQL. The daemon runs a `DO` block to cancel a copy that blocks the
+/// application.
 async fn allow_plpgsql(script: &mut Script<'_>) -> Result<(), Failure> {
     let grant = format!("GRANT USAGE ON LANGUAGE plpgsql TO {};", script.role);
     let may_use = "has_language_privilege(oid, 'plpgsql', 'USAGE')";
@@ -165,6 +169,7 @@ async fn allow_reading(script: &mut Script<'_>, schemas: &Selection) -> Result<(
         return Ok(());
     }
 
+    // Fall back to a grant on each schema and table.
     let step = |Grant { statement, .. }| SetupStep::new(format!("`{statement}`"), statement);
     let steps: Vec<SetupStep> =
         missing_grants(script, schemas).await?.into_iter().map(step).collect();
@@ -175,6 +180,7 @@ async fn allow_reading(script: &mut Script<'_>, schemas: &Selection) -> Result<(
          command again"
     ));
 
+    // A `GRANT` without effect only warns, so check what is still missing.
     let missing = missing_grants(script, schemas).await?;
     let mut tables: Vec<String> = missing.into_iter().filter_map(|grant| grant.table).collect();
     tables.sort_unstable();

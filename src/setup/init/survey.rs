@@ -17,6 +17,7 @@ const NAMES: &str = "
     WHERE schemaname IS NOT NULL
     UNION ALL SELECT nspname::text, '' FROM pg_namespace";
 
+/// The combined findings from all sources.
 #[derive(Default)]
 pub(super) struct Survey {
     pub(super) described: SourceDescriptions,
@@ -65,6 +66,8 @@ impl Survey {
     /// character, or else the first one's.
     pub(super) fn locale(&self) -> Option<&Locale> {
         let locales = self.described.roles.iter().map(|roles| roles.locale());
+
+        // `false` sorts first, and `min_by_key` returns the first of equal elements.
         locales.min_by_key(|locale| !locale.is_unicode())
     }
 }

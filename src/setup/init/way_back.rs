@@ -1,8 +1,10 @@
-//! `--way-back`: sets every server up for both of its parts, with the same code.
+//! `untorn init --way-back`: sets every server up both as a source and as a replica, so that a
+//! switchover can reverse the direction. Without a way back, each server gets only its configured
+//! part.
 //!
-//! The part that a server does not have now is dormant. A dormant source has no slot, its
-//! publication publishes nothing, and its event triggers are disabled. A dormant replica has
-//! untorn's role and schema, and nothing else of it is changed.
+//! The part that a server does not play now is *dormant*. A dormant source has no slot, its
+//! publication publishes nothing, and its event triggers are disabled. A dormant replica only gets
+//! untorn's role and schema.
 
 use super::context::{Context, WayBack};
 use super::databases::LogCreation;
@@ -51,6 +53,8 @@ pub(super) async fn read(
     } else {
         return Ok(None);
     };
+
+    // After an odd number of reversals, the configured replica is the primary.
     let is_reversed = !direction.reversals.is_multiple_of(2);
 
     if !servers.is_replica_apart() || replicas_share_a_server(servers) {
@@ -103,6 +107,8 @@ pub(super) async fn set_up_source(
         publication: Some(name),
     };
     let mut opposite = Box::pin(replica::set_up(server, receiving, model, context, mode)).await?;
+
+    // Each direction keeps its transaction log on its replica's first server (rule "one primary").
     if server.target.name() == way_back.first_source {
         match LogCreation::plan(server, context).await? {
             Some(creation) if mode == Mode::Commit => creation.run(server).await?,

@@ -1,4 +1,5 @@
-//! Changes who can use one side, outside of a reversal. The other side may be gone.
+//! `untorn switchover --unlock`: lets the application back into a server that a switchover has
+//! locked it out of. `unlock` needs both sides, and `reopen` is for when the replica is lost.
 
 use super::handover::lift_lock_out;
 use super::options::ReversalOptions;
@@ -47,6 +48,8 @@ pub async fn reopen(
     let reversals = direction::reversals(&configured).await?;
     let current = direction::after(&configured, reversals)?;
 
+    // The replica may have been promoted already, so reopening risks two primaries. It is allowed
+    // only if the replica cannot be asked.
     let mut is_replica_lost = false;
     for target in direction::writers(&current)? {
         let connected = timeout(DIRECTION_READ_TIMEOUT, target.sql()).await;

@@ -1,4 +1,7 @@
 //! `--administrator`: the sessions for the steps that untorn's role may not take.
+//!
+//! A step is SQL that a switchover runs to promote or demote a server. Its *consequence* says what
+//! goes wrong if it is left out. A step without a consequence is optional.
 
 use crate::administrator::{Address, Administrator};
 use crate::error::SetupError;
@@ -33,7 +36,8 @@ impl Administrators {
         let mut by_label = BTreeMap::new();
         for url in urls {
             let mut server = Administrator::connect(Address::parse(url, "administrator")?).await?;
-            // With this name, the session is not taken for the application.
+            // This name keeps the switchover from mistaking the session for one of the
+            // application's.
             server.text(&format!("SET application_name = '{SWITCHOVER_NAME}'")).await?;
             let database = way_back::database_id(&server.target).await?;
             let Some(label) = labels_by_database.get(&database) else {
@@ -79,7 +83,8 @@ impl Administrators {
         refuse(side, failed_steps)
     }
 
-    /// Fails if [`Self::require`] would for lack of an administrator, or of that one's privileges.
+    /// Checks in advance that `require` will have an administrator with enough privileges. Changes
+    /// nothing.
     pub(super) async fn check(&mut self, side: &Side, steps: &[Step]) -> Result<(), SetupError> {
         let mut needed =
             steps.iter().filter(|step| step.needs_administrator && step.consequence.is_some());
@@ -100,6 +105,7 @@ impl Administrators {
         server.text("ROLLBACK").await?;
 
         match result {
+            // A lock conflict says nothing about privileges.
             Err(failure) if !failure.is_lock_conflict() => {
                 refuse(side, [(first, &*failure.message)].into_iter())
             }

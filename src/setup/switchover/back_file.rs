@@ -1,5 +1,9 @@
 //! `untorn switchover --back FILE`: a reversal into a direction that was set up by hand, and gets
 //! its own daemon.
+//!
+//! `forward` is the running direction, and `back` is the opposite one. `back` needs no copy if its
+//! slots are created while both sides have the same rows. Otherwise the promotion still stands, but
+//! the old primary's rows must be rebuilt.
 
 mod direction;
 
@@ -46,6 +50,7 @@ pub(super) async fn switchover(
         )));
     }
 
+    // The promotion and the new transaction log show how far an earlier run has come.
     let back_log = log_engine(&back.flow.log)?.inspect().await.map_err(SetupError::other)?;
     let is_promoted = !report.promoted_at.is_empty();
     if !is_promoted {
@@ -71,10 +76,13 @@ pub(super) async fn switchover(
             return Err(log_exists(&back));
         }
     } else {
+        // The replica was promoted without a log for the way back, so nothing proves that both
+        // sides still have the same rows.
         try_join_all(back.writers.values().map(way_back::forget_promotion)).await?;
         return Err(needs_rebuild(&back, "rows may have changed since"));
     }
 
+    // Look for late writes at the old primary, while its slots still exist.
     let report = daemon.promote(PromoteAction::UpdateMissing, timeout).await?;
     write_warnings(&report.risks, out)?;
     drop_slots(&forward, &report).await?;
@@ -199,6 +207,8 @@ async fn reverse(
     back.flow.scratch_dir()?;
     until_lossless(daemon, timeout, out).await?;
 
+    // The replica's rows must not change between the promotion and the creation of the slots. A
+    // `Standstill` on each server checks that.
     let stopped_at = Instant::now();
     let servers = back.readers.values().zip(forward.writers.values());
     let mut standstills =
@@ -223,6 +233,7 @@ async fn reverse(
         let starts = back.flow.create_slots().await?;
         try_join_all(standstills.into_iter().map(Standstill::end)).await?;
 
+        // Writers can continue, because the slots now retain their changes.
         if back.flow.replica.follow_schema {
             adopt_schema(forward, back).await?;
         }
@@ -248,7 +259,8 @@ async fn adopt_schema(forward: &Direction, back: &Direction) -> Result<(), Setup
     Ok(())
 }
 
-/// Drops the old direction's slots, unless they reveal a writer that has returned.
+/// Drops the old direction's slots. Fails if a source was written to after the promotion, or has
+/// not been read to its end.
 async fn drop_slots(forward: &Direction, report: &Report) -> Result<(), SetupError> {
     if report.missing_committed + report.missing_prepared > 0 {
         return Err(SetupError::other(

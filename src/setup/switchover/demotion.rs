@@ -1,4 +1,8 @@
 //! Makes the old primary the replica, while the application already works on the new one.
+//!
+//! The old primary is closed to writes, and any commits that never arrived are saved in
+//! `untorn.missing`. If both sides were equal when the new slots were created, the old primary's
+//! rows are *adopted* without a copy. Otherwise the daemon *rebuilds* them from the new primary's.
 
 use super::flow::Flow;
 use super::handover::lift_lock_out;
@@ -68,8 +72,8 @@ impl Reversal<'_> {
         Ok(())
     }
 
-    /// Takes the remaining steps of the promotion. This must precede the demotion, which removes
-    /// from the old primary the last trace of what these steps restore.
+    /// Takes the remaining steps of the promotion. These steps are derived from the old primary's
+    /// schema, so they must run before the demotion changes that schema.
     pub(super) async fn finish_primary(
         &mut self,
         steps: &[Vec<Step>],
@@ -110,6 +114,8 @@ impl Reversal<'_> {
     ) -> Result<Outcome, SetupError> {
         let Demotion { catalogs, starts, clients, accepts_loss } = demotion;
         let tables = self.before.table_names().await?;
+
+        // Stop all writes first, so that the list of missing transactions is final.
         if clients == Clients::LockOut {
             self.end_sessions().await?;
         }
@@ -141,6 +147,8 @@ impl Reversal<'_> {
                 drop_slot(source).await?;
             }
         }
+
+        // This comes last, because the daemon changes its direction as soon as it sees the record.
         self.record_direction(replica).await?;
         Ok(Outcome { replica, missing })
     }
@@ -177,6 +185,8 @@ impl Reversal<'_> {
             Ok(()) => Ok(NewReplica::InSync),
             Err(error) => {
                 writeln!(out, "warning: the rows must be compared: {error}")?;
+
+                // The failed attempt may have left a partial state behind.
                 self.forget_earlier_terms().await?;
                 Ok(NewReplica::NeedsRebuild)
             }
@@ -204,8 +214,8 @@ impl Reversal<'_> {
         Ok(())
     }
 
-    /// Reads the old primary to its end, and returns how many transactions `untorn.missing` lists
-    /// then.
+    /// Has the daemon read the old primary's remaining WAL, and returns the number of transactions
+    /// in `untorn.missing`. If reading fails and `accepts_loss` is set, returns 0.
     async fn save_missing(
         &mut self,
         accepts_loss: bool,
@@ -264,6 +274,8 @@ impl Reversal<'_> {
     /// attempt.
     async fn forget_earlier_terms(&mut self) -> Result<(), SetupError> {
         self.after.drop_log().await?;
+
+        // The sides alternate, so this one was last the replica two reversals ago.
         if let Some(earlier) = self.number.checked_sub(2) {
             Flow::new(direction::after(&self.configured, earlier)?)?.drop_log().await?;
         }

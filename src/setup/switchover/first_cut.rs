@@ -1,8 +1,11 @@
-//! Begins a direction whose replica has all rows already.
+//! Creates the transaction log for the new direction of a switchover, without copying any rows.
 //!
-//! The first cut is made in this process, from an empty copy, in a temporary directory. The real
-//! transaction log is created from the result, as the last step. So the log exists only if both
-//! sides were equal, and without it a rebuild is required and sufficient.
+//! Replication normally begins with a copy, which becomes visible at the *first cut*. Here the
+//! replica already has all rows. So this process runs a temporary applier with an empty copy and a
+//! log in memory, and creates the real log from the result.
+//!
+//! The real log is created last, so it exists only if both sides were equal. If it is missing, the
+//! replica needs a rebuild.
 
 use super::flow::Flow;
 use crate::error::SetupError;
@@ -32,8 +35,9 @@ impl Flow {
             .map_err(SetupError::other)
     }
 
-    /// Returns a directory for [`Self::adopt_rows`]. The data directory may be the daemon's alone,
-    /// and in a container it may be the only one that is writable.
+    /// Returns a temporary directory for [`Self::adopt_rows`]. The system's is preferred, because
+    /// only the daemon may have access to the data directory. In a container, however, the data
+    /// directory may be the only writable one.
     pub(super) fn scratch_dir(&self) -> Result<tempfile::TempDir, SetupError> {
         let data_dir = &self.config.data_dir;
         let in_data_dir =
@@ -68,13 +72,16 @@ impl Flow {
         let for_tables = FIRST_CUT_TIME_PER_TABLE * u32::try_from(tables.len()).unwrap_or(u32::MAX);
         until_first_cut(components, timeout.saturating_add(for_tables)).await?;
 
+        // Copy the staged state to where the daemon will look for it.
         let mut permanent = self.config.clone();
         if permanent.staging.is_some() {
-            // A journal needs only scratch space, and a running daemon empties its own.
+            // Staging in the log needs only scratch space. The data directory is unsuitable,
+            // because a running daemon empties its scratch space there.
             permanent.data_dir = dir.path().into();
         }
         staging::copy(&temporary, &permanent).await?;
 
+        // Create the real log from a snapshot of the one in memory.
         let mut replayed = recover(&mut log, "untorn-switchover", settings, None)
             .await
             .map_err(ServiceError::from)?;

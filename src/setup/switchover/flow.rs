@@ -1,4 +1,7 @@
 //! The configuration of one direction between PostgreSQL servers.
+//!
+//! A switchover has two `Flow`s: the direction that ends, and the one that begins. `first_cut.rs`
+//! has the methods that start a new direction.
 
 use crate::error::SetupError;
 use futures::future::try_join_all;
@@ -77,7 +80,7 @@ impl Flow {
         Ok(self.tables().await?.into_iter().flatten().map(|table| table.name).collect())
     }
 
-    /// Refuses publications under which both sides need not have the same rows.
+    /// Fails if a publication omits rows or changes, because the two sides could then differ.
     pub(super) async fn require_all_rows(&self) -> Result<(), SetupError> {
         for (server, target) in self.source.tablets.iter().zip(source_targets(&self.config)?) {
             way_back::require_all_rows(&target, &server.publication).await?;

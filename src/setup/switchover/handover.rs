@@ -1,5 +1,9 @@
 //! The part of a switchover during which the application cannot write. It does only what cannot be
 //! done earlier or later.
+//!
+//! This *pause* begins in `promote`, which keeps clients out of the old primary and has the daemon
+//! promote the replica. It ends in `open`, which creates the slots for the opposite direction and
+//! then lets the new primary accept writes (rule "one primary").
 
 use super::options::Clients;
 use super::preflight::Plan;
@@ -33,7 +37,7 @@ pub(super) async fn lift_lock_out(
 impl Reversal<'_> {
     /// Keeps new sessions out of the old primary.
     pub(super) async fn revoke_connect(&mut self) -> Result<(), SetupError> {
-        // A session must finish what it has begun, even if another server fails.
+        // `try_join_all` would cancel the other servers' lock-outs halfway when one fails.
         let results = join_all(self.old.iter_mut().map(Side::lock_out)).await;
         Ok(results.into_iter().collect::<Result<(), _>>()?)
     }
@@ -54,8 +58,8 @@ impl Reversal<'_> {
         out: &mut impl Write,
     ) -> Result<(), SetupError> {
         for side in &mut self.new {
-            // A replica that does not respond accepts no writes either, because it has not been
-            // opened.
+            // Once a promotion has fenced the replica, the old primary must stay locked. A replica
+            // that does not respond is no danger, because it has not been opened for writes.
             if side.is_fenced().await.unwrap_or(false) {
                 return Ok(());
             }
@@ -109,6 +113,8 @@ impl Reversal<'_> {
         Err(error.unfinished())
     }
 
+    /// Repeats the request for a promotion without loss until it succeeds. Returns the time at
+    /// which the pause began.
     async fn until_promoted(
         &mut self,
         clients: Clients,
@@ -136,6 +142,8 @@ impl Reversal<'_> {
                     paused_at = Some(Instant::now());
                     self.revoke_connect().await?;
                 }
+
+                // After a migration, the preflight's findings about the schema cannot be reused.
                 if self.has_old_catalog_changed().await? {
                     self.is_catalog_unchanged = false;
                 }
@@ -155,6 +163,7 @@ impl Reversal<'_> {
                 self.end_sessions().await?;
             }
 
+            // Terminated sessions take a moment to exit, and are not worth reporting meanwhile.
             let are_sessions_exiting = locks_out && started_at.elapsed() <= SESSION_EXIT_GRACE;
             if obstacles != printed && !are_sessions_exiting {
                 for obstacle in &obstacles {
@@ -188,12 +197,13 @@ impl Reversal<'_> {
         Ok(write_warnings(&warnings.concat(), out)?)
     }
 
-    /// Makes the new primary a source, and creates its slots. Returns them, unless it has accepted
-    /// writes without them.
+    /// Makes the new primary a source, and returns its new slots. Returns `None` if it already
+    /// accepts writes, because the slots may then have missed changes.
     async fn prepare_way_back(
         &mut self,
         plan: &Plan,
     ) -> Result<Option<Vec<StartingPoint>>, SetupError> {
+        // Only the essential steps run now, to keep the pause short.
         for (side, steps) in self.new.iter_mut().zip(&plan.steps) {
             let essential: Vec<Step> =
                 steps.iter().filter(|step| step.consequence.is_some()).cloned().collect();
@@ -221,13 +231,15 @@ impl Reversal<'_> {
         Ok(Some(starts))
     }
 
-    /// Ends the pause, even if the way back then needs a rebuild.
+    /// Ends the pause by letting the new primary accept writes. Returns its slots, or `None` if the
+    /// old primary needs a rebuild.
     pub(super) async fn open(
         &mut self,
         plan: &Plan,
         paused_at: Instant,
         out: &mut impl Write,
     ) -> Result<Option<Vec<StartingPoint>>, SetupError> {
+        // An error is returned only at the end, so that the application can write in any case.
         let starts = self.prepare_way_back(plan).await;
         self.accept_writes(out).await?;
         writeln!(

@@ -1,4 +1,8 @@
-//! Everything that can be checked and computed while the application is still writing.
+//! The first part of a switchover: checks and plans as much as possible while the application is
+//! still writing, to keep the later pause short.
+//!
+//! A *risk* of losing transactions always stops the switchover. A *gap* is something that the
+//! application may miss on the new primary, and `--accept-gaps` overrides it.
 
 use super::options::{Clients, SwitchoverOptions};
 use super::reversal::Reversal;
@@ -106,6 +110,7 @@ impl Reversal<'_> {
             )));
         }
 
+        // The demotion runs after the point of no return, so its privileges are checked now.
         let plan = self.plan(old_catalogs).await?;
         for (side, catalog) in self.old.iter().zip(&plan.old_catalogs) {
             let steps = failover::demotion_steps(
@@ -165,6 +170,8 @@ impl Reversal<'_> {
         Ok(gaps)
     }
 
+    /// Returns a gap for each server of the old primary that has data outside the replicated
+    /// tables.
     async fn unreplicated_data(&mut self) -> Result<Vec<Gap>, SetupError> {
         let tables = self.before.table_names().await?;
         let mut gaps = Vec::new();
@@ -186,6 +193,7 @@ impl Reversal<'_> {
         Ok(gaps)
     }
 
+    /// Warns about objects that only the new primary has.
     fn warn_of_own_objects(&self, plan: &Plan, out: &mut impl Write) -> std::io::Result<()> {
         let old = self.old_name();
         let new = self.new_name();
@@ -245,8 +253,8 @@ impl Reversal<'_> {
         self.check_shards(OldRows::Kept).await
     }
 
-    /// Checks that the old primary's shards can be a replica, and that the rule describes their
-    /// rows.
+    /// Checks that the old primary's shards can be a replica, and that each row is on the shard
+    /// that the configured sharding rule selects.
     pub(super) async fn check_shards(&mut self, rows: OldRows) -> Result<(), SetupError> {
         if self.old.len() == 1 {
             return Ok(());
@@ -259,6 +267,7 @@ impl Reversal<'_> {
             }
         }
 
+        // Several shards list the same table, so keep one definition for each name.
         let tables = self.before.tables().await?.into_iter().flatten();
         let tables: BTreeMap<_, _> = tables.map(|table| (table.name.clone(), table)).collect();
         let servers = replica_servers(&self.after.replica)?;

@@ -1,4 +1,9 @@
-//! The servers of one reversal, how far it has come, and its last part.
+//! The state that all parts of `untorn switchover` and `untorn rejoin` share.
+//!
+//! A *reversal* exchanges the primary and the replica. The configuration file does not change.
+//! Instead, every server records the number of reversals, from which the direction follows.
+//! `Reversal::connect` reads those records to find where to continue, and `finish` takes the last
+//! steps. The steps in between are in `preflight`, `handover` and `demotion`.
 
 use super::administrators::Administrators;
 use super::flow::Flow;
@@ -32,7 +37,7 @@ pub(super) enum Stage {
     Replicating,
     /// The replica has been promoted, and the old primary is not its replica yet.
     Promoted,
-    /// The servers name the new direction, so the daemon runs that.
+    /// The servers have recorded the new direction, but the reversal is not marked as finished.
     Recorded(NewReplica),
 }
 
@@ -53,17 +58,21 @@ pub(super) struct Reversal<'a> {
     pub(super) configured: Box<DaemonConfig>,
     /// The first reversal has number 1.
     pub(super) number: u32,
+    /// The direction that ends.
     pub(super) before: Box<Flow>,
+    /// The direction that begins.
     pub(super) after: Box<Flow>,
-    /// The primary's servers before and after, in the order of those flows' sources. Neither is
-    /// empty.
+    /// The old primary's servers, in the order of `before.sources`. Never empty.
     pub(super) old: Vec<Side>,
+    /// The new primary's servers, in the order of `after.sources`. Never empty.
     pub(super) new: Vec<Side>,
     /// The readers of the schemas of `new`, with the logins that the daemon will use.
     pub(super) watches: Vec<Watch>,
     pub(super) administrators: Administrators,
     /// Whether the preflight has seen the old primary's last migration.
     pub(super) is_catalog_unchanged: bool,
+    /// The connection that `ask_daemon` reuses. `None` before the first request, and after an
+    /// error.
     daemon: Option<AdminClient>,
 }
 
@@ -78,7 +87,8 @@ async fn connect_replica(config: &DaemonConfig) -> Result<Vec<Side>, SetupError>
     })
 }
 
-/// Returns the latest direction, after writing it where an interrupted command has not.
+/// Returns the latest direction that any server has recorded, and writes it to the others. They can
+/// differ after an interrupted command.
 async fn agree(sides: &mut [&mut Side]) -> Result<Direction, SetupError> {
     let found = try_join_all(sides.iter().map(|side| side.direction())).await?;
     let latest = found.iter().copied().max().unwrap_or(Direction::INITIAL);
@@ -113,6 +123,8 @@ impl<'a> Reversal<'a> {
         let configured = options.load()?;
         let mut new = connect_replica(&configured).await?;
         let mut old = connect_replica(&direction::after(&configured, 1)?).await?;
+
+        // Exclude concurrent commands. They all claim the same server, whatever the direction is.
         new[0].claim().await?;
         let latest = agree(&mut Vec::from_iter(new.iter_mut().chain(&mut old))).await?;
 
@@ -265,6 +277,7 @@ impl<'a> Reversal<'a> {
             drop_slot(source).await?;
         }
 
+        // The daemon restarts when it sees the new direction, so requests fail for a while.
         let started_at = Instant::now();
         loop {
             let attempt = async {
@@ -306,6 +319,8 @@ impl<'a> Reversal<'a> {
         let status = async |request| daemon.connect().await?.status_with(request).await;
         let on_waiting = |missing: &str| self.user.notify(&format!("waiting: {missing}"));
         let running = until_running(status, Some(self.options.timeout), on_waiting).await;
+
+        // The reversal is finished even if the wait has timed out: the daemon catches up by itself.
         self.record_finished(replica).await.map_err(SetupError::unfinished)?;
         running.map_err(|error| {
             SetupError::other(format!(

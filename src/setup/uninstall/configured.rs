@@ -1,4 +1,7 @@
-//! What the configuration and the data directory add to the servers' catalogs. Neither is changed.
+//! Reads the configuration and the data directory for `untorn uninstall`, if they still exist.
+//!
+//! They name the slots and the transaction log, and reveal servers that are not *given*, that is,
+//! not on the command line. Neither is changed.
 
 use super::server::{LogLocation, Server, Side};
 use crate::error::SetupError;
@@ -59,6 +62,7 @@ impl Configured {
         let has_source = configured.match_sources(&config, servers)?;
         let has_replica = configured.match_replica(&config, servers);
         if !has_source && !has_replica {
+            // The file describes another installation.
             return Ok(Self::default());
         }
 
@@ -148,6 +152,7 @@ impl Configured {
             }
         }
 
+        // A shared log can be dropped only if it is on a given server of the replica.
         if let Some((log, _)) = shared_log
             && servers.iter().all(|server| server.configured_log.is_none())
         {
@@ -160,8 +165,8 @@ impl Configured {
         self.config.as_ref().is_some_and(|config| config.way_back.is_some())
     }
 
-    /// Describes a daemon that uses the data directory. It may have lost its connections for a
-    /// moment.
+    /// Describes the daemon that uses the data directory, if any. The servers do not show a daemon
+    /// that has lost its connections for a moment.
     pub(super) fn daemon(&self) -> Option<String> {
         let owner = DataDirOwner::of(&self.config.as_ref()?.data_dir)?;
         Some(format!("untorn is running{owner}"))

@@ -1,5 +1,7 @@
-//! The replica's transaction log and staged rows: two schemas in a database that the replicas of
-//! one server share.
+//! Plans the removal of the transaction log and the staged rows, for `untorn uninstall`.
+//!
+//! They are two schemas, usually in a database that all replicas on the server share. That database
+//! is dropped with its last replica.
 
 use super::plan::Plan;
 use super::role::Role;
@@ -70,6 +72,8 @@ pub(super) async fn plan(
     let rows = server.sql.query_cached(DATABASE, &[&database]).await?;
     let Some(row) = rows.first() else { return Ok(Vec::new()) };
     let is_untorns = row.try_get::<_, &str>("owner")? == server.role;
+
+    // The database has the default name, but nothing shows that it is untorn's.
     if !is_untorns && server.configured_log.is_none() {
         return Ok(Vec::new());
     }
@@ -86,7 +90,8 @@ pub(super) async fn plan(
     let (own, others): (Vec<_>, Vec<_>) =
         existing.into_iter().partition(|schema| belongs_to(schema, &name));
 
-    // Another replica has no schemas there until its daemon has run, but it has the role.
+    // Another replica has no schemas in this database until its daemon has run. So the database
+    // also stays if any other database uses the role.
     if let Some(role) = role
         && is_untorns
         && others.is_empty()

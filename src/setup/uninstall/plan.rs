@@ -1,4 +1,8 @@
-//! The statements for one server, and how they run without keeping its users waiting.
+//! The statements with which `untorn uninstall` cleans one database, and the code that prints and
+//! runs them.
+//!
+//! Each step is a separate transaction with a brief lock timeout, so that the application's queries
+//! do not queue behind it. Blocked steps are repeated.
 
 use super::server::Server;
 use crate::limits::{UNINSTALL_PIPELINE_MAX, UNINSTALL_SHOWN_MAX};
@@ -25,7 +29,7 @@ impl From<String> for Step {
 
 /// Steps that do not depend on each other.
 struct Stage {
-    /// Another database of the server, in which they run.
+    /// The database in which the steps run, or `None` for the one that is being cleaned.
     elsewhere: Option<String>,
     steps: Vec<Step>,
 }
@@ -116,6 +120,8 @@ async fn run_steps(sql: &Sql, steps: &[Step], user: &dyn User) -> Result<(), Fai
     let mut wait = LockWait::new(user);
     loop {
         let mut blocked = Vec::new();
+
+        // The steps of a chunk are sent together, and share one round trip.
         for chunk in pending.chunks(UNINSTALL_PIPELINE_MAX) {
             let is_repeated = wait.has_paused();
             let attempts = chunk.iter().map(|step| attempt(sql, step, is_repeated));
@@ -140,6 +146,7 @@ async fn run_steps(sql: &Sql, steps: &[Step], user: &dyn User) -> Result<(), Fai
 /// Runs a step, and returns false if a lock was in the way.
 async fn attempt(sql: &Sql, step: &Step, is_repeated: bool) -> Result<bool, Failure> {
     let text = match &step.table {
+        // The first attempt may have been blocked by an autovacuum.
         Some(table) if is_repeated => after_canceling_autovacuum(table, &step.sql),
         _ => step.sql.clone(),
     };

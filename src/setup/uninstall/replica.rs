@@ -1,4 +1,6 @@
-//! What untorn has at a PostgreSQL replica, promoted or not. Its tables, rows and other roles stay.
+//! Plans what `untorn uninstall` removes from a PostgreSQL replica, promoted or not: the
+//! transaction log, the schema `untorn`, and the writing role. The replicated tables and roles
+//! stay.
 
 use super::log;
 use super::plan::{Plan, Step, abbreviate};
@@ -6,6 +8,7 @@ use super::role::Role;
 use super::server::Server;
 use untorn_pg_client::Failure;
 
+/// Lists the tables that untorn has closed to readers (rule "fail closed").
 const CLOSED_TABLES: &str = "
     SELECT polrelid::regclass::text AS name FROM pg_policy
     WHERE polname = 'untorn_deny_all' ORDER BY name";
@@ -20,6 +23,7 @@ pub(super) async fn plan(server: &Server) -> Result<Plan, Failure> {
     let mut dropped_schemas = log::plan(server, role.as_mut(), &mut plan).await?;
     dropped_schemas.push("untorn".to_owned());
 
+    // One query generates the statements, and labels each with its stage.
     let query = include_str!("replica_steps.sql");
     let rows = server.sql.query_cached(query, &[&server.role, &dropped_schemas]).await?;
     let steps = |stage: &str| -> Result<Vec<Step>, Failure> {

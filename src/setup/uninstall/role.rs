@@ -1,4 +1,8 @@
-//! untorn's role, which all databases of a server share.
+//! Plans the removal of untorn's role, as the last step of `untorn uninstall` in a database.
+//!
+//! All databases of a server share the role, so it is dropped only if no other one uses it. An
+//! administrator who is not a superuser must first *join* the role, that is, become its member, to
+//! take over its objects.
 
 use super::plan::Plan;
 use super::server::Server;
@@ -9,18 +13,18 @@ use untorn_pg_client::{Failure, quote};
 pub(super) struct Role {
     /// The quoted name.
     pub(super) name: String,
-    /// Whether the administrator has its privileges, as a superuser has.
+    /// Whether the administrator has the role's privileges. A superuser always does.
     pub(super) is_joined: bool,
     /// Whether the administrator may grant and drop the role.
     may_manage: bool,
     /// The administrator's quoted name.
     administrator: String,
-    /// Whether it may drop slots, and the administrator may not.
+    /// Whether the administrator must switch to this role in order to drop slots.
     pub(super) lends_replication: bool,
-    /// The administrator's quoted name, if this role is a member of it, because it owns replicated
-    /// objects.
+    /// The administrator's quoted name, if untorn's role is a member of the administrator's. That
+    /// is the case if the administrator owns replicated objects.
     member_of: Option<String>,
-    /// Whether a membership has the options of version 16.
+    /// Whether `GRANT` accepts `INHERIT` and `SET`, as it does from PostgreSQL 16.
     has_options: bool,
     /// Whether the role has objects or privileges in this database.
     is_used_here: bool,
@@ -68,7 +72,8 @@ impl Role {
             let databases = Vec::from_iter(self.used_by.iter().map(String::as_str)).join(", ");
             plan.notes.push(format!("role {name} stays, because it is used in {databases}"));
             if self.is_used_here {
-                // These are one transaction, so the other databases never lack anything.
+                // `release` also affects shared objects, such as databases. What the other
+                // databases need is restored in the same transaction.
                 let mut statements = vec![release];
                 statements.extend_from_slice(&self.give_back);
                 plan.add([statements.join(" ")]);

@@ -26,7 +26,8 @@ pub(super) struct LogLocation {
     pub(super) schema: String,
 }
 
-/// One database in one of its parts: as a source, or as the replica.
+/// A database from which `untorn uninstall` removes either a source's objects or a replica's. With
+/// a way back, each database has two of these.
 pub(super) struct Server {
     pub(super) target: Target,
     pub(super) address: Address,

@@ -1,5 +1,9 @@
-//! What untorn has at a source, in an order in which no table ever rejects an update: the
-//! publication goes together with the event triggers, and before the replica identities.
+//! Plans what `untorn uninstall` removes from a source: the slots, the publication, the event
+//! triggers, the replica identities that untorn has set, and the reading role.
+//!
+//! PostgreSQL rejects updates on a published table without a replica identity. So the publication
+//! is dropped in the same transaction as the event triggers, and before the identities are
+//! restored.
 
 use super::plan::{Plan, Step, abbreviate};
 use super::role::Role;
@@ -30,8 +34,8 @@ const OTHER_DATABASES: &str = "
     SELECT datname::text FROM pg_database
     WHERE datallowconn AND NOT datistemplate AND datname <> current_database()";
 
-/// Plans for a source. `cleaned` has the server's other databases that no longer need the role by
-/// then.
+/// Plans for a source. `cleaned` lists the server's databases that are cleaned before this one, and
+/// so will no longer need the role.
 pub(super) async fn plan(server: &Server, cleaned: &[&str]) -> Result<Plan, Failure> {
     let mut plan = Plan::default();
     let role = Role::read(server).await?;

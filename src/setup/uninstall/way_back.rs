@@ -7,15 +7,16 @@ use crate::error::SetupError;
 use crate::names::reverse_name;
 use untorn_replica::side::is_installed_sql;
 
-/// Adds each server's opposite part. The sources come first, so that their event triggers do not
-/// fire for the rest.
+/// Adds an entry for each database's opposite side. Then sorts the sources first, so that their
+/// event triggers are gone before the other objects are dropped.
 pub(super) async fn add(
     servers: &mut Vec<Server>,
     configured: &Configured,
 ) -> Result<(), SetupError> {
     let mut log_location = None;
     let mut opposites = Vec::new();
-    // Every transaction log is named after the configured replica, which is last.
+    // Every transaction log is named after the configured replica. The replica is last in the list,
+    // so going backward finds that name before the sources need it.
     for server in servers.iter().rev() {
         let failed = |failure: untorn_pg_client::Failure| server.error(&failure.message);
         let (side, name) = match server.side {

@@ -4,6 +4,8 @@
 //! Transaction `n` writes to up to four consecutive tablets, starting at `n` modulo the tablet
 //! count. The waiting transactions come first: each has all of its records except the Commit
 //! record. The records after them become readable once the source is opened.
+//!
+//! A *branch* is the part of a transaction on one tablet.
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
@@ -216,6 +218,7 @@ fn schema() -> Schema {
 
 /// A reader's position in one tablet's records.
 struct ReaderPosition {
+    /// How many records have been served.
     index: u64,
     records: Box<dyn Iterator<Item = Record> + Send>,
     /// A record that did not fit into the previous page.
@@ -226,6 +229,7 @@ struct ReaderPosition {
 pub struct Backlog {
     spec: BacklogSpec,
     names: Vec<String>,
+    /// For each tablet, where its last page ended. `None` before the first read.
     cursors: Vec<Mutex<Option<ReaderPosition>>>,
     open: watch::Sender<bool>,
     /// Whether a poll waits when no records are available.
@@ -274,6 +278,7 @@ impl Backlog {
         found.map(|tablet| tablet as u64).ok_or_else(|| ChangeLogError::NotFound(name.into()))
     }
 
+    /// Returns a tablet's next readable records after the index `after`.
     fn page(&self, tablet: u64, after: u64, max_bytes: usize) -> Vec<CdcRecord> {
         let is_silent = tablet == 0 && self.is_first_silent.load(Relaxed);
         let limit = if *self.open.borrow() && !is_silent {
@@ -298,6 +303,9 @@ impl Backlog {
         let mut bytes = 0;
         while bytes < max_bytes && cursor.index < limit {
             let Some(record) = cursor.next.take().or_else(|| cursor.records.next()) else { break };
+
+            // The sizes are rough estimates. A page's first record may exceed the limit, so that
+            // the reader always advances.
             let size = if matches!(record, Record::Write(_)) { VALUE_BYTES + 80 } else { 48 };
             if bytes + size > max_bytes && !page.is_empty() {
                 cursor.next = Some(record);
@@ -323,6 +331,8 @@ impl ChangeLog for Backlog {
 
     async fn read(&self, request: ReadChanges) -> Result<ChangePage, ChangeLogError> {
         let tablet = self.tablet(&request.tablet)?;
+
+        // Subscribe before reading, so that an `open` in between is not missed.
         let mut opened = self.open.subscribe();
         let mut records = self.page(tablet, request.after.index, request.max_bytes);
         // After the last record nothing more arrives, so the wait just times out.

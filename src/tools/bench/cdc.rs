@@ -28,6 +28,8 @@ use untorn_store::engine::Worker;
 /// How long CPU use is measured while the source returns only empty pages.
 const IDLE: Duration = Duration::from_secs(3);
 
+/// The result for one number of streams. Each `_times_discarded` field is a rate divided by
+/// `discarded_per_second`.
 #[derive(Serialize)]
 struct CdcResult {
     streams: u16,
@@ -179,6 +181,8 @@ async fn idle(
 ) -> io::Result<f64> {
     backlog.disable_long_polls();
     let replica = Pipeline::start(plan, spawn).await.map_err(io::Error::other)?;
+
+    // Keep the work of starting up out of the measurement.
     sleep(IDLE / 3).await;
     let before = cpu_seconds(std::process::id());
     sleep(IDLE).await;

@@ -187,6 +187,8 @@ impl<'a> Site<'a> {
         Installation { options, ..Installation::new(name, &self.sources, &self.replicas[0]) }
             .install(self.dir)
             .await?;
+
+        // Finish the first copy, and stop the daemon so that the writes accumulate as a backlog.
         let mut daemon = Daemon::start(name, self.dir)?;
         until_true(&self.replicas[0].connect(name).await?, "SELECT EXISTS (TABLE marks)").await?;
         daemon.stop()?;
@@ -241,6 +243,8 @@ impl<'a> Site<'a> {
                 );
             }
             write_sections(name, &format!("{text}[replica]{replica}"), self.dir)?;
+
+            // Let the daemon initialize the replica before the backlog becomes readable.
             let mut daemon = Daemon::start(name, self.dir)?;
             let session = self.replicas[0].connect(name).await?;
             until_true(&session, "SELECT to_regclass('untorn.progress') IS NOT NULL").await?;
@@ -261,6 +265,8 @@ impl<'a> Site<'a> {
     async fn silent_tablet(&self, budget: u32) -> io::Result<f64> {
         let name = "silent";
         self.with_cdc_service(name, &format!("memory_budget = '{budget}MiB'"), async |backlog| {
+            // While one tablet is silent, the other tablets' transactions cannot be decided, and
+            // pile up (rule "time order").
             backlog.set_first_tablet_silent(true);
             let mut daemon = Daemon::start(name, self.dir)?;
             let mut peak = 0;
@@ -277,6 +283,8 @@ impl<'a> Site<'a> {
                 }
             }
             daemon.stop()?;
+
+            // Check that all rows still arrive once the tablet sends again.
             backlog.set_first_tablet_silent(false);
             self.drain(name, 1).await?;
             Ok(peak as f64 / f64::from(1 << 20))

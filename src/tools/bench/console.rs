@@ -1,5 +1,7 @@
 //! Compares the console with PostgreSQL on the same queries and rows. Also measures how much an
 //! endless query slows replication, and the memory use of an idle session.
+//!
+//! The console is the daemon's own SQL endpoint, which speaks PostgreSQL's protocol.
 
 use super::CommonArgs;
 use super::daemon::{Daemon, write};
@@ -94,6 +96,8 @@ pub async fn console(args: &ConsoleArgs, out: &mut (impl Write + Send)) -> io::R
         console: connect(&url).await?,
         postgres: connect(&server.url("postgres")).await?,
     };
+
+    // Wait until the first copy is visible.
     let last_row = format!("SELECT id FROM accounts WHERE id = {}", args.rows);
     until(async || {
         let found = values(&clients.console, &last_row).await;
@@ -265,6 +269,8 @@ async fn mean_read_ms(client: &Client, rows: u32, protocol: Protocol) -> io::Res
     Ok(milliseconds_since(started_at) / f64::from(reads))
 }
 
+/// Waits until the row `round` of the table `rounds` is visible. It is committed together with an
+/// update, and so shows that the update has arrived.
 async fn wait_for_round(watcher: &Client, round: i64) -> io::Result<()> {
     let query = format!("SELECT id FROM rounds WHERE id = {round}");
     until(async || Ok(!values(watcher, &query).await?.is_empty())).await
@@ -292,6 +298,8 @@ async fn replication(
             drop(busy);
             None
         };
+
+        // The console starts to pace a query only after this time.
         tokio::time::sleep(Duration::from_millis(SQL_UNPACED_MS)).await;
         let half = args.rows / 2;
         source

@@ -134,6 +134,8 @@ pub async fn copy(args: &CopyArgs, out: &mut (impl Write + Send)) -> io::Result<
         return Ok(());
     }
 
+    // The daemon is stopped now. The baseline gets a slot too before the backlog is written, so
+    // that both read the same changes.
     at_source
         .run("SELECT pg_create_logical_replication_slot('file', 'pgoutput', false, true)")
         .await?;

@@ -120,9 +120,10 @@ pub(super) fn write_with_metrics(
 pub struct Daemon(Process);
 
 impl Daemon {
-    /// Starts the daemon that writes to `database`.
+    /// Starts a daemon with the configuration `{database}.toml` in `dir`.
     ///
     /// # Errors
+    ///
     /// Fails if the process cannot be started.
     pub fn start(database: &str, dir: &Path) -> io::Result<Self> {
         Self::start_as("run", database, dir)

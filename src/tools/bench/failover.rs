@@ -53,6 +53,9 @@ impl Application {
         for url in self.urls.iter().cycle() {
             if let Ok((client, connection)) = tokio_postgres::connect(url, NoTls).await {
                 tokio::spawn(connection);
+
+                // After a switchover, the old primary disconnects this client or rejects its
+                // writes.
                 while client.batch_execute(ORDER).await.is_ok() {
                     self.commits.set(self.commits.get() + 1);
                     self.longest_pause.set(self.longest_pause.get().max(written_at.elapsed()));
@@ -159,6 +162,7 @@ pub async fn failover(args: &FailoverArgs, out: &mut (impl Write + Send)) -> io:
         pauses.push((name, application.pause_during(switchover).await?));
     }
 
+    // The switchovers must not have lost any acknowledged commit.
     let has_all = format!("SELECT count(*) >= {} FROM t1", application.commits.get());
     until_true(&replica.connect(NAME).await?, &has_all).await?;
     let disaster = async {

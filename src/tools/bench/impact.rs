@@ -83,6 +83,8 @@ pub async fn impact(args: &ImpactArgs, out: &mut (impl Write + Send)) -> io::Res
     let start =
         async |name: &str| BenchServer::start(&args.pg_bin, &dir.path.join(name), &settings).await;
     let sources = [start("source").await?];
+
+    // First measurement: what the event triggers add to each statement.
     let all_times = statement_times(args, &sources[0], &dir.path).await?;
     for (statement, mut times) in STATEMENTS.iter().zip(all_times) {
         report(Ratio {
@@ -94,6 +96,7 @@ pub async fn impact(args: &ImpactArgs, out: &mut (impl Write + Send)) -> io::Res
         })?;
     }
 
+    // Second: how long a migration at the source waits for the lock of a running copy.
     let replica_server = start("replica").await?;
     let source = sources[0].connect("postgres").await?;
     source.run(TABLES).await?;
@@ -110,6 +113,8 @@ pub async fn impact(args: &ImpactArgs, out: &mut (impl Write + Send)) -> io::Res
         unit: "ms",
     })?;
 
+    // Third: how long the replica's readers wait while untorn tries to lock a table that a long
+    // transaction is using.
     let replica = replica_server.connect(NAME).await?;
     until_true(&replica, "SELECT EXISTS (TABLE items)").await?;
     let long_report = replica_server.connect(NAME).await?;

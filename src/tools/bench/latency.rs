@@ -1,6 +1,9 @@
 //! Measures how long a commit at the source takes to become visible at the replica under load. The
 //! load is half of the competitor's throughput; untorn is also measured at half of the native
 //! subscription's.
+//!
+//! `untorn bench race` uses this for each *competitor*: untorn, or a native subscription. A *probe*
+//! is a single-row commit that is timed.
 
 use super::report::Latency;
 use super::server::{BenchServer, BenchSession};
@@ -36,8 +39,8 @@ pub async fn measure(
 ) -> io::Result<Latency> {
     let load = source.connect("postgres").await?;
     let probe = source.connect("postgres").await?;
-    // Once the first probe is visible, the backlog is applied. By the last one, a competitor with a
-    // separate catch-up mode has left it.
+    // Warm up. The first probe becomes visible only after any backlog, and the others give the
+    // competitor time to leave its catch-up mode.
     let started_at = Instant::now();
     while started_at.elapsed() < WARM_UP {
         let id = commit(&probe).await?;

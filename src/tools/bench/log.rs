@@ -55,11 +55,14 @@ pub struct LogBenchArgs {
 #[derive(Serialize)]
 struct LogResult {
     log: String,
+    /// Transactions per entry.
     grouped: u16,
     transactions_per_second: f64,
     p50_ms: f64,
     p99_ms: f64,
+    /// The time of the appends divided by that of the floor writes.
     times_floor: f64,
+    /// The time of the appends divided by that of the plain writes.
     times_plain: f64,
 }
 
@@ -113,6 +116,8 @@ pub async fn log(args: &LogBenchArgs, out: &mut (impl Write + Send)) -> io::Resu
 
 fn shared_config(file: &Path) -> io::Result<SharedConfig> {
     let mut vars = process_vars();
+
+    // A daemon's configuration needs a data directory, but only its `[log]` is used here.
     vars.insert("UNTORN__DATA_DIR".into(), "unused".into());
     let daemon = Configuration::load(file, &vars)
         .and_then(Configuration::daemon)
@@ -173,6 +178,7 @@ impl LogBench {
             seconds.floor.extend(self.turn(WriteKind::Floor, &entry).await?);
             seconds.plain.extend(self.turn(WriteKind::Plain, &entry).await?);
 
+            // Trim outside the timed writes, so that the log does not grow from turn to turn.
             let snapshot = Snapshot { position: self.last, state: entry.clone() };
             self.log.write_snapshot(self.epoch, snapshot).await?;
             self.log.trim(self.epoch, self.last).await?;

@@ -1,5 +1,8 @@
 //! Measures the cost of markers: the same transfers between two databases are replicated
 //! alternately with and without them.
+//!
+//! A transfer commits one *part* on each server. A *marker* is a logical message in each part,
+//! which tells untorn to make the parts visible together.
 
 use super::CommonArgs;
 use super::daemon::{Daemon, Installation};

@@ -1,8 +1,9 @@
-//! Applies one workload with each competitor. The workload is drained as a backlog while the source
-//! is idle, and a result counts only if the rows match the source.
+//! `untorn bench race`: compares how fast untorn and a native subscription apply a backlog.
 //!
-//! Each competitor has its own database on one replica server, and its slot is created before the
-//! workload runs. All of them therefore drain the same WAL, one after the other.
+//! A *competitor* is one of the two systems, with or without synchronous commit. A *point* is one
+//! workload. Each competitor has its own database on one replica server, and its slot is created
+//! before the workload runs. So they all drain the same WAL, one after the other, while the source
+//! is idle. A result counts only if the rows match the source.
 
 use super::daemon::{Daemon, Installation};
 use super::latency;
@@ -26,6 +27,7 @@ struct Competitor {
     name: &'static str,
     /// The name of the database, and of the subscription or installation.
     database: &'static str,
+    /// Whether this is untorn rather than a subscription.
     untorn: bool,
     /// Whether commits wait for the WAL flush.
     durable: bool,
@@ -110,6 +112,7 @@ async fn run_point(
         daemon.stop()?;
     }
 
+    // Write the backlog while all competitors are stopped.
     at_source.run(&create_slot(ceiling::SLOT)).await?;
     at_source.run("SET synchronous_commit = off").await?;
     for sql in point.sql(args.rows) {
@@ -233,6 +236,8 @@ async fn drain(
     let cpu_before = cpu_seconds(replica.pid());
     let started_at = Instant::now();
     let daemon = start(competitor, &at_replica, dir).await?;
+
+    // This query finds the backend that applies the changes, whose memory is sampled.
     let applying = if competitor.untorn {
         "SELECT backend FROM untorn.progress"
     } else {
@@ -240,6 +245,8 @@ async fn drain(
     };
     let mut peak = 0;
     let daemon_pid = daemon.as_ref().map(|daemon| daemon.pid());
+
+    // The workload's last transaction inserts a row into `over`.
     while count(&at_replica, "over").await? == 0 {
         let pid = at_replica.run(applying).await?.and_then(|pid| pid.parse::<u32>().ok());
         peak = peak.max([pid, daemon_pid].into_iter().flatten().map(memory_bytes).sum());

@@ -9,6 +9,7 @@ use untorn_daemon::terminal::Format;
 /// The result of one competitor draining one workload.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Drain {
+    /// The name of the workload.
     pub point: &'static str,
     pub competitor: &'static str,
     /// Transactions in the workload.

@@ -124,6 +124,7 @@ impl Dimension {
             Self::Rows => work(rows(size), all.into(), 1),
             Self::Transactions => work(rows(1_000), repeat(size, one), size),
             Self::Values => {
+                // An MD5 hash has 32 characters, so 32 of them make one KiB.
                 let setup = format!(
                     "CREATE TABLE items (id int PRIMARY KEY, n int, body text);
                      INSERT INTO items SELECT s, 0, repeat(md5(s::text), {size} * 32)
@@ -288,6 +289,8 @@ async fn measure(
         }
         steps.push(("scan", step.end()));
     }
+
+    // These dimensions can cost something even while nothing is written.
     if matches!(dimension, Dimension::Tables | Dimension::Sources) {
         let step = CostMeter::begin(&daemon, &server, size);
         tokio::time::sleep(IDLE).await;

@@ -61,7 +61,7 @@ impl BenchServer {
         let data = prepare(dir)?;
         let pg_bin = self.pg_bin.clone();
         let port = self.port;
-        // The benchmark's load continues meanwhile.
+        // The backup runs on another thread, so that the benchmark's load continues.
         tokio::task::spawn_blocking(move || server::base_backup(&pg_bin, port, &data, &["-R"]))
             .await?
     }
@@ -110,7 +110,7 @@ pub struct BenchSession {
 }
 
 impl BenchSession {
-    /// Runs statements and returns the first column of the last row.
+    /// Runs statements, and returns the last value in the first column that is not NULL.
     pub async fn run(&self, sql: &str) -> io::Result<Option<String>> {
         let messages = self.client.simple_query(sql).await.map_err(|error| {
             let reason = error.as_db_error().map_or_else(|| error.to_string(), ToString::to_string);

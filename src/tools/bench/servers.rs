@@ -1,5 +1,9 @@
 //! Replicates several servers into one, with subscriptions and with untorn, both at their defaults.
 //! Only one of them runs at a time, and they take turns in going first.
+//!
+//! `untorn bench servers` times the first copy, single commits, a restart and two backlogs. To see
+//! when a system has caught up, it commits a *mark*, a row in the table `marks`, at each source. A
+//! *line* is a network path with simulated network latency.
 
 use super::CommonArgs;
 use super::daemon::{Daemon, Installation, write_sections};
@@ -283,6 +287,7 @@ impl<'a> Site<'a> {
                 .await?;
         }
 
+        // The next turn sets up new competitors, with their own slots.
         let drop_slots = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots";
         for session in &self.sessions {
             session.run(drop_slots).await?;
@@ -300,6 +305,8 @@ impl<'a> Site<'a> {
         let system = competitor.system;
         let copied = self.catch_up(competitor).await?;
         samples.record("first copy", system, copied);
+
+        // `pg_dump` connects directly, so it is comparable only without simulated latency.
         if args.distance == 0 {
             let dumped = match system {
                 System::Untorn => copied,
@@ -313,6 +320,7 @@ impl<'a> Site<'a> {
         samples.record("lone commit, 99th percentile", system, percentile(&mut delays, 0.99));
         self.stop_replication(competitor).await?;
 
+        // Time a start without a backlog, which is later subtracted from the backlogs' times.
         competitor.start = self.catch_up(competitor).await?;
         samples.record("start", system, competitor.start);
         self.stop_replication(competitor).await
@@ -477,6 +485,9 @@ impl<'a> Site<'a> {
         let started_at = Instant::now();
         self.start_replication(competitor).await?;
         until_true(&competitor.session, &visible).await?;
+
+        // A subscription copies each table separately, so the marks may be visible before the other
+        // tables. The states `i` and `d` mean that a copy is pending or running.
         let copied = "SELECT count(*) = 0 FROM pg_subscription_rel WHERE srsubstate IN ('i', 'd')";
         until_true(&competitor.session, copied).await?;
         // untorn may build the secondary index after the rows have become visible.
@@ -495,6 +506,8 @@ impl<'a> Site<'a> {
             tokio::time::sleep(Duration::from_millis(20)).await;
             let visible = self.mark(&self.sessions[0]).await?;
             let committed_at = Instant::now();
+
+            // Poll without sleeping, because the usual interval would dominate the result.
             while competitor.session.run(&visible).await?.as_deref() != Some("t") {
                 if committed_at.elapsed() > TIMEOUT {
                     return Err(io::Error::other("a commit did not become visible"));

@@ -1,4 +1,7 @@
 //! Applies a backlog that is already staged, with one session at the replica and with several.
+//!
+//! A backlog is *staged* once untorn has received and stored it. Starting the clock only then
+//! excludes the source's decoding, and isolates the effect of `replica.apply_sessions`.
 
 use super::CommonArgs;
 use super::daemon::{Daemon, Installation};
@@ -86,6 +89,7 @@ pub async fn sessions(args: &SessionsArgs, out: &mut (impl Write + Send)) -> io:
         competitors.push(Competitor { name, session, milliseconds: Vec::new() });
     }
 
+    // Finish the first copies. The daemons then stay stopped while each backlog is written.
     for competitor in &competitors {
         let mut daemon = Daemon::start(&competitor.name, dir)?;
         until_true(&competitor.session, IS_COPIED).await?;
@@ -148,6 +152,8 @@ impl Competitor {
         let blocker = replica.connect(&self.name).await?;
         blocker.run("CHECKPOINT; BEGIN; LOCK items IN SHARE MODE").await?;
         let mut daemon = Daemon::start(&self.name, dir)?;
+
+        // The daemon acknowledges only what it has stored (rule "durable first").
         let is_staged = format!(
             "SELECT confirmed_flush_lsn >= '{end}'
              FROM pg_replication_slots WHERE starts_with(slot_name, '{}')",

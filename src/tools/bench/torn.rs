@@ -80,6 +80,7 @@ pub async fn torn(args: &TornArgs, out: &mut (impl Write + Send)) -> io::Result<
     }
 }
 
+/// Runs the transfers on this many source servers, and returns a result for each competitor.
 async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornResult>> {
     let sources = start_sources(&args.pg_bin, servers, dir).await?;
     let workers = [

@@ -53,6 +53,8 @@ pub(super) async fn transfers(
         // transfers. Different bits of it select the two servers and the two accounts.
         let random = (number * TELLERS + teller).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16;
         let from = random % servers;
+
+        // The offset is between 1 and `servers - 1`, so the two servers always differ.
         let to = (from + 1 + (random >> 8) % (servers - 1)) % servers;
         // Tellers never share an account, so they never wait for each other's row locks.
         let account = |server: u64, bits: u64| {
@@ -72,6 +74,7 @@ pub(super) async fn transfers(
         let Some(payer) = sessions.get(from as usize) else { continue };
         let Some(payee) = sessions.get(to as usize) else { continue };
 
+        // Both sides must be prepared before either commits.
         let (debited, credited) = join(payer.run(&debit), payee.run(&credit)).await;
         debited.and(credited)?;
         let commit = format!("COMMIT PREPARED '{gid}'");

@@ -1,4 +1,8 @@
-//! The source's record of every account's current and past balances. This is the auditor's oracle.
+//! The demo source's record of every account's current and past balances. The workload writes it,
+//! and the auditor checks the replica against it.
+//!
+//! The past is kept in two forms. A bounded undo log gives the balances at any recent time, for the
+//! checks during the run. Each account's full history serves the final comparison.
 
 use super::history::{AccountHistory, HistoryDifference};
 use crate::limits::DEMO_UNDO_VERSIONS;
@@ -29,6 +33,7 @@ struct Undo {
 #[derive(Debug)]
 pub struct Bank {
     accounts: Vec<Account>,
+    /// The most recent writes, in commit order.
     undo: VecDeque<Undo>,
     /// Everything newer than this time can be undone.
     undo_from: HybridTime,
@@ -130,6 +135,8 @@ impl Bank {
             if !writes().any(|write| write.account as usize == account && write.after == balance) {
                 return Some(format!("account {account} never had balance {balance}"));
             }
+
+            // A write is missing if the reader sees an older version of its account, or none.
             let is_missing = |write: &&Undo| match seen.get(write.account as usize) {
                 Some(Some((_, seen_at))) => *seen_at < time,
                 Some(None) => true,

@@ -37,6 +37,8 @@ pub(super) async fn serve_admin(
                 return error;
             }
         }
+
+        // The caller treats completion as a failure, so wait forever if there is nothing to serve.
         std::future::pending().await
     };
     Ok((address, server))

@@ -117,6 +117,9 @@ impl HistoryDifference {
     ) {
         replica.sort_unstable_by_key(|&(time, _)| time);
         let mut stored = replica.into_iter().peekable();
+
+        // Walk both lists in time order. A replica's version that is passed over, or left at the
+        // end, has no counterpart at the source.
         for (time, balance) in source.iter() {
             while stored.next_if(|&(stored_at, _)| stored_at < time).is_some() {
                 self.duplicated += 1;

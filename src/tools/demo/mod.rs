@@ -211,6 +211,8 @@ async fn watch_replica(
     let mut signal = signal(SignalKind::terminate())?;
     let mut display = ProgressOutput::new(args.format);
 
+    // The end of the time, or a first signal, only stops the workload. The final comparison still
+    // runs.
     let interrupted = async {
         let clock = async {
             progress.wait_for_start().await;
@@ -236,6 +238,8 @@ async fn watch_replica(
         let workload = Workload::new(args.source_tablets, ACCOUNTS, SEED);
         users::run_workload(workload, source, &bank, &progress, stopped).await;
         notice.send_replace(Some("workload finished; comparing every row version"));
+
+        // Let the replica catch up, or transactions still in flight would count as lost.
         let last = bank.lock().committed();
         match timeout(CATCH_UP_TIMEOUT, replica.safe_above(last.previous())).await {
             Ok(safe) => progress.visible(safe.unwrap_or_default()),
@@ -247,6 +251,8 @@ async fn watch_replica(
         progress.end();
     };
     let audit = auditor::audit(replica, change::TABLE, &bank, &progress, SEED);
+
+    // Normally `work` finishes first. `audit` and `follow` never do.
     tokio::select! {
         () = work => {}
         () = interrupted => return Err(DemoError::Interrupted),
@@ -260,6 +266,7 @@ async fn watch_replica(
         }
     }
 
+    // A replica without any read point is compared as if it were empty.
     let origin = ReadPoint { position: LogPosition(0), time: HybridTime::MIN };
     let at = replica.safe().or_else(|| replica.latest()).unwrap_or(origin);
     let compared = auditor::compare(replica, replica.table(change::TABLE), at, &bank).await;

@@ -1,5 +1,5 @@
-//! The product as the demo starts it: CDC pullers over loopback, the sled log, embedded LSM
-//! tablets.
+//! Starts the real replication pipeline in this process, for the demo and some benchmarks. It reads
+//! a CDC service over loopback, keeps its transaction log in sled, and writes to embedded tablets.
 
 use super::Plan;
 use super::replica::Replica;
@@ -189,9 +189,8 @@ impl Replica for Pipeline {
             ExitReason::Drained => {}
             ended => tracing::warn!(%ended, "the applier did not drain"),
         }
-        // The storage is closed only when its workers have exited, which they do once the last
-        // handle is dropped. A call still in progress can keep them alive for longer than is worth
-        // waiting.
+        // The storage closes when its workers exit, and they exit once the last handle is dropped.
+        // A call in progress may still hold a handle, so the wait is limited.
         drop(self.reader);
         drop(self.inspector);
         drop(self.inspected);

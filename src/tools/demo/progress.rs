@@ -1,4 +1,7 @@
 //! The demo's running statistics, which the screen, the plain lines and the report display.
+//!
+//! They also pace the workload. The *window* limits how many transactions are committed but not yet
+//! visible. It adapts to the latency, so the demo runs at the rate that the machine can sustain.
 
 use hdrhistogram::Histogram;
 use parking_lot::{Mutex, MutexGuard};
@@ -35,6 +38,8 @@ struct DemoCounts {
     committed: u64,
     visible: u64,
     visible_rows: u64,
+    /// The transactions that are not visible yet, oldest first, each with the instant of its
+    /// commit.
     in_flight: VecDeque<(Committed, Instant)>,
     window: InFlightLimit,
     /// Commit-to-visible latency in microseconds, over the entire run.
@@ -65,6 +70,9 @@ impl InFlightLimit {
         if now.duration_since(self.since) < WINDOW_PERIOD {
             return;
         }
+
+        // Shrink quickly and grow slowly. Growing helps only if the window has held the workload
+        // back.
         let size = if self.worst > WINDOW_LATENCY {
             self.size - self.size / 8
         } else if self.full {
@@ -209,7 +217,8 @@ impl DemoProgress {
         }
     }
 
-    /// How many more transactions may be committed now.
+    /// Returns how many more transactions may be committed now. A result of 0 is remembered as a
+    /// reason to grow the window.
     #[must_use]
     pub fn capacity(&self) -> usize {
         let mut state = self.state();

@@ -31,7 +31,7 @@ pub struct DemoView {
     pub source_tablets: usize,
     /// Tablets of the replica.
     pub replica_tablets: usize,
-    /// Whether the gate is on.
+    /// Whether a transaction waits for all its parts. `--without-gate` turns this off.
     pub gate: bool,
     pub stats: DemoStats,
     pub rates: Rates,
@@ -155,6 +155,7 @@ impl DemoView {
     }
 
     fn draw_streams(&self, frame: &mut Frame<'_>, area: Rect) {
+        // The border takes two lines.
         let max_lines = usize::from(area.height.saturating_sub(2));
         let mut lines = Vec::new();
         let held_by = self.status.as_ref().and_then(|status| status.held_by.as_ref());

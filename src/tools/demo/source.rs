@@ -68,6 +68,7 @@ struct Delay {
     random: SmallRng,
     max: Duration,
     current: Duration,
+    /// When the next delay is drawn.
     until: Instant,
     /// The newest record's due time, which ensures that records become readable in order.
     last_due: Instant,
@@ -304,6 +305,9 @@ impl ChangeLog for DemoSource {
             };
             transactions.into_iter().filter(|transaction| !runs(transaction)).collect()
         };
+
+        // The WAL's end is read after `running`, so it covers the last record of every transaction
+        // that is reported as finished. See `append`.
         let as_of = OpId::new(TERM, tablet.wal.lock().end());
         Ok(NotRunning { transactions: not_running, as_of })
     }

@@ -1,4 +1,7 @@
 //! Drives the demo's workload, at the rate that the pipeline can sustain.
+//!
+//! The workload advances in *steps*: batches of transactions that are appended to the source
+//! together. It waits whenever the source's WAL is full, or too many commits are not visible yet.
 
 use super::bank::Bank;
 use super::progress::DemoProgress;
@@ -55,12 +58,16 @@ pub async fn run_workload(
             workload.step(capacity.min(STEP), &mut bank, &mut step, &mut committed);
             bank.history_bytes() > DEMO_HISTORY_BYTES
         };
+
+        // Record the commits before the replica can read them and report them as visible.
         progress.committed(&committed);
         source.append(&mut step);
         if is_history_full {
             tracing::warn!("stopping the workload: the auditor's version history is full");
             break;
         }
+
+        // The auditor and the display run in the same task, and the waits above may never block.
         tokio::task::yield_now().await;
     }
 

@@ -126,6 +126,8 @@ impl Workload {
         }
         for _ in 0..commits {
             self.begin_transfer(bank, step, now);
+
+            // Ending a random open transfer makes the commit order differ from the start order.
             if self.open.len() >= OPEN {
                 let open = self.open.swap_remove(self.random.random_range(0..OPEN));
                 committed.extend(self.end(open, bank, step));
@@ -170,6 +172,8 @@ impl Workload {
     /// locked are skipped; with fewer than two accounts, no transfer starts.
     fn begin_transfer(&mut self, bank: &mut Bank, step: &mut WorkloadStep, now: HybridTime) {
         let mut locked = self.lock_accounts(bank);
+
+        // Money moves within pairs, so an odd account is released again.
         let (pairs, spare) = locked.as_chunks_mut::<2>();
         for write in spare {
             bank.unlock(write.account);
@@ -195,6 +199,8 @@ impl Workload {
         let target_count = if stays_on_one_tablet { 2 } else { 4 };
         let mut home: Option<usize> = None;
         let mut locked: SmallVec<[PlannedWrite; 4]> = SmallVec::new();
+
+        // Allow extra attempts, because a drawn account may be locked already.
         for _ in 0..target_count * 2 {
             let mut account = self.random.random_range(0..self.accounts);
             if stays_on_one_tablet && let Some(home) = home {
@@ -234,6 +240,8 @@ impl Workload {
     /// Writes all rows of a long transfer, and schedules its end for a later step.
     fn keep_open(&mut self, mut open: OpenTransfer, step: &mut WorkloadStep, now: HybridTime) {
         self.write(&mut open, usize::MAX, step);
+
+        // Send one Applying record early, so that the replica sees it long before the outcome.
         let last = self.tablet(open.writes[open.writes.len() - 1].account);
         if last != open.home {
             self.applying(&mut open, last, step);
@@ -321,6 +329,8 @@ impl Workload {
         step: &mut WorkloadStep,
     ) -> Committed {
         self.write(&mut open, usize::MAX, step);
+
+        // Collect the number of writes for each tablet, and the final balance of each account.
         let mut involved: SmallVec<[(u16, u16); 4]> = SmallVec::new();
         let mut last: SmallVec<[(u32, i64); 5]> = SmallVec::new();
         for write in &open.writes {
@@ -336,6 +346,8 @@ impl Workload {
                 None => last.push((write.account, write.balance)),
             }
         }
+
+        // The replica must accept these records in any order (rule "any order").
         involved.shuffle(&mut self.random);
         let time = self.clock.tick();
         let commit_after = self.random.random_range(0..=involved.len());

@@ -42,8 +42,10 @@ recovery_target_action = promote
 }
 
 /// Returns the script that commits or rolls back a restored server's prepared transactions.
-/// Anywhere else it would tear transactions, so it checks where it runs. Its DO block contains only
-/// numbers, because a name could terminate the dollar quoting.
+///
+/// On a server that was not recovered to this cut, the script would tear transactions, so it checks
+/// that first. Only numbers are inserted into its `DO` block, because a name could end the dollar
+/// quoting.
 pub(super) fn script(time: &str, server: &ServerCut) -> String {
     let ServerCut { name, database, database_oid, system_identifier, timeline, .. } = server;
     let position = lsn(server.position);

@@ -1,4 +1,5 @@
-//! One direction of replication, and whether another is its exact opposite.
+//! Loads the two configurations of `untorn switchover --back`, and checks that they are exact
+//! opposites: the same databases and columns, with source and replica exchanged.
 
 use crate::error::SetupError;
 use crate::promotion::belongs_to_log;
@@ -20,8 +21,10 @@ use untorn_service::data_dir::DataDirOwner;
 pub(super) struct Direction {
     pub(super) file: String,
     pub(super) flow: Box<Flow>,
-    /// The source servers and the replica's servers, by [`way_back::database_id`].
+    /// The source servers, by [`way_back::database_id`]. With that key, they are in the same order
+    /// as the opposite direction's `writers`.
     pub(super) readers: BTreeMap<String, Publisher>,
+    /// The replica's servers, with the same kind of key.
     pub(super) writers: BTreeMap<String, Target>,
 }
 
@@ -117,6 +120,8 @@ impl Direction {
         for target in forward.writers.values() {
             way_back::require_none_skipped(target).await?;
         }
+
+        // Check the servers as a daemon would on its first start.
         let empty_log =
             Coordinator::restore(settings(&self.flow.config), None).map_err(SetupError::other)?;
         let report = Box::pin(check_servers(&self.flow.adopting(), Some(&empty_log))).await;

@@ -1,4 +1,6 @@
 //! Measures what a large catalog costs: while its source is idle, and for one DDL statement.
+//!
+//! These are the parts `idle` and `catalog` of `untorn bench changes`.
 
 use super::figure::{Figure, Limit, Printer};
 use super::site::{Node, Site};
@@ -57,7 +59,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Returns a site whose work after the first copy has had time to end.
+/// Starts an installation with this many tables, and lets it settle after the first copy.
 async fn start(args: &ChangesArgs, servers: u32, tables: u32) -> io::Result<Site> {
     let setup = |index| {
         format!(
@@ -73,8 +75,8 @@ async fn start(args: &ChangesArgs, servers: u32, tables: u32) -> io::Result<Site
     Ok(site)
 }
 
-/// Prints the figures of the source with the most statements, and of that with the most
-/// connections.
+/// Watches the idle sources for `window`, and prints the highest statement rate and the highest
+/// number of connections at any one source.
 async fn idle(
     site: &Site,
     name: &str,

@@ -1,4 +1,7 @@
 //! Measures how much frequent DDL delays the rows of another table.
+//!
+//! This is the part `delay` of `untorn bench changes`. It times inserts into `probe` until they are
+//! visible at the replica, first without DDL and then with it.
 
 use super::ChangesArgs;
 use super::figure::{Figure, Limit, Printer};
@@ -38,7 +41,7 @@ pub(super) async fn run(
     let site = Site::start_at_distance(args, servers, |_| TABLES.to_owned(), distance).await?;
     let Some(first) = site.sources.first() else { return Ok(()) };
     let writer = first.server.connect("postgres").await?;
-    // The first rows wait for the stream to look up their table.
+    // Warm up, because the first rows wait for the stream to look up their table.
     delays(&writer, &site.replica.sql, 1).await?;
     let mut without = delays(&writer, &site.replica.sql, args.seconds).await?;
     let (mut with, ()) =

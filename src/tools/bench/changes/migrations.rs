@@ -1,4 +1,7 @@
 //! Counts the rows that are copied and the WAL that is written when one table is migrated.
+//!
+//! These are the parts `instant` and `rewrite` of `untorn bench changes`. A migration is *free* if
+//! untorn follows it without copying rows, and with little WAL at the replica.
 
 use super::figure::{Figure, Limit, Printer};
 use super::site::{self, Node, Site};
@@ -111,6 +114,7 @@ const INSTANT: [Change; 11] = [
     },
 ];
 
+/// What a migration has cost. WAL is in bytes.
 struct Cost {
     copied_rows: f64,
     replica_wal: f64,
@@ -160,11 +164,13 @@ pub(super) async fn run(
     }
 
     if args.has(Part::Rewrite) {
+        // A volatile default gives every row a new value, so each row may be copied once.
         let statement = format!("ALTER TABLE {table} ADD token uuid DEFAULT gen_random_uuid()");
         let cost = roll_statement(&site, table, &statement).await?;
         let rows_limit = has_triggers.then_some(Limit::AtMost(args.rows.into()));
         cost.print("rewrite", rows_limit, None, printer)?;
 
+        // Widening an integer also rewrites the table, but needs no copy (rule "exact casts").
         let statement = format!("ALTER TABLE {table} ALTER n TYPE bigint");
         let cost = roll_statement(&site, table, &statement).await?;
         let rows_limit = has_triggers.then_some(Limit::AtMost(0.0));

@@ -1,4 +1,8 @@
-//! Times a new partition, a rebuild, and a hold, with one source.
+//! The part `operations` of `untorn bench changes`: measures a new partition, a rebuild and a hold,
+//! with one source.
+//!
+//! A *rebuild* copies all tables again, and rewrites the rows that differ. During a *hold*, the
+//! replica queues transactions instead of showing them, until a copy has finished.
 
 use super::{ChangesArgs, NAME};
 use crate::bench::daemon::{Daemon, Installation};
@@ -133,6 +137,7 @@ impl Site {
 
     /// Returns the megabytes of WAL that a rebuild writes.
     async fn rebuild(&mut self) -> io::Result<f64> {
+        // Damage one row in a hundred at the replica, for the rebuild to repair.
         self.replica.run("UPDATE items SET n = -1 WHERE id % 100 = 0").await?;
         let before = wal_megabytes(&self.replica).await?;
         self.admin.recopy(None, None).await.map_err(io::Error::other)?;

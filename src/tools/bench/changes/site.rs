@@ -1,4 +1,5 @@
-//! Sources, a replica and a daemon, and the counters of their work.
+//! The installation that `untorn bench changes` measures: sources, a replica and a daemon, with
+//! counters for their statements, WAL, CPU time and copied rows.
 
 use super::{ChangesArgs, NAME};
 use crate::bench::daemon::{Daemon, Installation, program, write_with_metrics};
@@ -86,7 +87,8 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Runs `setup` at each source with that one's index, and waits for the first copy.
+    /// Starts an installation, and waits for the first copy. `setup` returns the SQL that creates
+    /// the tables of the source with a given index.
     pub(super) async fn start(
         args: &ChangesArgs,
         servers: u32,
@@ -124,6 +126,8 @@ impl Site {
             sections = line.redirect(&sections)?;
             lines.push(line);
         }
+
+        // The replicated database did not exist when the node was started.
         replica.sql = replica.server.connect(NAME).await?;
         let metrics = format!("127.0.0.1:{}", free_port()?);
         let admin = write_with_metrics(NAME, &sections, &metrics, &dir.path)?;
@@ -149,7 +153,7 @@ impl Site {
     /// Fails unless the replica's table has exactly the rows of all sources, in any order of
     /// columns.
     pub(super) async fn verify(&self, table: &str) -> io::Result<()> {
-        // The sum stays far below 2^53, and so is exact.
+        // Each row adds at most 2^20, so the sum stays far below 2^53, and is exact as an `f64`.
         let checksum =
             format!("SELECT sum(1 + (hashtext(to_jsonb(t)::text) & 1048575)) FROM {table} t");
         let mut expected = 0.0;

@@ -49,6 +49,7 @@ impl BareStore {
     }
 }
 
+/// Runs the writer thread until the store is dropped.
 fn write(
     database: &Database,
     keyspaces: &[Keyspace],
@@ -56,6 +57,8 @@ fn write(
 ) -> fjall::Result<()> {
     while let Ok(first) = waiting.recv() {
         let mut replies = Vec::new();
+
+        // Take all commits that are waiting, so that they share one sync.
         for Commit { keys, reply } in std::iter::once(first).chain(waiting.try_iter()) {
             let mut batch = database.batch();
             for key in keys {

@@ -1,4 +1,5 @@
-//! A local table in embedded tablets, with the daemon's default transaction log.
+//! untorn's side of `untorn bench tablet`: a *local table*, which clients write to directly, in
+//! embedded tablets and with the daemon's default transaction log.
 
 use super::{Contender, ROWS_PER_TRANSACTION, VALUE};
 use crate::bench::process::memory_bytes;
@@ -40,6 +41,7 @@ impl LocalTableBench {
         replica_tablets: u16,
         spawn: impl Fn(Worker) -> io::Result<()>,
     ) -> io::Result<Self> {
+        // There are no source tablets, so this address is never used.
         let source = (Ipv4Addr::LOCALHOST, 0).into();
         let source_tablets = Vec::new();
         let plan =
@@ -90,6 +92,8 @@ impl LocalTableBench {
                 tokio::task::yield_now().await;
             }
             transaction.commit().await?;
+
+            // The read includes in the measurement the time until the rows are readable.
             tables.begin(ScanAt::Safe)?.scan(&table, KeyRange::default(), Some(1))?.next().await
         });
         while !large.is_finished() {

@@ -68,6 +68,8 @@ pub struct TabletArgs {
     pub output: CommonArgs,
 }
 
+/// One line of results. `store` means the baseline, and each `times_` field is untorn's value
+/// divided by the baseline's.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 struct TabletPoint {
     tablets: u16,
@@ -85,9 +87,9 @@ struct TabletPoint {
     times_store_iteration: f64,
     /// The ratio for the first scan, which starts with a cold page cache.
     first_times_store_iteration: f64,
-    /// The duration of the transaction that wrote all rows. The next field is that of the slowest
-    /// concurrent small transaction.
+    /// The duration of the transaction that wrote all rows.
     load_seconds: f64,
+    /// The duration of the slowest small transaction that ran meanwhile.
     slowest_beside_load_ms: f64,
     open_transaction_bytes: u64,
 }
@@ -98,7 +100,7 @@ trait Contender: Send + Sync + 'static {
     /// Reads these rows and writes them back. Returns whether the transaction committed.
     async fn transact(&self, keys: [u64; ROWS_PER_TRANSACTION]) -> io::Result<bool>;
 
-    /// Reads every row in key order, and counts them.
+    /// Reads every row, and returns their number.
     async fn scan(self: Arc<Self>) -> io::Result<u64>;
 }
 

@@ -41,7 +41,8 @@ impl Cluster {
         }
     }
 
-    /// Every fault of every member. Only etcd's members have an index.
+    /// Returns every possible fault, with the index of the affected etcd member. For PostgreSQL,
+    /// the index is always 0.
     pub(super) fn faults(&self) -> Vec<(Fault, usize)> {
         let of_member = [Fault::MemberKilled, Fault::MemberFrozen, Fault::MemberCutOff];
         let of_standby = [Fault::StandbyKilled, Fault::StandbyFrozen, Fault::StandbyCutOff];

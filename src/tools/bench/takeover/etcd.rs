@@ -25,6 +25,7 @@ pub(super) struct EtcdCluster {
 struct Member {
     client_port: u16,
     peer_port: u16,
+    /// The proxy through which the other members reach `peer_port`.
     link: Proxy,
     process: Option<Child>,
 }
@@ -61,7 +62,8 @@ impl EtcdCluster {
             Fault::MemberKilled => self.signal("KILL"),
             Fault::MemberFrozen => self.signal("STOP"),
             _ => {
-                // A request between members names both: in `Host` and in `X-PeerURLs`.
+                // A request between members names the receiver in `Host` and the sender in
+                // `X-PeerURLs`. So matching the address on all proxies cuts both directions.
                 let address = self.members[self.failed].link.address.to_string();
                 for member in &self.members {
                     member.link.cut_mentioning(&address);

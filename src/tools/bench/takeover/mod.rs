@@ -251,6 +251,7 @@ async fn audit(pair: &Pair, daemon: usize, reads: &Cell<u64>) -> io::Result<()> 
                 return Err(io::Error::other(format!("torn read: the balances add up to {sum}")));
             }
             Some(_) => reads.set(reads.get() + 1),
+            // The daemon serves no reads at the moment, which is expected during a fault.
             None => {}
         }
         sleep(READ_EVERY).await;
@@ -289,6 +290,7 @@ impl<'a> TakeoverBench<'a> {
         let mut random = SmallRng::seed_from_u64(args.seed);
         faults.shuffle(&mut random);
         for (fault, member) in faults {
+            // Each fault is preceded by a trial without one, as the baseline.
             self.inject(Fault::None, 0, &mut random).await?;
             // Avoid running in phase with the heartbeats.
             sleep(Duration::from_millis(random.random_range(0..200))).await;
@@ -334,6 +336,7 @@ impl<'a> TakeoverBench<'a> {
             _ => {}
         }
 
+        // Commit at each source, and wait until the daemon that should lead now shows the commits.
         let updates = self.sources.iter().map(|source| source.run("UPDATE probe SET n = n + 1"));
         try_join_all(updates).await?;
         self.probes += self.sources.len() as i64;
@@ -350,6 +353,8 @@ impl<'a> TakeoverBench<'a> {
         };
         self.until("a new commit", visible).await?;
         self.seconds.entry(fault).or_default().push(started_at.elapsed().as_secs_f64());
+
+        // Undo the fault, so that the next trial has a leader and a standby again.
         match fault {
             Fault::Killed => self.daemons[leader] = Daemon::start(NAMES[leader], self.dir)?,
             Fault::Frozen => self.daemons[leader].signal("CONT")?,
@@ -364,6 +369,8 @@ impl<'a> TakeoverBench<'a> {
         Ok(())
     }
 
+    /// Polls until there is a value. After a timeout, the error includes the end of the daemons'
+    /// log.
     async fn until<T>(&self, awaited: &str, poll: impl AsyncFn() -> Option<T>) -> io::Result<T> {
         let started_at = Instant::now();
         while started_at.elapsed() < TIMEOUT {

@@ -18,9 +18,11 @@ pub(super) const NAMES: [&str; 2] = ["first", "second"];
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Pair {
+    /// The daemons' admin addresses, in the order of `NAMES`.
     admins: Vec<String>,
     /// Each daemon's proxies. Empty if the log's server is not on this machine, or is Kafka.
     pub(super) links: [Vec<Proxy>; 2],
+    /// A session at the PostgreSQL replica, or `None` if the replica is a tablet server.
     replica: Option<BenchSession>,
     _tablets: Option<Daemon>,
 }
@@ -48,6 +50,9 @@ impl Pair {
                 sections
             }
         };
+
+        // Give each daemon a `[log]` section that points at its own proxies, so that one daemon can
+        // be cut off from the log while the other is not.
         let (sections, own_log) =
             sections.split_at(sections.find("[log]").unwrap_or(sections.len()));
         let log = log.unwrap_or(own_log);

@@ -64,6 +64,7 @@ impl PostgresPair {
         format!("[log]\nkind = 'postgres'\nurl = '{url}'")
     }
 
+    /// Makes the primary or the standby fail. If it is the primary, the standby is promoted.
     pub(super) async fn fail(&mut self, fault: Fault) -> io::Result<()> {
         let failed = self.other.as_mut().ok_or_else(|| io::Error::other("there is no standby"))?;
         self.has_standby = fault.affects_cluster_standby();
@@ -101,7 +102,8 @@ impl PostgresPair {
         if !self.has_standby {
             self.has_standby = true;
             self.other = None;
-            // The copy is taken before the setting changes, so it accepts commits when promoted.
+            // The copy is taken before `synchronous_standby_names` is set. With that setting, its
+            // commits would wait for a standby of its own after a promotion.
             self.primary.copy_for_standby(&dir).await?;
         }
         if self.other.is_none() {
@@ -120,7 +122,7 @@ impl PostgresPair {
 }
 
 impl Drop for PostgresPair {
-    /// A frozen server would never finish its shutdown.
+    /// Resumes a frozen server, which would otherwise never finish its shutdown.
     fn drop(&mut self) {
         signal("CONT", &self.frozen).ok();
     }
