@@ -1,4 +1,8 @@
 //! Accounts on several source servers, two-phase transfers between them, and an audit by scans.
+//!
+//! A *teller* is a task that makes transfers. A *leg* is the row that a transfer writes on each of
+//! its servers; the column `of` says how many legs the transfer has. A read is *torn* if it shows
+//! only a part of a transfer: a leg is missing, or the balances do not add up.
 
 use crate::daemon::Daemon;
 use crate::postgres::{Postgres, execute};
@@ -50,6 +54,7 @@ async fn move_money(servers: &[String], teller: u64, stop: &AtomicBool, moved: &
         execute(&session, "SET lock_timeout = '200ms'").await;
         sessions.push(session);
     }
+
     for number in 0_u64.. {
         if stop.load(Ordering::Relaxed) {
             return;
@@ -70,6 +75,7 @@ async fn move_money(servers: &[String], teller: u64, stop: &AtomicBool, moved: &
         };
         let written =
             |server: usize| format!("INSERT INTO legs VALUES ('{transfer}', {server}, {legs});");
+
         let done = if from == to {
             let sql = format!(
                 "BEGIN; {} {} {} COMMIT",
@@ -91,6 +97,8 @@ async fn move_money(servers: &[String], teller: u64, stop: &AtomicBool, moved: &
                 }
                 prepared.push(server);
             }
+
+            // Nine in ten fully prepared transfers commit.
             let commits = prepared.len() == 2 && rng.random_bool(0.9);
             if rng.random_bool(0.5) {
                 prepared.reverse();
@@ -104,6 +112,7 @@ async fn move_money(servers: &[String], teller: u64, stop: &AtomicBool, moved: &
         if done {
             moved.fetch_add(1, Ordering::Relaxed);
         } else {
+            // A lock timeout leaves the session in an aborted transaction.
             for session in &sessions {
                 execute(session, "ROLLBACK").await;
             }
@@ -140,6 +149,7 @@ impl Tellers {
         self.moved.load(Ordering::Relaxed)
     }
 
+    /// Lets each teller finish its transfer, and returns how many have committed.
     pub async fn stop(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
@@ -166,6 +176,7 @@ pub fn audit(daemon: &Daemon, servers: usize) -> u64 {
             scans += 1;
         }
         if let Ok(rows) = daemon.scan("public.legs", at, "csv") {
+            // For each transfer: the number of visible legs, and the number that it wrote.
             let mut legs: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
             for line in rows.lines() {
                 let cells: Vec<&str> = line.split(',').collect();

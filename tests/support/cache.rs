@@ -13,6 +13,7 @@ pub fn cached(name: &str, version: &str, create: impl FnOnce(&Path)) -> PathBuf 
     let directory = cache.join(name);
     let stamp = cache.join(format!("{name}.version"));
     if fs::read_to_string(&stamp).ok().as_deref() != Some(version) {
+        // The stamp is removed first and written last, so an interrupted `create` is repeated.
         fs::remove_file(&stamp).ok();
         fs::remove_dir_all(&directory).ok();
         create(&directory);

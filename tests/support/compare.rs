@@ -23,6 +23,7 @@ pub struct Published {
     pub sql: String,
     /// Whether to select with `ONLY`, to exclude the rows of tables that inherit from it.
     only: bool,
+    /// The row filter as a `WHERE` clause with a leading space, or an empty string.
     filter: String,
     columns: Vec<Column>,
 }
@@ -74,6 +75,9 @@ pub async fn unfiltered(source: &Client, names: &[String]) -> Vec<Published> {
     relations(source, "NULL", "true", "false", &from).await
 }
 
+/// Describes the relations that `from` selects. The arguments are SQL fragments over `pg_class c`,
+/// `pg_namespace n` and `pg_attribute a`: `filter` yields the row filter, `column` says whether a
+/// column is included, and `generated` whether it counts as generated.
 async fn relations(
     source: &Client,
     filter: &str,
@@ -90,6 +94,7 @@ async fn relations(
          FROM {from} ORDER BY 1::text"
     );
     execute(source, CANONICAL_FORMAT).await;
+
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let column = |column: &Value| Column {
         name: text(&column[0]),
@@ -137,6 +142,7 @@ pub async fn differences(
             quoted.join(", "),
             format_args!("{}{}", if table.only { "ONLY " } else { "" }, table.sql)
         );
+
         let expected = rows(source, &format!("{select}{}", table.filter))
             .await
             .expect("the query on the source failed");
@@ -178,6 +184,7 @@ async fn rows(session: &Client, sql: &str) -> Result<Vec<Row>, String> {
 /// present.
 fn visible_rows(daemon: &Daemon, table: &str, columns: &[&Column]) -> Result<Vec<Row>, String> {
     let rows = parse_csv(&daemon.scan(table, "latest", "csv")?);
+    // CSV has the values in PostgreSQL's text format, but only JSON has the column names.
     let json = daemon.scan(table, "latest", "json")?;
     let Some(first) = json.lines().next() else { return Ok(Vec::new()) };
     let Names(names) = serde_json::from_str(first).map_err(|error| error.to_string())?;
@@ -215,6 +222,7 @@ fn parse_csv(text: &str) -> Vec<Row> {
     let mut rows = Vec::new();
     let mut row = Vec::new();
     let mut cell = String::new();
+    // `inside` is true between quotes. `quoted` stays true until the field ends.
     let mut inside = false;
     let mut quoted = false;
     let mut characters = text.chars().peekable();
@@ -238,6 +246,7 @@ fn parse_csv(text: &str) -> Vec<Row> {
 
 /// Describes the rows that only one side has, or returns `None` if both are equal.
 fn difference(expected: &[Row], actual: &[Row]) -> Option<String> {
+    // A table without a key may have identical rows, so they are counted.
     let mut counts: BTreeMap<&Row, i64> = BTreeMap::new();
     expected.iter().for_each(|row| *counts.entry(row).or_default() += 1);
     actual.iter().for_each(|row| *counts.entry(row).or_default() -= 1);

@@ -16,7 +16,7 @@ use untorn_daemon::status::{Status, StreamHealth};
 /// The timeout of every wait. It only bounds the test and is not a property under test.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The processes' addresses.
+/// The processes' ports on 127.0.0.1.
 pub struct Addresses {
     pub sources: Vec<u16>,
     pub replicas: Vec<u16>,

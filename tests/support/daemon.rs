@@ -17,8 +17,10 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct Daemon {
     dir: TempDir,
     admin: u16,
+    /// The `[admin]` and `[metrics]` sections, which `reconfigure` keeps.
     listeners: String,
     metrics: u16,
+    /// The subcommand: `run` or `tablet`.
     command: &'static str,
     program: PathBuf,
     process: Option<Process>,
@@ -153,12 +155,13 @@ impl Daemon {
         }
     }
 
-    /// Selects another build of the program for `untorn init`, for remedies, and for the next start.
+    /// Selects another build of the program for `untorn init`, for remedies, and for the next
+    /// start.
     pub fn set_program(&mut self, program: &Path) {
         program.clone_into(&mut self.program);
     }
 
-    /// Returns a command for that build.
+    /// Returns a command for the build that `set_program` selected, by default the current one.
     pub fn program(&self) -> Command {
         clean(Command::new(&self.program))
     }
@@ -232,8 +235,8 @@ impl Daemon {
         lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
     }
 
-    /// Returns the process's resident memory in bytes, without the pages of its program. The kernel can evict
-    /// those, and a debug build has 80 MiB of them.
+    /// Returns the process's resident memory in bytes, without the pages of its program. The kernel
+    /// can evict those, and a debug build has 80 MiB of them.
     pub fn resident(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))
             .expect("could not read the process's status");
@@ -400,6 +403,7 @@ impl Drop for Daemon {
             self.kill();
         }
         if std::thread::panicking() {
+            // The log is deleted with the directory, so a failing test prints it now.
             eprintln!("untorn {}:\n{}", self.command, self.log());
         }
     }
@@ -431,6 +435,7 @@ pub fn binary() -> Command {
     clean(Command::new(binary_path()))
 }
 
+/// Removes the developer's `UNTORN*` and `PG*` environment variables from a command.
 pub(crate) fn clean(mut command: Command) -> Command {
     for (name, _) in
         std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG"))
@@ -449,8 +454,7 @@ pub fn isolate_in(command: &mut Command, dir: &Path) {
     }
 }
 
-/// Returns the path of the binary: the one that Cargo passes to tests, or else the one in the
-/// running program's target directory.
+/// Returns the path of the `untorn` binary in the running program's target directory.
 pub fn binary_path() -> PathBuf {
     // Tests are in `target/PROFILE/deps`, and the laboratory is in `target/PROFILE/examples`.
     let program = std::env::current_exe().expect("could not find the test program's path");

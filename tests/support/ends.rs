@@ -1,5 +1,8 @@
 //! Runs SQL scripts on both ends of a replication: a source server, and one replica of each kind
 //! side by side.
+//!
+//! To learn when a replica has caught up, a run inserts a *sentinel* row into the source's table
+//! `settled`, and waits for that row on the replica.
 
 use super::compare::{Difference, Published, differences, published, unfiltered};
 use super::daemon::{Daemon, source_tablet};
@@ -109,12 +112,14 @@ pub struct Outcome {
     pub refused: Vec<(usize, String)>,
 }
 
+/// The state of one script while it runs.
 struct ScriptRun<'a> {
     servers: &'a ServerPair,
     name: String,
     source: Client,
     replica: Client,
     daemons: Vec<(Kind, Daemon)>,
+    /// The replicas for which `untorn init` or `untorn check --connect` failed.
     not_started: Vec<(Kind, ReplicaResult)>,
     refused: Vec<(usize, String)>,
     /// The index of the current step in the script.
@@ -123,7 +128,10 @@ struct ScriptRun<'a> {
     in_transaction: bool,
     /// Whether the source accepted the previous statement or transaction.
     was_accepted: bool,
+    /// The value of the last sentinel.
     sentinels: u32,
+    /// Whether untorn maintains the replica's schema. If so, the script's statements for the
+    /// replica are skipped.
     follows: bool,
 }
 
@@ -143,20 +151,24 @@ impl<'a> ScriptRun<'a> {
                     .unwrap_or_else(|error| panic!("{sql}: {error:?}"));
             }
         }
+
         let source = servers.source.connect_to(name).await;
         let replica = servers.replica.connect_to(name).await;
         let follows = kinds.contains(&Kind::Following) || kinds.contains(&Kind::Init);
         if kinds.contains(&Kind::Following) {
+            // The daemon connects as the database's owner, which is not a superuser.
             let role = format!(
                 "CREATE ROLE {name} LOGIN BYPASSRLS IN ROLE followers; ALTER DATABASE {name} OWNER TO {name}; SET ROLE {name}"
             );
             replica.batch_execute(&role).await.expect("a role");
         }
+
         let sentinels = "CREATE TABLE public.settled (mark int PRIMARY KEY)";
         source.batch_execute(sentinels).await.expect("a table");
         if !kinds.contains(&Kind::Init) {
             replica.batch_execute(sentinels).await.expect("a table");
         }
+
         let daemons = kinds
             .iter()
             .map(|kind| (*kind, Daemon::new(&sections(servers, name, *kind))))
@@ -210,6 +222,7 @@ impl<'a> ScriptRun<'a> {
     }
 
     async fn at_source(&mut self, sql: &str) {
+        // A failure counts for the rest of its transaction, but not beyond it.
         self.was_accepted |= !self.in_transaction;
         if let Err(error) = self.source.batch_execute(sql).await {
             self.refused.push((self.at, format!("{sql}: {}", error_message(&error))));
@@ -251,6 +264,7 @@ impl<'a> ScriptRun<'a> {
         }
     }
 
+    /// Runs `untorn init`, and gives the daemon the resulting configuration.
     fn init(&self, daemon: &Daemon) -> std::io::Result<()> {
         // All scripts share the servers' roles, which only one session at a time can alter.
         static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
@@ -300,6 +314,7 @@ impl<'a> ScriptRun<'a> {
             if self.has_sentinel(kind, daemon, sentinel).await {
                 return None;
             }
+
             let status = daemon.status();
             if status.is_some() {
                 responded_at = Instant::now();
@@ -315,6 +330,7 @@ impl<'a> ScriptRun<'a> {
             } else {
                 stopped = None;
             }
+
             // A cause that does not change means that the stream is waiting for an operator.
             match cause {
                 Some(cause) if steady.as_ref().is_some_and(|(same, _)| same == cause) => {}
@@ -325,6 +341,7 @@ impl<'a> ScriptRun<'a> {
             {
                 return Some(ReplicaResult::Stopped(cause.clone()));
             }
+
             if started_at.elapsed() > CATCH_UP_TIMEOUT || responded_at.elapsed() > RESPONSE_TIMEOUT
             {
                 let log = daemon.log();
@@ -359,6 +376,8 @@ impl<'a> ScriptRun<'a> {
         results
     }
 
+    /// Compares the relations that the script excludes from the main comparison, with all their
+    /// rows and columns.
     async fn apart(&self, relations: &[String]) -> Vec<(Kind, Vec<Difference>)> {
         let mut found = Vec::new();
         if relations.is_empty() {
@@ -396,6 +415,7 @@ impl<'a> ScriptRun<'a> {
                 return result;
             }
         }
+
         let started_at = Instant::now();
         loop {
             let replica = (kind != Kind::Embedded).then_some(&self.replica);
@@ -444,6 +464,7 @@ impl<'a> ScriptRun<'a> {
         let session = servers.source.connect().await;
         let slots = format!("SELECT slot_name FROM pg_replication_slots WHERE database = '{name}'");
         for slot in super::postgres::execute(&session, &slots).await {
+            // A walsender briefly outlives its client, and an active slot cannot be dropped.
             let free =
                 format!("SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{slot}'");
             for _ in 0..100 {
@@ -455,6 +476,7 @@ impl<'a> ScriptRun<'a> {
             let _ =
                 session.batch_execute(&format!("SELECT pg_drop_replication_slot('{slot}')")).await;
         }
+
         for server in [&servers.source, &servers.replica] {
             let _ = server
                 .connect()
@@ -465,6 +487,7 @@ impl<'a> ScriptRun<'a> {
     }
 }
 
+/// Returns the daemon's configuration for a kind of replica.
 fn sections(servers: &ServerPair, name: &str, kind: Kind) -> String {
     let (letter, replica) = match kind {
         // `untorn init` writes them, once the script has created its tables.

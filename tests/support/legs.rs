@@ -1,5 +1,5 @@
-//! Transactions that span tables and servers, and a reader that checks that each is visible whole or
-//! not at all, and stays visible.
+//! Transactions that span tables and servers, and a reader that checks that each is visible whole
+//! or not at all, and stays visible.
 //!
 //! A transfer has a number, and writes two legs on each of two servers: one into the table `legs`,
 //! and one into that server's newest table named `legs_N`.
@@ -39,8 +39,8 @@ pub fn write(transfer: u64, server: u64, other: u64) -> String {
     )
 }
 
-/// A leg's `id`, `tenant` and `n`, and the number of its table. Embedded tablets remove a server from
-/// all tables at once, so there the number is always 0.
+/// A leg's `id`, `tenant` and `n`, and the number of its table. Embedded tablets remove a server
+/// from all tables at once, so there the number is always 0.
 pub type Row = [u64; 4];
 /// The numbers of a transfer, of a server, and of the other server.
 type Leg = (u64, u64, u64);
@@ -50,18 +50,21 @@ type Read = BTreeMap<Leg, usize>;
 /// What a series of reads has shown.
 #[derive(Default)]
 pub struct Findings {
-    /// The transfers of a server that it has lost.
+    /// Each entry is a server, and a range of transfers whose legs on that server may be missing.
     lost: Vec<(u64, RangeInclusive<u64>)>,
+    /// The servers that have been removed from the replication.
     pub removed: BTreeSet<u64>,
     /// The servers and tables that have had visible legs.
     parts: BTreeSet<(u64, u64)>,
     previous: Read,
     previous_rows: BTreeSet<Row>,
     reads: u64,
+    /// A description of the first wrong read.
     pub violation: Option<String>,
 }
 
 impl Findings {
+    /// Checks the rows of one snapshot, by themselves and against the previous read.
     pub fn check(&mut self, rows: &[Row]) {
         let parts: BTreeSet<_> =
             rows.iter().map(|[id, .., table]| (id / 1_000_000, *table)).collect();
@@ -71,7 +74,7 @@ impl Findings {
         let is_lost = |transfer: u64, server: u64| {
             self.lost.iter().any(|(of, lost)| *of == server && lost.contains(&transfer))
         };
-        // Its rows in the other tables must remain.
+        // That server's rows in the other tables must remain.
         let current: BTreeSet<Row> = rows.iter().copied().collect();
         let partial =
             self.previous_rows.difference(&current).find_map(|&[id, _, transfer, table]| {
@@ -83,6 +86,7 @@ impl Findings {
             });
         self.previous_rows = current;
         self.parts.extend(parts);
+
         let mut read = Read::new();
         for &[id, other, transfer, _] in rows {
             *read.entry((transfer, id / 1_000_000, other)).or_default() += 1;
@@ -94,6 +98,8 @@ impl Findings {
             is_lost(transfer, server)
                 || self.removed.contains(&server) && newest_of(server) < Some(transfer)
         };
+
+        // A visible transfer must have both legs on both of its servers.
         let torn = read.iter().find_map(|(&(transfer, server, other), &legs)| {
             let others = read.get(&(transfer, other, server)).copied().unwrap_or_default();
             (legs != 2 || others == 0 && !may_lack(transfer, other)).then(|| {
@@ -103,10 +109,13 @@ impl Findings {
                 )
             })
         });
+
+        // A leg that was visible must stay visible.
         let mut gone = self.previous.keys().filter(|leg| !read.contains_key(leg));
         let short = gone.find(|leg| !may_lack(leg.0, leg.1)).map(|(transfer, server, _)| {
             format!("the legs of transfer {transfer} on server {server} are no longer visible")
         });
+
         self.violation = self.violation.take().or(torn).or(short).or(partial);
         self.reads += 1;
         self.previous = read;
@@ -163,7 +172,7 @@ impl Reader {
         self.findings.lock().unwrap().previous.keys().map(|leg| leg.0).collect()
     }
 
-    /// Describes the first read that was torn or short.
+    /// Describes the first read that was torn, or that lacked legs which had been visible.
     pub fn violation(&self) -> Option<String> {
         self.findings.lock().unwrap().violation.clone()
     }
@@ -175,6 +184,7 @@ impl Drop for Reader {
     }
 }
 
+/// Reads all legs from a PostgreSQL replica in one snapshot.
 async fn select(url: &str) -> Result<Vec<Row>, tokio_postgres::Error> {
     let (mut client, connection) = tokio_postgres::connect(url, NoTls).await?;
     tokio::spawn(connection);

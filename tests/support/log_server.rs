@@ -26,11 +26,13 @@ pub enum LogKind {
     Kafka,
 }
 
+/// A server for one kind of transaction log. It is killed on drop.
 pub struct LogServer {
     pub kind: LogKind,
     pub address: String,
     pub dir: TempDir,
     pub postgres: Option<Postgres>,
+    /// The command that starts etcd or MinIO, kept for restarts. `None` for other servers.
     command: Option<Command>,
     process: Option<Child>,
 }
@@ -121,11 +123,13 @@ impl LogServer {
         self.ask_mock(directory).parse().unwrap()
     }
 
+    /// Sends a line to the mock server's script, and returns the line that it answers.
     pub fn ask_mock(&mut self, request: &str) -> String {
         writeln!(self.process.as_ref().unwrap().stdin.as_ref().unwrap(), "{request}").unwrap();
         self.read_mock_line()
     }
 
+    /// Runs `command`, if there is one, and waits until the server answers.
     async fn spawn(&mut self) {
         let Some(command) = &mut self.command else { return };
         let spawned = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
@@ -155,6 +159,7 @@ impl LogServer {
         }
     }
 
+    /// Returns the `[log]` section for the log `name` on this server.
     pub fn section(&self, name: &str) -> String {
         let address = &self.address;
         let dir = self.dir.path().display();
@@ -220,6 +225,7 @@ fn etcd(address: &str, data: &Path, arguments: &[&str]) -> Command {
 }
 
 fn minio(program: &Path, address: &str, data: &Path) -> Command {
+    // MinIO treats this directory as the bucket `logs`.
     std::fs::create_dir_all(data.join("logs")).unwrap();
     let mut command = Command::new(program);
     command

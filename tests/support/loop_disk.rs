@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// What happens to the file system's journal in a power cut.
+/// What happens to the file system's journal in a power cut. The values are the ioctl's flags.
 #[derive(Clone, Copy, Debug)]
 pub enum Cut {
     /// The in-memory journal is written: file sizes and names survive, unsynced data does not.
@@ -57,6 +57,7 @@ impl LoopDisk {
     /// Starts a process that waits to cut the power. That takes an ioctl, and Python is the
     /// shortest way to call one without `unsafe`.
     pub fn power_switch(&self, cut: Cut) -> PowerSwitch {
+        // The script waits until its standard input is closed. 0x8004587D is `EXT4_IOC_SHUTDOWN`.
         let ioctl = "import fcntl, os, struct, sys\n\
                      folder = os.open(sys.argv[1], os.O_RDONLY)\n\
                      print('ready', flush=True)\n\

@@ -153,6 +153,7 @@ impl Postgres {
             chown_to_server(&data.join(name));
         }
         let restore = format!("restore_command=cp {}/%f %p", archive.display());
+        // Without `hot_standby`, the server accepts connections only once it is promoted.
         Self::start_in(
             dir,
             source_programs(),
@@ -256,6 +257,7 @@ impl Postgres {
             }
         };
         until("f").await;
+
         let mut command = Command::new(program("pg_recvlogical"));
         command.args([
             "-h",
@@ -292,6 +294,7 @@ impl Postgres {
     /// returns: one that still wrote concurrently with the next server would corrupt the cluster.
     pub fn kill(&mut self) {
         let server = self.server.take().expect("the server should be running");
+        // Frozen processes cannot start new ones, so the list stays complete.
         let pids = server.freeze().unwrap();
         signal("KILL", &pids).unwrap();
         let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -447,6 +450,7 @@ pub async fn execute(client: &Client, sql: &str) -> Vec<String> {
     rows
 }
 
+/// Returns a temporary directory with a new database cluster in `data`.
 fn new_cluster(pg_bin: &Path) -> TempDir {
     let dir = tempfile::tempdir().expect("could not create a temporary directory");
     run(Command::new("cp").arg("-a").arg(template(pg_bin)).arg(dir.path().join("data")));

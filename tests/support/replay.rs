@@ -77,7 +77,9 @@ pub struct Replay {
     /// The highest head position received.
     pub head: OpId,
     stream: Option<Box<dyn Stream>>,
+    /// The writes of the transactions that have not ended yet.
     pending: HashMap<SourceTransactionId, Vec<Write>>,
+    /// The chunks that no transaction has adopted yet, by connection and transaction ID.
     staged: HashMap<(u64, u32), Vec<StagedChunk>>,
 }
 
@@ -196,6 +198,7 @@ impl Replay {
             }
             StreamEvent::Dropped(DroppedChunks { connection, xid, sub_xid }) => {
                 let staged = self.staged.entry((connection, xid)).or_default();
+                // Without a `sub_xid`, all of the transaction's chunks are dropped.
                 staged.retain(|chunk| sub_xid.is_some_and(|sub_xid| sub_xid != chunk.sub_xid));
             }
         }
@@ -247,6 +250,7 @@ impl Replay {
             batch.upto
         );
         assert!(batch.upto >= self.resume.after, "the batch's position moved backward");
+        // Positions must increase. Only a Schema record may repeat the previous position.
         let mut last = self.resume.after;
         for (at, record) in &batch.records {
             let is_schema = matches!(record, Record::Schema(_));
@@ -256,6 +260,9 @@ impl Replay {
         assert!(batch.upto >= last);
         self.head = self.head.max(batch.head);
         self.largest = self.largest.max(batch.bytes);
+
+        // A large transaction adopts the chunks that were sent ahead of it, except those of
+        // subtransactions that were rolled back.
         for adopted in batch.adopted {
             let chunks = self.staged.remove(&(adopted.connection, adopted.xid)).unwrap_or_default();
             let counted =
@@ -269,6 +276,7 @@ impl Replay {
             assert_eq!(writes.len() as u64, adopted.records, "the number of staged writes");
             self.pending.entry(adopted.transaction).or_default().extend(writes);
         }
+
         for (at, record) in
             batch.records.into_iter().filter(|(_, record)| !matches!(record, Record::Schema(_)))
         {
@@ -279,6 +287,7 @@ impl Replay {
         self.resume.after = batch.upto;
     }
 
+    /// Checks and applies a record, and returns its line of the transcript.
     fn record(&mut self, at: OpId, record: Record) -> String {
         match record {
             Record::Write { transaction, write } => {
@@ -305,6 +314,7 @@ impl Replay {
                 let received = self.pending.get(&transaction).map_or(0, Vec::len) as u64;
                 assert_eq!(records, Some(received), "the record count of {transaction}");
                 let line = format!("{} applying {received}", stable_name(&transaction));
+                // A prepared transaction stays in the resume point until it ends.
                 if prepared_at.is_some() {
                     let opened = OpId::new(at.term, 1);
                     let branch = OpenBranch {

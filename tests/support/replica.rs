@@ -51,8 +51,11 @@ impl Auditor {
             let sums = "SELECT (SELECT count(*) || ',' || coalesce(sum(balance), 0) FROM accounts),
                                (SELECT count(*) FROM (SELECT transfer FROM legs GROUP BY transfer
                                                       HAVING count(*) <> max(of)) torn)";
+            // The tables are empty until the first copy is visible, and never again afterward.
             let none = "0,0|0".to_owned();
             let complete = format!("{accounts},{}|0", accounts * BALANCE);
+
+            // Tests may restart the replica, so the auditor reconnects after any error.
             while !stopping.load(Ordering::Relaxed) {
                 let Ok((session, connection)) =
                     tokio_postgres::connect(&url, tokio_postgres::NoTls).await
@@ -83,6 +86,7 @@ impl Auditor {
         Self { stop, seen, task }
     }
 
+    /// Stops reading, and returns how many reads showed all accounts.
     pub async fn stop(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.expect("no read should be torn");

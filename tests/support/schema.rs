@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::process::Command;
 
+/// Dumps a server's schema. If sources and replicas have different versions, it removes what those
+/// versions print differently.
 fn run_pg_dump(server: &Postgres) -> io::Result<String> {
     let mut dump = Command::new(program("pg_dump"));
     dump.args(["--schema-only", "--no-publications", "--no-subscriptions", "-N", "untorn*"]);
@@ -16,7 +18,8 @@ fn run_pg_dump(server: &Postgres) -> io::Result<String> {
     if source_programs() == replica_programs() {
         return Ok(text);
     }
-    // Only version 18 names NOT NULL constraints, and its pg_dump may print an internal option of 15.
+    // Only version 18 names NOT NULL constraints, and its pg_dump may print an internal option of
+    // 15.
     let of_one_version = Regex::new(r"CONSTRAINT \w+_not_null\d* |ALTER .* SET \(pg_attver=\d+\);");
     let text = of_one_version.unwrap().replace_all(&text, "");
     // Version 15 qualifies a view's columns even if it has only one table.
@@ -26,8 +29,8 @@ fn run_pg_dump(server: &Postgres) -> io::Result<String> {
     Ok(views.replace_all(&text, unqualified).into_owned())
 }
 
-/// Returns each object's heading and statements, in the order of creation, without what is only there
-/// for untorn.
+/// Returns each object's heading and statements, in the order of creation, without what is only
+/// there for untorn.
 fn objects(dump: &str) -> Vec<(String, String)> {
     let mut objects = Vec::new();
     for object in dump.split("\n-- Name: ").skip(1) {
@@ -72,8 +75,8 @@ pub fn try_definitions(server: &Postgres) -> io::Result<BTreeMap<String, String>
     Ok(definitions)
 }
 
-/// The phrases with which `verify --schema` lists what does not follow by design, each with the types of
-/// pg_dump's entries that may then differ.
+/// The phrases with which `verify --schema` lists what does not follow by design, each with the
+/// types of pg_dump's entries that may then differ.
 const NOT_FOLLOWED: [(&str, &str); 14] = [
     ("the inheritance of ", "TABLE,DEFAULT,CHECK CONSTRAINT"),
     ("another order of parents", "TABLE"),
@@ -104,8 +107,8 @@ pub fn listed_differences(daemon: &Daemon) -> Option<Vec<String>> {
     Some(report["differences"].as_array()?.iter().map(line).collect())
 }
 
-/// Returns the headings of the [`definitions`] that differ, except those that `verify --schema` lists as not
-/// followed by design.
+/// Returns the headings of the [`definitions`] that differ, except those that `verify --schema`
+/// lists as not followed by design.
 pub fn unexplained(
     daemon: &Daemon,
     source: &BTreeMap<String, String>,
@@ -123,6 +126,8 @@ pub fn unexplained(
     headings
 }
 
+/// Whether a line of `verify --schema` names the object with this heading, and has a phrase of
+/// `NOT_FOLLOWED` that applies to the object's type.
 fn explains(line: &str, heading: &str, sql: &str) -> bool {
     let (name, rest) = heading.split_once("; Type: ").unwrap();
     let (kind, _) = rest.split_once(';').unwrap();

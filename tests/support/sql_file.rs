@@ -78,12 +78,14 @@ impl<'a> Parser<'a> {
                     _ => continue,
                 }
             }
+
             if statement.sql.is_empty() {
                 if token.trim().is_empty() || token.starts_with("--") || token.starts_with("/*") {
                     continue;
                 }
                 statement.line = line;
             }
+
             let word = token.to_lowercase();
             match word.as_str() {
                 ";" if parentheses == 0 && blocks == 0 => break,
@@ -97,8 +99,9 @@ impl<'a> Parser<'a> {
             }
             statement.sql += token;
         }
+
         if words.first().is_some_and(|first| first == "copy") {
-            // The server takes both names for the client, in either direction.
+            // The server treats STDIN and STDOUT alike, so only FROM or TO gives the direction.
             match words.windows(2).find(|pair| pair[1] == "stdin" || pair[1] == "stdout") {
                 Some(pair) if pair[0] == "from" => statement.kind = Kind::CopyIn(self.copy_data()),
                 Some(_) => statement.kind = Kind::CopyOut,
@@ -154,11 +157,14 @@ fn token_length(text: &str) -> usize {
     length.unwrap_or(text.len())
 }
 
+/// Returns the length of a token that ends with the same `quote_length` bytes with which it begins,
+/// such as `'` or `$body$`.
 fn quoted_length(text: &str, quote_length: usize) -> Option<usize> {
     let (quote, rest) = text.split_at(quote_length);
     Some(rest.find(quote)? + 2 * quote_length)
 }
 
+/// Returns the length of an `E'…'` string, in which a backslash can escape a quote.
 fn escape_string_length(text: &[u8]) -> Option<usize> {
     let mut at = 2;
     loop {
@@ -170,6 +176,7 @@ fn escape_string_length(text: &[u8]) -> Option<usize> {
     }
 }
 
+/// Returns the length of a block comment. In PostgreSQL, such comments nest.
 fn comment_length(text: &[u8]) -> Option<usize> {
     let mut depth = 1;
     let mut at = 2;

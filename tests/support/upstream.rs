@@ -95,6 +95,7 @@ fn schema() -> TableSchema {
 /// Everything that the source ever committed.
 pub struct History {
     committed: Mutex<Vec<Transaction>>,
+    /// Wakes the tasks that feed the tablets after each commit.
     grown: watch::Sender<usize>,
 }
 
@@ -150,6 +151,7 @@ impl History {
         self.grown.send_replace(committed.len());
     }
 
+    /// Returns the next batch of transactions after `position`.
     fn after(&self, position: LogPosition) -> Vec<Transaction> {
         let committed = self.committed.lock().unwrap();
         committed.iter().skip(position.0 as usize).take(BATCH).cloned().collect()
@@ -277,6 +279,7 @@ async fn feed_tablet(history: Arc<History>, tablet: usize, address: Address) {
     }
 }
 
+/// Asks a tablet how far it has come, and sends it all later transactions until a call fails.
 async fn session(history: &History, tablet: usize, leader: &GrpcTablet) -> Result<(), TabletError> {
     let mut received =
         leader.announce("upstream", ReplicaTabletId(tablet as u32), EPOCH).await?.received;
@@ -288,6 +291,8 @@ async fn session(history: &History, tablet: usize, leader: &GrpcTablet) -> Resul
             let _ = grown.changed().await;
             continue;
         };
+
+        // First store the writes as provisional records. An earlier session may have stored some.
         let upto = OpId::new(1, last.number * POSITIONS + POSITIONS - 1);
         let here: Vec<_> = run.iter().filter(|one| !one.writes_to(tablet).is_empty()).collect();
         let branches = here.iter().filter(|one| one.branch().opened > watermark);
@@ -320,6 +325,8 @@ async fn session(history: &History, tablet: usize, leader: &GrpcTablet) -> Resul
                 Err(error) => return Err(error),
             }
         }
+
+        // Then send the decisions, which make those records visible.
         let work = here.iter().map(|one| Decided {
             position: LogPosition(one.number),
             work: Work::Commit {

@@ -1,14 +1,17 @@
-//! What cannot be applied is denied before any newer row is visible.
+//! If the replica cannot apply an access rule, it denies access before any newer row is visible. An
+//! object to which access is denied in this way is *closed*.
 
 use super::{LOG, count_as};
 use crate::follow_schema::{POLLING, Site, until_followed};
 use crate::green::until_true;
 use untorn_support::postgres::execute;
 
+/// A table that `ann` may read. The server's port makes the key unique among the shards.
 const PAY: &str =
     "CREATE ROLE ann; CREATE ROLE bob; CREATE TABLE pay (id int PRIMARY KEY, who text);
     INSERT INTO pay VALUES (inet_server_port(), 'ann'); GRANT SELECT ON pay TO ann";
 const OWN_ROWS: &str = "ALTER TABLE pay ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON pay USING (who = session_user)";
+/// A row that the policy `OWN_ROWS` hides from every role.
 const SECRET: &str = "INSERT INTO pay VALUES (1, 'secret')";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -23,6 +26,9 @@ async fn the_objects_of_a_new_owner_are_closed_until_init_runs_again() {
     )
     .await;
     site.replica.execute("GRANT SELECT ON pay TO auditor").await;
+
+    // untorn's role is not a member of the new owner, so it cannot follow this migration. No role
+    // of the source may then read the rows, directly or indirectly.
     let migration = format!(
         "CREATE ROLE payroll; ALTER TABLE pay OWNER TO payroll, FORCE ROW LEVEL SECURITY;
          ALTER VIEW report OWNER TO payroll; {OWN_ROWS}; {SECRET}"
@@ -45,13 +51,16 @@ async fn the_objects_of_a_new_owner_are_closed_until_init_runs_again() {
             "{role} reads {from}"
         );
     }
+    // A role that exists only at the replica keeps its access.
     assert_eq!(count_as(&site.replica, "auditor", "pay").await, Some(2));
     site.until_trouble("access-denied").await;
+
     // A migration of only the dependent view must not open it.
     site.deliver(0, "COMMENT ON VIEW summary IS 'all'").await;
     assert_eq!(count_as(&site.replica, "bob", "summary").await, None);
     site.until_warning("not a member of its owner").await;
 
+    // After `init`, every role reads as much as at the source.
     site.init_again().await;
     for (role, from) in reads {
         assert_eq!(
@@ -68,6 +77,8 @@ async fn a_reader_that_blocks_a_migration_keeps_no_old_definition_open() {
         CREATE FUNCTION allowed() RETURNS boolean RETURN true; CREATE TABLE docs AS SELECT 1 AS id; GRANT SELECT ON docs TO bob;
         ALTER TABLE docs ENABLE ROW LEVEL SECURITY; CREATE POLICY allowed ON docs USING (allowed())";
     let site = Site::start_beside(&format!("{PAY}; {objects}"), "").await;
+
+    // The reader's lock keeps the old, wider definitions in place while the secret row arrives.
     let reader = site.replica.connect().await;
     execute(&reader, "BEGIN; TABLE narrowed").await;
     let migration =
@@ -77,9 +88,11 @@ async fn a_reader_that_blocks_a_migration_keeps_no_old_definition_open() {
     for from in ["narrowed", "dropped", "docs"] {
         assert_eq!(count_as(&site.replica, "bob", from).await, None, "{from}");
     }
-    // She may read the table anyway.
+    // `ann` keeps the view, because she may read its table anyway.
     assert_eq!(count_as(&site.replica, "ann", "narrowed").await, Some(2));
     site.until_trouble("access-denied").await;
+
+    // Without the lock, the new definitions apply.
     drop(reader);
     until_followed(&site.daemon).await;
     assert_eq!(count_as(&site.replica, "bob", "narrowed").await, Some(1));
@@ -89,11 +102,15 @@ async fn a_reader_that_blocks_a_migration_keeps_no_old_definition_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_wait_for_the_lock_if_a_role_needs_no_privilege() {
     let site = Site::start_beside(&format!("{PAY}; GRANT pg_read_all_data TO bob"), "").await;
+
+    // No revocation on the table can shut out a member of `pg_read_all_data`. The rows must
+    // therefore wait until the policy can be created.
     let reader = site.replica.connect().await;
     execute(&reader, "BEGIN; TABLE pay").await;
     let arrived = site.commit_logged(0, &format!("{OWN_ROWS}; {SECRET}")).await;
     site.until_trouble("replica-unavailable").await;
     assert!(site.replica.execute(&arrived).await.is_empty());
+
     drop(reader);
     site.replica.until_rows(&arrived).await;
     assert_eq!(count_as(&site.replica, "bob", "pay").await, Some(0));
@@ -108,6 +125,7 @@ async fn polling_restricts_access_while_a_migration_is_blocked() {
     execute(&reader, "BEGIN; TABLE pay").await;
     site.sources[0].execute(OWN_ROWS).await;
     until_true(&site.replica, "SELECT NOT has_table_privilege('ann', 'pay', 'SELECT')").await;
+
     drop(reader);
     until_followed(&site.daemon).await;
     assert_eq!(count_as(&site.replica, "ann", "pay").await, Some(1));
@@ -131,6 +149,8 @@ async fn a_role_has_only_what_all_shards_give_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_wait_for_a_revocation_that_untorn_may_not_make_until_a_promotion() {
     let mut site = Site::start_beside(&format!("{PAY}; GRANT SELECT ON pay TO bob"), "").await;
+
+    // untorn no longer owns the table, so the rows wait until an administrator runs the remedy.
     site.replica
         .execute("ALTER TABLE pay OWNER TO postgres; GRANT ALL ON pay TO untorn_writer")
         .await;
@@ -142,6 +162,7 @@ async fn rows_wait_for_a_revocation_that_untorn_may_not_make_until_a_promotion()
     assert_eq!(count_as(&site.replica, "ann", "pay").await, None);
     until_followed(&site.daemon).await;
 
+    // A promotion applies the waiting rows even without the revocation.
     let arrived = site.commit_logged(0, "REVOKE ALL ON pay FROM bob").await;
     site.until_trouble("access-exceeded").await;
     site.sources[0].kill();
@@ -159,11 +180,15 @@ async fn default_privileges_and_other_grantors_leave_nothing_open() {
     )
     .await;
     site.replica.execute("ALTER DEFAULT PRIVILEGES FOR ROLE untorn_writer GRANT SELECT ON TABLES TO web, reports").await;
-    // untorn's role has created the table, so the administrator's default privileges have not applied.
+    // untorn's role has created the table, so the administrator's default privileges have not
+    // applied.
     assert_eq!(count_as(&site.replica, "reports", "pay").await, None);
     site.replica.execute("GRANT SELECT ON pay TO reports").await;
     // Version 0.2.0 has restored privileges with their grantors.
     site.replica.execute(delegation).await;
+
+    // `web` is a role of the source, so default privileges must give it nothing. `reports` exists
+    // only at the replica, and keeps what it gets.
     let migration = "CREATE TABLE later (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY); INSERT INTO later DEFAULT VALUES;
         GRANT SELECT ON later_id_seq TO ann; SET ROLE lead; REVOKE SELECT ON pay FROM bob";
     site.deliver(0, migration).await;
@@ -175,7 +200,7 @@ async fn default_privileges_and_other_grantors_leave_nothing_open() {
     until_followed(&site.daemon).await;
     assert_eq!(count_as(&site.replica, "ann", "later_id_seq").await, Some(1));
 
-    // This one is deliberate.
+    // An administrator's explicit grant survives later migrations.
     site.replica.execute("GRANT SELECT ON later TO web").await;
     site.deliver(0, "GRANT SELECT ON later TO bob").await;
     until_followed(&site.daemon).await;
@@ -186,12 +211,16 @@ async fn default_privileges_and_other_grantors_leave_nothing_open() {
 async fn untorns_own_tables_do_not_bypass_row_security() {
     let mut site =
         Site::start_beside(&format!("{PAY}; {OWN_ROWS}; GRANT pg_read_all_data TO bob"), "").await;
+
+    // The prepared transaction keeps the secret row staged in the transaction log's database.
     site.sources[0].execute(&format!("BEGIN; {SECRET}; PREPARE TRANSACTION 'open'")).await;
     site.deliver(0, "SELECT").await;
     let log = site.replica.connect_to("untorn_log").await;
     let protected = "SET ROLE bob; SELECT count(*), bool_and(row_security_active(oid)), has_database_privilege('untorn_log', 'CONNECT')
         FROM pg_class WHERE relname IN ('entry', 'part')";
     assert_eq!(execute(&log, protected).await, ["4|t|f"]);
+
+    // The promotion lists the lost row in `untorn.missing`, which takes an explicit grant to read.
     site.sources[0].kill();
     assert!(site.daemon.admin_command(&["promote", "--accept-loss"]).status.success());
     assert_eq!(count_as(&site.replica, "bob", "untorn.missing").await, Some(0));

@@ -11,6 +11,7 @@ use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::Postgres;
 
+/// A table into which `commit_logged` inserts a row, to tell when a transaction is visible.
 const LOG: &str = "CREATE TABLE log (id uuid PRIMARY KEY DEFAULT gen_random_uuid())";
 
 /// Returns how many rows a role gets from a table or function, or `None` if it lacks a privilege.
@@ -62,6 +63,7 @@ impl Site {
         self.replica.until_rows(&self.commit_logged(server, statements).await).await;
     }
 
+    /// Waits until the status lists a problem of this kind, and returns the problem.
     async fn until_trouble(&self, kind: &str) -> Value {
         let find = |status: &Value| {
             status["replication"]["troubles"]

@@ -17,6 +17,8 @@ async fn roles_follow_and_the_administrators_grants_stay() {
     )
     .await;
     let source = &site.sources[0];
+
+    // A new member arrives, but without LOGIN. Its name needs every kind of quoting.
     let odd = r#""Zoë's ""$$; role""#;
     source.execute(&format!("CREATE ROLE {odd} LOGIN IN ROLE staff")).await;
     site.replica
@@ -36,7 +38,9 @@ async fn roles_follow_and_the_administrators_grants_stay() {
     until_true(&site.replica, "SELECT NOT pg_has_role('ann', 'staff', 'MEMBER')").await;
     let remaining = "SELECT rolname, rolcanlogin, rolbypassrls FROM pg_roles WHERE rolname ~ '^(ann|Zo|unrelated)'";
     assert_eq!(site.replica.execute(remaining).await, ["ann|f|f"]);
+    // Only the replica's administrator made `bob` a member, so he remains one.
     assert_eq!(count_as(&site.replica, "bob", "docs").await, Some(1));
+
     drop(blocker);
     source.execute("ALTER ROLE ann LOGIN").await;
     until_true(&site.replica, "SELECT rolcanlogin FROM pg_roles WHERE rolname = 'ann'").await;
@@ -50,6 +54,9 @@ async fn the_daemon_gives_no_role_access_outside_its_database() {
          CREATE ROLE own; GRANT CREATE ON DATABASE template1 TO own; CREATE ROLE own_member IN ROLE own; CREATE ROLE ann",
     )
     .await;
+
+    // As untorn's role, request changes that the function must refuse with
+    // `insufficient_privilege`.
     let session = site.replica.connect().await;
     session.batch_execute("SET SESSION AUTHORIZATION untorn_writer").await.unwrap();
     let grants =
@@ -71,6 +78,8 @@ async fn the_daemon_gives_no_role_access_outside_its_database() {
         let error = session.batch_execute(&call).await.expect_err(&call);
         assert_eq!(error.code().unwrap().code(), "42501", "{call}: {error:?}");
     }
+
+    // When the source makes such a change, the status asks the administrator for it.
     site.sources[0].execute("GRANT elsewhere TO ann").await;
     site.until_warning("run `untorn init` again").await;
 }
@@ -87,10 +96,14 @@ async fn a_membership_that_cannot_be_changed_closes_what_depends_on_it() {
             .await;
     site.replica.execute("DROP FUNCTION untorn.change_role; ALTER ROLE ann LOGIN").await;
     site.until_warning("cannot change the replica's roles").await;
+
+    // Both changes take access from `ann`: the second one subjects her to a restrictive policy.
     site.sources[0].execute("REVOKE staff FROM ann; GRANT limited TO ann").await;
     let is_closed = "SELECT NOT has_table_privilege('ann', 'docs', 'SELECT') AND NOT has_table_privilege('ann', 'notes', 'SELECT')";
     until_true(&site.replica, is_closed).await;
     site.until_trouble("access-denied").await;
+
+    // `init` installs the function again.
     site.init_again().await;
     assert_eq!(count_as(&site.replica, "bob", "docs").await, Some(1));
     assert_eq!(count_as(&site.replica, "ann", "docs").await, None);
@@ -106,6 +119,8 @@ async fn connect_follows_but_a_lock_out_does_not_survive_a_promotion() {
     .await;
     let admitted = "SELECT role FROM unnest('{ann,other,own}'::name[]) role WHERE has_database_privilege(role, 'postgres', 'CONNECT')";
     assert_eq!(site.replica.execute(admitted).await, ["ann", "own"]);
+
+    // The source locks the application out. The promoted replica must let it in again.
     site.sources[0].execute("REVOKE CONNECT ON DATABASE postgres FROM staff").await;
     until_true(&site.replica, "SELECT NOT has_database_privilege('ann', 'postgres', 'CONNECT')")
         .await;
@@ -131,6 +146,7 @@ async fn an_ordinary_role_is_not_mapped_to_a_superuser_of_its_name() {
         "CREATE ROLE admin SUPERUSER",
     )
     .await;
+
     site.deliver(0, &objects("later")).await;
     until_followed(&site.daemon).await;
     for (role, from) in
@@ -149,13 +165,15 @@ async fn an_ordinary_role_is_not_mapped_to_a_superuser_of_its_name() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revocation_precedes_the_backlog_while_another_shard_is_down() {
     let mut site = Site::start(2, &format!("{LOG}; {STAFF}; {DOCS}")).await;
-    // The function does not know this role from `init`.
+    // The role is created after `init`, so `untorn.change_role` does not know it from there.
     for server in site.sources.iter().chain([&site.replica]) {
         server.execute("CREATE ROLE analyst LOGIN IN ROLE pg_read_all_data").await;
     }
     site.replica
         .until_rows("SELECT 1 FROM untorn.role_ledger WHERE fact ~ 'pg_read_all_data'")
         .await;
+
+    // The revocations must be in effect as soon as their transaction's row is visible.
     site.daemon.kill();
     site.sources[1].kill();
     let arrived = site.commit_logged(0, "REVOKE staff FROM ann; DROP ROLE analyst").await;

@@ -21,6 +21,7 @@ const OBJECTS: &str = "
     ALTER TABLE s.t1 OWNER TO r0, ENABLE ROW LEVEL SECURITY; CREATE POLICY p0 ON s.t1 USING (s.allowed(id));
     GRANT USAGE ON SCHEMA s TO PUBLIC; GRANT SELECT ON ALL TABLES IN SCHEMA s TO r1 WITH GRANT OPTION; GRANT SELECT ON s.v1 TO r3";
 
+/// The placeholders in the templates, and their values. A value may contain a later placeholder.
 const CHOICES: [(&str, &[&str]); 6] = [
     ("{grantee}", &["{role}", "{role}", "PUBLIC"]),
     ("{role}", &["r0", "r1", "r2", "r3", "r4"]),
@@ -65,8 +66,8 @@ const RESTORE_OWNERS: &str = "RESET ROLE; DO $$ DECLARE c record; BEGIN
         AND relacl IS NOT NULL AND NOT relacl @> acldefault('r', relowner)
     LOOP EXECUTE format('GRANT ALL ON %s TO %s', c.oid::regclass, c.relowner::regrole); END LOOP; END $$";
 
-/// Lists each role's readable values, and the relations from which it may delete. A row has its ID in
-/// every relation, so the list does not say through which one a value was read.
+/// Lists each role's readable values, and the relations from which it may delete. A row has its ID
+/// in every relation, so the list does not say through which one a value was read.
 const ABILITIES: &str = "DO $$ DECLARE role name; relation text; value text; seen text[]; abilities text[]; BEGIN
     FOR role, relation, value IN SELECT rolname, r, v FROM pg_roles, unnest('{s.t0,s.t1,s.v0,s.v1,s.f()}'::text[]) r,
         unnest(ARRAY['id', 'id || who']) v WHERE rolname ~ '^r[0-9]'
@@ -89,6 +90,7 @@ async fn abilities(server: &Postgres) -> BTreeSet<String> {
     server.execute(ABILITIES).await.into_iter().collect()
 }
 
+/// Picks a template, and fills in each placeholder at random.
 fn draw(rng: &mut StdRng, templates: &[&str]) -> String {
     let mut statement = (*templates.choose(rng).unwrap()).to_owned();
     for (placeholder, choices) in CHOICES {
@@ -110,16 +112,20 @@ async fn run(seed: u64) {
     for step in 0..STEPS {
         let source = &site.sources[0];
         let changes_roles = rng.random_ratio(1, 5);
+
+        // Sometimes a reader at the replica holds a lock that blocks the migration.
         let reader = site.replica.connect().await;
         if rng.random_ratio(1, 3) {
             let lock = draw(&mut rng, &["BEGIN; TABLE {relation}"]);
             history += &format!("\n  at the replica: {lock}");
-            // Some migrations make their rows wait for it.
+            // The rows of some migrations wait for this lock, so it must time out.
             reader
                 .batch_execute(&format!("SET idle_in_transaction_session_timeout = '3s'; {lock}"))
                 .await
                 .unwrap();
         }
+
+        // A random statement may be invalid. The history lists those that the source accepted.
         for _ in 0..rng.random_range(1..4) {
             let statement =
                 draw(&mut rng, if changes_roles { ROLE_CHANGES } else { OBJECT_CHANGES });
@@ -133,6 +139,8 @@ async fn run(seed: u64) {
                 history += &format!("\n{step}: {statement}");
             }
         }
+
+        // Once newer rows are visible, no role may be able to do more than at the source.
         let rows = |table: usize| {
             format!(
                 "INSERT INTO s.t{table} SELECT {} + n, 'r' || n FROM generate_series(0, 4) n",
@@ -142,7 +150,7 @@ async fn run(seed: u64) {
         site.deliver(0, &format!("{}; {}", rows(0), rows(1))).await;
         let mut found = abilities(&site.replica).await;
         let allowed = abilities(source).await;
-        // No trigger announces a changed role.
+        // No event trigger fires for roles, so their changes get time to arrive by polling.
         let deadline = Instant::now() + Duration::from_secs(if changes_roles { 60 } else { 0 });
         while !found.is_subset(&allowed) && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -155,6 +163,8 @@ async fn run(seed: u64) {
             site.deliver(0, "GRANT SELECT ON log TO PUBLIC").await;
         }
     }
+
+    // So far the replica was allowed to deny too much. After `init`, both sides must be equal.
     site.init_again().await;
     assert_eq!(abilities(&site.replica).await, abilities(&site.sources[0]).await, "{history}");
 }

@@ -15,7 +15,7 @@ const ACCOUNTS: &str =
 struct Site {
     world: World,
     replica: Postgres,
-    /// It ends only if it has seen a wrong total.
+    /// The task that sums the balances. It ends only if it has seen a wrong total.
     auditor: JoinHandle<()>,
     audits: Arc<AtomicU64>,
 }
@@ -28,6 +28,7 @@ async fn audit(url: String, audits: Arc<AtomicU64>) {
         let mut started_at = Instant::now();
         while let Ok(row) = client.query_one("SELECT sum(balance)::int8 FROM accounts", &[]).await {
             let total: Option<i64> = row.get("sum");
+            // The table may be empty only until the first copy is visible.
             if total.is_some() || audits.load(Ordering::Relaxed) > 0 {
                 assert_eq!(total, Some(60_000), "torn read");
                 audits.fetch_add(1, Ordering::Relaxed);
@@ -56,6 +57,7 @@ impl Site {
         site
     }
 
+    /// Waits until the replica equals the source, and the auditor has read another correct sum.
     async fn until_equal(&mut self, when: &str) {
         let before = self.audits.load(Ordering::Relaxed);
         self.world.until_equal(when).await;
@@ -92,13 +94,17 @@ async fn no_sum_is_wrong_through_splits_and_kills() {
             site.world.store(change);
             site.until_equal(change).await;
         }
+
+        // This split happens while the daemon is down.
         site.world.daemon.kill();
         site.world.store("split m m1,m2");
         site.world.daemon.start();
         site.until_equal("after a restart").await;
+
         site.replica.kill();
         site.replica.start_server().await;
         site.until_equal("after a crash of the replica").await;
+
         site.world.daemon.until_green();
         let verified = output_text(&site.world.daemon.admin_command(&["verify"]));
         assert!(
@@ -111,6 +117,8 @@ async fn no_sum_is_wrong_through_splits_and_kills() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_complete_transaction_waits_for_an_earlier_one_in_a_silent_stream() {
     let mut site = Site::start("whole-rows", "a", "").await;
+
+    // Both transfers write account 0, but only the earlier one needs the silent tablet `b`.
     for change in ["pause", "hang b", "transfer 0 1 b"] {
         site.world.store(change);
     }
@@ -119,6 +127,7 @@ async fn a_complete_transaction_waits_for_an_earlier_one_in_a_silent_stream() {
     let explained = site.world.daemon.explain(&later).pop().unwrap();
     assert_eq!(explained["status"], "WAITING_TO_COMMIT", "{explained}");
     assert_eq!(site.world.daemon.status().unwrap()["held_by"], "b");
+
     site.world.store("hang");
     site.world.store("resume");
     site.until_equal("b has responded").await;
@@ -129,6 +138,9 @@ async fn copies_replace_the_rows_while_tablets_split() {
     for flaws in ["", "whole-rows"] {
         let mut site = Site::start(flaws, "a", "").await;
         site.world.store("slow_copies 0.3");
+
+        // Plant a row that the source lacks. `verify` finds it, and a copy between splits removes
+        // it.
         site.replica.execute("INSERT INTO accounts VALUES (100, 0, 0)").await;
         let verified = site.world.daemon.admin_command(&["verify"]);
         assert_eq!(verified.status.code(), Some(1), "{}", output_text(&verified));
@@ -140,6 +152,7 @@ async fn copies_replace_the_rows_while_tablets_split() {
         site.replica.until_rows("SELECT 1 FROM accounts HAVING count(*) = 60").await;
         site.until_equal("one table").await;
 
+        // A source that is restored from a backup stops the stream until it is copied again.
         site.world.store("back_up");
         site.until_equal("after the backup").await;
         site.world.store("restore");
@@ -150,6 +163,7 @@ async fn copies_replace_the_rows_while_tablets_split() {
         site.world.daemon.start();
         site.until_equal("another history").await;
 
+        // The source itself requests this copy.
         site.world.store("load announced");
         site.until_equal("a Recopy record").await;
         site.world.daemon.until_green();
@@ -165,6 +179,8 @@ async fn schema_records_create_tables_and_columns() {
         "{}",
         output_text(&checked)
     );
+
+    // A table without a key, which then gets another column.
     site.world.store("define public.events 1 kind:text");
     site.world.store("commit a/1/x a/2/x b/3/y");
     site.until_table("events", "(x,1) (x,2) (y,3)").await;
@@ -179,6 +195,7 @@ async fn schema_records_create_tables_and_columns() {
     site.world.store("commit b/1,2/1,2 a/1,2 a/2,1");
     site.until_table("pairs", "(1,2)").await;
 
+    // A truncate stops the stream until the tables are copied again.
     site.world.store("commit a b c");
     let stopped = site.until_stopped("truncated it").await;
     assert!(stopped.contains("untorn recopy --all"), "{stopped}");
@@ -186,6 +203,7 @@ async fn schema_records_create_tables_and_columns() {
     site.until_table("pairs", "").await;
     site.until_equal("after the truncate").await;
 
+    // The record's key has the row's key columns in the wrong order.
     site.world.store("commit a/4,3/3,4");
     site.until_stopped("in the order of the Schema record").await;
 }
@@ -196,6 +214,8 @@ async fn a_rejected_value_stops_with_its_row_and_a_remedy() {
     site.world.store("define public.readings 1 id:int4:key n:int4");
     site.world.store("commit a/1/1,1");
     site.until_table("readings", "(1,1)").await;
+
+    // `many` is not an integer. The transaction's valid row must not become visible either.
     site.world.store("commit a/2/2,2 b/4711/4711,many");
     let stopped = site.until_stopped("invalid input syntax").await;
     assert!(stopped.contains("4711") && stopped.contains("untorn skip"), "{stopped}");
@@ -220,6 +240,7 @@ async fn a_standby_takes_over_and_the_replica_is_promoted() {
     site.world.daemon = standby;
     site.until_equal("after the takeover").await;
 
+    // The promotion needs `--accept-loss`. Whatever the source commits afterward must not arrive.
     let expected = site.world.store("pause");
     let refused = site.world.daemon.admin_command(&["promote", "--yes"]);
     assert!(
@@ -242,6 +263,8 @@ async fn a_standby_takes_over_and_the_replica_is_promoted() {
 async fn many_rows_that_are_taken_for_new_may_exist() {
     let mut site = Site::start("", "a", "").await;
     site.world.store("define public.readings 1 id:int4:key n:int4");
+
+    // Each round writes 2,000 rows, half of which the next round writes again.
     for (round, sum) in [(1, 2000), (2, 5000), (3, 9000)] {
         let writes =
             Vec::from_iter((round * 1000..).take(2000).map(|id| format!("a/{id}/{id},{round}")));

@@ -22,7 +22,10 @@ struct Shard {
 pub struct Cluster {
     pub nodes: Vec<Postgres>,
     pub is_real: bool,
+    /// The imitated shards of each table. Moving a shard takes the write lock, which blocks
+    /// writers.
     shards: RwLock<BTreeMap<String, Vec<Shard>>>,
+    /// The counter from which imitated transactions get their gids.
     transactions: AtomicU32,
 }
 
@@ -50,6 +53,7 @@ impl Cluster {
             shards: RwLock::default(),
             transactions: 0.into(),
         };
+
         cluster
             .everywhere(if cluster.is_real {
                 "CREATE EXTENSION citus"
@@ -67,6 +71,7 @@ impl Cluster {
                 cluster.ddl(&format!("INSERT INTO pg_dist_node VALUES ({group}, {address})")).await;
             }
         }
+
         cluster.ddl("CREATE ROLE untorn LOGIN REPLICATION").await;
         cluster.ddl("GRANT pg_read_all_data TO untorn").await;
         cluster
@@ -110,6 +115,9 @@ impl Cluster {
         if self.is_real {
             return self.ddl(&format!("{} SELECT {function}", filled(table, 0, IDS - 1))).await;
         }
+
+        // The imitation gives each shard a range of IDs, and alternates between the two workers. A
+        // reference table has one shard, which is on every node.
         let mut all = self.shards.write().await;
         let mut catalog = format!(
             "{} INSERT INTO pg_dist_partition VALUES ('{table}', '{method}', 'id');",
@@ -152,6 +160,7 @@ impl Cluster {
                 execute(&sessions[at], &format!("BEGIN; {}; COMMIT", all.join(";"))).await,
             );
         }
+
         let all = self.shards.read().await;
         let mut parts = Vec::new();
         for (table, id, sql) in statements {
@@ -181,6 +190,7 @@ impl Cluster {
             execute(&sessions[*node], &format!("{}{sql}", if begins { "BEGIN; " } else { "" }))
                 .await;
         }
+
         for (node, gid) in &gids {
             execute(
                 &sessions[at],
@@ -217,6 +227,8 @@ impl Cluster {
                 .ddl(&format!("SELECT citus_move_shard_placement({shard_id}, {from}, {to})"))
                 .await;
         }
+
+        // Copy the rows first, and then change the placement on all nodes in one transaction.
         let mut all = self.shards.write().await;
         let name = format!("{table}_{shard_id}");
         let rows = self.nodes[from].execute(&format!("SELECT t FROM {name} t")).await.join(",");

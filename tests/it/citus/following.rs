@@ -7,6 +7,7 @@ use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::Postgres;
 
+/// Here and in `MIGRATIONS`, `@` stands for a number that keeps the sources' keys distinct.
 const SCHEMA: &str = "
     CREATE ROLE shop LOGIN; CREATE ROLE analyst LOGIN; ALTER DATABASE postgres OWNER TO shop; SET ROLE shop;
     CREATE TYPE state AS ENUM ('open');
@@ -49,6 +50,7 @@ async fn tables_are_distributed_and_follow_their_migrations() {
     for (index, source) in sources.iter().enumerate() {
         source.execute(&numbered(SCHEMA, index)).await;
     }
+
     let mut daemon = Daemon::new("");
     let init = Init {
         options: &["--distribute-by", "tenant_id", "--with-logins"],
@@ -61,6 +63,8 @@ async fn tables_are_distributed_and_follow_their_migrations() {
         assert!(output.status.success(), "{case}: {}\n{}", output_text(&output), daemon.log());
     };
     untorn(&daemon, "the first copy", &["status", "--wait", "--timeout", "40s"]);
+
+    // The sources migrate one after the other. The status must become green after each of them.
     for migration in MIGRATIONS {
         for (index, source) in sources.iter().enumerate() {
             source.execute(&format!("SET ROLE shop; {}", numbered(migration, index))).await;
@@ -68,6 +72,7 @@ async fn tables_are_distributed_and_follow_their_migrations() {
         }
         untorn(&daemon, migration, &["verify"]);
     }
+
     // Citus refuses this migration, and the manual has a remedy.
     for (index, source) in sources.iter().enumerate() {
         source
@@ -86,6 +91,8 @@ async fn tables_are_distributed_and_follow_their_migrations() {
     untorn(&daemon, "the remedy", &["verify"]);
     untorn(&daemon, "the end", &["verify", "--schema"]);
 
+    // Check the groups of colocated tables (`h` is distributed, `n` is a reference table), that
+    // dropped tables have left no shards, and that the policy applies.
     let groups = "SELECT partmethod, string_agg(logicalrelid::text, ' ' ORDER BY logicalrelid::text) FROM pg_dist_partition GROUP BY colocationid, 1 ORDER BY 1, 2";
     assert_eq!(
         coordinator.execute(groups).await,
@@ -97,9 +104,12 @@ async fn tables_are_distributed_and_follow_their_migrations() {
         coordinator.execute("SET ROLE analyst; SELECT count(*) FROM accounts").await,
         ["400"]
     );
+
+    // After the promotion, the sequence and the trigger work for the application.
     untorn(&daemon, "the promotion", &["promote", "--yes"]);
     assert_eq!(coordinator.execute("SET ROLE shop; INSERT INTO accounts (tenant_id, mail) VALUES (77, 'new') RETURNING mail").await, ["new!"]);
 
+    // Uninstalling removes untorn's role from the workers too, and keeps the rows.
     daemon.terminate();
     let to = format!("--to={}", coordinator.url("postgres"));
     let [a, b] = sources.each_ref().map(|source| source.url("postgres"));

@@ -22,6 +22,7 @@ const TABLES: [&str; 3] = [
 const TRANSFER: &str = "UPDATE accounts SET balance = balance - 7, opened = now() WHERE id = (SELECT id FROM accounts ORDER BY random() LIMIT 1);
      UPDATE accounts SET balance = balance + 7, id = (SELECT max(id) + 1 FROM accounts) WHERE id = (SELECT min(id) FROM accounts)";
 
+/// Starts a source, a Citus replica with `TABLES`, and a daemon that has made its first copy.
 async fn replicating() -> (Postgres, Cluster, Daemon) {
     let (source, cluster) = tokio::join!(Postgres::start(), Cluster::start());
     let rows = format!(
@@ -30,6 +31,7 @@ async fn replicating() -> (Postgres, Cluster, Daemon) {
          INSERT INTO accounts SELECT n, 100, 1, now(), repeat(n::text, 3000) FROM generate_series(1, {IDS}) n"
     );
     source.execute(&format!("{}; {rows}", TABLES.join(";"))).await;
+
     let distribute = match cluster.is_real {
         true => {
             "SELECT create_reference_table('kinds'), create_distributed_table('accounts', 'id'), \
@@ -46,6 +48,7 @@ async fn replicating() -> (Postgres, Cluster, Daemon) {
         cluster.nodes[0].execute(sql).await;
     }
     cluster.everywhere("GRANT SET ON PARAMETER session_replication_role TO untorn").await;
+
     let mut daemon =
         Daemon::new(&(source_of(std::slice::from_ref(&source)) + &replica_at(&cluster.url(0))));
     assert_eq!(check_errors(&daemon), "");
@@ -65,6 +68,8 @@ async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     });
+
+    // Citus has no snapshots across nodes, so a reader shares an advisory lock with untorn.
     let locked = "BEGIN; SELECT pg_advisory_xact_lock_shared(1970173039, 2); SELECT balance FROM accounts \
          ORDER BY id; COMMIT";
     let mut reads = 0;
@@ -80,6 +85,8 @@ async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
         };
         reads += watch(&daemon, read).await;
     }
+
+    // Keep the lock until untorn waits for it. No row may change meanwhile.
     let before = execute(&reader, &locked.replace("COMMIT", "")).await;
     while execute(&reader, "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")
         .await
@@ -90,6 +97,7 @@ async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
     }
     execute(&reader, "COMMIT").await;
     transfers.abort();
+
     // Two rows swap a unique value, so both are deleted first; the foreign key must not act on
     // that.
     let more = "UPDATE kinds SET name = NULL; UPDATE kinds SET name = CASE id WHEN 1 THEN 'b' ELSE 'a' END;
@@ -98,6 +106,7 @@ async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
     until_verified(&daemon).await;
     println!("{} kills, {reads} scans and as many queries, none torn", kills());
 
+    // `events` has no key, and has identical rows.
     source.execute("DELETE FROM events").await;
     until_status_contains(&daemon, "Citus cannot update or delete one of the identical rows").await;
 }
@@ -107,15 +116,19 @@ async fn nothing_is_written_while_a_worker_has_not_finished_its_branch() {
     let (source, cluster, mut daemon) = replicating().await;
     daemon.kill();
     if cluster.is_real {
+        // Otherwise Citus would end the prepared transaction itself.
         cluster.ddl("ALTER SYSTEM SET citus.recover_2pc_interval = -1").await;
         cluster.ddl("SELECT pg_reload_conf()").await;
     }
+
+    // Leave a prepared transaction behind, as if untorn's last commit had not reached a worker.
     let worker = &cluster.nodes[usize::from(cluster.is_real)];
     worker.execute("SET ROLE untorn; BEGIN; PREPARE TRANSACTION 'citus_0_1_1_1'").await;
     source.execute("DELETE FROM accounts").await;
     daemon.start();
     until_status_contains(&daemon, "has not ended citus_0_1_1_1").await;
     assert_eq!(cluster.nodes[0].execute("SELECT id FROM accounts").await.len(), IDS);
+
     worker.execute("COMMIT PREPARED 'citus_0_1_1_1'").await;
     until_verified(&daemon).await;
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use untorn_support::daemon::{Daemon, source_tablet};
 use untorn_support::postgres::{Postgres, execute};
 
+/// Starts a cluster with the distributed table `accounts` and the reference table `branches`.
 async fn bank(publishes: &str) -> Arc<Cluster> {
     let cluster = Cluster::start().await;
     cluster.create("accounts", false).await;
@@ -21,6 +22,7 @@ async fn bank(publishes: &str) -> Arc<Cluster> {
     Arc::new(cluster)
 }
 
+/// Returns a `[source]` section for the nodes with these indexes, with `more` as additional keys.
 fn source(cluster: &Cluster, nodes: &[usize], more: &str) -> String {
     let servers = nodes
         .iter()
@@ -74,6 +76,7 @@ async fn assert_stays_atomic(
     daemon.start();
     daemon.until_ready().await;
     let mut reads = watch(daemon, || read(daemon)).await;
+
     for round in 0..kills() {
         daemon.kill();
         if round % 4 == 3 {
@@ -84,6 +87,7 @@ async fn assert_stays_atomic(
         daemon.start();
         reads += watch(daemon, || read(daemon)).await;
         if round % 4 == 0 {
+            // Move a shard while the daemon runs, and keep reading during the move.
             let cluster = cluster.clone();
             let (from, to) = [(1, 0), (2, 1), (1, 2)][round / 4 % 3];
             let moving =
@@ -95,6 +99,7 @@ async fn assert_stays_atomic(
             reads += watch(daemon, || read(daemon)).await;
         }
     }
+
     stop.store(true, Ordering::Relaxed);
     let transfers: usize = futures::future::try_join_all(writers).await.unwrap().iter().sum();
     until_verified(daemon).await;
@@ -132,6 +137,8 @@ async fn a_postgresql_replica_follows_moves_and_truncations() {
     };
     assert_stays_atomic(&cluster, &mut daemon, read).await;
 
+    // All shards are truncated in one transaction, so the first changed read must be the final
+    // state.
     let refill = [
         ("accounts", None, "TRUNCATE {}".into()),
         ("accounts", Some(7), "INSERT INTO {} VALUES (7, 1)".into()),
@@ -141,6 +148,7 @@ async fn a_postgresql_replica_follows_moves_and_truncations() {
         .until("the truncation", || Some(rows("TABLE accounts")).filter(|rows| rows.len() != IDS))
         .await;
     assert_eq!(left, ["7|1"]);
+    // The shards have no tables of their own at the replica.
     assert_eq!(
         rows("SELECT tablename FROM pg_tables WHERE schemaname = 'public' ORDER BY 1"),
         ["accounts", "branches"]
@@ -159,6 +167,9 @@ async fn a_node_that_is_missing_or_named_twice_never_shows_part_of_a_table() {
         )),
         "{errors}"
     );
+
+    // Each stage has the configured nodes and the expected problem, if any. With a problem, readers
+    // see nothing at first, and later the last complete state.
     let missing = "no source server provides the shards of Citus group 2";
     let stages: [(&[usize], _); 4] = [
         (&[0, 1], missing),
@@ -192,6 +203,8 @@ async fn a_node_that_is_missing_or_named_twice_never_shows_part_of_a_table() {
 async fn what_would_corrupt_the_replica_is_reported() {
     let cluster = bank("TABLE accounts").await;
     let mut daemon = Daemon::new(&source(&cluster, &[0, 1, 2], "gid_pattern = 'xa'"));
+
+    // `check` finds the wrong gid pattern, and prints the SQL that completes the publication.
     let errors = check_errors(&daemon);
     assert!(errors.contains("does not group Citus's gids"), "{errors}");
     cluster
@@ -200,6 +213,7 @@ async fn what_would_corrupt_the_replica_is_reported() {
     daemon.reconfigure(&source(&cluster, &[0, 1, 2], ""));
     assert_eq!(check_errors(&daemon), "");
 
+    // Damage one node by hand, in several ways. No damaged table may become visible.
     let shard = format!("accounts_{}", cluster.shard_at("accounts", 1).await);
     let other = cluster.shard_at("accounts", 2).await;
     let id =
@@ -225,6 +239,7 @@ async fn what_would_corrupt_the_replica_is_reported() {
         (rename(&shard, "lost"), rename("lost", &shard), "is missing"),
         (twice, once, "a row may exist in both"),
     ];
+
     for (damage, repair, cause) in (!cluster.is_real).then_some(unknown).into_iter().chain(others) {
         execute(&by_hand, &damage).await;
         daemon.start();
@@ -233,6 +248,7 @@ async fn what_would_corrupt_the_replica_is_reported() {
         daemon.kill();
         execute(&by_hand, &repair).await;
     }
+
     daemon.start();
     daemon.until("all problems are fixed", || balanced_rows(&daemon, "accounts")).await;
 }

@@ -10,6 +10,7 @@ use untorn_console::limits::CONSOLE_LOGINS_MAX;
 use untorn_support::authority::{TestCa, write_atomically};
 use untorn_support::daemon::Daemon;
 
+/// One user for each role, with the same initial. `nora`, whom some tests use, has no role.
 const ACCESS: &str =
     "access = [{ identity = 'vera', role = 'viewer' }, { identity = 'otto', role = 'operator' },
                                 { identity = 'ada', role = 'admin' },
@@ -29,6 +30,8 @@ async fn a_password_gives_its_users_role() {
     let dir = tempfile::tempdir().unwrap();
     let console =
         Console::start_with(&(users(dir.path(), &["vera", "otto", "nora"]) + ACCESS)).await;
+
+    // A wrong password and an unknown user get the same error. A user without a role gets another.
     for (keys, expected) in [
         ("vera password=x", "28P01"),
         ("ada password=adaada", "28P01"),
@@ -36,6 +39,8 @@ async fn a_password_gives_its_users_role() {
     ] {
         assert_eq!(code(console.connect(&format!("user={keys}")).await), expected, "{keys}");
     }
+
+    // A role may run only its own commands. The audit log also records the refusals.
     let viewer = console.connect("user=vera password=veravera").await.unwrap();
     assert_eq!(viewer.query("SHOW TABLETS", &[]).await.unwrap().len(), 3);
     for statement in ["RETRY", "SUBSCRIBE t", "BEGIN; TRIM"] {
@@ -50,6 +55,7 @@ async fn a_password_gives_its_users_role() {
     );
     assert!(console.audited(&["login", "vera", "failed"]));
 
+    // A new users file takes effect without a restart, also for HTTP.
     users(dir.path(), &["ada"]);
     assert_eq!(console.psql("password=adaada", &["SHOW is_superuser"]), "on\n");
     let status_of =
@@ -71,6 +77,7 @@ async fn a_reader_reads_rows_and_changes_nothing() {
     let setup = ["CREATE TABLE t (id serial PRIMARY KEY)", "INSERT INTO t DEFAULT VALUES"];
     assert_eq!(console.psql("password=adaada", &setup), "CREATE TABLE\nINSERT 0 1\n");
     let reader = console.connect("user=rita password=ritarita").await.unwrap();
+
     for statement in [
         "INSERT INTO t VALUES (7)",
         "UPDATE t SET id = 7",
@@ -88,10 +95,12 @@ async fn a_reader_reads_rows_and_changes_nothing() {
     ] {
         assert_eq!(code(reader.batch_execute(statement).await), "42501", "{statement}");
     }
+
     let query = "SELECT id, has_table_privilege('t', 'insert') FROM t";
     let row = reader.query_one(query, &[]).await.unwrap();
     assert_eq!((row.get(0), row.get(1)), (1, false));
     reader.batch_execute("BEGIN; DECLARE c CURSOR FOR SUBSCRIBE t; FETCH 1 c").await.unwrap();
+
     let viewer = console.connect("user=vera password=veravera").await.unwrap();
     assert_eq!(code(viewer.batch_execute("TABLE t").await), "42501");
 }
@@ -100,6 +109,8 @@ async fn a_reader_reads_rows_and_changes_nothing() {
 async fn connections_that_do_not_log_in_make_room_for_one_that_does() {
     let dir = tempfile::tempdir().unwrap();
     let console = Console::start_with(&(users(dir.path(), &["ada"]) + ACCESS)).await;
+
+    // Fill all places for logins with connections that send nothing.
     let silent = |_| std::net::TcpStream::connect(("127.0.0.1", console.port)).unwrap();
     let silent: Vec<_> = (0..CONSOLE_LOGINS_MAX).map(silent).collect();
     let first = console.connect("user=ada password=adaada").await.unwrap();
@@ -108,6 +119,7 @@ async fn connections_that_do_not_log_in_make_room_for_one_that_does() {
         tcp.set_nonblocking(true).unwrap();
         tcp.read(&mut [0]).is_ok_and(|bytes| bytes == 0)
     }));
+
     // Sessions do not count against the limit.
     let mut sessions = vec![first];
     for _ in 0..CONSOLE_LOGINS_MAX {
@@ -129,6 +141,7 @@ async fn with_tls_a_certificate_or_a_password_authenticates_and_plaintext_is_ref
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
         std::fs::set_permissions(dir.path().join(format!("{name}.key")), private).unwrap();
     }
+
     let tls = |more: &str| {
         format!("tls = {{ cert = '{home}/server.crt', key = '{home}/server.key'{more} }}\n{ACCESS}")
     };
@@ -137,6 +150,9 @@ async fn with_tls_a_certificate_or_a_password_authenticates_and_plaintext_is_ref
     let verified = format!("sslmode=verify-ca sslrootcert={home}/ca.crt");
     let certified =
         |name: &str| format!("{verified} sslcert={home}/{name}.crt sslkey={home}/{name}.key");
+
+    // Each case has the console's settings, and what each of the three callers gets. `off` means a
+    // login as the operator, and `on` as the admin.
     let callers = [certified("otto"), certified("nora"), format!("{verified} password=adaada")];
     let cases = [
         (tls(&client_ca), ["off\n", "has not been granted a role", "certificate required"]),
@@ -154,6 +170,7 @@ async fn with_tls_a_certificate_or_a_password_authenticates_and_plaintext_is_ref
                 "{keys}{caller}: {output}"
             );
         }
+        // This client does not use TLS.
         assert_eq!(code(console.connect("user=ada password=adaada").await), "28000");
     }
 }
@@ -167,6 +184,7 @@ async fn check_names_what_is_wrong_with_the_section() {
         assert_eq!(output.status.code(), Some(64));
         String::from_utf8(output.stderr).unwrap()
     };
+
     let errors = errors_for(&format!(
         "http = '0.0.0.0:1'\nusers_file = {:?}\nquery_memory = '1MiB'",
         dir.path().join("users")
@@ -180,6 +198,7 @@ async fn check_names_what_is_wrong_with_the_section() {
         assert!(errors.contains(&format!("console.{key}")), "{errors}");
     }
     assert!(!errors.contains("hunter2"), "{errors}");
+
     let port = untorn_support::daemon::free_port();
     let errors = errors_for(&format!("listen = '127.0.0.1:{port}'\nhttp = '127.0.0.1:{port}'"));
     assert!(errors.contains("is also used by console.listen"), "{errors}");

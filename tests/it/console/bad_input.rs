@@ -1,5 +1,7 @@
 //! Any client input results either in a proper SQLSTATE and a session that stays usable, or in a
 //! clean close.
+//!
+//! `Raw::next_token` explains the notation of the expected responses.
 
 use super::Console;
 use super::raw::{Raw, bind, execute, message, packet, parse, query, run, startup, sync};
@@ -24,6 +26,9 @@ async fn a_bad_startup_packet_gets_an_error_and_is_closed() {
     for (bytes, expected) in cases {
         assert_eq!(Raw::connect(console.port).exchange(&bytes), expected, "{bytes:?}");
     }
+
+    // Protocol 3.2 with an unknown extension is negotiated down (`v`). An unknown setting causes
+    // only a notice.
     let newer = packet(
         b"\0\x03\0\x02user\0a\0_pq_.x\0y\0options\0-c application_name=a\\ b --work-mem=1\0\0",
     );
@@ -38,6 +43,8 @@ async fn a_bad_startup_packet_gets_an_error_and_is_closed() {
 async fn a_bad_message_is_refused_and_one_that_cannot_be_framed_ends_the_connection() {
     let console = Console::start().await;
     let mut session = console.raw();
+
+    // These messages have a correct length, so the session can go on after each error.
     let typed = message(b'P', &[b"\0SELECT 1\0\0\x01", &23_u32.to_be_bytes()]);
     let cases = [
         (message(b'Q', &[b"SELECT 1"]), "!08P01 <I>"),
@@ -58,9 +65,13 @@ async fn a_bad_message_is_refused_and_one_that_cannot_be_framed_ends_the_connect
         assert_eq!(session.exchange(&bytes), expected, "{:?}", &bytes[..bytes.len().min(40)]);
         session.assert_queries(STILL_USABLE);
     }
+
+    // An unknown message type or an impossible length ends the connection.
     for bytes in [b"?\0\0\0\x04", b"Q\0\0\0\x03", b"Q\xff\xff\xff\xff"] {
         assert_eq!(console.raw().exchange(bytes), "!08P01 <closed>");
     }
+
+    // So does a message that is cut off, at whichever byte.
     let complete = query("SELECT 1");
     for cut in 1..complete.len() {
         let mut session = console.raw();
@@ -87,6 +98,8 @@ async fn a_session_limits_its_statements_and_portals() {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_clients_do_not_block_others_and_a_cancel_between_statements_does_nothing() {
     let console = Console::start().await;
+
+    // One client never speaks, one never reads, and one sends a byte at a time.
     let _silent = Raw::connect(console.port);
     let mut never_reads = console.raw();
     never_reads.send(&query(&"SHOW CONFIG;".repeat(5_000)));
@@ -97,8 +110,12 @@ async fn slow_clients_do_not_block_others_and_a_cancel_between_statements_does_n
         other.assert_queries(STILL_USABLE);
     }
     slow.assert_pipeline(&[], "1 2 (2) SELECT 1 <I>");
+
     other.cancel(true);
     other.assert_queries(STILL_USABLE);
+
+    // A cancel between the messages of a statement may or may not hit that statement. It must never
+    // hit the next one.
     let steps = [parse("", "SELECT 1"), bind("", ""), execute("", 0), sync()];
     for step in 0..steps.len() {
         other.send(&steps[..step].concat());

@@ -24,6 +24,7 @@ pub fn post(port: u16, headers: &str, body: &str) -> (u16, Value) {
     )
 }
 
+/// A minimal WebSocket client, for short and unfragmented text messages.
 pub struct Socket(BufReader<TcpStream>);
 
 impl Socket {
@@ -63,6 +64,7 @@ impl Socket {
             self.0.read_exact(&mut bytes).unwrap();
             bytes
         };
+        // The frame's second byte is its length. 126 means that a 16-bit length follows.
         let length = match read(2)[1] {
             126 => u16::from_be_bytes(read(2).try_into().unwrap()).into(),
             short => short.into(),
@@ -108,10 +110,12 @@ async fn a_request_is_a_session_whose_results_stop_at_the_first_error() {
     assert_eq!((&commit["ok"], &commit["notices"][0]["code"]), (&json!("COMMIT"), &json!("25P01")));
     assert_eq!(error["error"]["code"], "42704");
 
+    // The queries of a request share an implicit transaction, in which a command is refused.
     let (_, response) =
         send(json!({ "queries": [{ "query": "RETRY" }, { "query": "SHOW nothing" }] }));
     assert_eq!(response["results"][0]["error"]["code"], "25001");
 
+    // This request never commits its transaction, so its command must not run.
     let queries = json!([{ "query": "SHOW a.b" }, { "query": "BEGIN" }, { "query": "RETRY" }]);
     let (_, response) = send(json!({ "queries": queries, "options": { "a.b": 5 } }));
     assert_eq!(
@@ -123,6 +127,7 @@ async fn a_request_is_a_session_whose_results_stop_at_the_first_error() {
         json!([]),
         "the transaction should have been rolled back"
     );
+
     for bad in [
         json!({}),
         json!({ "sql": "SELECT 1" }),
@@ -138,14 +143,18 @@ async fn requests_and_responses_count_against_query_memory() {
     let console = Console::start_with("query_memory = '16MiB'\n").await;
     let send = |request: Value| post(console.http, "", &request.to_string());
     let rows = |count| json!({ "query": format!("SELECT repeat('x', 100) FROM generate_series(1, {count})") });
+    // The value itself fits, but each character takes six bytes in JSON.
     let escapes = json!({ "query": "SELECT repeat(chr(1), 2000000)" });
     for request in [rows(200_000), escapes.clone()] {
         assert_eq!(send(request).1["results"][0]["error"]["code"], "53200");
     }
     assert_eq!(Socket::open(console.http, "").unwrap().request(&escapes)[0], "53200");
+
     // The last of these objects exceeds the limit, so the server has read the entire request.
     let (status, body) = send(json!({ "query": "SELECT 1", "params": vec![json!({}); 21_800] }));
     assert_eq!((status, &body["error"]["code"]), (503, &json!("53200")));
+
+    // Requests that fit keep succeeding, so no memory stays reserved.
     for _ in 0..3 {
         assert_eq!(send(rows(40_000)).1["results"][0]["tag"], "SELECT 40000");
     }

@@ -11,6 +11,7 @@ use untorn_support::postgres::{Postgres, execute};
 
 const ACCOUNTS: u64 = 20;
 
+/// The state that the four clients share: a local writer, a summing reader, and two subscribers.
 struct Load {
     port: u16,
     stops: AtomicBool,
@@ -30,6 +31,7 @@ impl Load {
             tokio::spawn(connection);
             let error = client(&session).await.err();
             let code = error.as_ref().and_then(Error::code).map_or("", |code| code.code());
+            // Kills cause errors, but never an internal error (XX) or an invalid statement (42).
             assert!(!code.starts_with("XX") && !code.starts_with("42"), "{error:?}");
         }
     }
@@ -83,6 +85,8 @@ impl Load {
         }
     }
 
+    /// Rebuilds a table from a subscription. After every `FETCH ALL`, its balances must add up to
+    /// zero.
     async fn follow(&self, client: usize, table: &str, session: &Client) -> Result<(), Error> {
         session
             .batch_execute(&format!(
@@ -97,6 +101,7 @@ impl Load {
                 let SimpleQueryMessage::Row(row) = message else { continue };
                 let time: u64 = row.get(0).unwrap().parse().unwrap();
                 assert!(time >= std::mem::replace(&mut newest, time));
+                // A progress row has no ID.
                 let Some(id) = row.get(3) else { continue };
                 cents.insert(
                     id.to_owned(),
@@ -125,6 +130,7 @@ async fn queries_and_subscribers_see_atomic_transactions_across_kills() {
         let create = format!("CREATE TABLE {table} (id int PRIMARY KEY, balance numeric(12, 2))");
         [create, format!("INSERT INTO {table} VALUES {}", rows.join(", "))]
     };
+    // One source has the even IDs, and the other the odd ones.
     for (server, first) in servers.iter().zip(0..) {
         server.execute(&filled("accounts", first, 2).join("; ")).await;
         server.execute("CREATE PUBLICATION untorn FOR ALL TABLES").await;
@@ -177,8 +183,11 @@ async fn a_table_is_read_while_it_is_copied_again() {
     let count = async |session: &Client| {
         session.query_one("SELECT count(*) FROM t", &[]).await.unwrap().get::<_, i64>(0)
     };
+
+    // This transaction's snapshot must stay readable through three more copies.
     execute(&open, "BEGIN").await;
     assert_eq!(count(&open).await, 100);
+
     for copies in 2..=4 {
         execute(&session, "RECOPY TABLE t").await;
         let mut after_the_copy = 0;
@@ -192,5 +201,6 @@ async fn a_table_is_read_while_it_is_copied_again() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     }
+
     assert_eq!(count(&open).await, 100);
 }

@@ -19,6 +19,7 @@ use tokio_postgres::{Client, NoTls};
 use untorn_support::daemon::{Daemon, free_port};
 use untorn_support::postgres::program;
 
+/// A daemon, with its console's ports for the PostgreSQL protocol and for HTTP.
 struct Console {
     daemon: Daemon,
     port: u16,
@@ -71,6 +72,7 @@ impl Console {
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     }
 
+    /// Whether one line of the audit log contains all of these words.
     fn audited(&self, words: &[&str]) -> bool {
         self.daemon.log().lines().any(|line| {
             line.contains("untorn::audit") && words.iter().all(|word| line.contains(word))
@@ -78,6 +80,7 @@ impl Console {
     }
 }
 
+/// Returns the SQLSTATE of a result, which must be an error.
 fn code<T>(result: Result<T, tokio_postgres::Error>) -> String {
     let error = result.err().expect("the statement should fail");
     error.code().unwrap_or_else(|| panic!("{error:?}")).code().to_owned()

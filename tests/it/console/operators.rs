@@ -19,6 +19,8 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
     }
     let console = Console::start_with(&sections).await;
     let client = console.connect("user=ada").await.unwrap();
+
+    // Each view has the same columns through SHOW as through SELECT.
     for view in ["streams", "transactions", "tablets", "log", "config", "commands", "tables"] {
         let mut columns = Vec::new();
         for statement in [format!("SHOW {view}"), format!("SELECT * FROM untorn.{view}")] {
@@ -37,6 +39,8 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
     }
     let streams = console.psql("", &["SHOW STREAMS"]);
     assert!(streams.starts_with("a|running|") && streams.contains("\nb|running|"), "{streams}");
+
+    // The configuration is shown without the password in the URLs.
     let config = console.psql("", &["SHOW CONFIG"]);
     assert!(
         config.contains("source.tablets[1].slot|b|f\n")
@@ -62,6 +66,7 @@ async fn an_operator_sees_why_a_transaction_waits_and_has_a_table_copied_again()
     servers[1].signal_walsender("b", "CONT").await;
     assert_eq!(code(client.batch_execute("EXPLAIN TRANSACTION 'none'").await), "42704");
 
+    // `SHOW COMMANDS` lists both a successful and a failed command.
     let output = console.psql("", &["BEGIN", "RECOPY SERVER b TABLE t", "COMMIT"]);
     assert_eq!(output, "BEGIN\nRECOPY\nCOMMIT\nNOTICE:  scheduled for recopy: public.t of b\n");
     assert_eq!(code(client.batch_execute("RECOPY SERVER c").await), "22023");
@@ -92,6 +97,8 @@ async fn a_client_of_several_hosts_finds_the_leader() {
         .daemon
         .until("the standby rejects queries that only the leader can answer", refuses)
         .await;
+
+    // The standby is listed first, so libpq passes it over only if it is asked for a primary.
     let hosts = format!("host=127.0.0.1,127.0.0.1 port={},{}", standby.port, leader.port);
     let in_hot_standby = |attrs| {
         standby.psql(&format!("{hosts} target_session_attrs={attrs}"), &["SHOW in_hot_standby"])
@@ -100,6 +107,9 @@ async fn a_client_of_several_hosts_finds_the_leader() {
         [in_hot_standby("any"), in_hot_standby("primary"), in_hot_standby("read-write")],
         ["on\n", "off\n", "off\n"]
     );
+
+    // Freeze the leader until the standby has taken over. When the old leader continues, it must
+    // end its sessions, so that their clients look for the new one.
     let conninfo = format!("host=127.0.0.1 port={} user=u", leader.port);
     let (session, connection) =
         tokio_postgres::connect(&conninfo, tokio_postgres::NoTls).await.unwrap();

@@ -11,10 +11,12 @@ pub struct Raw {
     key: Vec<u8>,
 }
 
+/// Builds a message from its type byte and the parts of its body.
 pub fn message(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
     [&[kind], &*packet(&parts.concat())].concat()
 }
 
+/// Prefixes a body with its length, which includes the prefix itself.
 pub fn packet(body: &[u8]) -> Vec<u8> {
     [&(body.len() as u32 + 4).to_be_bytes(), body].concat()
 }
@@ -57,6 +59,7 @@ impl Raw {
         Self { tcp, key: Vec::new() }
     }
 
+    /// Connects and logs in as `ada`.
     pub fn session(port: u16) -> Self {
         let mut raw = Self::connect(port);
         let greeting = raw.exchange(&startup("user\0ada\0"));
@@ -96,6 +99,7 @@ impl Raw {
     /// Sends a CancelRequest, with the right or a wrong key, on another connection, and waits until
     /// the server closes that connection.
     pub fn cancel(&self, has_right_key: bool) {
+        // The number identifies a CancelRequest. Byte 15 is the last byte of the secret key.
         let mut request = packet(&[&80_877_102_u32.to_be_bytes(), &*self.key].concat());
         request[15] ^= u8::from(!has_right_key);
         assert_eq!(
@@ -135,6 +139,7 @@ impl Raw {
     }
 }
 
+/// Parses the values of a DataRow. A negative length means NULL.
 fn cells(mut rest: &[u8]) -> Vec<String> {
     let cell = || {
         let length = usize::try_from(i32::from_be_bytes(rest.split_off(..4)?.try_into().unwrap()));

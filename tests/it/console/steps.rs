@@ -1,4 +1,7 @@
 //! A session's transaction state, message by message.
+//!
+//! `Raw::next_token` explains the notation of the expected responses. The cases run in order in one
+//! session, so each starts in the state that the previous one has left.
 
 use super::Console;
 use super::raw::{bind, execute, message, parse, query, run};
@@ -134,6 +137,8 @@ async fn a_session_responds_as_postgresql_does() {
     let server = Postgres::start().await;
     server.execute("CREATE USER ada").await;
     server.execute("CREATE DATABASE ada").await;
+
+    // A real server runs the cases first, which proves that the expectations are right.
     for mut session in [super::Raw::session(server.port()), console.raw()] {
         session.assert_queries(SIMPLE);
         for (messages, expected) in extended() {
@@ -147,7 +152,9 @@ async fn a_command_in_an_explicit_transaction_runs_at_commit() {
     let console = Console::start().await;
     let mut session = console.raw();
     let mut other = console.raw();
+    // Counts the commands that have run. Each row is rendered in parentheses.
     let mut commands = || other.exchange(&query("SHOW COMMANDS")).matches('(').count();
+
     session.assert_queries(&[
         ("BEGIN; RETRY", "BEGIN RETRY <T>"),
         ("ROLLBACK", "ROLLBACK <I>"),
@@ -156,6 +163,9 @@ async fn a_command_in_an_explicit_transaction_runs_at_commit() {
     assert_eq!(commands(), 0);
     session.assert_queries(&[("DEALLOCATE ALL; COMMIT", "DEALLOCATE ALL ?00000 COMMIT <I>")]);
     assert_eq!(commands(), 1);
+
+    // A command cannot share its transaction with another command or a query, or run in a read-only
+    // one.
     session.assert_queries(&[
         ("BEGIN; RETRY; RETRY", "BEGIN RETRY !25000 <E>"),
         ("COMMIT", "ROLLBACK <I>"),
@@ -165,10 +175,13 @@ async fn a_command_in_an_explicit_transaction_runs_at_commit() {
         ("RETRY; SELECT 1", "!25001 <I>"),
     ]);
     assert_eq!(commands(), 1);
+
+    // A command that fails at COMMIT rolls the transaction's settings back.
     session.assert_queries(&[
         ("BEGIN; SET application_name = a; SKIP 'none'", "BEGIN SET SKIP application_name=a <T>"),
         ("COMMIT", "!55000 application_name= <I>"),
     ]);
+
     session.assert_pipeline(&[run("BEGIN"), run("RETRY")], "1 2 BEGIN 1 2 RETRY <T>");
     session
         .assert_pipeline(&[run("COMMIT"), run("RETRY")], "1 2 ?00000 COMMIT 1 2 ?00000 RETRY <I>");
@@ -185,6 +198,7 @@ async fn a_terminated_session_receives_the_reason() {
         ]);
         assert_eq!(session.exchange(&[]), "!25P03 <closed>");
     }
+
     let mut session = console.raw();
     assert!(console.daemon.terminate().success());
     assert_eq!(session.exchange(&[]), "!57P01 <closed>");

@@ -41,12 +41,15 @@ async fn a_cursor_returns_the_rows_and_then_complete_transactions() {
     assert_eq!(rows, ["upsert|1|a"]);
     all.assert_queries(&[("FETCH ALL c WITH (TIMEOUT = '10ms')", "T FETCH 0 <T>")]);
 
+    // Both changes of a transaction arrive together, with the same time.
     server
         .execute("BEGIN; INSERT INTO t VALUES (2, 'b'); DELETE FROM t WHERE id = 1; COMMIT")
         .await;
     let (times, rows) = fetch(&mut all, "FETCH ALL c");
     assert_eq!(rows, ["delete|1|NULL", "upsert|2|b"]);
     assert!(times[0] == times[1] && times[0] > first[0], "{first:?} {times:?}");
+
+    // The second cursor must return them before a progress row (`t`) reaches their time.
     let mut data = Vec::new();
     loop {
         let (at, rows) = fetch(&mut changes, "FETCH c");
@@ -58,6 +61,9 @@ async fn a_cursor_returns_the_rows_and_then_complete_transactions() {
     }
     data.sort();
     assert_eq!(data, ["f|delete|1|NULL", "f|upsert|2|b"]);
+
+    // A subscription cannot share its transaction with a query, and `POST /sql` does not support
+    // it.
     all.assert_queries(&[
         ("SELECT 1", "!25000 <E>"),
         ("ROLLBACK; SUBSCRIBE nothing", "ROLLBACK !42P01 <I>"),
@@ -73,16 +79,20 @@ async fn a_subscription_runs_until_cancel_timeout_or_disconnect() {
     session.send(&query("COPY (SUBSCRIBE t) TO STDOUT"));
     assert_eq!(session.next_token(), "H");
     assert!(session.next_token().ends_with(r#"\tupsert\t1\ta\n""#));
+
+    // A cancel with the wrong key does nothing.
     session.cancel(false);
     server.execute("UPDATE t SET v = 'b'").await;
     assert!(session.next_token().ends_with(r#"\tupsert\t1\tb\n""#));
     session.cancel(true);
     assert_eq!(session.exchange(&[]), "!57014 <I>");
+
     let endless = "SUBSCRIBE t WITH (SNAPSHOT = false)";
     let response =
         session.exchange(&query(&format!("SET LOCAL statement_timeout = 20; {endless}")));
     assert!(response.ends_with("!57014 <I>"), "{response}");
 
+    // A WebSocket client cancels with a message.
     let mut socket = Socket::open(console.http, "").unwrap();
     socket.send(&json!({ "query": "SUBSCRIBE t" }));
     let (_, row) =
@@ -90,6 +100,7 @@ async fn a_subscription_runs_until_cancel_timeout_or_disconnect() {
     assert_eq!(row.as_array().unwrap()[1..], [json!("upsert"), json!(1), json!("b")]);
     assert_eq!(socket.request(&json!({ "cancel": true })), json!(["57014", "I"]));
 
+    // Both clients disconnect while there is nothing to send to them.
     socket.send(&json!({ "query": endless }));
     session.send(&[run(endless), sync()].concat());
     assert_eq!([session.next_token(), socket.next().0], ["1", "CommandStarting"]);

@@ -1,4 +1,6 @@
 //! Local tables within a session's transactions.
+//!
+//! `Raw::next_token` explains the notation of the expected responses.
 
 use super::raw::{execute, message, query, run};
 use super::{Console, Raw, code};
@@ -61,6 +63,8 @@ async fn writes_share_the_outcome_of_their_transaction() {
     let mut session = console.raw();
     let mut other = console.raw();
     let count = "SELECT count(*) FROM t";
+
+    // Each of these inserts is rolled back, in another way.
     session.assert_queries(&[
         (CREATE, "CREATE TABLE <I>"),
         ("INSERT INTO t VALUES (1); BEGIN; SHOW nothing", "INSERT 0 1 BEGIN !42704 <E>"),
@@ -77,6 +81,8 @@ async fn writes_share_the_outcome_of_their_transaction() {
         &[run("INSERT INTO t VALUES (1)"), execute("", 0)],
         "1 2 INSERT 0 1 !55000 <I>",
     );
+
+    // A transaction sees its own insert, but not those that commit after its snapshot.
     session.assert_queries(&[(&format!("BEGIN; {count}"), "BEGIN T (0) SELECT 1 <T>")]);
     other.assert_pipeline(
         &[run("INSERT INTO t VALUES (1)"), run("INSERT INTO t VALUES (2)")],
@@ -94,6 +100,7 @@ async fn writes_share_the_outcome_of_their_transaction() {
         (&format!("DELETE FROM t; SELECT 1; {count}"), "DELETE 3 T (1) SELECT 1 !25000 <I>"),
     ]);
 
+    // A real driver sends its parameters in binary.
     let client = console.connect("user=ada").await.unwrap();
     assert_eq!(
         client.execute("UPDATE t SET v = $1 WHERE id = $2", &[&"é", &2_i32]).await.unwrap(),
@@ -159,6 +166,7 @@ async fn savepoints_roll_back_writes_as_in_postgresql() {
 async fn copy_from_reads_as_postgresql_does() {
     let many: String = (10..5_010).map(|id| format!("{id}\tv\n")).collect();
     let binary = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\x04\0\0\0\x07\0\0\0\x01b\xff\xff";
+    // Each case has the target of the COPY, its data, and the expected tag or error.
     let cases: [(&str, &[u8], &str); 12] = [
         ("t", b"1\ta\\tb\\101\\x42\\\\\n2\t\\N\n\\.\nrest", "COPY 2"),
         (
@@ -177,17 +185,22 @@ async fn copy_from_reads_as_postgresql_does() {
         ("t", b"8\t\xff\n", "!22021"),
         ("t FROM STDIN CSV", b"8,\"a\n", "!22P04"),
     ];
+
     at_both(|session| {
         for (what, data, expected) in cases {
             let text = format!("COPY {what}{}", if what == "t" { " FROM STDIN" } else { "" });
+            // Small CopyData messages split the data within rows and escapes.
             let fragments = data.chunks(1 + data.len() / 100).flat_map(|fragment| message(b'd', &[fragment]));
             let sent: Vec<u8> = query(&text).into_iter().chain(fragments).chain(message(b'c', &[])).collect();
             assert_eq!(session.exchange(&sent), format!("G {expected} <I>"), "{text}");
         }
         session.assert_queries(&[("COPY t (id, id) FROM STDIN", "!42701 <I>")]);
+
+        // The client gives up with CopyFail. A Sync during the copy is ignored.
         let failed =
             [run("COPY t FROM STDIN"), message(b'S', &[]), message(b'd', &[b"9\ta\n"]), message(b'f', &[b"no\0"])];
         session.assert_pipeline(&failed, "1 2 G !57014 <I>");
+
         let rows = "SELECT string_agg(id || '=' || coalesce(v, '-'), ' ' ORDER BY id) FROM t WHERE id < \
              11";
         session.assert_queries(&[(rows, "T (0=#,!!x\"\n! 1=a\tbAB\\ 2=- 3=a;\"\r\nb 4=- 5= 6=- 7=b 10=v) SELECT 1 <I>")]);

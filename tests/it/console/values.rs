@@ -54,6 +54,7 @@ const VALUES: &[(&str, &[&str])] = &[
     ("bytea[]", &[r#"{"\\x01"}"#]),
 ];
 
+/// A result's value of any type, as the bytes that the server sent.
 struct Binary(Vec<u8>);
 
 impl FromSql<'_> for Binary {
@@ -71,6 +72,8 @@ async fn values_are_written_and_read_as_postgresql_does() {
     let server = Postgres::start().await;
     let client = server.connect().await;
     execute(&client, "SET TimeZone = UTC").await;
+
+    // The server supplies both formats of each value, and the console must convert between them.
     for (name, value) in
         VALUES.iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value)))
     {
@@ -83,6 +86,8 @@ async fn values_are_written_and_read_as_postgresql_does() {
         assert_eq!(binary::to_text(ty, &bytes), Ok(text), "{select}");
     }
 
+    // Text output depends on the session's settings. The first two times are on either side of the
+    // start of daylight saving time in Berlin.
     let times = [
         "2026-03-29 00:59:59+00",
         "2026-03-29 01:00+00",
@@ -139,6 +144,9 @@ impl ToSql for RawParam<'_> {
 async fn binary_times_have_the_bounds_of_postgresql() {
     let server = Postgres::start().await;
     let client = server.connect().await;
+
+    // The values lie on both sides of each type's bounds. The console must reject the same ones as
+    // the server.
     let zoned = |west: i32| (Type::TIMETZ, [&[0; 8][..], &west.to_be_bytes()].concat());
     let date = |days: i32| (Type::DATE, days.to_be_bytes().to_vec());
     let timestamp = |micros: i64| (Type::TIMESTAMP, micros.to_be_bytes().to_vec());

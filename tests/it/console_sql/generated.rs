@@ -68,6 +68,8 @@ fn value(random: &mut SmallRng, ty: &str, values: &str) -> String {
     }
 }
 
+/// Replaces each placeholder in `form` with a random expression. At depth 0, only constants and
+/// columns are drawn.
 fn expand(random: &mut SmallRng, form: &str, depth: usize) -> String {
     let mut text = form.replace("<?>", &format!("<{}>", TYPES.choose(random).unwrap().0));
     for (ty, values, forms) in TYPES {
@@ -101,6 +103,7 @@ async fn generated_queries_answer_as_the_source_does_or_are_refused() {
         setup += &format!("INSERT INTO {table} VALUES ({id}, {row});");
     }
     let shop = Shop::start(&setup).await;
+
     let mut equal = 0;
     let mut differences = Vec::new();
     for form in QUERIES.repeat(40) {
@@ -108,6 +111,7 @@ async fn generated_queries_answer_as_the_source_does_or_are_refused() {
         let expected = result_lines(&shop.theirs, &statement).await;
         let found = result_lines(&shop.ours, &statement).await;
         match (&expected[..], &found[..]) {
+            // The console may refuse a feature or a function, but must not answer differently.
             (_, [code]) if ["0A000", "42883"].contains(&&**code) => {}
             // Either planner may skip an expression that would overflow.
             ([code], _) | (_, [code]) if code == "22003" => {}
@@ -115,6 +119,8 @@ async fn generated_queries_answer_as_the_source_does_or_are_refused() {
             _ => differences.push(format!("{statement}\n  {expected:?}\n  {found:?}")),
         }
     }
+
     assert!(differences.is_empty(), "seed {seed}:\n{}", differences.join("\n"));
+    // Refusing most of the 320 queries must not pass the test.
     assert!(equal > 240, "only {equal} queries were answered");
 }

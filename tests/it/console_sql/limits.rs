@@ -22,6 +22,8 @@ async fn no_value_escapes_the_account() {
     let lists: String = (0..20)
         .map(|n| format!(", unnest(string_to_array(repeat('a,', 20000 + 0 * n), ',')) u{n}"))
         .collect();
+
+    // Each query exceeds the limit in another way, and must fail with `out_of_memory`.
     for list in [
         format!("length({})", nest(34, "quote_literal(@)", "''''")),
         format!("length({})", nest(34, "to_json((@)::text)::text", "'\"'")),
@@ -44,6 +46,7 @@ async fn no_value_escapes_the_account() {
     ] {
         assert_eq!(failure(&ours, &format!("SELECT {list}")).await, "53200", "{list:.90}");
     }
+
     // Values that are no longer needed do not count.
     let wide = "repeat('x', 100000 + 0 * n)";
     let rows = "FROM generate_series(1, 400) n";
@@ -66,6 +69,8 @@ async fn what_a_session_keeps_of_its_statements_counts_until_it_is_dropped() {
     let plan = format!("PREPARE p# AS WITH t0 AS (SELECT 1){doubling} TABLE t11");
     let rows =
         "DECLARE c# CURSOR FOR SELECT repeat('x', 1000000) FROM generate_series(1, 3); FETCH c#";
+
+    // Each statement fits by itself. Repeat it under new names until the memory is used up.
     for statement in [&plan, rows] {
         execute(&ours, "BEGIN").await;
         let mut codes = Vec::new();
@@ -75,6 +80,8 @@ async fn what_a_session_keeps_of_its_statements_counts_until_it_is_dropped() {
         assert!(codes.len() > 2 && codes.ends_with(&["53200".into()]), "{statement}: {codes:?}");
         execute(&ours, "ROLLBACK; DEALLOCATE ALL").await;
     }
+
+    // The memory is available again.
     assert_eq!(execute(&ours, "SELECT length(repeat('x', 4000000))").await, ["4000000"]);
 }
 
@@ -88,6 +95,7 @@ async fn a_long_search_is_answered_or_canceled() {
         format!("SELECT {text} || 'bbb' ~ {pattern}, substring({text} || 'bbb' FROM {pattern})");
     assert_eq!(execute(&ours, &harmless).await, ["t|a"]);
 
+    // The timeout must also stop the thread that searches, not only answer the client.
     execute(&ours, "SET statement_timeout = '300ms'").await;
     let text = "repeat('ab', 5000000)";
     let pattern = "('a' || repeat('[ab]{250}', 40) || 'c')";

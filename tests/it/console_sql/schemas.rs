@@ -7,11 +7,14 @@ use tokio_postgres::Client;
 use untorn_support::daemon::{Daemon, source_tablet};
 use untorn_support::postgres::{Postgres, execute, program};
 
+/// A source with the schema of `shop.sql`, and a daemon with a console.
 pub struct Shop {
     server: Postgres,
     pub daemon: Daemon,
     pub port: u16,
+    /// A session at the source.
     pub theirs: Client,
+    /// A session at the console.
     pub ours: Client,
 }
 
@@ -45,6 +48,8 @@ impl Shop {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_query_is_answered_as_at_the_source_or_the_user_is_told() {
     let shop = Shop::start("").await;
+
+    // The console answers these queries exactly as the source does.
     for statement in [
         "SELECT sum(wheels), (SELECT sum(wheels) FROM ONLY vehicle) FROM vehicle",
         "TABLE lorry",
@@ -66,6 +71,8 @@ async fn a_query_is_answered_as_at_the_source_or_the_user_is_told() {
         assert!(expected.len() > 1, "{statement}: {expected:?}");
         assert_eq!(result_lines(&shop.ours, statement).await, expected, "{statement}");
     }
+
+    // These are valid at the source, but the console must refuse them as unsupported.
     for statement in [
         "TABLE note",
         "SELECT id FROM customer WHERE login = 'ann'",
@@ -82,6 +89,8 @@ async fn a_query_is_answered_as_at_the_source_or_the_user_is_told() {
         assert_eq!(failure(&shop.theirs, statement).await, "none", "{statement}");
         assert_eq!(failure(&shop.ours, statement).await, "0A000", "{statement}");
     }
+
+    // The console orders text by bytes, and warns if the source would use another collation.
     for (list, is_warned) in [
         ("id FROM customer WHERE name BETWEEN 'a' AND 'f'", true),
         ("max(name) FROM customer", true),
@@ -97,6 +106,8 @@ async fn a_query_is_answered_as_at_the_source_or_the_user_is_told() {
         assert!(!rows.is_empty(), "{list}: {messages}");
         assert_eq!(messages.starts_with("WARNING:  text is ordered by bytes"), is_warned, "{list}");
     }
+
+    // psql can describe the partitioned table, and the planner still uses keys and hash joins.
     assert_eq!(shop.psql("\\dt sale").0, "public|sale|table|u\n");
     assert!(shop.psql("\\d sale").0.contains("stage|stage|"));
     let plan = execute(&shop.ours, "EXPLAIN SELECT * FROM sale WHERE id = 11").await.concat();
@@ -111,6 +122,8 @@ async fn the_console_follows_the_sources_catalog_and_survives_its_absence() {
     let mut shop = Shop::start("CREATE TABLE pulse (beat int PRIMARY KEY)").await;
     let total = "SELECT count(*) - (SELECT count(*) FROM pulse) FROM sale";
     let prepared = shop.ours.prepare(total).await.unwrap();
+
+    // A statement that was prepared earlier must include the new partition too.
     execute(
         &shop.theirs,
         "CREATE TABLE sale_new PARTITION OF sale FOR VALUES FROM (20) TO (30);
@@ -127,12 +140,15 @@ async fn the_console_follows_the_sources_catalog_and_survives_its_absence() {
         .await;
     assert_eq!(shop.ours.query_one(&prepared, &[]).await.unwrap().get::<_, i64>(0), 20);
 
+    // Without the source, the console keeps using the catalog that it last read.
     shop.server.stop();
     let has_failed = || {
         assert_eq!(shop.psql(late), ("20\n".into(), String::new()));
         shop.daemon.log().contains("could not read the catalog of shop").then_some(())
     };
     shop.daemon.until("the source is missed", has_failed).await;
+
+    // After a restart it has no catalog, so it answers with a warning.
     shop.daemon.kill();
     shop.daemon.start();
     let answer =

@@ -27,6 +27,8 @@ async fn each_panel_moves_under_its_own_fault() {
     daemon.start();
     let prometheus = Prometheus::start(&[daemon.metrics_port()], &accelerated_alerts()).await;
     let mut panels = Panels::new(&prometheus);
+
+    // `init` has created the application's role without LOGIN.
     let [gaps, transactions, tables] = PANELS;
     panels.until_above("without a login", &[(gaps, 0.0)]).await;
 
@@ -39,6 +41,7 @@ async fn each_panel_moves_under_its_own_fault() {
             .await;
     }
 
+    // A failover would lose this transaction, which cannot be decided without the second source.
     for (id, source) in sources.iter().enumerate() {
         source
             .execute(&format!("BEGIN; INSERT INTO t VALUES ({id}); PREPARE TRANSACTION 'both'"))
@@ -47,6 +50,7 @@ async fn each_panel_moves_under_its_own_fault() {
     sources[1].kill();
     sources[0].execute("COMMIT PREPARED 'both'").await;
     panels.until_above("while a participant is down", &[(transactions, 0.0)]).await;
+
     sources[1].start_server().await;
     sources[1].execute("COMMIT PREPARED 'both'").await;
     sources[1].execute("ALTER PUBLICATION untorn SET (publish = 'insert')").await;

@@ -50,6 +50,7 @@ const HEALTHY: Picture = Picture {
     alerts: "",
 };
 
+/// A release that cannot read its source.
 const CUT_OFF: Picture = Picture {
     replication: "degraded",
     problems: "source-unavailable shard-a",
@@ -79,6 +80,7 @@ fn panel(prometheus: &Prometheus, release: &str, title: &str) -> (Vec<Sample>, S
     (samples, text)
 }
 
+/// Waits until the panels and alerts of a release, given as `namespace/name`, match `expected`.
 async fn until_shows(prometheus: &Prometheus, release: &str, expected: Picture<'_>) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
@@ -146,6 +148,7 @@ async fn each_release_s_overview_and_alerts_show_its_own_state() {
     sources[4].execute("CREATE ROLE reader SUPERUSER LOGIN PASSWORD 'right'").await;
     sources[4].require_passwords().await;
     let url = sources[4].url("postgres").replace("postgres@", "reader:right@");
+
     let daemons = [
         ("one/db", start(&of(0))),
         ("one/pair", start(&pair)),
@@ -159,6 +162,8 @@ async fn each_release_s_overview_and_alerts_show_its_own_state() {
         ("one/slot", start(&of(5))),
         ("one/disk", start(&of(6))),
     ];
+
+    // Prometheus gets the alert rules that the Helm chart renders for each release.
     let releases: BTreeSet<_> = daemons.iter().map(|(release, _)| *release).collect();
     let mut render = Command::new(python("helm").join("python"));
     render.arg(chart().join("../tests/helm/monitoring.py")).arg(chart()).args(&releases);
@@ -171,6 +176,7 @@ async fn each_release_s_overview_and_alerts_show_its_own_state() {
     let rules = accelerated(&String::from_utf8(rules.stdout).unwrap());
     let prometheus = Prometheus::start_with_releases(&targets, &rules).await;
 
+    // Every source keeps committing, so a healthy release always makes transactions visible.
     let mut writers = tokio::task::JoinSet::new();
     for server in &sources {
         let client = server.connect().await;
@@ -185,18 +191,22 @@ async fn each_release_s_overview_and_alerts_show_its_own_state() {
     }
     until_shows(&prometheus, "one/replica", HEALTHY).await;
 
+    // Give five releases one fault each. `one/db` and `one/pair` stay healthy.
     sources[2].stop();
     replica.stop();
     sources[4].execute("ALTER ROLE reader PASSWORD 'changed'").await;
     sources[4]
         .execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'reader'")
         .await;
+
     // An open transaction holds the slot back while everything else is replicated.
     let open = sources[5].connect().await;
     execute(&open, "BEGIN; INSERT INTO t DEFAULT VALUES").await;
     for _ in 0..7 {
         fill_wal(&sources[5], 1).await;
     }
+
+    // Shrink the disk until less than a tenth of it is free.
     let (_, (disk, daemon)) = &daemons[7];
     std::fs::write(disk.mounted.join("ballast"), vec![0; 128 << 20]).unwrap();
     disk.resize(&(daemon.on_disk() * 108 / 100).to_string());

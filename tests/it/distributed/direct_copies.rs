@@ -2,7 +2,8 @@
 
 use super::Cluster;
 
-/// Each table is above the size from which it is copied directly. `interval` has the text format used.
+/// Each table is above the size from which it is copied directly. The `interval` column makes the
+/// copy of `outside_key` use the text format.
 const TABLES: &str = "
     CREATE TABLE in_key (id int, tenant_id bigint, body text, n int, PRIMARY KEY (id, tenant_id));
     CREATE TABLE outside_key (id int PRIMARY KEY, tenant_id smallint, body text, n int, pause interval);
@@ -10,6 +11,7 @@ const TABLES: &str = "
     CREATE TABLE everywhere (id int PRIMARY KEY, other int, body text, n int)";
 
 impl Cluster {
+    /// Runs statements at every source once for each table, with `{}` in place of the table's name.
     async fn execute_for_tables(&self, statements: &str) {
         for table in ["in_key", "outside_key", "keyless", "everywhere"] {
             self.execute(&statements.replace("{}", table)).await;
@@ -49,6 +51,8 @@ async fn copies_survive_changes_and_a_crash_of_one_server() {
         blocker.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
         cluster.untorn(&["recopy", "--all", "--yes"]);
         cluster.until_loaded(2, 4).await;
+
+        // Change rows that are already loaded, and move some of them to other servers.
         let offset = usize::from(crashes);
         cluster.execute_for_tables(&format!("UPDATE {{}} SET n = n + 1 WHERE id % 7 = 1; DELETE FROM {{}} WHERE id % 11 = 1 + {offset}")).await;
         cluster.execute("UPDATE in_key SET tenant_id = tenant_id + 1 WHERE id % 5 = 0; UPDATE outside_key SET tenant_id = 2 WHERE id % 5 = 0").await;
@@ -56,6 +60,7 @@ async fn copies_survive_changes_and_a_crash_of_one_server() {
             cluster.replicas[1].kill();
             cluster.replicas[1].start_server().await;
         }
+
         blocker.batch_execute("COMMIT").await.unwrap();
         cluster.assert_equal("a rebuild").await;
         assert_eq!(
@@ -67,6 +72,7 @@ async fn copies_survive_changes_and_a_crash_of_one_server() {
         cluster.until_loaded(2, 0).await;
     }
 
+    // These migrations reach one source at a time.
     for migration in ["ALTER TABLE in_key ADD r float8 DEFAULT random()", "TRUNCATE outside_key"] {
         for source in &cluster.sources {
             source.execute(migration).await;

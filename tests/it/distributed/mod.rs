@@ -1,4 +1,5 @@
-//! A replica of several servers with a distribution column, as `untorn init --distribute-by` sets it up.
+//! A replica of several servers with a distribution column, as `untorn init --distribute-by` sets
+//! it up.
 
 mod direct_copies;
 mod resharding;
@@ -11,7 +12,8 @@ use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::Postgres;
 
-/// The distribution column is second in a key, outside of one, in a table without one, and missing.
+/// The distribution column `tenant_id` is second in the key of `accounts`, and outside the key of
+/// `notes`. `events` has no key. `plans` and `pinned` lack the column.
 const TABLES: &str = "
     CREATE TABLE plans (id int PRIMARY KEY, name text);
     CREATE TABLE accounts (id int, tenant_id int, balance int, plan int REFERENCES plans, PRIMARY KEY (id, tenant_id));
@@ -91,6 +93,7 @@ impl Cluster {
         output_text(&rehearsed)
     }
 
+    /// Starts replicating `TABLES` and `ROWS`. Also returns the output of `init --dry-run`.
     async fn start(sources: usize, replicas: usize) -> (Self, String) {
         let mut cluster = Self::new(sources, replicas).await;
         cluster.execute(&format!("{TABLES}; {ROWS}")).await;
@@ -98,6 +101,7 @@ impl Cluster {
         (cluster, plan)
     }
 
+    /// Runs statements at every source, with that source's first ID in place of `@`.
     async fn execute(&self, statements: &str) {
         for (index, source) in self.sources.iter().enumerate() {
             source.execute(&statements.replace('@', &(index * 1000).to_string())).await;
@@ -124,6 +128,8 @@ impl Cluster {
             let (table, has_column) = line.split_once('|').unwrap();
             let query = format!("SELECT md5(to_jsonb(t)::text) FROM {table} t");
             let mut expected = sorted_rows(&self.sources, &query).await;
+            // Each of these sets of servers must have all rows: all servers together for a
+            // distributed table, and every server by itself for any other table.
             let mut complete: Vec<&[Postgres]> = vec![&self.replicas];
             if has_column == "t" {
                 assert_placed(&self.replicas, table).await;
@@ -146,6 +152,8 @@ impl Cluster {
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_go_to_the_server_of_their_tenant() {
     let (mut cluster, plan) = Cluster::start(2, 3).await;
+
+    // The plan names only the constraints that cannot hold across servers.
     let listed = |name: &str| {
         plan.lines().find(|line| line.contains(name) && line.contains("lacks tenant_id"))
     };
@@ -177,6 +185,7 @@ async fn rows_go_to_the_server_of_their_tenant() {
         .until_status("an overlap", |status| status.to_string().contains("key-overlap"))
         .await;
 
+    // Uninstalling cleans up every server.
     cluster.daemon.terminate();
     let replicas = cluster.replica_options();
     cluster.untorn(
@@ -191,6 +200,8 @@ async fn rows_go_to_the_server_of_their_tenant() {
 #[tokio::test(flavor = "multi_thread")]
 async fn migrations_reach_every_server() {
     let (mut cluster, _) = Cluster::start(2, 2).await;
+
+    // Each migration comes with the most rows that it may copy, or `None` for no limit.
     for (migration, copied) in [
         ("ALTER TABLE accounts ADD paid boolean DEFAULT false; ALTER TABLE notes RENAME n TO m; UPDATE notes SET m = 1", Some(0)),
         ("CREATE TABLE bills (tenant_id int, id serial, PRIMARY KEY (tenant_id, id)); INSERT INTO bills SELECT @ + generate_series(1, 9);
@@ -211,6 +222,8 @@ async fn migrations_reach_every_server() {
         let found = cluster.daemon.copied_rows() - before;
         assert!(copied.is_none_or(|most| found <= most), "{found} rows for {migration}\n{}", cluster.daemon.log());
     }
+
+    // This migration happens while the daemon is down.
     cluster.daemon.kill();
     cluster
         .execute(
@@ -229,6 +242,8 @@ async fn migrations_reach_every_server() {
 async fn all_servers_wait_for_one_that_is_down_or_rejects_a_migration() {
     let (mut cluster, _) = Cluster::start(1, 2).await;
     let state = "SELECT max(balance), to_regclass('rich') IS NOT NULL FROM accounts";
+
+    // Only the second server rejects the view, but neither may show the transaction.
     let forbid = "CREATE FUNCTION forbid() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no views here'; END $$;
         CREATE EVENT TRIGGER forbid ON ddl_command_start WHEN TAG IN ('CREATE VIEW') EXECUTE FUNCTION forbid();
         ALTER EVENT TRIGGER forbid ENABLE ALWAYS";
@@ -243,6 +258,7 @@ async fn all_servers_wait_for_one_that_is_down_or_rejects_a_migration() {
     cluster.replicas[1].execute("DROP FUNCTION forbid CASCADE").await;
     cluster.assert_equal("the fix").await;
 
+    // The first server must not go ahead while the second is down.
     cluster.replicas[1].kill();
     cluster.execute("DROP VIEW rich; UPDATE accounts SET balance = 300").await;
     cluster.daemon.until_status("the outage", |status| names(status, "replica-unavailable")).await;
@@ -280,6 +296,8 @@ async fn rows_move_when_the_column_is_replaced_or_lost() {
         cluster.execute(migration).await;
         cluster.assert_equal(migration).await;
     }
+
+    // Without the column, every server needs all rows, which takes a copy.
     cluster.execute("ALTER TABLE notes DROP tenant_id").await;
     cluster
         .daemon
@@ -288,6 +306,7 @@ async fn rows_move_when_the_column_is_replaced_or_lost() {
     cluster.untorn(&["recopy", "--table", "public.notes"]);
     cluster.assert_equal("the copy").await;
 
+    // `verify` notices if one server lacks a row of such a table.
     cluster.replicas[1].execute("DELETE FROM notes WHERE id = 1").await;
     let verified = cluster.daemon.config_command(&["verify"]);
     assert!(
@@ -307,6 +326,8 @@ async fn an_update_may_omit_the_distribution_value() {
     let tenants = "SELECT md5(tenant_id) FROM t ORDER BY 1";
     let before = cluster.replicas[1].execute(tenants).await;
     assert!((1..9).contains(&before.len()));
+
+    // `tenant_id` is stored out of line, so these updates do not send it. No row may move.
     cluster.execute("UPDATE t SET n = id; UPDATE t SET id = -id WHERE id > 3; UPDATE t SET id = 13 + id WHERE id < 0").await;
     until_followed(&cluster.daemon).await;
     cluster.untorn(&["verify"]);

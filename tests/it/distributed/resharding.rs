@@ -46,7 +46,7 @@ impl Application {
         }
     }
 
-    /// Waits until every tenant has ordered there.
+    /// Points the application at these servers, and waits until every tenant has ordered there.
     async fn move_to(&self, servers: &[Postgres], cluster: &Cluster) {
         *self.ports.lock().unwrap() = servers.iter().map(Postgres::port).collect();
         let count = || self.ids.lock().unwrap().len();
@@ -72,8 +72,10 @@ async fn migrate(servers: &[Postgres], statements: &str) {
     }
 }
 
+/// Moves the application from `old` servers to `new` ones and back, with a migration on each side.
 async fn reshard(old: usize, new: usize) {
     let mut cluster = Cluster::new(old, new).await;
+    // The old servers generate interleaved IDs.
     for (index, source) in cluster.sources.iter().enumerate() {
         source
             .execute(&format!(
@@ -82,11 +84,14 @@ async fn reshard(old: usize, new: usize) {
             ))
             .await;
     }
+
     let application = Arc::new(Application::default());
     let writer = tokio::spawn(Arc::clone(&application).run());
     application.move_to(&cluster.sources, &cluster).await;
     cluster.install(&["--way-back"]).await;
     migrate(&cluster.sources, "ALTER TABLE orders ADD paid boolean DEFAULT false").await;
+
+    // The switchover is refused while the old servers disagree about a table that each has in full.
     if old > 1 {
         migrate(&cluster.sources[..1], "INSERT INTO plans VALUES (7)").await;
         follow(&cluster, "status --wait");
@@ -96,18 +101,22 @@ async fn reshard(old: usize, new: usize) {
         assert!(refused.contains("has other rows here than on shard-a"), "{refused}");
         migrate(&cluster.sources[..1], "DELETE FROM plans WHERE id = 7").await;
     }
+
     for command in ["status --wait", "verify", "switchover --check", "switchover --lock-out"] {
         let printed = follow(&cluster, command);
         assert!(!printed.contains("must be compared"), "{printed}");
         println!("$ untorn {command}\n{printed}");
     }
 
+    // The new servers are the primaries now. Their sequences must not overlap.
     application.move_to(&cluster.replicas, &cluster).await;
     let mut blocks =
         sorted_rows(&cluster.replicas, "SELECT nextval('blocks') / 50 FROM generate_series(1, 3)")
             .await;
     blocks.dedup();
     assert_eq!(blocks.len(), 3 * new, "two servers share a block");
+
+    // Migrate the new servers, and switch back.
     migrate(&cluster.replicas, "ALTER TABLE orders ADD note text; INSERT INTO plans VALUES (2)")
         .await;
     for command in ["status --wait", "verify", "switchover --lock-out --to shard-a"] {
@@ -117,6 +126,7 @@ async fn reshard(old: usize, new: usize) {
     application.is_stopped.store(true, Ordering::Relaxed);
     writer.await.unwrap();
 
+    // Every acknowledged order must have survived both moves, with an ID of its own.
     cluster.assert_equal("the way back").await;
     assert_placed(&cluster.sources, "orders").await;
     assert_eq!(sorted_rows(&cluster.sources, "SELECT count(*) FROM plans").await, vec!["2"; old]);

@@ -19,6 +19,7 @@ const CASES: [(&str, &str, &str, &str); 7] = [
     ("domains", "coarse", "fine", "0.0037"),
 ];
 
+/// Returns a site with the narrow types on both sides. Its daemon is not started.
 async fn narrow_site() -> Site {
     let site = Site::new(Setup::new(Variant::Manual)).await;
     let tables = CASES.map(|(table, narrow, ..)| {
@@ -76,6 +77,7 @@ async fn the_replica_is_widened_while_untorn_is_stopped() {
     let mut site = narrow_site().await;
     site.start();
     site.green("equal types").await;
+
     site.at_source(
         "ALTER TABLE scales ALTER value TYPE numeric(12, 4); INSERT INTO scales VALUES (2, 0.0037)",
     )
@@ -85,6 +87,7 @@ async fn the_replica_is_widened_while_untorn_is_stopped() {
     site.restart();
     let problem = site.until_problem("column-type", Some("public.scales")).await;
 
+    // The types now match, but untorn must still repair the value that was rounded earlier.
     site.stop();
     site.at_replica(problem["sql"].as_str().expect("an ALTER TABLE")).await;
     site.start();
@@ -96,6 +99,7 @@ async fn the_remedy_converts_floats_and_money() {
     let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.at_replica("CREATE TABLE sums (id int PRIMARY KEY, count float8, amount money)").await;
     site.at_source("CREATE TABLE sums (id int PRIMARY KEY, count bigint, amount numeric)").await;
+    // 2^53 + 1 is the smallest positive integer that `float8` cannot represent.
     site.at_source(
         "INSERT INTO sums VALUES (1, 9007199254740993, 1.2345); CREATE PUBLICATION untorn FOR \
          ALL TABLES",

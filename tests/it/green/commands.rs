@@ -21,6 +21,7 @@ async fn status_wait_waits_for_a_recopy() {
     site.start();
     site.green("the first copy").await;
 
+    // The copy is throttled, so the row would still be missing if the wait returned early.
     site.at_replica("DELETE FROM hashes WHERE id = 600").await;
     site.run(&["recopy", "--table", "public.hashes"]);
     site.green("the second copy").await;
@@ -32,10 +33,12 @@ async fn status_wait_covers_asynchronous_commits() {
     let mut site = Site::new(Setup::default()).await;
     site.everywhere("CREATE TABLE events (id int PRIMARY KEY)").await;
     site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    // With this delay, an asynchronous commit stays unflushed, and thus unsent, for a long time.
     site.at_source("ALTER SYSTEM SET wal_writer_delay = '10s'").await;
     site.at_source("SELECT pg_reload_conf()").await;
     site.start();
     site.green("the first copy").await;
+
     for id in 1..=5 {
         site.at_source(&format!("SET synchronous_commit = off; INSERT INTO events VALUES ({id})"))
             .await;
@@ -55,6 +58,7 @@ async fn status_wait_returns_although_untorn_may_not_flush() {
     .await;
     site.start();
     site.green("the first copy").await;
+
     // Some WAL is unflushed at almost any time.
     let script = site.sources[0].socket_dir().join("load.sql");
     std::fs::write(&script, "SET synchronous_commit = off;\nINSERT INTO events DEFAULT VALUES;")

@@ -4,7 +4,8 @@ use super::setup::Setup;
 use super::site::{Site, until_true};
 use untorn_support::installation::Variant;
 
-/// `docs` is sent in binary and `tagged` as text. The copy of `gate` decides when they become visible.
+/// `docs` is sent in binary and `tagged` as text. untorn may not read `gate` until `open_gate` is
+/// called, so the first cut waits until then.
 const TABLES: &str = "
     CREATE TABLE docs (id int, kind char(3), open bool, n numeric, body text, PRIMARY KEY (id, kind, open));
     ALTER TABLE docs ALTER body SET STORAGE EXTERNAL;
@@ -45,6 +46,7 @@ async fn site(source_keys: &'static str) -> Site {
     site
 }
 
+/// Counts a table's finished copies in the daemon's log. Each source's part counts as one.
 fn copies_of(site: &Site, table: &str) -> usize {
     site.daemon
         .log()
@@ -59,7 +61,8 @@ async fn until_copied(site: &Site, count: usize) {
     site.daemon.until("the copies", are_copied).await;
 }
 
-/// A replacement would survive a crash. None is used if the replica seems to have a standby.
+/// Makes the first copy use copy tables, which a crash discards, instead of a replacement table.
+/// untorn uses no replacement if the replica seems to have a standby.
 async fn use_copy_tables(site: &Site) {
     site.at_replica("SELECT pg_create_physical_replication_slot('standby')").await;
 }
@@ -73,6 +76,8 @@ async fn open_gate(site: &Site) {
 async fn changes_are_merged_and_a_kill_repeats_no_finished_table() {
     let mut site = site("copy_rate = '1MB'").await;
     site.start();
+
+    // Rows change during the throttled copies, after them, and after a kill.
     until_true(site.replica(), &format!("SELECT count(*) = 4 {COPY_TABLES}")).await;
     site.at_sources(CHANGES).await;
     until_copied(&site, 2).await;
@@ -82,12 +87,15 @@ async fn changes_are_merged_and_a_kill_repeats_no_finished_table() {
     assert_eq!(site.replica().execute("SELECT count(*) FROM docs").await, ["0"]);
     site.start();
     site.at_sources(CHANGES).await;
+
+    // Each source was copied only once, the indexes are complete, and no copy table is left.
     open_gate(&site).await;
     site.green("the first copy").await;
     assert_eq!(copies_of(&site, "docs"), 2);
     assert_eq!(site.replica().execute(INDEXES).await, site.sources[0].execute(INDEXES).await);
     until_true(site.replica(), &format!("SELECT count(*) = 0 {COPY_TABLES}")).await;
 
+    // A recopy repairs damaged rows while the changes go on.
     site.at_replica("UPDATE docs SET body = 'wrong' WHERE id % 4 = 0").await;
     site.run(&["recopy", "--table", "public.docs"]);
     while copies_of(&site, "docs") < 4 {
@@ -99,6 +107,7 @@ async fn changes_are_merged_and_a_kill_repeats_no_finished_table() {
 #[tokio::test(flavor = "multi_thread")]
 async fn copies_that_a_crash_discards_are_repeated() {
     let mut site = site("").await;
+    // At first there is only one source. The replica crashes before its copy is visible.
     let second = site.sources.split_off(1);
     use_copy_tables(&site).await;
     site.start();
@@ -109,6 +118,7 @@ async fn copies_that_a_crash_discards_are_repeated() {
     site.green("the first copy").await;
     assert_eq!(copies_of(&site, "docs"), 2);
 
+    // The same happens while the second source joins.
     site.sources.extend(second);
     site.restart();
     until_copied(&site, 3).await;
@@ -142,6 +152,7 @@ async fn rejected_rows_and_overlapping_keys_are_reported() {
 async fn a_large_table_is_read_in_ranges() {
     let mut site = Site::new(Setup { source_keys: "copy_parallel = 3", ..Setup::default() }).await;
     site.everywhere("CREATE TABLE sparse (id int PRIMARY KEY, pad char(500))").await;
+    // The low fill factor spreads few rows over many pages. The server's log shows each COPY.
     site.at_source("ALTER ROLE ALL SET log_statement = 'all'; ALTER TABLE sparse SET (fillfactor = 10);
         INSERT INTO sparse SELECT i, i FROM generate_series(1, 7000) i; CREATE PUBLICATION untorn FOR ALL TABLES").await;
     site.start();
@@ -158,6 +169,8 @@ async fn a_second_attempt_wins_over_older_staged_changes() {
     let mut site = site("").await;
     use_copy_tables(&site).await;
     site.configure();
+
+    // The lock blocks the first cut, so the update to `{old}` stays staged.
     let lock = site.replica().connect().await;
     lock.batch_execute("BEGIN; LOCK docs IN SHARE MODE").await.unwrap();
     site.start();
@@ -165,6 +178,7 @@ async fn a_second_attempt_wins_over_older_staged_changes() {
     site.at_source("UPDATE tagged SET tags = '{old}'").await;
     open_gate(&site).await;
     site.until_problem("replica-unavailable", None).await;
+
     let slot = site.sources[0].slot().await;
     // This update is in the second copy, and reaches the staging store after it.
     site.sources[0].signal_walsender(&slot, "STOP").await;

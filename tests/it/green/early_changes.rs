@@ -1,4 +1,7 @@
 //! Migrations that the stream receives before other sessions see them in the catalog.
+//!
+//! A commit that waits for a synchronous standby is in the WAL, but is not visible yet. The tests
+//! prolong that state by naming a standby that does not exist, and end it by canceling the wait.
 
 use super::setup::Setup;
 use super::site::{Site, until_true};
@@ -15,7 +18,9 @@ const MIGRATION: &str = "
 const UNDESCRIBED: &str = "GRANT SELECT ON tasks TO PUBLIC";
 const WAITS_FOR_STANDBY: &str = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
 
-/// The migration is streamed before its end if it exceeds `decoding_memory`.
+/// Starts a site whose source has `standby` as its `synchronous_standby_names`. Only sessions that
+/// turn on `synchronous_commit` wait for it. The migration is streamed before its end if it exceeds
+/// `decoding_memory`.
 async fn running_site(decoding_memory: &str, standby: &str) -> Site {
     let mut site = Site::new(Setup { creates_tables: true, ..Setup::default() }).await;
     site.everywhere("CREATE TABLE migrations (id int); CREATE TABLE tasks (id int PRIMARY KEY)")
@@ -75,6 +80,8 @@ async fn a_described_migration_arrives_before_the_catalog_shows_it() {
     assert_migrated(&site).await;
 }
 
+/// Runs a migration without definitions, which ends with the statement `end`. Nothing of it may
+/// arrive while it waits for the standby.
 async fn wait_for_standby(decoding_memory: &str, end: &str) -> Site {
     let site = running_site(decoding_memory, "absent").await;
     let end = format!("{UNDESCRIBED}; {end}");
@@ -108,6 +115,7 @@ async fn a_prepare_waits_for_a_standby() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_waits_for_untorn_itself() {
+    // `*` also matches untorn's replication connection.
     let site = running_site("64MB", "*").await;
     migrate_synchronously(&site, "COMMIT").await;
     assert_migrated(&site).await;
@@ -119,6 +127,7 @@ async fn untorn_yields_to_another_standby() {
     let standby = site.sources[0].standby().await;
     let is_second = "SELECT count(*) = 1 FROM pg_stat_replication WHERE sync_state = 'potential'";
     until_true(&site.sources[0], is_second).await;
+
     let frozen = standby.freeze();
     let end = format!("{UNDESCRIBED}; COMMIT");
     tokio::join!(migrate_synchronously(&site, &end), async {
@@ -126,8 +135,9 @@ async fn untorn_yields_to_another_standby() {
         site.until_problem("source-waits-for-standby", None).await;
         drop(frozen);
     });
+
     assert_migrated(&site).await;
-    // It reports a flush position again.
+    // untorn reports a flush position again, so the real standby is back in second place.
     until_true(&site.sources[0], is_second).await;
 }
 

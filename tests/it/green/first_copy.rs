@@ -7,8 +7,8 @@ use tokio_postgres::Client;
 use untorn_support::postgres::execute;
 use untorn_support::schema::definitions;
 
-/// Money is in the large table `accounts` and in the small table `cash`. The copy of `gate` decides when they become
-/// visible.
+/// Money is in the large table `accounts` and in the small table `cash`: 10,000 over both sources.
+/// untorn may not read `gate` until `open_gate` is called, so the first cut waits until then.
 const TABLES: &str = "
     CREATE TABLE cash (id int PRIMARY KEY, amount int NOT NULL);
     CREATE TABLE accounts (id serial PRIMARY KEY, amount numeric(9, 2) NOT NULL, pad char(200));
@@ -19,6 +19,7 @@ const TABLES: &str = "
 const TRANSFER: &str = "UPDATE accounts SET amount = amount + 1 WHERE id % 10000 BETWEEN 1 AND 10; UPDATE cash SET amount = amount - 10";
 const TOTAL: &str = "SELECT coalesce(sum(amount), 0)::int FROM (SELECT amount FROM accounts UNION ALL SELECT amount FROM cash) t";
 const REPLACED: &str = "the loaded tables have replaced the empty ones";
+/// Whether a hidden replacement table has its indexes, which it gets shortly before the first cut.
 const IS_PREPARED: &str =
     "SELECT EXISTS (SELECT FROM pg_index WHERE indrelid::regclass::text ~ 'copy_.*_rows')";
 
@@ -59,12 +60,14 @@ async fn open_gate(site: &Site) {
     site.daemon.admin_command(&["retry"]);
 }
 
+/// Returns a session that holds a snapshot of the replica, but no lock on any table.
 async fn snapshot(site: &Site) -> Client {
     let session = site.replica().connect().await;
     execute(&session, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
     session
 }
 
+/// Waits for green, and asserts that the daemon has logged `message` and left no copy table.
 async fn assert_green_with(site: &Site, message: &str) {
     site.green(message).await;
     assert!(site.daemon.log().contains(message), "{}", site.daemon.log());
@@ -100,6 +103,8 @@ async fn the_loaded_table_takes_the_place_of_the_empty_one_with_all_that_depends
     .await;
     site.at_replica("CREATE ROLE analyst; GRANT SELECT (id) ON accounts TO analyst; CREATE INDEX own ON accounts (pad)").await;
     let before = definitions(site.replica());
+
+    // The visible table must have the very file into which the copy was loaded.
     load(&mut site).await;
     let loaded = site
         .replica()
@@ -109,14 +114,17 @@ async fn the_loaded_table_takes_the_place_of_the_empty_one_with_all_that_depends
     assert_green_with(&site, REPLACED).await;
     let file = site.replica().execute("SELECT pg_relation_filenode('accounts')").await;
     assert!(loaded.contains(&file[0]), "{}", site.daemon.log());
-    // Both servers have the keys of `catalog`.
+    // `catalog` is not among the replaced tables, because both servers have its keys.
     assert!(site.daemon.log().contains("tables=4"), "{}", site.daemon.log());
 
+    // All definitions have survived, including those that only the replica had.
     until_true(site.replica(), "SELECT bool_and(convalidated) FROM pg_constraint").await;
     let after = definitions(site.replica());
     for (name, definition) in before.iter().filter(|(name, _)| !name.contains("gate")) {
         assert_eq!(after.get(name), Some(definition), "{name}");
     }
+
+    // A later migration needs no copy.
     site.at_sources(&format!("ALTER TABLE accounts ADD flag bool DEFAULT true; {TRANSFER}")).await;
     site.green("a migration").await;
     assert_eq!(copies(&site), 2);
@@ -126,6 +134,9 @@ async fn the_loaded_table_takes_the_place_of_the_empty_one_with_all_that_depends
 async fn a_snapshot_from_before_the_first_cut_sees_all_of_it() {
     let mut site = site("").await;
     load(&mut site).await;
+
+    // `oldest` delays the first cut, so that `older` can take its snapshot between the last write
+    // to the replacement table and the cut (rule "written once").
     let oldest = snapshot(&site).await;
     let older = site.replica().connect().await;
     let step_in = async {
@@ -137,6 +148,8 @@ async fn a_snapshot_from_before_the_first_cut_sees_all_of_it() {
     };
     tokio::join!(open_gate(&site), step_in);
     assert_green_with(&site, REPLACED).await;
+
+    // The snapshot predates the cut, and yet sees both tables with the transfers.
     assert_eq!(execute(&older, "SELECT started FROM untorn.progress").await, ["f"]);
     assert_eq!(execute(&older, TOTAL).await, ["10000"]);
     assert_eq!(execute(&older, "SELECT sum(amount) FROM cash").await, ["1980"]);
@@ -160,6 +173,8 @@ async fn a_kill_and_a_crash_after_the_changes_were_applied_repeat_no_copy() {
     let mut site = site("").await;
     load(&mut site).await;
     site.at_sources("DELETE FROM accounts WHERE id % 10000 = 4000; UPDATE accounts SET id = -id, amount = 2 WHERE id % 10000 = 3999").await;
+
+    // The snapshot delays the first cut, so that the crash comes just before it.
     let _delay = snapshot(&site).await;
     open_gate(&site).await;
     until_true(site.replica(), IS_PREPARED).await;
@@ -167,6 +182,8 @@ async fn a_kill_and_a_crash_after_the_changes_were_applied_repeat_no_copy() {
     site.crash_replica().await;
     site.at_sources(TRANSFER).await;
     site.start();
+
+    // The first state with any rows must be complete.
     let reader = site.replica().connect().await;
     let sum = format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {TOTAL}; COMMIT");
     let mut total = execute(&reader, &sum).await;
@@ -194,6 +211,8 @@ async fn a_type_that_has_changed_since_init_rounds_nothing() {
 async fn what_untorn_cannot_create_again_is_not_dropped() {
     let mut site = site("").await;
     load(&mut site).await;
+
+    // This column depends on the row type of the empty table.
     site.at_replica(
         "CREATE SCHEMA own; CREATE TABLE own.notes AS SELECT ROW(1, 2, '')::accounts AS account",
     )
@@ -210,7 +229,8 @@ async fn a_large_table_without_a_key_is_not_staged() {
         INSERT INTO visits SELECT i % 700, nullif(i % 2, 1) = 0, repeat('é', 200), '{::1}', '{ }' FROM generate_series(1, 2800) i"#,
     )
     .await;
-    // Each removes some of several identical rows, which were copied or have arrived since.
+    // Each round of changes removes some of several identical rows, which were copied or have
+    // arrived since.
     let changes = "INSERT INTO visits SELECT * FROM visits ORDER BY n LIMIT 3;
         DELETE FROM visits WHERE ctid IN (SELECT ctid FROM visits ORDER BY n LIMIT 9);
         UPDATE visits SET page = '' WHERE ctid = (SELECT ctid FROM visits ORDER BY page DESC, n DESC LIMIT 1);
@@ -222,6 +242,8 @@ async fn a_large_table_without_a_key_is_not_staged() {
             .filter(|line| line.contains("finished copying") && line.contains("visits"))
             .count()
     };
+
+    // Rows change during the throttled copy, after it, and while the daemon is down.
     site.setup.source_keys = "copy_rate = '700kB'";
     site.start();
     while copies(&site) < 2 {
@@ -247,6 +269,9 @@ async fn a_copy_that_lacks_a_removed_row_is_repeated() {
     let mut site = site("CREATE TABLE visits AS SELECT id, pad FROM accounts").await;
     load(&mut site).await;
     until_true(site.replica(), "SELECT count(*) = 4 FROM pg_views WHERE viewname ~ '^copy_'").await;
+
+    // Damage rows in the hidden copy of `visits`. The table has no key, so the deletes cannot find
+    // them.
     let hidden =
         "SELECT oid::regclass FROM pg_class WHERE relname ~ '^copy_.*_rows$' AND relnatts = 3";
     let hidden = site.replica().execute(hidden).await.remove(0);

@@ -1,4 +1,8 @@
 //! No read is torn or short while tables and servers change.
+//!
+//! A torn read shows a part of a transfer, and a short read lacks one that was visible before. The
+//! tests make a hold last by revoking the privilege to copy the table `gate`. During the hold,
+//! transfer 1 must stay visible, and later ones must not appear (rule "hold").
 
 use super::setup::Setup;
 use super::site::{Site, until_true};
@@ -17,6 +21,7 @@ const ALLOW_COPY: &str = "GRANT SELECT ON gate TO replicator";
 struct Bank {
     reader: Reader,
     site: Site,
+    /// The number of the latest transfer.
     transfers: u64,
 }
 
@@ -82,6 +87,7 @@ impl Bank {
         self.reader.visible().contains(&transfer)
     }
 
+    /// Waits for green, and asserts that the reader sees the latest transfer.
     async fn settle(&self, case: &str) {
         self.site.green(case).await;
         assert!(self.sees(self.transfers).await, "{case}");
@@ -146,6 +152,7 @@ async fn a_table_that_was_filled_before_it_was_published_is_copied(variant: Vari
     .await;
     site.start();
     site.green("the first copy").await;
+
     for (table, publish) in [
         ("listed", "ALTER PUBLICATION untorn ADD TABLE listed"),
         ("attic.moved", "ALTER TABLE attic.moved SET SCHEMA app"),
@@ -186,6 +193,9 @@ async fn a_rebuild_is_refused_while_another_untorn_runs() {
     let sources = untorn_support::daemon::source_of(&bank.site.sources);
     let replica = untorn_support::daemon::postgres_replica(bank.site.replica());
     let other_slots = sources.replace("shard_", "other_").replace("shard-", "other-");
+
+    // A second daemon claims first the same slots, and then the same replica. The first daemon must
+    // be unharmed each time.
     for (sections, conflict, refusal) in [
         (sources, "was not created by this untorn", "another process is reading the slot"),
         (
@@ -212,6 +222,8 @@ async fn an_added_table_appears_from_all_servers_at_once() {
     for (source, id) in site.sources.iter().zip(1..) {
         source.execute(&format!("INSERT INTO gate VALUES ({id})")).await;
     }
+
+    // Only the first server's part can be copied, and it must stay hidden.
     site.sources[1].execute(BLOCK_COPY).await;
     site.at_sources("ALTER PUBLICATION untorn ADD TABLE gate").await;
     site.until_problem("copy-waits", None).await;
@@ -223,6 +235,7 @@ async fn an_added_table_appears_from_all_servers_at_once() {
 on_both_replicas!(readers_are_held_while_a_server_joins);
 async fn readers_are_held_while_a_server_joins(variant: Variant) {
     let mut bank = Bank::new(variant).await;
+
     bank.add_blocked_server().await;
     let transfer = bank.transfer(0, 2).await;
     bank.transfer(0, 1).await;
@@ -235,11 +248,13 @@ async fn readers_are_held_while_a_server_joins(variant: Variant) {
     let metric = || bank.site.daemon.metrics().lines().any(is_counted).then_some(());
     bank.site.daemon.until("the metric", metric).await;
 
+    // The hold survives a kill.
     bank.site.daemon.kill();
     bank.transfer(1, 2).await;
     bank.site.start();
     bank.until_hold().await;
     assert!(!bank.sees(transfer).await && bank.sees(1).await);
+
     bank.allow_copy(2).await;
     bank.settle("the server has joined").await;
 }
@@ -249,6 +264,8 @@ async fn without_holds_the_status_says_that_reads_may_be_incomplete() {
     let setup = Setup { replica_keys: "hold = false", ..Setup::default() };
     let mut bank = Bank::with(setup, "ALL TABLES").await;
     bank.add_blocked_server().await;
+
+    // Only the first server's two legs become visible.
     let transfer = bank.transfer(0, 2).await;
     until_true(bank.site.replica(), &format!("SELECT count(*) = 2 FROM legs WHERE n = {transfer}"))
         .await;
@@ -263,11 +280,14 @@ async fn without_holds_the_status_says_that_reads_may_be_incomplete() {
 on_both_replicas!(a_lost_slot_is_replaced_in_one_step);
 async fn a_lost_slot_is_replaced_in_one_step(variant: Variant) {
     let mut bank = Bank::new(variant).await;
+
+    // The second server's legs of this transfer can arrive only with a new copy.
     bank.site.stop();
     bank.drop_slot(1).await;
     let transfer = bank.transfer(0, 1).await;
     bank.site.sources[1].execute(BLOCK_COPY).await;
     bank.site.start();
+
     let problem = bank.site.until_problem("slot-lost", None).await;
     bank.site.apply_remedy(&problem).await;
     bank.transfer(1, 0).await;
@@ -280,11 +300,13 @@ async fn a_lost_slot_is_replaced_in_one_step(variant: Variant) {
 on_both_replicas!(a_rebuild_survives_a_kill);
 async fn a_rebuild_survives_a_kill(variant: Variant) {
     let mut bank = Bank::new(variant).await;
+    // The rebuild must remove this row, which no source has.
     bank.site.at_replica("INSERT INTO gate VALUES (404)").await;
     bank.site.sources[1].execute(BLOCK_COPY).await;
     bank.site.run(&["recopy", "--all"]);
     bank.until_hold().await;
     let transfer = bank.transfer(0, 1).await;
+
     bank.site.daemon.kill();
     bank.site.start();
     bank.until_hold().await;
@@ -298,9 +320,11 @@ async fn a_rebuild_recovers_from_a_lost_data_directory_and_writes_only_differenc
     let mut bank = Bank::new(Variant::LocalLog).await;
     bank.site.at_source("INSERT INTO gate SELECT generate_series(1, 5000)").await;
     bank.settle("the rows").await;
+    // A row that is written again gets another `xmin` and `ctid`.
     let versions = "SELECT string_agg(xmin || ' ' || ctid, ',' ORDER BY id) FROM gate WHERE id BETWEEN 11 AND 5000";
     let before = bank.site.replica().execute(versions).await;
 
+    // In this variant, the transaction log is lost with the data directory.
     bank.site.daemon.kill();
     std::fs::remove_dir_all(bank.site.daemon.data()).unwrap();
     bank.site.at_source("UPDATE gate SET id = id + 5000 WHERE id <= 10").await;
@@ -328,8 +352,11 @@ async fn removing_a_dead_server_tears_nothing_and_deletes_nothing() {
     let explained =
         || (!bank.site.daemon.explain(&format!("transfer-{aborted}")).is_empty()).then_some(());
     bank.site.daemon.until("the prepared branches", explained).await;
+    // Once this later row is visible, untorn has the second server's prepared branches.
     bank.site.sources[1].execute("INSERT INTO gate VALUES (3)").await;
     until_true(bank.site.replica(), "SELECT count(*) = 2 FROM gate").await;
+
+    // The second server dies and is removed. Only the first one tells how the transfers ended.
     bank.site.stop();
     bank.site.sources.pop().unwrap().kill();
     bank.end(0, "COMMIT", committed).await;
@@ -363,6 +390,8 @@ async fn a_dropped_or_renamed_table_is_gone_from_embedded_tablets() {
     let before = site.daemon.safe_time();
     site.at_source("DROP TABLE dropped; ALTER TABLE old RENAME TO new").await;
     site.green("the migration").await;
+
+    // The old names are gone, except for reads at an earlier time.
     for table in ["public.dropped", "public.old"] {
         let refusal = || site.daemon.scan(table, "latest", "csv").err();
         let refusal = site.daemon.until("the table is gone", refusal).await;
@@ -397,6 +426,7 @@ async fn a_table_appears_with_the_transaction_that_creates_and_fills_it(variant:
     site.setup.source_role = "replicator";
     site.start();
     site.green("the start").await;
+
     let session = site.sources[0].connect().await;
     for (name, created, rows, then, end) in [
         ("prepared", "prepared", 1, "PREPARE TRANSACTION 'p'", "COMMIT PREPARED 'p'"),
@@ -408,7 +438,8 @@ async fn a_table_appears_with_the_transaction_that_creates_and_fills_it(variant:
              INSERT INTO {created} SELECT generate_series(1, {rows}); {then}"
         );
         session.batch_execute(&sql).await.unwrap();
-        // A later commit makes the server send those rows. After the end, the table would need no copy.
+        // A later commit makes the server send those rows. After the end, the table would need no
+        // copy.
         let flush = "INSERT INTO log VALUES (random()) RETURNING pg_current_wal_insert_lsn()";
         let lsn = site.sources[0].execute(flush).await.concat();
         let is_read = format!(
@@ -418,6 +449,7 @@ async fn a_table_appears_with_the_transaction_that_creates_and_fills_it(variant:
         // The publication is read meanwhile, without the table.
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         session.batch_execute(end).await.unwrap();
+
         // The table cannot be copied yet, so the other row must wait.
         let problem = site.until_problem("source-privilege", Some(&format!("public.{name}"))).await;
         let log = match site.replica_server() {
@@ -446,6 +478,8 @@ async fn a_renamed_server_does_not_duplicate_rows() {
         .await;
         site.start();
         site.green("the first copy").await;
+
+        // Under a new name, the second server looks like one removed server and one added server.
         site.stop();
         let sections = site.daemon.sections();
         site.daemon.reconfigure(&sections.replace("shard-b", "east").replace("shard_b", "east"));
@@ -462,6 +496,7 @@ async fn a_renamed_server_does_not_duplicate_rows() {
 
 #[test]
 fn the_reader_accepts_only_that_a_removed_server_leaves_a_whole_table() {
+    // Checks two reads of two transfers. The second read lacks the rows that `is_deleted` selects.
     let accepts = |removed: &[u64], is_deleted: fn(&legs::Row) -> bool| {
         let mut rows = Vec::new();
         for (transfer, server) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
@@ -475,8 +510,11 @@ fn the_reader_accepts_only_that_a_removed_server_leaves_a_whole_table() {
         findings.check(&rows);
         findings.violation.is_none()
     };
+
+    // Server 2 may lose all its rows of table 1, but only if it was removed.
     assert!(accepts(&[2], |row| matches!(row, [2_000_000..3_000_000, _, _, 1])));
     assert!(!accepts(&[], |row| matches!(row, [2_000_000..3_000_000, _, _, 1])));
+    // It may not lose a part of a table, and the other server may lose nothing.
     assert!(!accepts(&[2], |row| matches!(row, [2_000_000..3_000_000, _, 1, 1])));
     assert!(!accepts(&[2], |row| matches!(
         row,

@@ -42,6 +42,9 @@ async fn the_key_is_not_sent(variant: Variant) {
         .await;
     site.start();
     site.green("the first copy").await;
+
+    // The key of `paths` has a generated column. `files` is published through its root, but only
+    // its partition has a key.
     publish_and_update(&mut site, "paths").await;
     publish_and_update(&mut site, "files").await;
 }

@@ -42,10 +42,12 @@ async fn overlap(site: &mut Site, at_second: &str, deleted: &str) {
 async fn rows_move_by_insert_and_then_delete() {
     let mut site = site("SELECT").await;
     overlap(&mut site, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
+
     // Enough inserts to be applied with COPY, mixed with updates, and only one key conflicts.
     let many =
         "UPDATE customers SET name = 'c'; INSERT INTO customers SELECT generate_series(1000, 1500)";
     overlap(&mut site, many, "id = 1000").await;
+
     // A move that is abandoned.
     overlap(
         &mut site,
@@ -77,6 +79,8 @@ async fn a_copy_while_both_have_the_key_stops_nothing() {
     let mut site = site("SELECT").await;
     site.sources[1].execute("INSERT INTO customers VALUES (1, 'b')").await;
     let problem = site.until_problem("key-overlap", Some("public.customers")).await;
+
+    // The return of this row shows that the remedy's copy has finished.
     site.at_replica("DELETE FROM customers WHERE id = 2").await;
     site.apply_remedy(&problem).await;
     until_true(site.replica(), "SELECT count(*) = 1001 FROM customers").await;
@@ -86,11 +90,14 @@ async fn a_copy_while_both_have_the_key_stops_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn moves_that_lose_nothing_are_no_alarm() {
     let site = site("SELECT").await;
+
+    // A move by delete and then insert.
     site.at_source("DELETE FROM customers WHERE id = 1").await;
     site.green("the row has left").await;
     site.sources[1].execute("INSERT INTO customers VALUES (1, 'b')").await;
     site.green("the row has arrived").await;
 
+    // A move back in one distributed transaction.
     site.at_source("BEGIN; INSERT INTO customers VALUES (1, 'a'); PREPARE TRANSACTION 'back'")
         .await;
     site.sources[1]

@@ -58,6 +58,7 @@ async fn one_of_two_slots_is_dropped(variant: Variant) {
     site.start();
     site.green("the first copy").await;
 
+    // The update is in no slot, so only a copy can deliver it.
     site.stop();
     site.sources[1].drop_slot(&site.sources[1].slot().await).await;
     site.sources[1].execute("UPDATE pets SET id = 12").await;

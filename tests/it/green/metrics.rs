@@ -55,6 +55,7 @@ async fn metrics_follow_the_tables_and_stale_gauges_are_withdrawn() {
     site.fix("table-unpublished", "public.two").await;
     until_metrics(&site, "the problem is gone", is_healthy).await;
 
+    // While the source is down, its gauges must disappear instead of keeping their last values.
     site.sources[0].stop();
     let gauges = [
         "untorn_source_wal_retained_bytes",

@@ -78,6 +78,7 @@ async fn a_table_is_created_again_with_another_key() {
     site.at_source(&recreate("early")).await;
     site.green("the replica had the first table").await;
 
+    // Block the replica, so that a table is created and replaced before either change is applied.
     let reader = site.replica().connect().await;
     execute(&reader, "BEGIN; LOCK queue").await;
     site.at_source("INSERT INTO queue VALUES (1)").await;
@@ -104,6 +105,7 @@ async fn a_migration_is_run_at_the_replica_afterwards() {
     site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     site.start();
     site.green("the first copy").await;
+
     for migration in [
         "ALTER TABLE blue RENAME TO t; ALTER TABLE green RENAME TO blue; ALTER TABLE t RENAME TO \
          green",
@@ -118,6 +120,7 @@ async fn a_migration_is_run_at_the_replica_afterwards() {
         site.green(&format!("at the replica: {migration}")).await;
     }
 
+    // Changes at the replica that keep the values must not cause a copy.
     let written_by = "SELECT xmin::text FROM blue";
     let before = site.replica().execute(written_by).await;
     for harmless in ["VACUUM FULL blue", "ALTER TABLE blue ALTER a SET NOT NULL, ADD own int"] {
@@ -137,6 +140,8 @@ async fn a_keyless_row_is_never_read_twice_after_its_type_has_changed() {
     )
     .await;
     site.start();
+
+    // Each change alters the row's text, by which a table without a key identifies the row.
     for (step, change) in
         ["pair ADD ATTRIBUTE b int", "mood RENAME VALUE 'sad' TO 'glad'"].iter().enumerate()
     {
@@ -163,6 +168,7 @@ async fn an_enum_label_in_a_key_is_renamed(variant: Variant) {
     .await;
     site.start();
     site.green("the first copy").await;
+
     site.everywhere("ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'").await;
     site.at_source("UPDATE counts SET n = 2").await;
     if variant == Variant::Embedded {

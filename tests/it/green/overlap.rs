@@ -5,8 +5,8 @@ use super::site::{Site, until_true};
 use std::time::Duration;
 use untorn_support::postgres::execute;
 
-/// Each transaction writes a key that all write, keys that few write, a unique value that moves, and a table without a
-/// key. It deletes a row of an earlier group.
+/// Each transaction writes a key that all write, keys that few write, a unique value that moves,
+/// and a table without a key. It also deletes a row of an earlier group.
 const BACKLOG: &str = "DO $$ DECLARE step int; BEGIN FOR i IN 1..600 LOOP
     SET LOCAL synchronous_commit = off;
     UPDATE accounts SET amount = amount - 100 WHERE id = 0 RETURNING -amount / 100 INTO step;
@@ -17,10 +17,13 @@ const BACKLOG: &str = "DO $$ DECLARE step int; BEGIN FOR i IN 1..600 LOOP
     INSERT INTO history VALUES (step);
     COMMIT;
 END LOOP; END $$";
+/// After exactly N transactions of `BACKLOG`, this returns `0|N|N`.
 const STATE: &str =
     "SELECT sum(amount), (SELECT id FROM leader), (SELECT count(*) FROM history) FROM accounts";
+/// The additional sessions that write groups.
 const ASSISTANTS: &str = "FROM pg_stat_activity WHERE application_name = 'untorn assistant'";
 
+/// Runs `BACKLOG` while the replica is locked, and releases the lock once untorn has staged it all.
 async fn stage_backlog(site: &Site) {
     let blocker = site.replica().connect().await;
     execute(&blocker, "BEGIN; LOCK accounts IN SHARE MODE").await;
@@ -59,12 +62,13 @@ async fn groups_commit_in_order_despite_rejections_and_kills() {
     .await;
     site.start();
     site.green("the first copy").await;
+
     stage_backlog(&site).await;
     read_until(&site, 600).await;
     let is_idle = format!("SELECT count(*) > 0 AND bool_and(state = 'idle') {ASSISTANTS}");
     assert_eq!(site.replica().execute(&is_idle).await, ["t"], "an error would have closed them");
 
-    // A later group finds one of its new keys.
+    // A later group inserts a key that the replica already has.
     site.at_replica(
         "SET session_replication_role = replica; INSERT INTO accounts VALUES (100050, 0)",
     )
@@ -72,7 +76,8 @@ async fn groups_commit_in_order_despite_rejections_and_kills() {
     stage_backlog(&site).await;
     read_until(&site, 1200).await;
 
-    // The daemon is killed while a group waits for this key, and later ones have written their rows.
+    // The daemon is killed while a group waits for this key, and later ones have written their
+    // rows.
     site.restart();
     let blocker = site.replica().connect().await;
     stage_backlog(&site).await;

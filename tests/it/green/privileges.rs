@@ -33,6 +33,7 @@ async fn the_source_role_may_not_read(variant: Variant) {
     site.assert_wait_fails();
     site.fix("source-privilege", "public.teams").await;
 
+    // Row security would hide rows from the copy that the new column needs.
     site.at_source(
         "ALTER TABLE teams ENABLE ROW LEVEL SECURITY, ADD tier text DEFAULT 'basic';
          CREATE POLICY one ON teams USING (id = 1); INSERT INTO teams VALUES (3)",

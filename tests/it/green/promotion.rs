@@ -1,5 +1,5 @@
-//! After `untorn promote`, every commit is in the tables, in `untorn.missing`, or beyond the position
-//! that it names.
+//! After `untorn promote`, every commit is in the tables, in `untorn.missing`, or beyond the
+//! position that it names.
 
 use super::setup::{Setup, WRITER_ROLE};
 use super::site::{Site, until_true};
@@ -74,9 +74,12 @@ async fn with_all_sources_dead_the_rest_is_listed_and_completed_when_they_return
     let mut site = site(Variant::Init).await;
     site.sources[1].execute("SELECT setval('accounts_id_seq', 5000000)").await;
     until_true(site.replica(), "SELECT max(last_value) = 5000000 FROM untorn.sequences").await;
+
+    // Both parts of the transfer `whole` arrive, so the promotion can apply it.
     prepare(&site, 1, "whole", "UPDATE accounts SET balance = 130").await;
     until_waiting(&site, 1).await;
     prepare(&site, 0, "whole", "UPDATE accounts SET balance = 70").await;
+
     // The second server's part of the next transfer never arrives.
     site.stop();
     prepare(&site, 1, "half", "INSERT INTO accounts VALUES (1002, 5)").await;
@@ -86,16 +89,23 @@ async fn with_all_sources_dead_the_rest_is_listed_and_completed_when_they_return
     site.at_source(OPEN_ACCOUNT).await;
     prepare(&site, 0, "half", "UPDATE accounts SET balance = 65 WHERE id = 1").await;
     site.at_source("COMMIT PREPARED 'half'").await;
+
+    // A commit behind `half`, with changed keys, quoting and identical rows for the exported
+    // statements to get right. Then a transaction that is only prepared.
     site.at_source(r"UPDATE accounts SET id = 7 WHERE id = 1; UPDATE accounts SET id = 8, note = E'it''s\n\\' WHERE id = 2;
           INSERT INTO visits VALUES ('{ }', true), ('{ }', true), (NULL, NULL);
           DELETE FROM visits WHERE ctid <> '(0,1)'").await;
     prepare(&site, 0, "undecided", OPEN_ACCOUNT).await;
     until_waiting(&site, 5).await;
+
+    // The first source dies too, and the daemon starts without any source.
     site.stop();
     site.sources[0].kill();
     site.start();
     site.until("the takeover", |status| status["streams"].get(0).map(drop)).await;
 
+    // The promotion needs `--accept-loss`. It tears no transfer, lists what it leaves out, and sets
+    // the sequence well beyond the last value seen.
     assert_eq!(promote(&site, "", 1)["promoted_at"], Value::Null);
     let report = promote(&site, "--accept-loss", 0);
     assert_eq!(
@@ -108,6 +118,7 @@ async fn with_all_sources_dead_the_rest_is_listed_and_completed_when_they_return
     assert_eq!(site.replica().execute(half).await, ["shard-a|65"]);
     assert_eq!(site.replica().execute("SELECT nextval('accounts_id_seq') > 6000000").await, ["t"]);
 
+    // When the sources return, the replica stays promoted and refuses a rebuild.
     site.daemon.kill();
     for source in &mut site.sources {
         source.start_server().await;
@@ -116,6 +127,8 @@ async fn with_all_sources_dead_the_rest_is_listed_and_completed_when_they_return
     site.until_problem("replica-promoted", None).await;
     assert_eq!(promote(&site, "", 0), report);
     assert!(!site.daemon.admin_command(&["recopy", "--all"]).status.success());
+
+    // `--update-missing` completes the list, but changes no table.
     site.at_source("ROLLBACK PREPARED 'undecided'").await;
     for gid in ["whole", "half"] {
         site.sources[1].execute(&format!("COMMIT PREPARED '{gid}'")).await;
@@ -134,10 +147,13 @@ async fn with_all_sources_dead_the_rest_is_listed_and_completed_when_they_return
 #[tokio::test(flavor = "multi_thread")]
 async fn a_planned_promotion_needs_idle_sources_and_sets_exact_sequences() {
     let site = site(Variant::Init).await;
+
+    // The refusal ends with the SQL that restores the privilege.
     site.at_replica("REVOKE UPDATE ON countdown FROM untorn_writer").await;
     let refusal = promote(&site, "--check", 1);
     site.at_replica(refusal.as_str().unwrap().split_once('\n').unwrap().1).await;
 
+    // A connected client prevents a lossless promotion, and so does a prepared transaction.
     let client = site.sources[0].connect().await;
     assert_eq!(promote(&site, "", 1)["is_lossless"], false);
     drop(client);
@@ -149,6 +165,7 @@ async fn a_planned_promotion_needs_idle_sources_and_sets_exact_sequences() {
     let is_lossless = || (promote(&site, "--check", 0)["is_lossless"] == true).then_some(());
     site.daemon.until("the sessions have ended", is_lossless).await;
 
+    // Two concurrent promotions return the same report. The sequences continue without a gap.
     let [one, other] = std::thread::scope(|scope| {
         [(); 2].map(|()| scope.spawn(|| promote(&site, "", 0))).map(|thread| thread.join().unwrap())
     });
@@ -158,7 +175,7 @@ async fn a_planned_promotion_needs_idle_sources_and_sets_exact_sequences() {
         ["1003|-10"]
     );
 
-    // An application that was overlooked.
+    // An overlooked application still writes to the source. Its commit is listed, not applied.
     site.at_source("DELETE FROM accounts").await;
     site.until_problem("replica-promoted", None).await;
     assert_eq!(promote(&site, "--update-missing", 0)["missing_committed"], 1);
@@ -167,7 +184,8 @@ async fn a_planned_promotion_needs_idle_sources_and_sets_exact_sequences() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_promotion_during_a_hold_lists_what_is_held() {
-    // Where the schema follows, the replica lacks the new column, so the listed rows cannot be replayed.
+    // Where the schema follows, the replica lacks the new column, so the listed rows cannot be
+    // replayed.
     let site = site(Variant::Manual).await;
     // The copy's snapshot waits for this transaction.
     prepare(&site, 1, "blocker", &format!("{DELAY_COPIES}; INSERT INTO visits DEFAULT VALUES"))
@@ -207,6 +225,7 @@ async fn a_migration_or_a_rejected_row_is_a_risk() {
     assert!(report["warnings"].to_string().contains("large objects"), "{report:#}");
     site.green("the migration").await;
 
+    // A rejected row stops the stream. After the promotion, the stream continues into the list.
     site.at_replica("ALTER TABLE accounts ADD CONSTRAINT positive CHECK (balance > 0)").await;
     site.at_source(OPEN_ACCOUNT).await;
     site.until("a stop", |status| (status["streams"][0]["state"] == "stopped").then_some(())).await;
@@ -227,11 +246,13 @@ async fn applications_can_be_kept_from_writing_until_the_promotion() {
     site.apply_remedy(&problem).await;
     site.at_source(OPEN_ACCOUNT).await;
     site.green("untorn still writes").await;
+
     let application = site.replica().connect().await;
     for statement in ["DELETE FROM accounts", "TRUNCATE visits"] {
         let error = application.batch_execute(statement).await.unwrap_err();
         assert_eq!(error.code().unwrap().code(), "25006", "{error:?}");
     }
+
     promote(&site, "--accept-loss", 0);
     application.batch_execute(OPEN_ACCOUNT).await.unwrap();
 }
@@ -255,10 +276,12 @@ async fn the_sequences_of_a_lost_and_removed_source_get_a_margin() {
 async fn with_one_source_dead_the_others_later_commits_are_counted() {
     let mut site = site(Variant::Init).await;
     site.sources[1].kill();
+    // The dead server may have a part of this transaction, which holds back the two after it.
     prepare(&site, 0, "unproved", OPEN_ACCOUNT).await;
     for sql in ["COMMIT PREPARED 'unproved'", OPEN_ACCOUNT, OPEN_ACCOUNT] {
         site.at_source(sql).await;
     }
+
     let report = promote(&site, "", 1);
     assert_eq!(report["missing_committed"], 3, "{report:#}");
     assert_eq!([0, 1].map(|at| report["sources"][at]["is_read_to_end"] == true), [true, false]);
@@ -272,6 +295,7 @@ async fn a_promotion_during_a_rebuild_keeps_the_old_rows_and_drops_the_copies() 
     site.setup.replica_keys = "direct_copy_from = '0'";
     site.restart();
     site.green("a restart").await;
+
     // The second server's new slot waits for this transaction.
     prepare(&site, 1, "blocker", "INSERT INTO visits DEFAULT VALUES").await;
     site.run(&["recopy", "--all"]);

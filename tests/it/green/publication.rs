@@ -21,6 +21,7 @@ async fn a_table_leaves_the_publication(variant: Variant) {
     site.start();
     site.green("the first copy").await;
 
+    // The table that takes over the name is not in the publication. The problem survives a restart.
     site.at_source(
         "CREATE TABLE shadow (LIKE bills INCLUDING ALL); INSERT INTO shadow VALUES (1, 7), (3, 8);
          DROP TABLE bills; ALTER TABLE shadow RENAME TO bills",
@@ -33,6 +34,7 @@ async fn a_table_leaves_the_publication(variant: Variant) {
     site.fix("table-unpublished", "public.bills").await;
     assert_eq!(states_of(&site.daemon.status().unwrap(), "public.bills"), ["running"]);
 
+    // Instead of publishing a table again, the operator may accept its removal.
     site.at_source("ALTER PUBLICATION untorn DROP TABLE drafts").await;
     site.until_problem("table-unpublished", Some("public.drafts")).await;
     site.run(&["skip", "--table", "public.drafts"]);

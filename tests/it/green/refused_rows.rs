@@ -69,6 +69,7 @@ async fn a_constraint_of_the_replica_is_in_the_way() {
     )
     .await;
     site.at_source("INSERT INTO stock VALUES (1, -1); INSERT INTO carts VALUES (1, 1)").await;
+    // The source keeps its older row that violates the check, but the copy must insert that row.
     site.everywhere("ALTER TABLE stock ADD CHECK (n >= 0) NOT VALID").await;
     site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES").await;
     site.start();
@@ -77,6 +78,7 @@ async fn a_constraint_of_the_replica_is_in_the_way() {
     site.at_source("ALTER TABLE people DROP fax; INSERT INTO people VALUES (1)").await;
     fix_refused(&mut site, "public.people").await;
 
+    // The new row violates the old key, which the replica still has.
     site.at_source("ALTER TABLE carts DROP CONSTRAINT carts_pkey, ADD PRIMARY KEY (shop, id)")
         .await;
     site.at_source("INSERT INTO carts VALUES (1, 2)").await;
@@ -134,6 +136,7 @@ async fn a_skipped_transaction_leaves_its_tables_incomplete() {
     site.start();
     site.green("the first copy").await;
 
+    // The operator skips the rejected transaction instead of applying the remedy.
     site.at_source("INSERT INTO orders VALUES (1); INSERT INTO lines VALUES (10)").await;
     let problem = refused(&site, "public.lines").await;
     let transaction =
@@ -142,6 +145,7 @@ async fn a_skipped_transaction_leaves_its_tables_incomplete() {
     site.until_problem("transaction-skipped", None).await;
     site.at_replica("ALTER TABLE lines DROP CONSTRAINT few").await;
 
+    // The skip is remembered across a restart, until the remedies have been applied.
     site.restart();
     let expected = [
         ("public.orders", "incomplete"),
@@ -165,9 +169,10 @@ async fn the_first_copy_is_refused_while_commits_keep_coming() {
     let mut site = Site::new(Setup::new(Variant::Manual)).await;
     site.everywhere("CREATE TABLE stock (id int PRIMARY KEY); CREATE TABLE ticks (at timestamptz)")
         .await;
-    // More commits arrive during every attempt.
+    // The check rejects every row, and is so slow that more commits arrive during each attempt.
     site.at_replica("ALTER TABLE stock ADD CHECK (pg_sleep(0.5) IS NULL)").await;
     site.at_source("INSERT INTO stock VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+
     let session = site.sources[0].connect().await;
     let load = async move {
         loop {
@@ -180,6 +185,7 @@ async fn the_first_copy_is_refused_while_commits_keep_coming() {
     let problem = refused(&site, "public.stock").await;
     load.abort();
     load.await.unwrap_err();
+
     site.apply_remedy(&problem).await;
     // The last INSERT may still be running.
     until_true(

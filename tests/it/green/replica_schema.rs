@@ -151,6 +151,7 @@ async fn a_partition_is_detached_at_the_source() {
     site.fix("partition-attached", "public.visits_1").await;
     assert_eq!(site.replica().execute("SELECT day FROM visits").await, ["11"]);
 
+    // The new row is outside the bounds that the partition still has at the replica.
     site.at_source(
         "ALTER TABLE visits DETACH PARTITION visits_2; INSERT INTO visits_2 VALUES (99)",
     )

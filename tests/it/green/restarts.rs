@@ -90,6 +90,8 @@ async fn a_crash_under_load_is_no_alarm(variant: Variant) {
         format!("{SMALL};\nINSERT INTO scratch VALUES (1);\nBEGIN;\n{SMALL};\nROLLBACK;\n"),
     )
     .unwrap();
+
+    // The source crashes or shuts down in turn. In the last two rounds, the daemon is killed too.
     for round in 0..4 {
         let source = &mut site.sources[0];
         let target = source.execute("SELECT count(*) + 50 FROM entries").await.remove(0);

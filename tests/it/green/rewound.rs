@@ -62,6 +62,8 @@ async fn write_filler(server: &Postgres) {
         .await;
 }
 
+/// Writes WAL until the server is past `position`, so that its position alone no longer reveals the
+/// rewind.
 async fn write_past(server: &Postgres, position: &str) {
     while server.execute(&format!("SELECT pg_current_wal_flush_lsn() > '{position}'")).await
         != ["t"]
@@ -70,6 +72,7 @@ async fn write_past(server: &Postgres, position: &str) {
     }
 }
 
+/// Waits until the rewind is reported, and asserts that the remedy restores replication for good.
 async fn assert_copied_again(site: &mut Site) {
     let problem = site.until_problem("source-rewound", None).await;
     assert_eq!(problem["server"], "shard-a");
@@ -83,6 +86,7 @@ async fn assert_copied_again(site: &mut Site) {
 on_both_replicas!(the_stop_outlasts_new_wal_and_a_restart);
 async fn the_stop_outlasts_new_wal_and_a_restart(variant: Variant) {
     let mut site = running_site(variant).await;
+
     take_image(&mut site.sources[0]).await;
     write_filler(&site.sources[0]).await;
     site.at_source("INSERT INTO entries VALUES (2)").await;
@@ -91,6 +95,8 @@ async fn the_stop_outlasts_new_wal_and_a_restart(variant: Variant) {
     restore_image(&mut site.sources[0]).await;
     site.until_problem("source-rewound", None).await;
 
+    // The server passes its old position again. Neither a retry nor a restart may resume the
+    // stream.
     site.at_source("INSERT INTO entries VALUES (3)").await;
     write_past(&site.sources[0], &position).await;
     site.at_source("INSERT INTO entries VALUES (4)").await;
@@ -124,6 +130,8 @@ async fn nothing_was_lost_but_new_commits_precede_the_position() {
     let mut site = running_site(Variant::Embedded).await;
     site.at_source("INSERT INTO entries VALUES (2)").await;
     site.green("the last commit, which the image has").await;
+
+    // Only unpublished WAL moves the stream's position beyond the image.
     take_image(&mut site.sources[0]).await;
     write_filler(&site.sources[0]).await;
     let filled = flushed(&site.sources[0]).await;
@@ -134,6 +142,7 @@ async fn nothing_was_lost_but_new_commits_precede_the_position() {
     site.stop();
     let position = flushed(&site.sources[0]).await;
 
+    // A stream that resumed at that position would skip this commit.
     restore_image(&mut site.sources[0]).await;
     site.at_source("INSERT INTO entries VALUES (3)").await;
     write_past(&site.sources[0], &position).await;
@@ -152,6 +161,7 @@ async fn two_promotions_choose_the_same_timeline() {
     let mut standbys = [site.sources[0].standby().await, site.sources[0].standby().await];
     site.start();
     site.green("the first copy").await;
+
     site.stop();
     // A primary that shuts down first sends all its WAL to its standbys.
     site.sources[0].stop();
@@ -169,6 +179,7 @@ async fn two_promotions_choose_the_same_timeline() {
     site.stop();
     let position = flushed(&site.sources[0]).await;
 
+    // The second standby gets the same timeline number as the first, but lacks row 2.
     site.sources[0] = second;
     promote(&mut site.sources[0]).await;
     site.at_source("INSERT INTO entries VALUES (3)").await;
@@ -187,6 +198,7 @@ async fn a_rewound_server_proves_nothing_about_a_two_phase_commit() {
     .await;
     site.start();
     site.green("the first copy").await;
+
     take_image(&mut site.sources[0]).await;
     write_filler(&site.sources[0]).await;
     site.at_source("INSERT INTO entries VALUES (2)").await;
@@ -194,6 +206,8 @@ async fn a_rewound_server_proves_nothing_about_a_two_phase_commit() {
     restore_image(&mut site.sources[0]).await;
     site.until_problem("source-rewound", None).await;
 
+    // The stopped stream's position is ahead of its server. That must not count as proof that the
+    // server has no part in this transaction.
     for (id, source) in (10..).zip(&site.sources) {
         source
             .execute(&format!(

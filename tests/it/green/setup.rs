@@ -14,9 +14,10 @@ pub const WRITER_ROLE: &str = "CREATE ROLE writer LOGIN; CREATE SCHEMA untorn AU
 pub struct Setup {
     pub variant: Variant,
     pub sources: usize,
-    /// With `init`, its own role is reduced to the table privileges of this one.
+    /// The role that reads the sources. `init` creates its own role, which then gets only this
+    /// role's table privileges.
     pub source_role: &'static str,
-    /// Only for [`Variant::Manual`].
+    /// The role that writes the replica. Only [`Variant::Manual`] uses it.
     pub replica_role: &'static str,
     /// Additional keys for `[source]`.
     pub source_keys: &'static str,

@@ -1,4 +1,8 @@
 //! Several source servers have rows with the same key, and the replica keeps each one's version.
+//!
+//! The table shows one of the versions, and `untorn.shared_keys` records how each differs from it
+//! (rule "shared keys"). The tests use `inet_server_port()` for a value that differs between
+//! servers.
 
 use super::key_overlaps::TRIGGER;
 use super::setup::Setup;
@@ -37,7 +41,8 @@ async fn start(sources: usize) -> Site {
 }
 
 impl Site {
-    /// Waits until the replica has everything that the sources have committed, even if it is not green.
+    /// Waits until the replica has everything that the sources have committed, even if it is not
+    /// green.
     async fn caught_up(&self) {
         self.at_sources("INSERT INTO marks VALUES (gen_random_uuid())").await;
         let count = query_rows(&self.sources, "SELECT id FROM marks").await.len();
@@ -51,8 +56,8 @@ impl Site {
         self.replica().execute("SELECT n FROM customers WHERE id = 0").await
     }
 
-    /// Asserts that the replica's versions are exactly the sources' rows, and that the status is green
-    /// only if those of each key are equal.
+    /// Asserts that the replica's versions are exactly the sources' rows, and that the status is
+    /// green only if those of each key are equal.
     async fn assert_versions(&self, table: &str, case: &str) {
         self.caught_up().await;
         let of_row = |row| format!("SELECT ({row}).id, md5(ROW({row}.*)::text)");
@@ -68,6 +73,8 @@ impl Site {
         expected.sort();
         found.sort();
         assert_eq!(found, expected, "{case}\n{}", self.daemon.log());
+
+        // The servers agree if there are as many distinct rows as keys.
         expected.dedup();
         let keys = self.replica().execute(&format!("SELECT count(*) FROM {table}")).await;
         if keys == [expected.len().to_string()] {
@@ -92,6 +99,7 @@ async fn equal_rows_are_one_row_that_stays_while_any_server_has_it() {
         source.execute("DELETE FROM customers WHERE id BETWEEN 0 AND 199").await;
         site.green("a delete").await;
     }
+    // Only key 200 is still shared, by all three servers.
     assert_eq!(site.recorded_versions().await, "3");
     site.run(&["promote"]);
 }
@@ -104,16 +112,20 @@ async fn the_last_write_is_visible_and_reported_until_the_servers_agree() {
     let delete = "DELETE FROM customers WHERE id = 0";
     assert_eq!(site.shown_after(1, &set(1)).await, ["1"]);
     assert_eq!(site.shown_after(0, &set(2)).await, ["2"]);
+
+    // The problem survives a restart, and names the key and the column that differs.
     site.restart();
     let problem = site.until_problem("key-overlap", TABLE).await;
     let message = problem["message"].as_str().unwrap();
     assert!(message.contains("key (0)") && message.contains("columns: n;"), "{problem:#}");
     assert!(problem["remedy"].as_str().unwrap().contains("[[source.shared]]"), "{problem:#}");
     assert!(!site.daemon.admin_command(&["verify"]).status.success());
+    // A source table has row security, so the recorded versions must be protected too.
     let is_hidden =
         "SELECT relrowsecurity FROM pg_class WHERE oid = 'untorn.shared_keys'::regclass";
     until_true(site.replica(), is_hidden).await;
 
+    // Deleting the visible version reveals another server's.
     assert_eq!(site.shown_after(0, delete).await, ["1"]);
     assert_eq!(site.shown_after(2, &set(1)).await, ["1"]);
     site.green("they agree").await;
@@ -150,7 +162,8 @@ fn draw_write(rng: &mut SmallRng) -> String {
     }
 }
 
-/// The model is the union of the sources' rows.
+/// Three servers write the same few keys, through restarts and a recopy. After each round, the
+/// replica's versions must be the union of the sources' rows.
 async fn random_writes(seed: u64, at_replica: &str) {
     let mut site = site(Setup { sources: 3, source_role: "reader", ..Setup::default() }, 3).await;
     // The first round arrives before the first cut, which waits for the table `marks`.
@@ -162,6 +175,7 @@ async fn random_writes(seed: u64, at_replica: &str) {
     let is_copied = |line: &&str| line.contains("finished copying") && line.contains("customers");
     let are_copied = || (site.daemon.log().lines().filter(is_copied).count() >= 3).then_some(());
     site.daemon.until("the copies", are_copied).await;
+
     let sessions =
         futures::future::join_all(site.sources.iter().map(|source| source.connect())).await;
     let mut rng = SmallRng::seed_from_u64(seed);
@@ -197,6 +211,7 @@ async fn random_writes(seed: u64, at_replica: &str) {
                 _ => {}
             }
         }
+
         match round {
             0 => {
                 site.at_sources("GRANT SELECT ON marks TO reader").await;
@@ -207,6 +222,7 @@ async fn random_writes(seed: u64, at_replica: &str) {
         }
         site.assert_versions("customers", &format!("seed {seed}, round {round}")).await;
     }
+
     // Each version must also belong to the right server.
     for session in &sessions {
         execute(session, "DELETE FROM customers WHERE id < 9").await;
@@ -235,6 +251,8 @@ async fn versions_follow_migrations_that_are_rolled_over_the_servers() {
     )
     .await;
     site.assert_versions("customers", "before").await;
+
+    // None of these migrations may cause a copy.
     let copies = || site.daemon.log().matches("finished copying a table").count();
     let before = copies();
     for (migration, table) in [
@@ -311,6 +329,7 @@ async fn direct_copies_share_keys_and_a_recopy_writes_only_what_differs() {
     site.restart();
     site.assert_versions("customers", "a joining server").await;
 
+    // The recopy must repair the damaged row, and leave the `xmin` of unshared rows alone.
     let unwritten = "SELECT DISTINCT xmin::text FROM customers WHERE id >= 100000 ORDER BY 1";
     let before = site.replica().execute(unwritten).await;
     site.at_replica("UPDATE customers SET n = -1 WHERE id = 1").await;
@@ -331,6 +350,7 @@ async fn a_key_becomes_shared_while_a_large_transaction_is_written_early() {
     site.start();
     site.green("the first copy").await;
     until_followed(&site.daemon).await;
+
     let large = site.sources[0].connect().await;
     let rows = |first: usize| {
         format!("INSERT INTO customers SELECT generate_series({first}, {first} + 19999)")
@@ -340,8 +360,9 @@ async fn a_key_becomes_shared_while_a_large_transaction_is_written_early() {
         &format!("BEGIN; UPDATE customers SET n = 1 WHERE id = 100000; {}", rows(400_000)),
     )
     .await;
+    // The table grows, so the replica is writing the transaction before its commit.
     until_true(site.replica(), "SELECT pg_relation_size('customers') > 300000").await;
-    // It equals the visible row, so nothing waits for the lock on that.
+    // The new row equals the visible one, so it need not wait for the large transaction's row lock.
     site.sources[1].execute("INSERT INTO customers VALUES (100000)").await;
     site.caught_up().await;
     execute(&large, "COMMIT").await;
@@ -375,6 +396,8 @@ async fn equal_keys_with_different_texts_are_one_key() {
 async fn an_overlap_that_an_older_version_recorded_is_reported_until_a_recopy() {
     let mut site = start(2).await;
     site.stop();
+
+    // Recreate the older version's state: a recorded overlap, but no versions.
     site.at_replica(
         "DROP TABLE untorn.shared_keys;
          INSERT INTO untorn.key_overlaps SELECT table_id, 'public.customers', '(0)' FROM untorn.relations
@@ -397,6 +420,7 @@ async fn a_rule_names_the_server_whose_rows_count() {
     )
     .await;
     site.configure();
+
     let add_rule = |site: &Site, table: &str| {
         let rule =
             format!("\n[[source.shared]]\ntables = ['public.{table}']\nserver = 'shard-b'\n");
@@ -406,7 +430,7 @@ async fn a_rule_names_the_server_whose_rows_count() {
     site.daemon.start();
     site.until_problem("key-overlap", Some("public.later")).await;
 
-    // As the remedy says.
+    // Follow the remedy: add a rule for the table, and copy it again.
     site.stop();
     add_rule(&site, "later");
     site.daemon.start();
@@ -414,6 +438,7 @@ async fn a_rule_names_the_server_whose_rows_count() {
     site.run(&["recopy", "--table", "public.later"]);
     until_followed(&site.daemon).await;
 
+    // The replica has the rows of `shard-b`, also after a migration.
     site.at_sources(
         "ALTER TABLE history ADD note text DEFAULT 'x'; INSERT INTO history VALUES (2)",
     )

@@ -46,6 +46,7 @@ async fn a_copy_a_truncation_a_lost_slot_and_a_removal_spare_the_other_server() 
     let versions = site.replica().execute(VERSIONS).await;
     assert!(versions[0].starts_with("1000|") && versions[1].starts_with("2|"), "{versions:?}");
 
+    // Everything up to the next comparison of `VERSIONS` happens to the first server.
     site.at_replica("DELETE FROM customers WHERE id = 1000").await;
     site.run(&["recopy", "--server", "shard-a"]);
     site.green("a copy").await;
@@ -63,6 +64,7 @@ async fn a_copy_a_truncation_a_lost_slot_and_a_removal_spare_the_other_server() 
     site.green("a lost slot").await;
     assert_eq!(site.replica().execute(VERSIONS).await, versions);
 
+    // A removed server's rows stay untouched, with a warning, until a rebuild.
     site.sources.pop();
     site.restart();
     site.at_replica("ALTER TABLE customers ADD vip bool").await;
@@ -83,6 +85,7 @@ async fn contested_keys(at_replica: &str) {
     site.at_sources("INSERT INTO customers VALUES (0, NULL, inet_server_port(), 'null')").await;
     site.start();
     site.until_problem("key-overlap", Some("public.customers")).await;
+
     let mut rng = SmallRng::seed_from_u64(1);
     for round in 0..4 {
         // A backlog is applied in one transaction.
@@ -112,6 +115,8 @@ async fn contested_keys(at_replica: &str) {
             3 => site.at_source("TRUNCATE customers").await,
             _ => {}
         }
+
+        // Leave each key on at most one server.
         for (index, source) in site.sources.iter().enumerate() {
             source
                 .execute(&format!(
@@ -143,6 +148,7 @@ async fn a_displaced_row_is_reported_only_while_it_differs() {
     site.green("equal copied rows").await;
     site.at_sources("INSERT INTO customers VALUES (1, 'streamed', 1, NULL)").await;
     site.green("equal streamed rows").await;
+
     // The server whose row is visible writes first, and then the other one does.
     for (first, second) in [(1, 0), (1, 0)] {
         site.sources[first].execute("UPDATE customers SET n = n + 1 WHERE id < 2").await;
@@ -165,6 +171,8 @@ async fn an_existing_replica_gets_the_column_with_a_rebuild() {
     site.by_hand(&format!("{WRITER_ROLE}; GRANT ALL ON customers, visits TO writer")).await;
     site.start();
     site.green("the first copy").await;
+
+    // The setting has no effect until a rebuild.
     site.setup.replica_keys = SETTING;
     site.restart();
     site.until("a warning", |status| status["warnings"][0].as_str()?.find("recopy --all")).await;
@@ -176,6 +184,7 @@ async fn an_existing_replica_gets_the_column_with_a_rebuild() {
     site.at_source("TRUNCATE visits").await;
     site.green("a truncation").await;
 
+    // Turning it off takes a rebuild too.
     site.setup.replica_keys = "";
     site.restart();
     site.until("a warning", |status| status["warnings"][0].as_str()?.find("recopy --all")).await;
@@ -193,6 +202,9 @@ async fn displaced_rows_and_those_of_a_dropped_table_outlast_migrations() {
     site.start();
     site.green("the first copy").await;
     site.at_replica("SELECT untorn_source FROM prices").await;
+
+    // The keys are equal, so one row displaces the other. Both must have the new column once the
+    // keys differ.
     site.at_source("INSERT INTO prices VALUES (1.0)").await;
     site.sources[1].execute("INSERT INTO prices VALUES (1.00)").await;
     site.until_problem("key-overlap", Some("public.prices")).await;
@@ -201,6 +213,8 @@ async fn displaced_rows_and_those_of_a_dropped_table_outlast_migrations() {
     let both = "SELECT string_agg(id || ':' || n, ' ' ORDER BY id) FROM prices";
     until_true(site.replica(), &format!("SELECT ({both}) = '1.00:7 2:7'")).await;
 
+    // The copy for the first server's new column must keep the row of the second server's dropped
+    // table.
     site.sources[1].execute("DROP TABLE prices").await;
     site.until_problem("table-dropped", Some("public.prices")).await;
     site.at_source("ALTER TABLE prices ADD n int DEFAULT 8").await;

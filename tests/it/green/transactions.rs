@@ -27,6 +27,7 @@ async fn a_marked_transaction_is_given_up(variant: Variant) {
     site.start();
     site.green("the first copy").await;
 
+    // The marker announces two parts, but the second never comes.
     site.at_source(
         r#"UPDATE accounts SET balance = 40;
            SELECT pg_logical_emit_message(true, 'untorn.part', '{"id": "pay-7", "part": 1, "of": 2}')"#,
@@ -53,14 +54,17 @@ async fn a_removed_server_had_a_part(variant: Variant) {
         source.execute(&format!("INSERT INTO accounts VALUES ({id} + 1, 0)")).await;
     }
     site.green("both parts are prepared").await;
+    // Dropping the second server stops it, so discovery cannot finish.
     site.sources.pop();
     site.at_source("COMMIT PREPARED 'pay-7'").await;
     site.daemon.until_waits_for("pay-7", "discovery", None).await;
 
+    // untorn cannot know whether the dead server had a part of this transaction.
     site.at_source("BEGIN; INSERT INTO accounts VALUES (3, 5); PREPARE TRANSACTION 'pay-8'").await;
     site.at_source("COMMIT PREPARED 'pay-8'").await;
     site.daemon.until_waits_for("pay-8", "discovery", None).await;
 
+    // Remove the dead server from the configuration.
     site.stop();
     site.configure();
     let checked = site.daemon.config_command(&["check", "--connect"]);
@@ -70,7 +74,7 @@ async fn a_removed_server_had_a_part(variant: Variant) {
     if let Some(replica) = site.replica_server() {
         until_true(replica, "SELECT array_agg(id ORDER BY id) = '{1,2,3,11,12}' FROM accounts")
             .await;
-        // It keeps the rows of a removed server.
+        // A PostgreSQL replica keeps the rows of a removed server.
         replica.execute("DELETE FROM accounts WHERE id > 10").await;
     }
     match variant {

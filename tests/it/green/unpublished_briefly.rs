@@ -92,6 +92,7 @@ async fn partitions_come_and_go_under_a_published_root(variant: Variant) {
         site.at_source(sql).await;
         site.green(sql).await;
     }
+
     site.stop();
     site.at_source("ALTER TABLE events DETACH PARTITION events_2").await;
     site.at_source(

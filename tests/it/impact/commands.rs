@@ -35,6 +35,8 @@ async fn another_installation_is_refused_and_a_terminal_is_asked() {
     // A copy of the file is enough, without the passwords.
     std::fs::write(&file, &text).unwrap();
     assert!(run("status").status.success());
+
+    // With another replica in the file, the daemon at its admin address is another installation.
     std::fs::write(&file, text.replace(&format!(":{}/", site.replica().port()), ":1/")).unwrap();
     for arguments in [
         "status --wait",
@@ -57,6 +59,8 @@ async fn another_installation_is_refused_and_a_terminal_is_asked() {
             "{arguments}: {output:?}"
         );
     }
+
+    // An explicit address or file overrides the file in the current directory.
     assert!(run(&format!("status --admin {}", site.daemon.admin_url())).status.success());
     assert_eq!(run("status --config misspelled.toml").status.code(), Some(64));
     let mut verify = binary();
@@ -66,6 +70,7 @@ async fn another_installation_is_refused_and_a_terminal_is_asked() {
         .env("UNTORN_CONFIG", site.daemon.config());
     assert!(verify.output().unwrap().status.success());
 
+    // On a terminal, a destructive command names the replica and asks first.
     let replica = format!("replica: 127.0.0.1:{}/postgres", site.replica().port());
     for arguments in ["promote", "recopy --all", "skip x", "source drop --force", "source retire"] {
         let printed = on_terminal(own, arguments, "n\n");
@@ -73,6 +78,7 @@ async fn another_installation_is_refused_and_a_terminal_is_asked() {
     }
     site.at_source("INSERT INTO t VALUES (1)").await;
     site.green("the refusals").await;
+
     assert!(on_terminal(own, "promote --accept-loss", "y\n").contains("promoted at"));
     assert!(on_terminal(own, "promote --yes", "").starts_with("promoted at"));
 }
@@ -84,6 +90,8 @@ async fn exchanged_servers_get_no_advice_to_delete_rows() {
         "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)",
     )
     .await;
+
+    // Swap the source and the replica by mistake, first for `init`, and then in a configuration.
     let source = &site.sources[0];
     let replicas = std::slice::from_ref(site.replica());
     let back = Daemon::new(&by_hand(source, replicas, ""));

@@ -44,6 +44,7 @@ async fn scheduled_jobs_wait_for_the_promotion() {
     let settings = ["shared_preload_libraries=pg_cron"];
     let (source, replica) =
         tokio::join!(Postgres::start_with(&settings), Postgres::start_replica_with(&settings));
+    // February 30 never comes, so no job runs.
     let schedule = |name| format!("SELECT cron.schedule('{name}', '0 0 30 2 *', 'SELECT')");
     source
         .execute(&format!("CREATE EXTENSION pg_cron; {}; {}", schedule("fees"), schedule("gone")))
@@ -54,7 +55,7 @@ async fn scheduled_jobs_wait_for_the_promotion() {
     let jobs = "SELECT jobname, active, nodeport = inet_server_port() FROM cron.job ORDER BY 1";
     assert!(replica.execute(jobs).await.is_empty());
 
-    // Version 0.2.0 has left the jobs in pg_cron's own table.
+    // Recreate the state of version 0.2.0, which kept the jobs in pg_cron's own table.
     assert!(daemon.terminate().success());
     replica
         .execute(
@@ -66,6 +67,8 @@ async fn scheduled_jobs_wait_for_the_promotion() {
     daemon.until_green();
     assert!(replica.execute(jobs).await.is_empty());
 
+    // The replica's own job has the ID of one of the source's. The promotion must keep both, and
+    // point the source's jobs at the replica's port.
     replica.execute(&format!("{}; UPDATE cron.job SET jobid = 1", schedule("local"))).await;
     source
         .execute(&format!(
@@ -75,6 +78,7 @@ async fn scheduled_jobs_wait_for_the_promotion() {
         .await;
     daemon.until_green();
     assert_eq!(replica.execute(jobs).await, ["local|t|t"]);
+
     for command in [&["verify"][..], &["promote", "--accept-loss"]] {
         let output = daemon.admin_command(command);
         assert!(output.status.success(), "{output:?}");

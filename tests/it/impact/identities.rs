@@ -5,7 +5,8 @@ use crate::green::until_true;
 use untorn_support::installation::{Variant, init_of, run_init};
 use untorn_support::postgres::execute;
 
-/// Statements, and the `relreplident` that table `t` has after them.
+/// Statements, and the `relreplident` that table `t` has after them: `f` for FULL, `d` for DEFAULT
+/// (the primary key), and `i` for an index.
 const CASES: [(&str, &str); 23] = [
     ("CREATE TABLE t (a int)", "f"),
     ("CREATE TABLE t AS SELECT 1 AS a", "f"),
@@ -52,6 +53,7 @@ const CASES: [(&str, &str); 23] = [
     ),
     ("CREATE TABLE t (a int, b int GENERATED ALWAYS AS (a + 1) STORED PRIMARY KEY)", "f"),
 ];
+/// Returns the replica identity of `t`, and fails if the table rejects updates or deletes.
 const IDENTITY: &str = "UPDATE t SET a = 2; DELETE FROM t; SELECT relreplident FROM pg_class WHERE oid = 't'::regclass";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -62,6 +64,7 @@ async fn every_table_keeps_an_identity() {
         "CREATE ROLE app; ALTER DATABASE postgres OWNER TO app;
          CREATE PROCEDURE set_full() LANGUAGE plpgsql AS 'BEGIN alter table t replica identity full; END'",
     ).await;
+
     let session = site.sources[0].connect().await;
     for (statements, expected) in CASES {
         execute(&session, "BEGIN ISOLATION LEVEL SERIALIZABLE; SET LOCAL ROLE app").await;
@@ -84,12 +87,14 @@ async fn every_table_keeps_an_identity() {
     site.at_source("DROP INDEX CONCURRENTLY i").await;
     assert_eq!(execute(&session, IDENTITY).await, ["f"]);
 
+    // Even after a crash, the trigger knows that it set FULL itself, and undoes that for a new key.
     site.sources[0].kill();
     site.sources[0].start_server().await;
     site.at_source("ALTER TABLE t ADD PRIMARY KEY (a)").await;
     assert_eq!(site.sources[0].execute(IDENTITY).await, ["d"]);
     assert!(!site.sources[0].log().contains("WARNING"), "{}", site.sources[0].log());
 
+    // Virtual generated columns exist from version 18.
     if site.sources[0].execute("SELECT current_setting('server_version_num')::int >= 180000").await
         == ["t"]
     {
@@ -123,6 +128,7 @@ async fn rows_with_generated_columns_arrive() {
         "SELECT count(*) FROM pg_attribute WHERE attname = 'twice' AND attgenerated = 's'";
     assert_eq!(site.replica().execute(generated).await, ["3"]);
     assert_eq!(site.replica().execute("TABLE new").await, ["12|24|y"]);
+    // Only the row from before the start was copied.
     assert_eq!(site.daemon.copied_rows(), 1);
 }
 
@@ -130,8 +136,8 @@ async fn rows_with_generated_columns_arrive() {
 async fn a_work_table_that_comes_and_goes_during_a_catalog_read_is_forgotten() {
     let site = replicating(Setup::default(), "CREATE TABLE first (a int)").await;
     let source = &site.sources[0];
-    // A reading of the publication stops before its list of tables, and the next one cannot read its
-    // fingerprints until the table is gone.
+    // A reading of the publication stops before its list of tables, and the next one cannot read
+    // its fingerprints until the table is gone.
     let is_stopped_at = |relation| {
         format!(
             "SELECT count(*) > 0 FROM pg_locks WHERE relation = '{relation}'::regclass AND NOT granted"
@@ -139,6 +145,7 @@ async fn a_work_table_that_comes_and_goes_during_a_catalog_read_is_forgotten() {
     };
     source.execute("ALTER EVENT TRIGGER untorn_notes_untorn_reader_ddl DISABLE").await;
     until_reported(&site, "disabled").await;
+    // An open ALTER VIEW locks a system view, and thus stops whoever reads it.
     let (before, _) = open_transaction(
         source,
         "SET allow_system_table_mods = on; ALTER VIEW pg_publication_tables OWNER TO postgres",
@@ -174,6 +181,8 @@ async fn rows_need_not_fit_what_became_of_their_table(variant: Variant) {
     }
     site.start();
     site.green("the first copy").await;
+
+    // The backlog has rows of a dropped table, and rows that violate the keys that are added later.
     site.stop();
     for statements in [
         "CREATE TABLE work AS SELECT 1 AS a, NULL::json AS b; UPDATE work SET a = NULL; DROP TABLE work",
@@ -186,6 +195,7 @@ async fn rows_need_not_fit_what_became_of_their_table(variant: Variant) {
     }
     site.start();
     site.green("the backlog").await;
+
     site.at_source(
         "ALTER TABLE t DROP CONSTRAINT t_pkey, ALTER a DROP NOT NULL; UPDATE t SET a = NULL;
          UPDATE t SET a = -b; ALTER TABLE t ADD PRIMARY KEY (a)",
@@ -199,6 +209,9 @@ async fn init_publishes_nothing_before_every_table_has_an_identity() {
     let site = Site::new(Setup::default()).await;
     let source = &site.sources[0];
     source.execute("CREATE TABLE t (a int)").await;
+
+    // The report's lock keeps `init` from altering `t`. The table `late` is created before the
+    // event triggers exist, and commits after that.
     let (report, _) = open_transaction(source, "TABLE t").await;
     let (migration, _) = open_transaction(source, "CREATE TABLE late (a int)").await;
     let mut command = init_of(&site.daemon, &site.sources, site.replica())
@@ -210,7 +223,9 @@ async fn init_publishes_nothing_before_every_table_has_an_identity() {
     site.daemon
         .until("init has given way", || source.log().contains("lock timeout").then_some(()))
         .await;
+    // `t` has no identity yet, so it accepts updates only because it is still unpublished.
     assert_eq!(source.execute(IDENTITY).await, ["d"]);
+
     execute(&report, "COMMIT").await;
     let output = init.await.unwrap();
     assert!(output.status.success(), "{output:?}");
@@ -236,6 +251,7 @@ async fn without_event_triggers_the_risk_and_the_table_are_reported() {
     let gauge = r#"untorn_source_tables_without_identity{stream="shard-a"} 1"#;
     site.daemon.until(gauge, || site.daemon.metrics().contains(gauge).then_some(())).await;
 
+    // Running `init` with event triggers fixes both.
     run_init(&site.daemon, init());
     site.at_source("UPDATE t SET a = 2").await;
     site.green("the update").await;
@@ -258,6 +274,8 @@ async fn changing_a_table_without_a_key_does_not_keep_scanning_it() {
             site.replica().until_rows(&format!("SELECT n FROM done WHERE n = {n}")).await;
         }
     };
+
+    // Twenty separate updates must read less than six full scans would.
     update(1..21).await;
     let counted = "SELECT seq_tup_read < 6 * 6000 FROM pg_stat_user_tables WHERE relname = 't' AND n_tup_del = 20";
     assert_eq!(site.replica().until_rows(counted).await, ["t"]);
@@ -267,6 +285,8 @@ async fn changing_a_table_without_a_key_does_not_keep_scanning_it() {
     site.at_source("ALTER TABLE t ALTER b TYPE json USING b::json").await;
     site.green("the new type").await;
     update(21..26).await;
+
+    // The promotion drops the index that untorn created for these lookups.
     let indexes = "SELECT count(*) FROM pg_indexes WHERE tablename = 't'";
     assert_eq!(site.replica().execute(indexes).await, ["1"]);
     site.run(&["promote", "--accept-loss"]);

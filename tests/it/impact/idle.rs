@@ -33,8 +33,10 @@ async fn a_reading_of_the_sequences_takes_few_statements() {
     site.at_source("SELECT setval('s1', 11), setval('s520', 22, false); INSERT INTO t VALUES (1)")
         .await;
     until_recorded(&site, "s1", 11).await;
+    // 22 is the next value, so 21 counts as the last one.
     until_recorded(&site, "s520", 21).await;
 
+    // Two distinct statements cover all 520 sequences.
     let reads = "SELECT count(*) FROM pg_stat_statements WHERE query ~ 'is_called'";
     assert_eq!(execute(&statistics, reads).await, ["2"]);
 }
@@ -56,6 +58,7 @@ async fn an_idle_source_has_three_connections_and_needs_no_more_for_rows() {
     let after = source.execute(connections).await;
     assert!(before.iter().all(|process| after.contains(process)), "{before:?}, {after:?}");
 
+    // Any connections that a migration needs are closed again.
     source.execute("ALTER ROLE untorn_reader CONNECTION LIMIT -1").await;
     source.execute("ALTER TABLE t ADD n int; INSERT INTO t VALUES (2, 2)").await;
     site.green("a migration").await;

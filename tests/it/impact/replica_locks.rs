@@ -7,6 +7,7 @@ use untorn_support::postgres::execute;
 const TABLES: &str =
     "CREATE TABLE customers (id int PRIMARY KEY); CREATE TABLE orders (id int PRIMARY KEY)";
 
+/// Counts the lock requests that have timed out at the replica.
 fn attempts(site: &Site) -> usize {
     site.replica().log().matches("due to lock timeout").count()
 }
@@ -19,6 +20,7 @@ async fn a_report_is_named_and_waited_for_without_a_request() {
         // No row needs this one.
         "ALTER TABLE orders ALTER a SET DEFAULT 2",
     ] {
+        // The status must name the session that blocks the migration, and no other.
         let (bystander, other) = open_transaction(site.replica(), "TABLE pg_am").await;
         let (report, process) = open_transaction(site.replica(), "TABLE orders").await;
         site.at_source(migration).await;
@@ -28,6 +30,8 @@ async fn a_report_is_named_and_waited_for_without_a_request() {
             "{status}"
         );
 
+        // While the report runs, untorn must not request the lock again. NOWAIT would fail if
+        // untorn held a lock or were queued for one.
         let before = attempts(&site);
         for _ in 0..30 {
             site.at_replica(
@@ -36,6 +40,7 @@ async fn a_report_is_named_and_waited_for_without_a_request() {
             .await;
         }
         assert_eq!(attempts(&site), before, "{migration}");
+
         execute(&report, "TABLE customers; COMMIT").await;
         drop(bystander);
         site.green(migration).await;
@@ -59,6 +64,9 @@ async fn readers_are_canceled_only_on_request_and_writers_never() {
     let (writer, process) = open_transaction(site.replica(), "DELETE FROM orders").await;
     let (bystander, _) = open_transaction(site.replica(), "TABLE customers").await;
     let active = tokio::spawn(async move { active.simple_query("SELECT pg_sleep(600)").await });
+
+    // untorn waits for the writer, cancels both readers of `orders`, and leaves the bystander
+    // alone.
     site.at_source("ALTER TABLE orders ADD a int; INSERT INTO orders VALUES (1, 1)").await;
     until_reported(&site, &format!("process {process} ")).await;
     execute(&writer, "COMMIT").await;
@@ -70,6 +78,9 @@ async fn readers_are_canceled_only_on_request_and_writers_never() {
 #[tokio::test(flavor = "multi_thread")]
 async fn untorn_loses_a_deadlock_whoever_closes_it() {
     let site = replicating(Setup::default(), TABLES).await;
+
+    // The user closes the cycle: it requests `customers` while untorn holds that table and waits
+    // for `orders`.
     let (user, _) = open_transaction(site.replica(), "LOCK orders IN SHARE MODE").await;
     let lock_while_untorn_waits = "DO $$ BEGIN
         WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND waitstart < clock_timestamp() - interval '0.2 s')
@@ -81,7 +92,8 @@ async fn untorn_loses_a_deadlock_whoever_closes_it() {
     );
     site.green("the first rows").await;
 
-    // Now untorn's request closes the cycle, after the user has waited for most of `deadlock_timeout`.
+    // Now untorn's request closes the cycle, after the user has waited for most of
+    // `deadlock_timeout`.
     site.at_replica(
         "CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
             WHILE EXISTS (SELECT FROM pg_locks WHERE relation = 'orders'::regclass AND mode = 'ShareLock')
@@ -107,6 +119,7 @@ async fn untorn_loses_a_deadlock_whoever_closes_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_autovacuum_gives_way_even_without_the_privilege_for_deadlock_timeout() {
     let mut site = Site::new(Setup::default()).await;
+    // These settings make the table's autovacuum so slow that it outlasts the test.
     site.at_source(
         "CREATE TABLE t (id int PRIMARY KEY) WITH (fillfactor = 10, autovacuum_vacuum_cost_delay = 100,
              autovacuum_vacuum_cost_limit = 1);
@@ -122,6 +135,7 @@ async fn an_autovacuum_gives_way_even_without_the_privilege_for_deadlock_timeout
     }
     site.start();
     site.green("the first copy").await;
+
     until_true(
         site.replica(),
         "SELECT count(*) > 0 FROM pg_stat_progress_vacuum WHERE relid = 't'::regclass",
@@ -144,6 +158,7 @@ async fn short_queries_that_always_overlap_do_not_stop_replication() {
             loop { execute(&session, &query).await; }
         });
     }
+
     site.at_source("ALTER TABLE orders ADD a int; INSERT INTO orders VALUES (1, 1)").await;
     site.green("the migration").await;
     assert!(readers.try_join_next().is_none(), "a reader has failed");

@@ -1,4 +1,6 @@
-//! Reads at a source give way. In each test the read cannot end by itself, so no time is asserted.
+//! untorn's reads at a source give way to the application's locks. In each test the read cannot end
+//! by itself, so no time is asserted. The *guard* is a session at the source that runs a DO block,
+//! and ends a read that blocks somebody.
 
 use super::{Setup, Site, open_transaction, replicating, until_reported};
 use crate::green::until_true;
@@ -7,6 +9,7 @@ use untorn_pg_client::Target;
 use untorn_pg_client::lock_guard::GuardedName;
 use untorn_support::postgres::{Postgres, execute};
 
+/// Whether untorn is copying the table `t`, and holds its lock.
 const IS_READ: &str = "SELECT EXISTS (SELECT FROM pg_locks JOIN pg_stat_activity USING (pid)
     WHERE relation = 't'::regclass AND granted AND usename = 'untorn_reader' AND query ~ '^COPY')";
 
@@ -29,6 +32,8 @@ async fn a_copy_yields_and_starts_again() {
     site.start();
     let source = &site.sources[0];
     until_true(source, IS_READ).await;
+
+    // An index build on another table waits for the copy's snapshot. That is only reported.
     let builder = source.connect().await;
     let build =
         tokio::spawn(
@@ -36,18 +41,20 @@ async fn a_copy_yields_and_starts_again() {
         );
     until_reported(&site, "delays the concurrent index build").await;
 
+    // The guard works even while the daemon is frozen.
     site.daemon.signal("STOP");
     migrate(source, "VACUUM FULL t").await;
     site.daemon.signal("CONT");
     site.until_problem("read-yielded", Some("public.t")).await;
     build.await.unwrap();
 
-    // Somebody takes the guard for a runaway query.
+    // An administrator mistakes the guard for a runaway query, and cancels it.
     until_true(source, IS_READ).await;
     source.execute("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE query ~ '^DO'").await;
     migrate(source, "ALTER TABLE t ALTER body DROP DEFAULT").await;
     until_reported(&site, "2 times in a row").await;
 
+    // This migration makes the table small enough for the throttled copy to finish.
     until_true(source, IS_READ).await;
     migrate(source, "ALTER TABLE t ALTER body TYPE text USING left(body, 3)").await;
     site.green("the last copy").await;
@@ -64,12 +71,14 @@ async fn resumes(columns: &str, is_first: bool, migrations: &[&str]) {
     ))
     .await;
     site.start();
+
     let mut before = 0;
     if !is_first {
         site.green("the first copy").await;
         before = ROWS;
         site.at_source("ALTER TABLE t ALTER n TYPE bigint USING n + 1").await;
     }
+
     let source = &site.sources[0];
     for (index, migration) in migrations.iter().enumerate() {
         let copied = site.daemon.copied_rows();
@@ -78,10 +87,14 @@ async fn resumes(columns: &str, is_first: bool, migrations: &[&str]) {
         let resumed = || site.daemon.log().matches("and has resumed").count();
         site.daemon.until(migration, || (resumed() > index).then_some(())).await;
     }
+
+    // A copy that had started over would have read some rows twice.
     site.green("the resumed copy").await;
     assert_eq!(site.daemon.copied_rows() - before, ROWS, "{}", site.daemon.log());
 }
 
+/// Each migration locks the table. The low IDs have been copied by then, and the high ones have
+/// not.
 const DURING_COPY: [&str; 3] = [
     "BEGIN; LOCK t; UPDATE t SET id = -id WHERE id IN (1, 39000); DELETE FROM t WHERE id IN (2, 39001); COMMIT",
     "ALTER TABLE t ADD paid boolean NOT NULL DEFAULT false; UPDATE t SET paid = true WHERE id IN (3, 39002)",
@@ -108,6 +121,8 @@ async fn a_copy_waits_only_for_the_writers_of_its_table() {
     let tables = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE other (LIKE t INCLUDING ALL); INSERT INTO t VALUES (1)";
     let site = replicating(Setup::default(), tables).await;
     let source = &site.sources[0];
+
+    // Two open transactions have written only `other`, so the copy of `t` goes ahead.
     let (writer, process) = open_transaction(source, "INSERT INTO other VALUES (1)").await;
     source.execute("BEGIN; INSERT INTO other VALUES (2); PREPARE TRANSACTION 'p'").await;
     source
@@ -116,6 +131,7 @@ async fn a_copy_waits_only_for_the_writers_of_its_table() {
     site.replica().until_rows("TABLE other").await;
     assert_eq!(site.replica().execute("TABLE t").await, source.execute("TABLE t").await);
 
+    // A copy of `other` waits for both, and the status names them.
     site.run(&["recopy", "--table", "public.other"]);
     let status =
         until_reported(&site, &format!("waits for the transaction of process {process}")).await;
@@ -128,12 +144,14 @@ async fn a_copy_waits_only_for_the_writers_of_its_table() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_verification_yields_and_starts_again() {
     let site = replicating(Setup::default(), "CREATE TABLE t (id int PRIMARY KEY)").await;
+
     // The verification has its lock at the source while it waits for the stream to catch up.
     site.sources[0].signal_walsender("untorn_shard_a", "STOP").await;
     site.at_source("INSERT INTO t VALUES (1)").await;
     let mut command = site.daemon.program();
     command.args(["verify", "--table", "public.t", "--config"]).arg(site.daemon.config());
     let verify = tokio::task::spawn_blocking(move || command.output().unwrap());
+
     let source = &site.sources[0];
     until_true(source, &IS_READ.replace("query ~ '^COPY'", "application_name ~ 'read'")).await;
     migrate(source, "BEGIN; LOCK t; COMMIT").await;
@@ -150,6 +168,7 @@ async fn a_slow_catalog_read_yields() {
     let target = Target::parse("a", &source.url("postgres"), None).unwrap();
     let name = GuardedName::random();
     let mut sql = target.sql().await.unwrap();
+    // `pg_get_viewdef` locks the view's table until the transaction ends.
     sql.text(&format!("BEGIN; {}; SELECT pg_get_viewdef('v')", name.set_sql())).await.unwrap();
     let read = tokio::time::timeout(
         Duration::from_secs(90),

@@ -4,8 +4,10 @@ use super::{Trial, in_database, start_pair};
 use crate::follow_schema::until_followed;
 use untorn_support::postgres::Postgres;
 
+/// A setting's value that must never appear in untorn's output.
 const SECRET: &str = "Qz7Kw9Xj3";
 
+/// Lists the database's locale, owner, privileges, settings and default privileges.
 const PROPERTIES: &str = "
     SELECT concat_ws(' ', encoding, datcollate, datctype, datlocprovider, datdba::regrole,
         has_database_privilege('public', oid, 'CONNECT'), has_database_privilege('web', oid, 'CONNECT'))
@@ -58,6 +60,7 @@ async fn a_missing_database_is_created_like_the_sources() {
     assert!(!printed.contains(SECRET), "{printed}");
     assert_same(&source, &replica).await;
 
+    // Logins are copied only on request, and their password hashes are never printed.
     let logins = "SELECT rolname, rolpassword, rolconnlimit FROM pg_authid WHERE rolcanlogin AND rolname IN ('app', 'web') ORDER BY 1";
     assert!(replica.execute(logins).await.is_empty());
     let printed = trial.init(&["--with-logins", "--dry-run"], 0, &[r#"ALTER ROLE "app" LOGIN"#]);
@@ -66,6 +69,7 @@ async fn a_missing_database_is_created_like_the_sources() {
     assert_eq!(replica.execute(logins).await, source.execute(logins).await);
     trial.init(&["--with-logins"], 0, &["nothing to change"]);
 
+    // The daemon follows the default privileges of the application's role by itself.
     trial.start();
     until_followed(&trial.daemon).await;
     assert_eq!(in_database(&replica, "shop", "TABLE towns").await, ["Zürich"]);
@@ -75,6 +79,7 @@ async fn a_missing_database_is_created_like_the_sources() {
     until_followed(&trial.daemon).await;
     assert_same(&source, &replica).await;
 
+    // These changes need an administrator, so the status asks for another `init`.
     let left_to_init = format!(
         "ALTER DATABASE shop SET app.jwt_secret = 'new {SECRET}'; ALTER DATABASE shop RESET statement_timeout;
          ALTER DATABASE shop OWNER TO web;
@@ -116,6 +121,8 @@ async fn another_encoding_or_locale_is_reported_and_cuts_no_value() {
     let mut trial = Trial::new([source.url("shop")], replica.url("shop"));
     let consequences = ["lengths count bytes", "ILIKE"];
     trial.init(&["--yes"], 0, &consequences);
+
+    // `Zürich` has seven bytes, so it would not fit `char(6)` under SQL_ASCII.
     trial.start();
     trial.daemon.until_ready().await;
     let remains = |status: &serde_json::Value| status["warnings"].to_string().contains("too long");
@@ -128,16 +135,21 @@ async fn another_encoding_or_locale_is_reported_and_cuts_no_value() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_roles_of_other_databases_gain_and_lose_nothing() {
     let (source, replica) = start_pair().await;
-    // An earlier replica on this server has created two of the roles, and its administrator the others.
+    // An earlier replica on this server has created two of the roles, and its administrator the
+    // others.
     let others = "CREATE ROLE analyst; CREATE ROLE reader; CREATE ROLE auditor BYPASSRLS; CREATE ROLE ops CREATEROLE;
         CREATE TABLE secret (); GRANT INSERT ON secret TO analyst, auditor;
         DO $$ BEGIN EXECUTE format('COMMENT ON ROLE analyst IS %1$L; COMMENT ON ROLE reader IS %1$L',
             (SELECT 'created by untorn for database ' || oid FROM pg_database WHERE datname = 'postgres')); END $$";
     replica.execute(others).await;
+
+    // The source has roles of the same names with more powers. Roles are shared by all databases of
+    // a server, so the replica's must not get those powers.
     let namesakes = "CREATE ROLE analyst BYPASSRLS; CREATE ROLE everything IN ROLE pg_read_all_data; CREATE ROLE ops LOGIN;
         CREATE ROLE reader IN ROLE everything, pg_write_all_data; CREATE TABLE t (); GRANT SELECT ON t TO analyst, ops;
         ALTER DATABASE postgres SET session_preload_libraries = auto_explain";
     source.execute(namesakes).await;
+
     let powers = "SELECT rolname, rolbypassrls, rolcanlogin, has_table_privilege(oid, 'secret', 'SELECT, UPDATE')
         FROM pg_roles WHERE rolname IN ('analyst', 'reader', 'auditor', 'ops') ORDER BY 1";
     let before = replica.execute(powers).await;
@@ -145,6 +157,7 @@ async fn the_roles_of_other_databases_gain_and_lose_nothing() {
     let phrases = [r#"left as they are: BYPASSRLS of role "analyst""#, "ops get no login"];
     trial.init(&["--yes", "--with-logins"], 0, &phrases);
     assert_eq!(replica.execute(powers).await, before);
+
     // A library that the server lacks would keep everybody out.
     assert!(replica.execute("TABLE pg_db_role_setting").await.is_empty());
 }

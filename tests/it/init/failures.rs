@@ -5,6 +5,7 @@ use crate::follow_schema::until_followed;
 use untorn_support::postgres::{Postgres, execute};
 use untorn_support::schema::definitions;
 
+/// Asserts that a server has nothing that `init` creates or alters.
 async fn assert_untouched(server: &Postgres) {
     let traces = "SELECT rolname FROM pg_roles WHERE rolname ~ 'untorn' UNION SELECT pubname FROM pg_publication
         UNION SELECT nspname FROM pg_namespace WHERE nspname ~ 'untorn'
@@ -23,6 +24,8 @@ async fn no_server_is_changed_unless_all_can_be_set_up() {
     replica.require_passwords().await;
     let login = |user: &str| replica.url("new").replace("postgres@", &format!("{user}@"));
     let good = source.url("postgres");
+
+    // Each case has an optional second source, the replica's URL, and the expected error.
     for (second, to, phrase) in [
         (None, login("admin:wrong"), "password authentication failed"),
         (None, login("ann:right"), "this user may not create it"),
@@ -35,6 +38,7 @@ async fn no_server_is_changed_unless_all_can_be_set_up() {
     ] {
         let trial = Trial::new([good.clone()].into_iter().chain(second), to);
         let printed = trial.init(&["--yes"], 1, &[phrase]);
+        // These are the passwords.
         assert!(!printed.contains("right") && !printed.contains("wrong"), "{printed}");
         assert!(!trial.config().with_file_name("untorn_reader.password").exists());
         assert_untouched(&source).await;
@@ -54,7 +58,8 @@ async fn a_run_that_is_killed_is_finished_by_the_next() {
     let mut trial =
         Trial::new([format!("a=file:{}", file.path().display())], replica.url("postgres"));
 
-    // Each obstacle makes a run wait at a later step: the source's identities, and the replica's schema.
+    // Each obstacle makes a run wait at a later step: the source's identities, and the replica's
+    // schema.
     for (server, obstacle, has_waited) in [
         (&source, "TABLE keyless", "SELECT 1 FROM pg_event_trigger"),
         (
@@ -70,9 +75,11 @@ async fn a_run_that_is_killed_is_finished_by_the_next() {
         run.kill().unwrap();
         run.wait().unwrap();
         execute(&session, "ROLLBACK").await;
+        // The half-finished set-up must not make the table reject updates.
         source.execute("UPDATE keyless SET n = 1").await;
         assert!(!trial.config().exists());
     }
+
     trial.init(&["--yes"], 0, &["create 2 tables"]);
     assert_eq!(definitions(&replica), definitions(&source));
     trial.start();
@@ -97,6 +104,8 @@ async fn a_database_or_slot_that_is_in_use_is_refused() {
     trial.init(&["--yes"], 0, &[]);
     trial.start();
     until_followed(&trial.daemon).await;
+
+    // A second replica may use neither the first one's configuration file nor its slot.
     trial.replica = replica.url("second");
     trial.init(&["--yes"], 1, &["for a second one, give another --config and --prefix"]);
     std::fs::remove_file(trial.config()).unwrap();

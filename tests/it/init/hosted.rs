@@ -1,7 +1,9 @@
-//! Imitations of hosted services, as source and replica: their roles, and an administrator who is no superuser.
+//! Imitations of hosted services, as source and replica: their roles, and an administrator who is
+//! no superuser.
 //!
-//! A stock server cannot let such a role publish all tables, nor, before version 16, grant REPLICATION. The
-//! services patch that in, so here the test does it in their place. There are no event triggers.
+//! A stock server cannot let such a role publish all tables, nor, before version 16, grant
+//! REPLICATION. The services patch that in, so here the test does it in their place. There are no
+//! event triggers.
 
 use super::{Trial, in_database, start_pair};
 use crate::follow_schema::until_followed;
@@ -10,10 +12,12 @@ use untorn_support::postgres::Postgres;
 struct Service {
     /// What both servers have besides the role `admin`.
     roles: &'static str,
-    /// Whether the administrator has BYPASSRLS. Before version 16, a stock server would not let it grant that.
+    /// Whether the administrator has BYPASSRLS. Before version 16, a stock server would not let it
+    /// grant that.
     bypasses_row_security: bool,
     /// What a database has.
     objects: &'static str,
+    /// Additional options for `untorn init`.
     options: &'static [&'static str],
     /// What the output must contain.
     phrases: &'static [&'static str],
@@ -41,6 +45,7 @@ pub fn as_administrator(server: &Postgres) -> String {
     server.url("shop").replace("postgres@", "admin@")
 }
 
+/// Goes through `init`, a migration, a promotion and `uninstall` as the service's administrator.
 async fn replicates_between_two_servers_of(service: Service) {
     let (source, replica) = start_pair().await;
     for server in [&source, &replica] {
@@ -50,6 +55,7 @@ async fn replicates_between_two_servers_of(service: Service) {
             server.execute("ALTER ROLE admin BYPASSRLS").await;
         }
     }
+
     // Without objects of the service, `init` creates the replica's database.
     for server in
         [&source, &replica].into_iter().take(if service.objects.is_empty() { 1 } else { 2 })
@@ -61,6 +67,8 @@ async fn replicates_between_two_servers_of(service: Service) {
     let mut trial = Trial::new([as_administrator(&source)], as_administrator(&replica));
     let options = [service.options, &["--yes"]].concat();
 
+    // The first run lists what the administrator may not do. The test then does that as a
+    // superuser.
     trial.init(
         &options,
         1,
@@ -86,9 +94,13 @@ async fn replicates_between_two_servers_of(service: Service) {
         in_database(&replica, "shop", &format!("SET ROLE admin; {state}")).await,
         ["1|f|t|t"]
     );
+
+    // Neither untorn's role nor a SECURITY DEFINER function may have an administrator's powers.
     let powers = "SELECT is_administrator(), bool_or(rolsuper OR rolcreaterole OR rolname ~ '^(rds_|cloudsql|azure_|supabase_)')
         FROM pg_roles WHERE pg_has_role('untorn_writer', oid, 'MEMBER')";
     assert_eq!(in_database(&replica, "shop", powers).await, ["f|f"]);
+
+    // After the promotion, the administrator can still alter and write the tables.
     let promoted = trial.daemon.admin_command(&["promote", "--accept-loss"]);
     assert!(promoted.status.success(), "{promoted:?}");
     in_database(
@@ -194,11 +206,14 @@ async fn an_administrator_who_owns_tables_switches_over_and_back() {
     }
     in_database(&source, "shop", "SET ROLE admin; CREATE TABLE notes (id serial PRIMARY KEY)")
         .await;
+
     let urls = [as_administrator(&source), as_administrator(&replica)];
     let mut trial = Trial::new([urls[0].clone()], urls[1].clone());
     std::fs::write(trial.config().with_file_name("untorn_reader.password"), "provided").unwrap();
     trial.init(&["--way-back", "--yes"], 0, &["for the way back"]);
     trial.start();
+
+    // After each switchover, a migration at the new primary must reach the other side.
     for (turn, primary, follower) in [("1", &replica, &source), ("2", &source, &replica)] {
         until_followed(&trial.daemon).await;
         let output = trial.daemon.config_command(&[

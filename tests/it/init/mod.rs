@@ -36,7 +36,7 @@ impl Trial {
     fn command(&self) -> std::process::Command {
         let init = Init {
             program: self.daemon.program(),
-            // It needs no other program.
+            // This directory has no PostgreSQL programs, which proves that `init` needs none.
             pg_bin: self.daemon.directory(),
             sources: self.sources.clone(),
             replica: Some(self.replica.clone()),
@@ -107,6 +107,7 @@ async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
     sources[1]
         .execute("CREATE DOMAIN code AS text; CREATE TABLE extra (id code PRIMARY KEY)")
         .await;
+
     let mut daemon = Daemon::new("");
     let config = daemon.config().with_file_name("written.toml");
     let init = |options: &[&str], code, phrase: &str| {
@@ -117,6 +118,7 @@ async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
         text
     };
 
+    // Neither a dry run nor an unconfirmed run changes anything.
     let fix = "ALTER TABLE public.audit REPLICA IDENTITY FULL;";
     init(&["--dry-run"], 0, fix);
     for source in &sources {
@@ -127,6 +129,7 @@ async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
     let roles = "SELECT rolname FROM pg_roles WHERE rolname ~ 'untorn'";
     assert!(!config.exists() && sources[0].execute(roles).await.is_empty());
 
+    // The real run is brief, prints no password, and also creates what only the second source has.
     let printed = init(&["--yes"], 0, "to start: untorn run");
     let password = config.with_file_name("untorn_reader.password");
     assert!(!printed.contains(&std::fs::read_to_string(&password).unwrap()));
@@ -134,6 +137,8 @@ async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
     assert_eq!(definitions(&replica), definitions(&sources[1]));
     init(&[], 0, "nothing to change");
 
+    // The written configuration works, up to a promotion. The test uses its own `data_dir` in place
+    // of the first line.
     let written = std::fs::read_to_string(&config).unwrap();
     daemon.reconfigure(written.split_once('\n').unwrap().1);
     daemon.start();
@@ -145,6 +150,7 @@ async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
     sources[0].execute("INSERT INTO orders (buyer) VALUES (1)").await;
     until_followed(&daemon).await;
     until_equal(&daemon, &replica, &sources, &["users", "orders", "audit", "later"]).await;
+
     let promoted = daemon.admin_command(&["promote", "--accept-loss"]);
     assert!(promoted.status.success(), "{promoted:?}");
     assert_eq!(
@@ -152,6 +158,7 @@ async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
         ["t|new"]
     );
 
+    // Another run is refused if the password file is lost, or if the configuration is empty.
     std::fs::remove_file(password).unwrap();
     init(&["--yes"], 1, "role untorn_reader exists");
     std::fs::write(&config, "").unwrap();

@@ -33,6 +33,7 @@ async fn the_administrator_creates_what_untorns_role_may_not() {
     source.execute(PRIVILEGED).await;
     let mut trial = Trial::new([source.url("postgres")], replica.url("postgres"));
     let printed = trial.init(&["--yes"], 0, &["create 2 extensions"]);
+    // `lines` is older than the default privileges, so it must not get them at the replica.
     assert_eq!(
         replica.execute("SELECT has_table_privilege('app', 'lines', 'SELECT')").await,
         ["f"]
@@ -43,6 +44,7 @@ async fn the_administrator_creates_what_untorns_role_may_not() {
     trial.start();
     until_followed(&trial.daemon).await;
 
+    // Later objects of this kind need another `init`.
     source
         .execute(
             "CREATE EXTENSION pg_freespacemap; CREATE SERVER more FOREIGN DATA WRAPPER file_fdw",
@@ -56,6 +58,7 @@ async fn the_administrator_creates_what_untorns_role_may_not() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_created_is_named_and_stops_no_rows() {
     let (source, replica) = start_pair().await;
+    // The renamed extension imitates one that only a hosted service has.
     let schema = "CREATE EXTENSION postgis; CREATE EXTENSION adminpack;
         UPDATE pg_extension SET extname = 'of_a_service' WHERE extname = 'adminpack';
         CREATE TABLE places (name text PRIMARY KEY, n int GENERATED ALWAYS AS IDENTITY, at geometry);
@@ -84,6 +87,7 @@ async fn schemas_and_tables_are_selected() {
     }
     source.execute(&format!("{tables} INSERT INTO cache VALUES (1)")).await;
     let mut trial = Trial::new([source.url("postgres")], replica.url("postgres"));
+
     let options = [
         "--include",
         "shop*,public",
@@ -95,9 +99,11 @@ async fn schemas_and_tables_are_selected() {
     ];
     trial.init(&options, 0, &["create 2 tables", "the pattern Audit.* matches nothing"]);
     trial.init(&options, 0, &["nothing to change"]);
+
     trial.start();
     source.execute("CREATE TABLE audit.later (n int); CREATE TABLE shop.later AS SELECT 1").await;
     until_followed(&trial.daemon).await;
+    // The excluded table `cache` exists, but has no rows. The other schemas have no tables.
     let state =
         "SELECT string_agg(schemaname || '.' || tablename, ' ' ORDER BY schemaname, tablename),
             (SELECT count(*) FROM shop.t, shop.later), (SELECT count(*) FROM cache)
@@ -152,6 +158,7 @@ async fn a_schema_is_created_in_several_transactions() {
         }
         source.execute(&sql).await;
     }
+
     // The oldest table needs the newest.
     source
         .execute(&format!(
@@ -159,6 +166,7 @@ async fn a_schema_is_created_in_several_transactions() {
             count / 10 - 1
         ))
         .await;
+
     let trial = Trial::new([source.url("postgres")], replica.url("postgres"));
     let printed = trial.init(&["--yes"], 0, &[&format!("create {count} tables")]);
     assert!(printed.lines().count() < 40, "{printed}");

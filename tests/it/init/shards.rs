@@ -27,6 +27,8 @@ async fn another_url_adds_a_shard_and_keeps_the_users_edits() {
             "CREATE ROLE app; CREATE TABLE extra AS SELECT 1 AS n; ALTER TABLE extra OWNER TO app",
         )
         .await;
+
+    // Set up the first shard, and edit the file by hand.
     let mut trial = Trial::new([first.url("postgres")], replica.url("postgres"));
     first.execute("ALTER ROLE ann PASSWORD 'first'").await;
     second.execute("ALTER ROLE ann PASSWORD 'second'").await;
@@ -38,6 +40,7 @@ async fn another_url_adds_a_shard_and_keeps_the_users_edits() {
     until_followed(&trial.daemon).await;
     trial.init(&[], 0, &["nothing to change"]);
 
+    // Add the second shard. Its name must not resemble the first one's.
     trial.sources = vec![format!("Source_1={}", second.url("postgres"))];
     trial.init(&["--yes"], 1, &["has another database of this or a similar name"]);
     trial.sources = vec![second.url("postgres")];
@@ -48,12 +51,14 @@ async fn another_url_adds_a_shard_and_keeps_the_users_edits() {
         "once for each in public.options,",
     ];
     trial.init(&["--yes", "--with-logins", "--shared", "public.plans"], 0, &phrases);
+    // The replica keeps the first shard's password, and the file keeps its edits.
     let password = "SELECT rolpassword FROM pg_authid WHERE rolname = 'ann'";
     assert_eq!(replica.execute(password).await, first.execute(password).await);
     assert!(std::fs::read_to_string(trial.config()).unwrap().starts_with(&edited));
     trial.sources.push(first.url("postgres"));
     trial.init(&["--shared", "public.plans"], 0, &["nothing to change"]);
 
+    // Both shards' rows arrive, but those of the shared tables come only from the first.
     assert!(trial.daemon.terminate().success());
     trial.start();
     for source in [&first, &second] {

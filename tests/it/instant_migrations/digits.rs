@@ -42,6 +42,7 @@ async fn more_digits_need_no_copy(site: Site) {
     let before = site.copies();
     let files = "SELECT pg_relation_filenode('t_all'), pg_relation_filenode('keyless')";
     let unchanged = site.replica.execute(files).await;
+
     for source in &site.sources {
         for change @ (column, sql_type, value) in CHANGES {
             source.execute(&migration(change)).await;
@@ -53,6 +54,7 @@ async fn more_digits_need_no_copy(site: Site) {
             site.assert_rows(column).await;
         }
     }
+
     until_followed(&site.daemon).await;
     site.assert_no_copy(before, "more digits");
     assert_eq!(site.replica.execute(files).await, unchanged);
@@ -62,6 +64,7 @@ async fn more_digits_need_no_copy(site: Site) {
 async fn a_backlog_is_copied_only_if_values_may_have_been_rounded() {
     let mut site = Site::start(1, TABLES).await;
     let before = site.copies();
+
     site.daemon.kill();
     for change in &CHANGES[1..] {
         site.sources[0].execute(&migration(*change)).await;
@@ -72,7 +75,8 @@ async fn a_backlog_is_copied_only_if_values_may_have_been_rounded() {
     site.assert_rows("the backlog").await;
     site.assert_no_copy(before, "the backlog");
 
-    // Version 0.2.0 checked no digits, and neither does a replica whose schema does not follow.
+    // Imitate version 0.2.0, which checked no digits. A replica whose schema does not follow checks
+    // none either.
     site.daemon.kill();
     site.replica
         .execute("UPDATE untorn.layouts SET layout = layout::jsonb - 'are_digits_checked'")
@@ -91,6 +95,7 @@ async fn servers_with_different_scales_keep_their_digits() {
         INSERT INTO t SELECT inet_server_port() * 2000 + i, 1.25, '2020-06-01 12:00:00.125', repeat('x', 600)
         FROM generate_series(1, 2000) i";
     let site = Site::start(2, tables).await;
+
     for change in [
         "ALTER amount TYPE numeric(8, 3)",
         "ALTER amount TYPE numeric(4, 1), ALTER at TYPE timestamp(0)",

@@ -1,5 +1,5 @@
-//! Notes carry the entries of the tables that they change. So the transaction leader follows each migration at
-//! its place in the stream, and needs no query for it.
+//! Notes describe the published tables that a migration changes. So the transaction leader follows
+//! each migration at its place in the stream, without querying the source.
 
 use crate::follow_schema::{Site, until_followed};
 use untorn_pg_client::published::{ALL_ENTRIES, SOME_ENTRIES};
@@ -39,6 +39,8 @@ const MIGRATIONS: [&str; 22] = [
 const LOG: &str = "INSERT INTO log DEFAULT VALUES";
 
 impl Site {
+    /// Asserts that every migration's definitions came from the stream, and that the count of
+    /// copies is still `copies`.
     fn assert_all_from_notes(&self, copies: usize) {
         self.assert_no_copy(copies, "the migrations");
         let log = self.daemon.log();
@@ -55,10 +57,13 @@ async fn migrations_arrive_while_their_source_answers_no_query() {
     let site = Site::start(1, TABLES).await;
     let source = &site.sources[0];
     let copies = site.copies();
+
+    // Leave untorn with only its replication connection.
     source.execute("ALTER ROLE untorn_reader CONNECTION LIMIT 0").await;
     let sessions =
         "FROM pg_stat_activity WHERE usename = 'untorn_reader' AND backend_type = 'client backend'";
     source.execute(&format!("SELECT pg_terminate_backend(pid) {sessions}")).await;
+
     for (count, migration) in (1..).zip(MIGRATIONS) {
         source.execute(&format!("{migration}; {LOG}")).await;
         let is_visible = format!("SELECT 1 FROM log WHERE id = {count}");
@@ -71,6 +76,7 @@ async fn migrations_arrive_while_their_source_answers_no_query() {
         );
         site.assert_rows(migration).await;
     }
+
     source.execute("ALTER ROLE untorn_reader CONNECTION LIMIT -1").await;
     until_followed(&site.daemon).await;
     site.assert_all_from_notes(copies);
@@ -80,9 +86,10 @@ async fn migrations_arrive_while_their_source_answers_no_query() {
 async fn a_backlog_is_followed_one_migration_at_a_time() {
     let mut site = Site::start(1, TABLES).await;
     let copies = site.copies();
+
     site.daemon.kill();
     for migration in MIGRATIONS {
-        // It writes no note, and the next one shows the new file.
+        // VACUUM FULL writes no note, so the migration's note is the first to show the new file.
         if migration.contains("ALTER TABLE t ") {
             site.sources[0].execute("VACUUM FULL t").await;
         }
@@ -147,6 +154,7 @@ async fn the_entries_of_some_tables_are_those_of_the_whole_publication() {
     session.batch_execute("SET jit = off").await.unwrap();
     let all_oids = session.query("SELECT oid FROM pg_class", &[]).await.unwrap();
     let all_oids: Vec<u32> = all_oids.iter().map(|row| row.get(0)).collect();
+
     for definition in [
         "ALL TABLES",
         "ALL TABLES WITH (publish_via_partition_root)",

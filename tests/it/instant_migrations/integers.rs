@@ -1,4 +1,5 @@
-//! A wider integer type changes no value, so the replica rewrites its own table instead of copying it.
+//! A wider integer type changes no value, so the replica rewrites its own table instead of copying
+//! it.
 
 use crate::follow_schema::{Site, until_followed};
 use untorn_support::schema::definitions;
@@ -24,12 +25,16 @@ const MIGRATIONS: [&str; 3] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn no_server_is_copied_and_each_table_is_rewritten_once() {
     let mut site = Site::start(2, TABLES).await;
+
+    // An event trigger records each table that the replica rewrites.
     let recorder = "CREATE SCHEMA untorn_notes_test; CREATE TABLE untorn_notes_test.rewrites (name text);
         CREATE FUNCTION untorn_notes_test.record() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER AS
             'BEGIN INSERT INTO untorn_notes_test.rewrites SELECT pg_event_trigger_table_rewrite_oid()::regclass; END';
         CREATE EVENT TRIGGER untorn_notes_test ON table_rewrite EXECUTE FUNCTION untorn_notes_test.record();
         ALTER EVENT TRIGGER untorn_notes_test ENABLE ALWAYS";
     site.replica.execute(recorder).await;
+
+    // The first server migrates while the daemon runs.
     let before = site.copies();
     for migration in MIGRATIONS {
         site.sources[0].execute(migration).await;
@@ -38,6 +43,7 @@ async fn no_server_is_copied_and_each_table_is_rewritten_once() {
         site.assert_no_copy(before, migration);
     }
 
+    // Subtransactions have different XIDs, but share their transaction's commit time.
     let times = "SELECT count(DISTINCT pg_xact_commit_timestamp(xmin)) FROM (SELECT xmin FROM lines WHERE what = 'd'
         UNION ALL SELECT xmin FROM pg_attribute WHERE attrelid = 'lines'::regclass AND attname = 'n') written";
     assert_eq!(
@@ -46,6 +52,7 @@ async fn no_server_is_copied_and_each_table_is_rewritten_once() {
         "the type arrives with the rows that need it"
     );
 
+    // The second server's migrations arrive as a backlog, and must rewrite nothing again.
     assert!(site.daemon.terminate().success());
     for migration in MIGRATIONS {
         site.sources[1].execute(migration).await;

@@ -3,7 +3,8 @@
 use crate::follow_schema::{Site, until_followed};
 use untorn_support::schema::definitions;
 
-/// The columns have the same values in other rows, so a delete by the wrong key finds one.
+/// `#` stands for the table's name. `id` and `a` have the same values in different rows, so a
+/// delete by the wrong key would remove the wrong row.
 const TABLE: &str = "CREATE TABLE # (id int PRIMARY KEY, a int NOT NULL, b int NOT NULL DEFAULT 0);
     INSERT INTO # SELECT n, 10 - n FROM generate_series(1, 9) n;";
 
@@ -36,6 +37,7 @@ fn for_all_tables(sql: &str) -> String {
 async fn none_is_copied(is_backlog: bool) {
     let mut site = Site::start(1, &for_all_tables(TABLE)).await;
     let before = site.copies();
+
     if is_backlog {
         site.daemon.kill();
     }
@@ -51,6 +53,7 @@ async fn none_is_copied(is_backlog: bool) {
     until_followed(&site.daemon).await;
     site.assert_rows("after the change").await;
 
+    // The new keys must still be known after a restart.
     site.daemon.kill();
     site.sources[0].execute(&for_all_tables("DELETE FROM # WHERE a = 4;")).await;
     site.daemon.start();
@@ -98,12 +101,16 @@ async fn rows_whose_key_is_in_doubt_are_copied() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_skipped_transaction_leaves_no_rows_under_the_earlier_key() {
     let site = Site::start(1, &for_all_tables(TABLE)).await;
+
+    // The replica rejects the update of `t1`. Skipping the transaction must also discard its update
+    // of `t0`, which precedes the change of key.
     site.replica.execute("ALTER TABLE t1 ADD CONSTRAINT own CHECK (b = 0)").await;
     site.sources[0].execute("UPDATE t0 SET b = 1; UPDATE t1 SET b = 1; ALTER TABLE t0 DROP CONSTRAINT t0_pkey, ADD PRIMARY KEY (a)").await;
     let command = regex::Regex::new(r"untorn skip (x\d+)").unwrap();
     let refused = || Some(command.captures(&site.daemon.status()?.to_string())?[1].to_owned());
     let transaction = site.daemon.until("a refused transaction", refused).await;
     assert!(site.daemon.admin_command(&["skip", &transaction]).status.success());
+
     site.sources[0].execute("INSERT INTO t2 VALUES (10, 10)").await;
     site.replica
         .until_rows("SELECT 1 FROM t2 WHERE id = 10 AND NOT EXISTS (SELECT FROM t0 WHERE b = 1)")
@@ -114,6 +121,7 @@ async fn a_skipped_transaction_leaves_no_rows_under_the_earlier_key() {
 async fn a_missing_delete_names_the_key_that_it_was_sent_with() {
     let mut site =
         Site::start(1, &named(&format!("{TABLE} CREATE UNIQUE INDEX by_a ON # (a)"), 0)).await;
+    // The key changes to `a`, and back to `id`.
     for identity in ["USING INDEX by_a", "DEFAULT"] {
         site.sources[0]
             .execute(&format!(
@@ -122,6 +130,9 @@ async fn a_missing_delete_names_the_key_that_it_was_sent_with() {
             .await;
         until_followed(&site.daemon).await;
     }
+
+    // The delete stays prepared, so the promotion lists it. The later row shows that it has
+    // arrived.
     site.sources[0].execute("BEGIN; DELETE FROM t0 WHERE id = 1; PREPARE TRANSACTION 'p'").await;
     site.sources[0].execute("INSERT INTO t0 VALUES (10, 10)").await;
     site.replica.until_rows("SELECT 1 FROM t0 WHERE id = 10").await;

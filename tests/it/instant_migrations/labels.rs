@@ -1,4 +1,5 @@
-//! With one source, a renamed enum label needs no copy, although rows with its old name are on their way.
+//! With one source, a renamed enum label needs no copy, although rows with its old name are on
+//! their way.
 
 use crate::follow_schema::{Site, until_followed};
 use rand::rngs::SmallRng;
@@ -58,6 +59,8 @@ async fn rows_with_the_old_name_are_translated() {
     let mut site = Site::start(1, TABLES).await;
     let before = site.copies();
     let files = site.files().await;
+
+    // This label, and `NULL` below, must be quoted inside arrays.
     let awkward = r#"it''s "x, \y""#;
     let live = [writes(1), rename("a", awkward), writes(2)].concat();
     site.sources[0].execute(&live).await;
@@ -102,7 +105,7 @@ async fn a_name_that_could_mean_another_label_causes_a_copy() {
         assert_eq!(found, is_copied, "{backlog:?}\n{}", site.daemon.log());
     }
 
-    // Its rows arrive when their name is no longer translated.
+    // This transaction's rows arrive when their label's old name is no longer translated.
     let open = site.sources[0].connect().await;
     open.batch_execute(&format!("BEGIN; {}", writes(7))).await.unwrap();
     for (from, to) in [("a", "first"), ("y", "last")] {
@@ -119,6 +122,7 @@ async fn a_copy_with_the_old_name_is_repeated() {
         "CREATE TYPE state AS ENUM ('a'); CREATE TABLE t (id int PRIMARY KEY, state state);
         INSERT INTO t VALUES (1, 'a')";
     let site = Site::start(1, tables).await;
+
     // The lock makes the copy and the rename wait for the same transaction at the replica.
     let reader = site.replica.connect().await;
     reader.batch_execute("BEGIN; LOCK t").await.unwrap();
@@ -128,6 +132,7 @@ async fn a_copy_with_the_old_name_is_repeated() {
     let is_shown =
         |status: &serde_json::Value| status["streams"][0]["tables"][0]["copy_reason"].is_null();
     site.daemon.until_status("the end of the copy", is_shown).await;
+
     site.sources[0].execute(&rename("a", "b")).await;
     site.until_logged("its copy has an enum label that was renamed since").await;
     drop(reader);
@@ -146,6 +151,7 @@ async fn every_history_of_labels_ends_with_the_sources_rows() {
         let mut used = ["a", "b"];
         let mut free = ["x", "y z", "w"];
         let mut history = format!("seed {seed}\n");
+
         for round in 0..6 {
             let is_stopped = random.random_bool(0.3);
             if is_stopped {
@@ -171,6 +177,7 @@ async fn every_history_of_labels_ends_with_the_sources_rows() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rename_that_a_copy_overtakes_is_left_out() {
     let site = Site::start(1, TABLES).await;
+
     // The lock makes all of these wait for the same transaction at the replica.
     let reader = site.replica.connect().await;
     reader.batch_execute("BEGIN; LOCK t").await.unwrap();
@@ -178,6 +185,7 @@ async fn a_rename_that_a_copy_overtakes_is_left_out() {
     site.until_logged("a transaction changed the schema").await;
     let is_read = |status: &serde_json::Value| status.to_string().contains("holds a required lock");
     site.daemon.until_status("the attempt to rename", is_read).await;
+
     // The first of these copies has a name that the source no longer has when it is written.
     for (n, transaction) in
         [(2, rename("b", "w") + &rename("x", "y")), (3, rename("w", "a") + &rename("y", "z"))]
@@ -186,6 +194,7 @@ async fn a_rename_that_a_copy_overtakes_is_left_out() {
         site.sources[0].execute(&(transaction + &writes(n))).await;
         site.daemon.until("the copies", || (site.copies() >= before + 3).then_some(())).await;
     }
+
     drop(reader);
     site.until_same("a name is used again").await;
 }

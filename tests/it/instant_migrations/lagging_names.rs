@@ -18,6 +18,7 @@ const WRITE: &str = "
 const SWAP: &str = "ALTER TABLE @ RENAME x TO spare; ALTER TABLE @ RENAME y TO x; ALTER TABLE @ RENAME spare TO y;";
 const REPLACE: &str = "ALTER TABLE @ RENAME x TO x_old; ALTER TABLE @ ADD x numeric;";
 
+/// Repeats statements for each table, with its name in place of `@`.
 fn for_all_tables(statements: &str) -> String {
     NAMES.map(|name| statements.replace('@', name)).concat()
 }
@@ -29,7 +30,8 @@ impl Site {
         }
     }
 
-    /// Asserts that these two of the replica's columns have the values 1 and 2, and that no row is missing.
+    /// Asserts that these two of the replica's columns have the values 1 and 2, and that no row is
+    /// missing.
     async fn assert_places(&self, columns: &str) {
         self.daemon.until_green();
         for name in NAMES {
@@ -49,6 +51,9 @@ async fn a_rolled_swap_or_replacement_copies_nothing() {
     site.daemon.until_green();
     let before = site.copies();
     let files = site.files().await;
+
+    // Each migration comes with the resulting names of the second and third column. The second
+    // server always migrates while the daemon is down.
     let in_two_steps =
         "ALTER TABLE @ RENAME y TO y_old; COMMIT; ALTER TABLE @ ADD y smallint DEFAULT 3;";
     for (migration, columns) in
@@ -80,6 +85,8 @@ async fn a_server_that_lags_may_be_copied_or_migrate_in_another_way() {
     site.write_everywhere().await;
     site.sources[0].execute(&for_all_tables(SWAP)).await;
     site.assert_places("y, x").await;
+
+    // The second server still has the old names, so its copy must be translated too.
     assert!(site.daemon.admin_command(&["recopy", "--server", "shard-b"]).status.success());
     for _ in 0..10 {
         site.write_everywhere().await;
@@ -94,6 +101,7 @@ async fn a_server_that_lags_may_be_copied_or_migrate_in_another_way() {
     until_followed(&site.daemon).await;
     site.assert_places("y, x").await;
 
+    // The second server gets the same names by another migration.
     site.sources[0].execute(&for_all_tables(REPLACE)).await;
     site.assert_places("y, x_old").await;
     site.sources[1]
@@ -129,12 +137,16 @@ async fn no_name_lags_once_the_servers_agree() {
     let finish = "UPDATE @ SET x = x_old; ALTER TABLE @ DROP x_old;";
     let same_type = "ALTER TABLE @ RENAME x TO x_old; ALTER TABLE @ ADD x int;";
     let at_once = &*format!("{same_type} {finish}");
+
+    // Each case has its own table, and a list of servers with their statements. All cases end with
+    // only the column `x` beside the key.
     let cases: [(&str, &[(usize, &str)]); 4] = [
         ("undone", &[(0, REPLACE), (0, undo)]),
         ("undone_with_copy", &[(0, REPLACE), (0, undo_with_copy)]),
         ("cast_instead", &[(0, REPLACE), (1, "ALTER TABLE @ ALTER x TYPE numeric"), (0, finish)]),
         ("finished_first", &[(0, at_once), (1, same_type), (1, finish)]),
     ];
+
     let create =
         "CREATE TABLE @ (id int PRIMARY KEY, x int); INSERT INTO @ VALUES (inet_server_port(), 1);";
     let site = Site::start(2, &cases.map(|(table, _)| create.replace('@', table)).concat()).await;

@@ -1,5 +1,5 @@
-//! A replica that is behind applies many migrations in one transaction, and runs only the definitions
-//! after the last. The rows from between them need not satisfy those.
+//! A replica that is behind applies many migrations in one transaction, and runs only the
+//! definitions after the last. The rows from between them need not satisfy those.
 
 use crate::follow_schema::{Site, until_followed};
 use std::time::Duration;
@@ -97,6 +97,7 @@ async fn a_partition_is_detached_only_by_the_transaction_of_its_rows() {
     let tables = "CREATE TABLE t (n int) PARTITION BY RANGE (n); CREATE TABLE t_rest PARTITION OF t DEFAULT;
         CREATE TABLE t_low PARTITION OF t FOR VALUES FROM (0) TO (10); INSERT INTO t VALUES (1), (99)";
     let site = Site::start(1, tables).await;
+
     // A reader could miss a short state, so this records each transaction that moves a partition.
     let recorder = "CREATE SCHEMA untorn_notes_test; CREATE TABLE untorn_notes_test.altering (id xid8);
         CREATE FUNCTION untorn_notes_test.record() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
@@ -105,6 +106,7 @@ async fn a_partition_is_detached_only_by_the_transaction_of_its_rows() {
         CREATE EVENT TRIGGER untorn_notes_test ON ddl_command_end EXECUTE FUNCTION untorn_notes_test.record();
         ALTER EVENT TRIGGER untorn_notes_test ENABLE ALWAYS";
     site.replica.execute(recorder).await;
+
     let before = site.copies();
     for migration in [
         "ALTER TABLE t DETACH PARTITION t_low; INSERT INTO t_low VALUES (15);
@@ -137,6 +139,9 @@ async fn a_referenced_partition_gets_a_new_name_and_bounds_while_its_parent_is_r
     let migration = "ALTER TABLE uses DROP CONSTRAINT uses_n_fkey; ALTER TABLE t DETACH PARTITION t_10;
         ALTER TABLE t_10 RENAME TO t_20; INSERT INTO t_20 VALUES (15);
         ALTER TABLE t ATTACH PARTITION t_20 FOR VALUES FROM (0) TO (20); ALTER TABLE uses ADD FOREIGN KEY (n) REFERENCES t";
+
+    // The count must go straight from 1 to 2. It would be 0 if the reader saw the partition
+    // detached.
     let reader = site.replica.connect().await;
     let read = async {
         loop {

@@ -88,6 +88,8 @@ const MIGRATIONS: [&str; 14] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn none_is_copied_with_event_triggers() {
     let site = none_is_copied(&[]).await;
+
+    // These commands give the tables new files, but change no value.
     let before = site.copies();
     for statement in
         ["VACUUM FULL archive.orders", "CLUSTER base USING base_pkey", "VACUUM FULL happenings"]
@@ -115,6 +117,7 @@ async fn none_is_copied(options: &[&str]) -> Site {
         site.assert_rows(migration).await;
         site.assert_no_copy(before, migration);
     }
+
     assert_eq!(definitions(&site.replica), definitions(&site.sources[0]));
     // As at the source, a new type rebuilds the partial index.
     let now = site.files().await;
@@ -152,12 +155,16 @@ async fn a_default_appears_with_its_transaction_and_in_older_snapshots() {
     let tables = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2); CREATE TABLE log (LIKE t INCLUDING ALL)";
     for options in [&[], POLLING] {
         let site = Site::start_with(1, tables, options).await;
+
+        // This snapshot predates the migration, and must see the default in both old rows.
         let report = site.replica.connect().await;
         report.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await.unwrap();
         let migration = "SET LOCAL synchronous_commit = off; ALTER TABLE t ADD paid boolean NOT NULL DEFAULT false;
             UPDATE t SET paid = true WHERE id = 1; INSERT INTO log VALUES (1)";
         site.sources[0].execute(migration).await;
         site.replica.until_rows("TABLE log").await;
+
+        // Equal commit times show that the column and the rows came in one transaction.
         let times = "SELECT count(DISTINCT pg_xact_commit_timestamp(xmin)) FROM (
             SELECT xmin FROM log UNION ALL SELECT xmin FROM t WHERE paid
             UNION ALL SELECT xmin FROM pg_attribute WHERE attrelid = 't'::regclass AND attname = 'paid') written";
@@ -170,6 +177,7 @@ async fn a_default_appears_with_its_transaction_and_in_older_snapshots() {
             assert_eq!(site.replica.execute(times).await, ["1"]);
         }
 
+        // A prepared migration arrives before the source's catalog shows its column.
         let before = site.copies();
         let source = &site.sources[0];
         source.execute("BEGIN; ALTER TABLE t ADD n int DEFAULT 4; INSERT INTO t VALUES (3); PREPARE TRANSACTION 'p'").await;
@@ -187,6 +195,8 @@ async fn a_later_default_stays_out_of_the_first_rows_of_a_new_table() {
     let tables =
         "CREATE DOMAIN seven AS int DEFAULT 7; CREATE TABLE replaced (id int, c int DEFAULT 5)";
     let site = Site::start(1, tables).await;
+
+    // In each case, row 1 predates the column and must keep its NULL.
     let default = "ADD c int, ALTER c SET DEFAULT 5";
     for (table, create, change) in [
         ("plain", "CREATE TABLE plain (id int PRIMARY KEY)", default),
@@ -210,7 +220,8 @@ async fn a_later_default_stays_out_of_the_first_rows_of_a_new_table() {
         site.assert_rows(&migration).await;
     }
 
-    // Several new tables are created at once, and an old one is altered before its rows are applied.
+    // Several new tables are created at once, and an old one is altered before its rows are
+    // applied.
     let typed = |table| {
         format!(
             "INSERT INTO {table} VALUES (3); ALTER TABLE {table} ADD d int; ALTER TABLE {table} ALTER d TYPE seven;
@@ -227,7 +238,8 @@ async fn a_later_default_stays_out_of_the_first_rows_of_a_new_table() {
     assert_eq!(definitions(&site.replica), definitions(&site.sources[0]));
 }
 
-/// A reading of the publication can show a table before the stream has sent its rows. With notes, it is held back.
+/// A reading of the publication can show a table before the stream has sent its rows. With notes,
+/// it is held back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_later_default_stays_out_of_rows_that_the_stream_sends_late() {
     for options in [&[], POLLING] {
@@ -267,9 +279,13 @@ async fn no_type_or_key_is_rewritten_unless_the_source_has() {
         INSERT INTO t VALUES (inet_server_port(), '2020-06-01 12:00', 'A@b', '10.0.0.1/32', '<?xml version=\"1.0\"?><p/>', '01')";
     for servers in [1, 2] {
         let mut site = Site::start(servers, tables).await;
+
+        // Between `timestamp` and `timestamptz`, PostgreSQL avoids a rewrite only under UTC. The
+        // time zone of untorn's role must not matter.
         site.daemon.kill();
         site.replica.execute("ALTER ROLE untorn_writer SET timezone = 'Asia/Tokyo'; ALTER ROLE postgres SET timezone = 'UTC'").await;
         site.daemon.start();
+
         let before = site.copies();
         let files = site.files().await;
         let write = "INSERT INTO t SELECT max(id) + 100000, '2021-06-01 12:00', 'C@d', '10.1.0.0/16' FROM t";
@@ -289,7 +305,8 @@ async fn no_type_or_key_is_rewritten_unless_the_source_has() {
         let now = site.files().await;
         assert!(now.iter().all(|file| files.contains(file)), "{files:?} {now:?}");
 
-        // This needs no rewrite either, but the replica lacks the declaration.
+        // This needs no rewrite either. But the text includes the XML declaration, which the
+        // replica's value lacks.
         for source in &site.sources {
             source.execute("ALTER TABLE t ALTER page TYPE text").await;
         }
@@ -306,6 +323,7 @@ async fn rows_without_a_key_are_found_after_a_change_of_type_without_a_rewrite()
     site.daemon.kill();
     site.replica.execute("ALTER ROLE untorn_writer SET timezone = 'Asia/Tokyo'; ALTER ROLE postgres SET timezone = 'UTC'").await;
     site.daemon.start();
+
     let before = site.copies();
     let write = "UPDATE t SET at = at + '1 hour' WHERE at < '2020-06-04'; DELETE FROM t WHERE ctid = (SELECT min(ctid) FROM t)";
     for change in ["ALTER at TYPE timestamptz, ALTER net TYPE inet", "ALTER at TYPE timestamp"] {
@@ -348,6 +366,7 @@ async fn a_table_takes_the_place_of_another() {
         site.assert_no_copy(before, migration);
     }
 
+    // The replica has its own table of the new name. untorn must report that, and leave it alone.
     site.replica.execute("CREATE TABLE own AS SELECT 'kept' AS what").await;
     site.sources[0].execute("ALTER TABLE t_old RENAME TO own; INSERT INTO own VALUES (7)").await;
     let is_reported =

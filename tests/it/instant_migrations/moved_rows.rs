@@ -1,4 +1,7 @@
 //! A migration that moves rows to another table shows each of them exactly once to every reader.
+//!
+//! A query that ends in `HAVING EXISTS (TABLE target)` returns no row until the target table has
+//! rows. Polling it thus yields the first observed state in which the move is visible.
 
 use crate::follow_schema::{POLLING, Site, until_followed};
 use std::collections::BTreeMap;
@@ -27,8 +30,8 @@ async fn start_with_keys(tables: &str, options: &[&str], keys: &str) -> Site {
     Site { daemon, sources, replica }
 }
 
-/// Drops a table at the first source, and reads it until it has `remaining` rows. Each position of the
-/// replica must have one number of rows.
+/// Drops a table at the first source, and reads it until it has `remaining` rows. The number of
+/// rows may change only together with the replica's position.
 async fn drop_while_reading(site: &Site, table: &str, remaining: i64) {
     let reader = site.replica.connect().await;
     let query = format!("SELECT position, (SELECT count(*) FROM {table}) FROM untorn.progress");
@@ -93,6 +96,7 @@ async fn rows_that_leave_the_default_partition_stay_visible() {
     let tables = "CREATE TABLE events (id int PRIMARY KEY) PARTITION BY RANGE (id);
         CREATE TABLE rest PARTITION OF events DEFAULT; INSERT INTO events SELECT generate_series(0, 899)";
     let site = Site::start(1, tables).await;
+
     let reader = site.replica.connect().await;
     let read = async {
         loop {
@@ -101,6 +105,7 @@ async fn rows_that_leave_the_default_partition_stay_visible() {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     };
+
     let split = async {
         for n in 1..4 {
             let migration = format!(
@@ -117,6 +122,7 @@ async fn rows_that_leave_the_default_partition_stay_visible() {
                 .await;
         }
     };
+
     tokio::select! {
         () = read => {}
         () = split => {}
@@ -132,7 +138,9 @@ async fn a_transaction_is_not_torn_because_one_of_its_tables_is_dropped_later() 
     let mut site = Site::start(1, tables).await;
     site.daemon.kill();
     let source = &site.sources[0];
-    // The daemon reads the catalog long before its stream reaches the second transaction, and then the drop.
+
+    // The daemon reads the catalog long before its stream reaches the second transaction, and then
+    // the drop.
     let backlog = |from: i32| {
         format!(
             "DO $$ BEGIN FOR n IN {from}..{from} + 9999 LOOP INSERT INTO kept VALUES (n); COMMIT; END LOOP; END $$"
@@ -143,6 +151,8 @@ async fn a_transaction_is_not_torn_because_one_of_its_tables_is_dropped_later() 
     source.execute(&backlog(20_000)).await;
     source.execute("DROP TABLE dropped").await;
     site.daemon.start();
+
+    // Read until the query fails, which it does once the table is dropped.
     let reader = site.replica.connect().await;
     let is_torn = "SELECT EXISTS (SELECT FROM kept WHERE id = 0) <> EXISTS (TABLE dropped)";
     while let Ok(row) = reader.query_one(is_torn, &[]).await {
@@ -159,6 +169,8 @@ async fn a_dropped_table_loses_its_rows_although_the_migration_is_postponed() {
         CREATE TABLE large (id int PRIMARY KEY, filler text); CREATE TABLE unlogged AS SELECT 1 AS id;
         INSERT INTO parted VALUES (1), (2); INSERT INTO large SELECT generate_series(1, 5000), repeat('x', 1000)";
     let site = Site::start(1, tables).await;
+
+    // The reader's locks postpone the DDL at the replica.
     let reader = site.replica.connect().await;
     reader.batch_execute("BEGIN; TABLE busy; TABLE parted").await.unwrap();
     let source = &site.sources[0];
@@ -173,8 +185,10 @@ async fn a_dropped_table_loses_its_rows_although_the_migration_is_postponed() {
         GRANT SELECT ON orders TO PUBLIC";
     source.execute(migration).await;
     site.replica.until_rows("SELECT 1 FROM orders WHERE id = 3").await;
+    // The dropped table has been emptied. The table that only became unlogged keeps its row.
     let left = "SELECT pg_relation_size('large'), count(*) FROM unlogged";
     assert_eq!(site.replica.execute(left).await, ["0|1"], "{}", site.daemon.log());
+
     drop(reader);
     source.execute("DROP TABLE unlogged").await;
     until_followed(&site.daemon).await;
@@ -209,6 +223,9 @@ async fn rows_wait_for_a_reader_if_their_migration_moves_rows_or_values() {
     let site = Site::start(1, &tables).await;
     let source = &site.sources[0];
     let attach = "ALTER TABLE events ATTACH PARTITION first FOR VALUES IN (1); DELETE FROM archive";
+
+    // Each case has the table that a reader locks, the migration, and a query. That query has no
+    // row until the migration's rows are visible, and then counts what is in the wrong place.
     for (read, migration, remaining) in [
         (
             "t",
@@ -226,7 +243,7 @@ async fn rows_wait_for_a_reader_if_their_migration_moves_rows_or_values() {
             |status: &serde_json::Value| status.to_string().contains(&format!("process {process}"));
         site.daemon.until_status("the reader", names_reader).await;
         assert!(site.replica.execute(remaining).await.is_empty(), "{migration}");
-        // The catalog that the replica is to be migrated to is no longer the newest.
+        // A further migration makes the source's catalog newer than the one that is waiting.
         source
             .execute(&format!(
                 "CREATE VIEW view_of_{read} AS SELECT 1; GRANT SELECT ON t TO PUBLIC"

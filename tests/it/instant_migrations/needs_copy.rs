@@ -2,6 +2,7 @@
 
 use crate::follow_schema::{POLLING, Site, until_followed};
 
+/// Each case runs on a table of its own, whose name replaces `#`.
 const CASES: [&str; 14] = [
     "ALTER TABLE # RENAME a TO x; ALTER TABLE # RENAME b TO a; ALTER TABLE # RENAME x TO b; UPDATE # SET a = 5",
     "ALTER TABLE # RENAME a TO x; ALTER TABLE # RENAME b TO a; ALTER TABLE # RENAME x TO b; UPDATE # SET a = 5;
@@ -29,26 +30,29 @@ async fn no_value_ends_up_in_another_column() {
     let named = |sql: &str, number: usize| sql.replace('#', &format!("t{number}"));
     let tables: String = (0..CASES.len()).map(|number| named(table, number)).collect();
     let site = Site::start(1, &format!("{tables} CREATE TABLE log (id int PRIMARY KEY)")).await;
+
     // The prepared ones come first, so that no earlier case still holds the readers.
     let mut cases = Vec::from_iter(CASES.iter().enumerate());
     cases.sort_by_key(|(_, case)| !case.contains("PREPARE"));
     for (number, case) in cases {
         site.sources[0].execute(&named(case, number)).await;
         if case.contains("PREPARE") {
-            // The stream reads the catalog while that does not show the transaction.
+            // The stream reads the catalog while the prepared transaction is still invisible there.
             site.sources[0].execute(&format!("INSERT INTO log VALUES ({number})")).await;
             site.replica.until_rows(&format!("SELECT 1 FROM log WHERE id = {number}")).await;
             site.sources[0].execute("COMMIT PREPARED 'p'").await;
             until_followed(&site.daemon).await;
         }
     }
+
     until_followed(&site.daemon).await;
     site.assert_rows("all cases").await;
     let log = site.daemon.log();
     let is_copied = |number: &usize| {
         log.contains(&format!("a table needs a new copy table=\"public.t{number}\""))
     };
-    // The rewrite, and the prepared transactions, whose rows arrive before the catalog shows their columns.
+    // Only the rewrite and the prepared transactions need copies. The rows of the latter arrive
+    // before the catalog shows their columns.
     assert_eq!(Vec::from_iter((0..CASES.len()).filter(is_copied)), [5, 8, 9], "{log}");
 }
 
@@ -62,6 +66,9 @@ async fn a_rewrite_is_not_mistaken_for_vacuum_full() {
         until_followed(&site.daemon).await;
         site.assert_rows(statements).await;
     };
+
+    // These migrations change rows that the stream does not carry, so the replica must get them in
+    // another way.
     let trigger = "ALTER EVENT TRIGGER untorn_notes_untorn_reader_rewrite";
     let unlogged = "ALTER TABLE t SET UNLOGGED; INSERT INTO t SELECT max(id) + 1 FROM t; ALTER TABLE t SET LOGGED";
     migrate(unlogged).await;

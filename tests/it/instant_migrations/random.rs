@@ -74,6 +74,8 @@ async fn run_history(seed: u64) {
     let schema =
         "CREATE TABLE t (id int PRIMARY KEY, a int, b int); CREATE TABLE u (LIKE t INCLUDING ALL)";
     let mut site = Site::start_with(servers, schema, options).await;
+
+    // Draw the migrations in advance. `states[n]` describes the tables after the first `n` of them.
     let table = |name| Table { name, columns: vec!["a", "b"] };
     let mut states = vec![vec![table("t"), table("u")]];
     let mut statements = Vec::new();
@@ -83,13 +85,15 @@ async fn run_history(seed: u64) {
         states.push(tables);
     }
 
+    // The number of migrations that each server has run.
     let mut done = vec![0; servers];
     let mut history = format!("seed {seed}\n");
     let mut is_running = true;
     while done.iter().any(|count| *count < MIGRATIONS) {
         let server = random.random_range(0..servers);
         let mut transaction = draw_writes(&mut random, &states[done[server]], server);
-        // The tables of a server that is far behind could have the names of the others' other tables.
+        // The servers stay within one migration of each other. Otherwise, one name could mean
+        // different tables on different servers.
         let limit = MIGRATIONS.min(done.iter().min().unwrap() + if servers > 1 { 1 } else { 3 });
         while done[server] < limit && random.random_bool(0.6) {
             transaction += &statements[done[server]];
@@ -98,6 +102,8 @@ async fn run_history(seed: u64) {
         }
         site.sources[server].execute(&transaction).await;
         history += &format!("{server}: {transaction}\n");
+
+        // Kill or start the daemon, compare the rows if all servers agree, or just pause.
         match random.random_range(0..12) {
             0 if is_running => site.daemon.kill(),
             1..4 if !is_running => site.daemon.start(),
@@ -115,6 +121,7 @@ async fn run_history(seed: u64) {
         is_running = !is_running;
         history += &format!("running: {is_running}\n");
     }
+
     if !is_running {
         site.daemon.start();
     }

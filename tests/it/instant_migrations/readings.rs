@@ -21,6 +21,7 @@ async fn a_stream_asks_nothing_about_migrations_that_were_reported() {
     until_followed(&site.daemon).await;
     let before = site.copies();
 
+    // All migrations commit while the daemon is frozen, so its next reading sees them all.
     site.daemon.signal("STOP");
     let session = site.sources[0].connect().await;
     for n in 0..MIGRATIONS {
@@ -34,8 +35,10 @@ async fn a_stream_asks_nothing_about_migrations_that_were_reported() {
     until_followed(&site.daemon).await;
     site.assert_rows("the series").await;
     site.assert_no_copy(before, "the series");
+
     // The stream's queries: whether a transaction is visible, and what a table's key is.
     for pattern in ["pg_stat_replication.*transactionid", r"indisreplident.*\) AS keys\s+FROM"] {
+        // Role 10 is the bootstrap superuser, as which the test itself connects.
         let calls = "SELECT coalesce(sum(calls), 0)::int8 FROM pg_stat_statements WHERE userid <> 10 AND query ~ $1";
         let calls: i64 = statistics.query_one(calls, &[&pattern]).await.unwrap().get(0);
         assert!(calls < MIGRATIONS / 2, "{calls} calls: {pattern}");

@@ -1,4 +1,5 @@
-//! A server that drops, replaces or truncates a shared table costs only the other servers' keys.
+//! When one server drops, replaces or truncates a shared table, untorn reads only the keys of the
+//! other servers, not their rows.
 
 use crate::follow_schema::{Site, until_followed};
 use serde_json::Value;
@@ -19,6 +20,7 @@ const WRITES: &str = "DELETE FROM large WHERE id = (SELECT max(id) FROM large);
     ANALYZE large, small";
 
 impl Site {
+    /// Counts the copies that have read only a table's keys.
     fn key_copies(&self) -> usize {
         self.daemon.log().matches("finished reading a table's keys").count()
     }
@@ -29,7 +31,8 @@ impl Site {
             .await;
     }
 
-    /// Returns the transactions that wrote some rows of `large` at the replica, none of the first source.
+    /// Returns `id` and `xmin` for a sample of the replica's rows of `large`, excluding the first
+    /// source's. The result changes if those rows are written again.
     async fn writers_of_other_rows(&self) -> Vec<String> {
         let port = self.sources[0].port();
         let query = format!(
@@ -60,6 +63,8 @@ async fn a_rolled_drop_copies_no_rows() {
     let mut site = Site::start(3, TABLES).await;
     let before = site.copies();
     let writers = site.writers_of_other_rows().await;
+
+    // The first server drops the tables while the third one's keys cannot be read yet.
     let migration =
         "UPDATE large SET note = 'last' WHERE id % 100 = 2; INSERT INTO moved TABLE large;
         DROP TABLE large, small, unused";
@@ -67,12 +72,15 @@ async fn a_rolled_drop_copies_no_rows() {
     site.sources[0].execute(migration).await;
     site.until_reason("only the keys are read").await;
     site.daemon.until("the second server's keys", || (site.key_copies() == 2).then_some(())).await;
+
     // The second server's changes follow its snapshot, and the third one's precede it.
     site.sources[1].execute(WRITES).await;
     site.sources[2].execute(WRITES).await;
     site.daemon.kill();
     site.daemon.start();
     drop(delay);
+
+    // Of the 6,000 rows, `WRITES` has deleted two. The moved rows must not be counted twice.
     let total =
         "SELECT count(*) FROM (TABLE moved UNION ALL TABLE large) t HAVING EXISTS (TABLE moved)";
     assert_eq!(site.replica.until_rows(total).await, ["5998"], "{}", site.daemon.log());
@@ -115,7 +123,7 @@ async fn a_truncated_or_replaced_table_is_copied_from_its_server_alone() {
 async fn a_shared_key_loses_only_the_version_of_the_server_that_drops_it() {
     let site = Site::start(3, "CREATE TABLE t (id int PRIMARY KEY, server int)").await;
     let before = site.copies();
-    // The first version of a key is anonymous, and the last one is visible.
+    // The server of a key's first version is not recorded. The last version is the visible one.
     for (server, ids) in [(1, "2, 4"), (0, "1, 2, 3, 4, 5"), (2, "1, 3, 4, 6"), (1, "3")] {
         let insert = format!("INSERT INTO t SELECT unnest(ARRAY[{ids}]), {server}");
         site.sources[server].execute(&insert).await;
@@ -125,6 +133,9 @@ async fn a_shared_key_loses_only_the_version_of_the_server_that_drops_it() {
             ))
             .await;
     }
+
+    // Only keys 3 and 4 remain shared. Keys 5 and 6 each had one server, so their absence shows
+    // that a step has arrived.
     site.sources[0].execute("DROP TABLE t").await;
     let rows = "SELECT string_agg(id || ':' || server, ' ' ORDER BY id) FROM t";
     let without = |id| format!("{rows} HAVING every(id <> {id})");
@@ -144,6 +155,7 @@ async fn rows_are_copied_if_keys_are_not_enough() {
     site.sources[0].execute("DROP TABLE lines").await;
     site.until_logged("it is copied from all servers, because it has no key").await;
 
+    // The replica lacks rows of the other servers, which their keys cannot restore.
     site.replica.execute("DELETE FROM small WHERE id % 10 = 1").await;
     site.sources[0].execute("DROP TABLE small").await;
     site.until_logged("the table lacks a key that another server has").await;

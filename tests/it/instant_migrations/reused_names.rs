@@ -111,6 +111,8 @@ async fn rows_that_arrive_before_their_commit_do_not_go_to_a_dropped_namesake() 
     let source = &site.sources[0];
     source.execute("ALTER TABLE t DROP c").await;
     until_followed(&site.daemon).await;
+
+    // The large update is streamed before its commit. The row in `log` shows that it has arrived.
     let migration = source.connect().await;
     migration
         .batch_execute("BEGIN; ALTER TABLE t ADD c text; UPDATE t SET c = 'new'")
@@ -155,6 +157,7 @@ async fn the_replicas_own_objects_pass_to_a_successor() {
             + "CREATE TABLE w (id int PRIMARY KEY, c text); INSERT INTO w VALUES (1, 'old')"),
     )
     .await;
+
     site.replica.execute("CREATE INDEX own_index ON t (a); CREATE VIEW own AS SELECT id, c FROM p JOIN w USING (id)").await;
     let replace = "ALTER TABLE w DROP c, ADD c text DEFAULT 'new'";
     site.sources[0].execute(&format!("DROP TABLE t, p; {} {replace}", tables(", b int"))).await;

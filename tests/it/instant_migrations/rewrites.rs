@@ -61,6 +61,8 @@ async fn a_rolled_rewrite_copies_each_row_once() {
             .await;
     }
     until_followed(&site.daemon).await;
+
+    // Each migration comes with the number of times that the replica may rewrite its table.
     let file = "SELECT relfilenode FROM pg_class WHERE relname = 't'";
     for (migration, rewrites) in [
         ("ALTER TABLE t ADD token uuid DEFAULT gen_random_uuid()", 0),
@@ -83,7 +85,8 @@ async fn a_rolled_rewrite_copies_each_row_once() {
         site.assert_rows(migration).await;
         files.extend(site.replica.execute(file).await);
         files.dedup();
-        // The first server's constant is every old row's value at first.
+        // `now()` gives each server its own constant. All old rows get the first server's, so only
+        // the other two servers are copied.
         let expected = if migration.contains("now()") { 4000 } else { 6000 };
         let found = (site.daemon.copied_rows() - before, files.len() - 1);
         assert_eq!(found, (expected, rewrites), "{migration}\n{}", site.daemon.log());
@@ -95,6 +98,8 @@ async fn changes_during_the_copy_are_kept_and_survive_a_kill() {
     let mut site = start(2, 20, &[]).await;
     site.sources[0].execute("UPDATE t SET code = id").await;
     site.daemon.until_green();
+
+    // Delay the rewrite's copy, and change rows on both servers meanwhile.
     let before = site.copies();
     let open = site.sources[0].delay_copies().await;
     let migration = r#"DELETE FROM t WHERE id = 0; UPDATE t SET id = 300 WHERE id = 3;
@@ -111,9 +116,12 @@ async fn changes_during_the_copy_are_kept_and_survive_a_kill() {
     ] {
         site.sources[server].execute(statements).await;
     }
+
+    // Readers still see the state from before the migration, also after a kill.
     site.daemon.kill();
     site.daemon.start();
     assert_eq!(site.replica.execute("SELECT count(*), (TABLE log) FROM t").await, ["40|NULL"]);
+
     drop(open);
     site.until_equal(migration).await;
     assert_eq!(site.copies() - before, 1, "{}", site.daemon.log());
@@ -143,6 +151,8 @@ async fn a_rewrite_that_may_change_keys_reads_only_the_keys_of_other_servers() {
     let changes_keys = "because the statement may have changed the keys";
     let other_rows = "because rows may have been added or deleted unseen";
     let trigger = "ALTER EVENT TRIGGER untorn_notes_untorn_reader_rewrite";
+
+    // Each case has the reason that untorn must log for not trusting the keys.
     for (statements, cause) in [
         ("ALTER TABLE t ALTER id TYPE int USING id + 300; UPDATE t SET n = 1", changes_keys),
         (
@@ -195,6 +205,7 @@ async fn the_replica_asks_for_all_servers_if_it_lacks_a_key() {
     let site = start(2, 5, &[]).await;
     site.replica.execute("DELETE FROM t WHERE id IN (3, 4)").await;
     let migration = "DO $$ BEGIN ALTER TABLE t ALTER id TYPE bigint, ALTER n TYPE numeric; END $$";
+    // First the rewritten server is copied, and then both servers are.
     assert_eq!(site.copies_for(0, migration).await, 3);
     site.assert_logged("the server's copy has other keys than its old rows");
 }
@@ -220,6 +231,7 @@ async fn a_rewrite_may_come_with_other_changes() {
         source.execute(prepare).await;
     }
     until_followed(&site.daemon).await;
+
     for (statements, copies) in [
         ("ALTER TABLE t DROP CONSTRAINT t_n_check, ALTER n TYPE int USING n * 10", 1),
         ("ALTER TYPE size ADD VALUE 'l'; COMMIT; ALTER TABLE t ALTER size TYPE size USING 'l'", 1),
@@ -228,6 +240,7 @@ async fn a_rewrite_may_come_with_other_changes() {
     ] {
         assert_eq!(site.copies_for(0, statements).await, copies, "{}", site.daemon.log());
     }
+
     let prepared =
         "BEGIN; ALTER TABLE t ALTER id TYPE bigint USING id + 300; PREPARE TRANSACTION 'p'";
     site.sources[0].execute(prepared).await;
@@ -246,6 +259,7 @@ async fn partitions_and_referencing_tables_are_copied_once() {
     let site = Site::start(2, tables).await;
     // The first server has no rows in this partition.
     site.copies_for(1, "INSERT INTO p VALUES (1, 1, 'y')").await;
+
     let before = site.daemon.copied_rows();
     let migration = "ALTER TABLE p ALTER id TYPE bigint, ADD r float8 DEFAULT random();
         ALTER TABLE child ALTER id TYPE bigint, ALTER parent TYPE bigint, ADD r float8 DEFAULT random()";
@@ -275,6 +289,7 @@ async fn rewrites_under_load_keep_every_row() {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     };
+
     let before = site.copies();
     let migrate = async {
         for change in
@@ -288,6 +303,7 @@ async fn rewrites_under_load_keep_every_row() {
         }
         is_done.store(true, Relaxed);
     };
+
     tokio::join!(write(0), write(1), migrate);
     site.until_equal("under load").await;
     assert_eq!(site.copies() - before, 4, "{}", site.daemon.log());
@@ -299,6 +315,8 @@ async fn an_altered_table_is_not_locked_while_another_ones_copy_is_written() {
     let source = &site.sources[0];
     source.execute("CREATE VIEW joined AS SELECT id, note FROM log JOIN t USING (id)").await;
     until_followed(&site.daemon).await;
+
+    // Delay the copy of `t`, so that it and the migration of `log` end the same hold.
     let before = site.copies();
     let open = source.delay_copies().await;
     source
@@ -309,12 +327,15 @@ async fn an_altered_table_is_not_locked_while_another_ones_copy_is_written() {
     drop(open);
     until_followed(&site.daemon).await;
     site.assert_rows("one hold").await;
-    // Subtransactions get their XIDs in order, and a table's row in the catalog changes with a new column.
+
+    // Subtransactions get their XIDs in order, and a table's row in the catalog changes with a new
+    // column.
     let is_copy_first =
         "SELECT age(t.xmin) > age(c.xmin) FROM t, pg_class c WHERE id = 6 AND relname = 'log'";
     assert_eq!(site.replica.execute(is_copy_first).await, ["t"], "{}", site.daemon.log());
 
-    // A reader makes that attempt fail after it has written the copy.
+    // A reader of `log` makes the replica's transaction fail after it has written the copy. The
+    // retry must not read the source again.
     let reader = site.replica.connect().await;
     reader.batch_execute("BEGIN; TABLE log").await.unwrap();
     let pid: i32 = reader.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
@@ -339,6 +360,7 @@ async fn a_rolled_rewrite_of_keys_or_names_copies_each_row_once() {
         source.execute("ALTER TABLE t ADD paid int DEFAULT 0, ADD state text DEFAULT 'open'").await;
     }
     until_followed(&site.daemon).await;
+
     let write =
         "UPDATE t SET code = id WHERE id % 2 = 0; DELETE FROM t WHERE id = (SELECT min(id) FROM t);
         INSERT INTO t (id) SELECT max(id) + 3 FROM t";

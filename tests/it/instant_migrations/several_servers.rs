@@ -20,10 +20,15 @@ async fn a_rename_is_a_rename_while_only_some_servers_have_made_it() {
         source.execute(&format!("INSERT INTO app.t VALUES ({id}, 'first')")).await;
     }
     site.daemon.until_green();
+
+    // A true rename keeps the replica's files, and the OIDs of its constraints.
     let before = site.copies();
     let files = site.files().await;
     let constraints = "SELECT oid FROM pg_constraint WHERE oid >= 16384 AND contype IN ('c', 'f', 'p') ORDER BY 1";
     let kept = site.replica.execute(constraints).await;
+
+    // After each server's migration, every server writes under the names that it has then. All rows
+    // must arrive under the new names.
     let migration = "ALTER TABLE app.t RENAME note TO remark; ALTER TABLE app.t RENAME id TO number;
         ALTER TABLE app.t ADD paid boolean NOT NULL DEFAULT false; ALTER TABLE app.t ALTER paid DROP DEFAULT;
         ALTER TABLE app.t RENAME TO orders; ALTER SCHEMA app RENAME TO shop";
@@ -41,6 +46,7 @@ async fn a_rename_is_a_rename_while_only_some_servers_have_made_it() {
             source.execute(&insert).await;
             expected.push(format!("{id}|{}", if is_migrated { "new|t" } else { "old|f" }));
         }
+
         site.daemon.until_green();
         let rows =
             site.replica.execute("SELECT number, remark, paid FROM shop.orders ORDER BY 1").await;
@@ -53,6 +59,7 @@ async fn a_rename_is_a_rename_while_only_some_servers_have_made_it() {
             site.daemon.start();
         }
     }
+
     until_followed(&site.daemon).await;
     site.assert_rows("all have migrated").await;
     site.assert_no_copy(before, "all have migrated");
@@ -75,6 +82,7 @@ async fn a_server_that_lags_is_copied_under_the_new_names() {
         site.sources[0].execute(&migration).await;
     }
     site.daemon.until_green();
+
     for table in ["public.t_renamed", "public.small_renamed"] {
         assert!(site.daemon.admin_command(&["recopy", "--table", table]).status.success());
     }
@@ -107,9 +115,11 @@ async fn servers_with_different_defaults_or_partitions_get_the_right_values() {
         source.execute(&partition).await;
     }
     site.daemon.until_green();
+
     for (id, source) in (1..).zip(&site.sources) {
         source.execute(&format!("INSERT INTO p VALUES ({id}0, 6)")).await;
         site.daemon.until_green();
+        // The servers give their old rows different values in `own` and `first`.
         let default = if id == 1 { "DEFAULT 1" } else { "" };
         let migration = format!(
             "ALTER TABLE t ADD own int DEFAULT {id}, ADD first int {default}; ALTER TABLE t ALTER own DROP DEFAULT;
@@ -144,6 +154,8 @@ async fn a_server_keeps_its_tables_while_another_swaps_them() {
     let site = Site::start(2, tables).await;
     site.sources[0].execute("ALTER TABLE t RENAME TO t_old").await;
     site.daemon.until_green();
+
+    // Each of the four rows must be in exactly one of the tables at all times.
     let reader = site.replica.connect().await;
     let read = async {
         let count =
@@ -156,6 +168,7 @@ async fn a_server_keeps_its_tables_while_another_swaps_them() {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
+
     let migrate = async {
         site.sources[0].execute("ALTER TABLE t_new RENAME TO t").await;
         site.replica.until_rows("SELECT 1 FROM pg_class WHERE relname = 't'").await;
@@ -166,6 +179,7 @@ async fn a_server_keeps_its_tables_while_another_swaps_them() {
         () = read => {}
         () = migrate => {}
     }
+
     site.daemon.until_green();
     site.assert_rows("swapped at one server").await;
 }

@@ -56,6 +56,7 @@ use untorn_core::record::{
     SourceTransactionId,
 };
 
+/// Runs one line of a script, and returns its trace.
 pub fn run(world: &mut World, line: &str) -> Result<Vec<String>, String> {
     let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
     match word.strip_suffix(':') {
@@ -73,6 +74,7 @@ pub fn run(world: &mut World, line: &str) -> Result<Vec<String>, String> {
     Ok(std::mem::take(&mut world.lines))
 }
 
+/// Runs any command other than a stream's report. `word` is the line's first word.
 fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
     let now = world.now;
     match word {
@@ -311,6 +313,7 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Runs `subscribe`, `adopt` or `tables`, which pass on what a CDC service has announced.
 fn notice(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
     let (name, rest) =
         rest.split_once([' ', ':']).ok_or("expected a stream and its service's report")?;
@@ -341,6 +344,7 @@ fn notice(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
     opened.iter().try_for_each(|name| world.open_stream(name)).map_err(|e| e.to_string())
 }
 
+/// Restarts the coordinator with the same streams. Unsynced entries are lost.
 fn crash(world: &mut World) -> Result<(), String> {
     let mut names: Vec<(SourceTabletId, String)> =
         world.streams.iter().map(|(name, stream)| (stream.number, name.clone())).collect();
@@ -358,6 +362,7 @@ fn open(world: &mut World, rest: &str) -> Result<(), String> {
         "atomic" => CommitOrder::Atomic,
         _ => return Err("common-clock, ordered or atomic".into()),
     };
+
     let mut settings = Settings { commit_order, clock_skew_micros: 0, ..Settings::default() };
     let mut streams = Vec::new();
     let mut started = false;
@@ -382,9 +387,13 @@ fn open(world: &mut World, rest: &str) -> Result<(), String> {
             _ => return Err(format!("unknown option: {part}")),
         }
     }
+
     world.settings = settings;
     world.now = HybridTime::from_micros(1000);
     world.open(&streams)?;
+
+    // `started` saves a script the usual beginning: every stream gets a slot without tables, and a
+    // start fence at position 0.
     if started {
         for name in &streams {
             slot(world, name, 0, &[])?;
@@ -449,6 +458,7 @@ fn slot(
     Ok(())
 }
 
+/// Parses the arguments of `fence`. Without `before`, the earlier positions equal the later ones.
 fn fence(world: &mut World, rest: &str) -> Result<Fence, String> {
     let mut positions = Vec::new();
     let mut before = Vec::new();
@@ -470,6 +480,8 @@ fn fence(world: &mut World, rest: &str) -> Result<Fence, String> {
     Ok(Fence { before, prepared, positions })
 }
 
+/// Answers the coordinator's request for a discovery round. With `nothing asked after`, it delivers
+/// a round that was not requested.
 fn round(world: &mut World, rest: &str) -> Result<(), String> {
     let now = world.now;
     if rest == "failed" {
@@ -518,6 +530,7 @@ fn out_of_order_report(world: &mut World, name: &str, again: bool) -> Result<(),
     Ok(())
 }
 
+/// Sends a stream's records as one report. `name` may end in `#EPOCH`.
 fn report(world: &mut World, name: &str, records: &str) -> Result<(), String> {
     let (name, puller) = match name.split_once('#') {
         Some((name, puller)) => (name, Some(Epoch(number(puller)?))),
@@ -525,11 +538,14 @@ fn report(world: &mut World, name: &str, records: &str) -> Result<(), String> {
     };
     let now = world.now;
     let before = world.stream(name)?.clone();
+    // The records advance a copy of the stream, which is kept only if the report is accepted.
     let mut stream = before.clone();
     let mut facts = Vec::new();
     for record in records.split(';').map(str::trim).filter(|record| !record.is_empty()) {
         facts.extend(fact(world, &mut stream, record).map_err(|e| format!("`{record}`: {e}"))?);
     }
+
+    // The tablets that got writes have stored them up to the report's end.
     let mut stored: Vec<_> = facts
         .iter()
         .filter_map(|fact| match fact {
@@ -542,6 +558,7 @@ fn report(world: &mut World, name: &str, records: &str) -> Result<(), String> {
         .collect();
     stored.sort_unstable();
     stored.dedup();
+
     let report = Report {
         stream: stream.number,
         puller: puller.unwrap_or(stream.puller),
@@ -571,6 +588,7 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
         }
         return Ok(facts);
     }
+
     let words: Vec<&str> = record.split_whitespace().collect();
     let at = OpId::new(stream.checkpoint.term + 1, 0);
     let tablets = |names: &str| {
@@ -586,6 +604,7 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
         opened.map(|opened| Ok(BranchId { stream: stream.number, opened: opened? })).collect()
     };
     let known = |stream: &Stream, name: &str| stream.opened.get(name).copied();
+
     let fact = match words[..] {
         ["marked", id, part, name, ref rest @ ..] => {
             let (part, of) = part.split_once('/').ok_or("marked M 1/2")?;
@@ -699,6 +718,7 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             Fact::Branch { transaction: source(name), opened, records, tablets, after, applying }
         }
         ["commit-prepared", name, "at", time] => {
+            // A transaction that this stream never prepared gets a position that no branch has.
             let branch = Some(known(stream, name).unwrap_or(OpId::new(0, 7)));
             let involved = Involvement::Discovered;
             Fact::Commit { transaction: source(name), branch, at, time: micros(time)?, involved }

@@ -5,6 +5,8 @@
 //! sources are asked to do, what was refused, the transactions' states, and the available read
 //! points. `UPDATE_SCRIPTS=1` regenerates the traces: check every changed line against the
 //! contracts before you accept it. The commands are listed in `command.rs`.
+//!
+//! `SCRIPT=TEXT` runs only the scripts whose path contains that text.
 
 mod command;
 mod trace;
@@ -27,6 +29,7 @@ fn run(text: &str) -> Result<String, String> {
     let mut world = world::World::default();
     let mut out = String::new();
     for (number, line) in text.lines().enumerate() {
+        // Indented lines are the expected trace, which is generated anew.
         if line.starts_with(' ') {
             continue;
         }

@@ -12,8 +12,11 @@ use untorn_core::record::{
 /// The state that the trace printed last, so that only changes are printed.
 #[derive(Default)]
 pub struct Printer {
+    /// The transactions' names, which are still needed once the coordinator has forgotten them.
     names: BTreeMap<TransactionId, String>,
+    /// Each transaction's status as it was last printed.
     transactions: BTreeMap<TransactionId, String>,
+    /// The last line about read points.
     read: String,
 }
 

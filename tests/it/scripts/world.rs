@@ -35,6 +35,7 @@ struct Committed {
 
 pub struct World {
     pub settings: Settings,
+    /// `None` until the script's `open` command.
     pub machine: Option<Coordinator>,
     pub tablet_names: Vec<String>,
     pub streams: BTreeMap<String, Stream>,
@@ -51,11 +52,15 @@ pub struct World {
     pub polls: bool,
     /// Responses that wait for an entry to become durable.
     promises: Vec<(String, Promise<OpId>)>,
+    /// The log position of the coordinator's unanswered request for a discovery round.
     pub round_begun_after: Option<LogPosition>,
     printer: trace::Printer,
     committed: BTreeMap<TransactionId, Committed>,
+    /// Which tablets have been sent which commits.
     received: BTreeSet<(TransactionId, ReplicaTabletId)>,
+    /// The most recent `latest` and `safe` read points.
     read: (Option<ReadPoint>, Option<ReadPoint>),
+    /// The trace of the current command.
     pub lines: Vec<String>,
     /// The cause and the dispute of the last refused report.
     pub disputed: Option<(String, Dispute)>,
@@ -140,6 +145,7 @@ impl World {
         Ok(())
     }
 
+    /// Records the response to a report, which `reads` checks once its entry is durable.
     pub fn promised(&mut self, stream: &str, promise: Promise<OpId>) {
         if self.hold {
             let line = format!("{stream} is answered once {} is durable", promise.after);
@@ -160,6 +166,7 @@ impl World {
         loop {
             let mut busy = false;
             while let Some(entry) = self.machine().poll_entry() {
+                // The round trip also tests the encoding of every entry.
                 let entry = Entry::decode(&entry.encode().map_err(|e| e.to_string())?)
                     .map_err(|e| e.to_string())?;
                 let line = self.printer.entry(self.machine.as_ref().expect("open").state(), &entry);
@@ -179,6 +186,7 @@ impl World {
                 break;
             }
         }
+
         let machine = self.machine.as_ref().expect("open");
         self.lines.extend(self.printer.changes(machine));
         self.reads()
@@ -240,6 +248,8 @@ impl World {
         Ok(())
     }
 
+    /// Traces the read points, and checks that they never move backward. Also checks the responses
+    /// that have become due.
     fn reads(&mut self) -> Result<(), String> {
         let machine = self.machine.as_ref().expect("open");
         let read = (machine.latest(), machine.safe());
@@ -255,6 +265,8 @@ impl World {
         }
         self.read = (read.0.or(self.read.0), read.1.or(self.read.1));
         self.lines.extend(self.printer.read(machine));
+
+        // A checkpoint that a puller is told must survive a crash at this moment.
         let durable = self.log.last().map_or(LogPosition(0), |entry| entry.position);
         let (pending, resolved): (Vec<_>, Vec<_>) = std::mem::take(&mut self.promises)
             .into_iter()
@@ -318,6 +330,7 @@ impl World {
         let Some(machine) = &self.machine else {
             return Err("the script has no `open` command".into());
         };
+
         let entries: Vec<Entry> = self.log.iter().chain(&self.unsynced).cloned().collect();
         for at in 0..entries.len() {
             let mut before = replay(&self.settings, None, &entries[..at])?;
@@ -329,6 +342,8 @@ impl World {
                 &format!("a replay from a snapshot at {position}"),
             )?;
         }
+
+        // A commit that reached one of its tablets must have reached all.
         for (transaction, committed) in &self.committed {
             let lacks = committed
                 .tablets
@@ -338,6 +353,7 @@ impl World {
                 return Err(format!("{transaction} was applied, but not to {tablet}"));
             }
         }
+
         let decisions =
             self.log.iter().flat_map(|entry| &entry.items).filter_map(|item| match item {
                 Item::Decision { transaction, .. } => Some(*transaction),

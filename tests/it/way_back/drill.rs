@@ -1,4 +1,5 @@
-//! Runs the commands of the guide beside an application, and compares their output with the guide's.
+//! Runs the commands of the guide beside an application, and compares their output with the
+//! guide's.
 
 use super::SCHEMA;
 use super::application::Application;
@@ -11,6 +12,7 @@ use untorn_support::postgres::{Postgres, client_programs};
 
 const GUIDE: &str = include_str!("../../../docs/guides/failover-drill.md");
 
+/// Returns a step's first code block in this language, or an empty string.
 fn block<'a>(step: &'a str, language: &str) -> &'a str {
     let start = step.split_once(&format!("```{language}\n"));
     start.and_then(|(_, rest)| rest.split_once("```")).map_or("", |(block, _)| block)
@@ -36,6 +38,7 @@ async fn the_guide_works_as_it_is_written() {
     ];
     let shell = |line: &str| {
         let mut command = Command::new("sh");
+        // `exec` replaces the shell, so that signals reach untorn itself.
         command
             .arg("-c")
             .arg(format!("exec {line}"))
@@ -47,12 +50,15 @@ async fn the_guide_works_as_it_is_written() {
     let log = dir.path().join("untorn.log");
     let mut daemon: Option<Process> = None;
     let mut application = None;
+
+    // The guide's numbered sections are its steps.
     let steps: Vec<&str> = GUIDE
         .split("\n## ")
         .filter(|step| step.starts_with(|c: char| c.is_ascii_digit()))
         .collect();
     assert_eq!(steps.len(), 7);
     for step in steps {
+        // The guide describes these two actions only in prose.
         if step.contains("Stop east's server") {
             // This commit never leaves its server.
             east.signal_walsender("untorn_east", "STOP").await;
@@ -62,6 +68,7 @@ async fn the_guide_works_as_it_is_written() {
         } else if step.contains("Start east's server") {
             east.start_server().await;
         }
+
         let mut printed = String::new();
         for line in block(step, "sh").lines() {
             if let Some(line) = line.strip_suffix(" &") {
@@ -76,6 +83,7 @@ async fn the_guide_works_as_it_is_written() {
                 std::fs::read_to_string(&log).unwrap_or_default()
             );
         }
+
         println!("{printed}");
         for line in block(step, "text").lines() {
             assert!(
@@ -83,11 +91,16 @@ async fn the_guide_works_as_it_is_written() {
                 "{line}\nis not in:\n{printed}"
             );
         }
+
+        // The application must be able to write after every step.
         application
             .get_or_insert_with(|| Application::start([&east, &west]))
             .until_it_writes()
             .await;
     }
+
+    // The stranded order is listed as missing, and has been removed from the old primary. Every
+    // other order is in the table or in that list.
     let stranded = "SELECT count(*) FROM untorn.missing WHERE statement LIKE '%stranded%'";
     assert_eq!(west.execute(stranded).await, ["1"]);
     assert!(east.execute("SELECT id FROM orders WHERE item = 'stranded'").await.is_empty());

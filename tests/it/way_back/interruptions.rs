@@ -10,6 +10,7 @@ use untorn_support::installation::REPLICA_NAME;
 /// The lines after which each part of a switchover begins.
 const PARTS: [&str; 3] = ["locked the application out", "applications can write", "rejects writes"];
 
+/// Runs a switchover, and kills it `delay` milliseconds after it has printed `line`.
 fn kill_after(site: &Site, switchover: &str, line: &str, delay: u64) {
     let mut command = site.daemon.program();
     command.args(switchover.split(' ')).arg("--config").arg(site.daemon.config());
@@ -24,7 +25,8 @@ fn kill_after(site: &Site, switchover: &str, line: &str, delay: u64) {
     });
 }
 
-/// Each kill has a line of the output, a delay after it in milliseconds, and whether the daemon is killed too.
+/// Each kill has a line of the output, a delay after it in milliseconds, and whether the daemon is
+/// killed too.
 async fn survive(kills: impl IntoIterator<Item = (&'static str, u64, bool)>) {
     let mut site = Site::start("").await;
     let mut application = Application::start([&site.sources[0], &site.replica]);
@@ -37,6 +39,9 @@ async fn survive(kills: impl IntoIterator<Item = (&'static str, u64, bool)>) {
             site.daemon.kill();
             site.daemon.start();
         }
+
+        // At most one side may accept writes (rule "one primary"). Repeating the command finishes
+        // it.
         let orders = [order(&site.sources[0]).await, order(&site.replica).await];
         assert!(
             orders.iter().any(Result::is_err),
@@ -46,6 +51,7 @@ async fn survive(kills: impl IntoIterator<Item = (&'static str, u64, bool)>) {
         application.until_it_writes().await;
         site.daemon.until_green();
     }
+
     let primary = if names[0] == REPLICA_NAME { &site.replica } else { &site.sources[0] };
     application.assert_accounted_for(primary, "SELECT id FROM orders").await;
     site.verify();
@@ -70,12 +76,16 @@ async fn a_repeated_switchover_finishes_after_a_kill_at_any_moment() {
 async fn the_old_primary_can_be_reopened_if_the_new_one_is_lost_before_it_replicates() {
     let mut site = Site::start("").await;
     kill_after(&site, "switchover --lock-out", PARTS[2], 0);
+
+    // Reopening is refused while the new primary responds, and needs `--force` afterward.
     site.run("switchover --unlock --force", 1, "the replica responds");
     site.replica.kill();
     order(&site.sources[0]).await.unwrap_err();
     site.run("switchover --unlock", 1, "--unlock --force");
     site.run("switchover --unlock --force", 0, "applications can write to shard-a");
     assert_eq!(order(&site.sources[0]).await, Ok(1));
+
+    // The lost server returns without the new order, so the switchover must not continue.
     site.replica.start_server().await;
     site.run("switchover", 1, "lacks transactions of shard-a");
     assert_eq!(order(&site.sources[0]).await, Ok(2));

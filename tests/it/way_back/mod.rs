@@ -1,4 +1,5 @@
-//! Failovers of what `untorn init` sets up: readiness, switchovers, rejoins, and the replica's own standby.
+//! Failovers of what `untorn init` sets up: readiness, switchovers, rejoins, and the replica's own
+//! standby.
 
 mod application;
 mod drill;
@@ -14,7 +15,7 @@ use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::Postgres;
 
-/// What follows it belongs to the application's role.
+/// Ends with the role `app` still set, so that objects created after it belong to the application.
 const SCHEMA: &str = "CREATE ROLE app LOGIN; ALTER DATABASE postgres OWNER TO app; SET ROLE app;
     CREATE TABLE orders (id int8 GENERATED ALWAYS AS IDENTITY PRIMARY KEY, item text)";
 

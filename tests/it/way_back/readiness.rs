@@ -5,6 +5,8 @@ use super::application::{connect, order};
 use serde_json::Value;
 use untorn_support::postgres::execute;
 
+/// With `SCHEMA`, this leaves three *gaps*, which the application would miss after a promotion: its
+/// login, a superuser's SECURITY DEFINER function, and an event trigger.
 const SCRIPT: &str = "INSERT INTO orders DEFAULT VALUES;
     CREATE MATERIALIZED VIEW totals AS SELECT count(*) FROM orders;
     CREATE MATERIALIZED VIEW doubled AS SELECT 2 * count AS count FROM totals;
@@ -27,6 +29,7 @@ async fn the_gaps_are_known_without_the_source_and_their_remedies_work() {
     let gauge = "untorn_promotion_gaps{kind=\"application\"} 3";
     site.daemon.until(gauge, || site.daemon.metrics().contains(gauge).then_some(())).await;
 
+    // The gaps are still known after a restart without the source.
     site.sources[0].kill();
     site.daemon.kill();
     site.daemon.start();
@@ -40,6 +43,8 @@ async fn the_gaps_are_known_without_the_source_and_their_remedies_work() {
     }
     site.run("promote --check", 1, "the application may not work");
 
+    // The printed SQL closes the first gap. `--administrator` closes the others, if it names the
+    // right database.
     site.run("promote --accept-loss", 0, "left to an administrator");
     site.replica.execute(gaps[0]["sql"].as_str().unwrap()).await;
     site.run(
@@ -53,6 +58,8 @@ async fn the_gaps_are_known_without_the_source_and_their_remedies_work() {
         "promoted at",
     );
     assert!(!report.contains("gap:") && !report.contains("left to"), "{report}");
+
+    // The application can now log in and call the function, and the event trigger fires.
     order(&site.replica).await.unwrap();
     let client = connect(site.replica.port()).await.unwrap();
     execute(

@@ -4,12 +4,15 @@ use super::Site;
 
 const ORDERS: &str = "INSERT INTO orders (item) SELECT 'pen' FROM generate_series(1, 50)";
 
+/// Returns a site whose replica has just been replaced by its lagging standby. `is_named` says
+/// whether `replica.standby` names that standby's slot.
 async fn fail_over(is_named: bool) -> Site {
     let mut site = Site::prepare(&[ORDERS], &[]).await;
     let mut standby = site.replica.standby().await;
     site.replica.execute("SELECT pg_create_physical_replication_slot('second', true)").await;
     standby.set("primary_slot_name=second");
     standby.restart().await;
+
     let [first, second] =
         [&site.replica, &standby].map(|server| format!("127.0.0.1:{}", server.port()));
     site.daemon.reconfigure(&site.daemon.sections().replace(&first, &format!("{first},{second}")));
@@ -17,6 +20,9 @@ async fn fail_over(is_named: bool) -> Site {
         site.daemon.add_keys("replica", "standby = 'second'");
     }
     site.launch();
+
+    // `write` commits 50 orders. It returns a query that has a row once they are acknowledged to
+    // the source.
     let source = &site.sources[0];
     let write = async || {
         let end = source
@@ -30,6 +36,8 @@ async fn fail_over(is_named: bool) -> Site {
     standby.until_rows("SELECT true FROM orders WHERE id = 100").await;
     standby.stop();
 
+    // The standby misses these commits. If it is named, untorn must not acknowledge them, so that
+    // the source can send them again.
     source.execute("ALTER TABLE orders ADD note text DEFAULT 'none'").await;
     let is_confirmed = write().await;
     if is_named {
@@ -42,6 +50,7 @@ async fn fail_over(is_named: bool) -> Site {
     } else {
         source.until_rows(&is_confirmed).await;
     }
+
     site.replica.kill();
     standby.start_server().await;
     assert_eq!(standby.execute("SELECT pg_promote(), count(*) FROM orders").await, ["t|100"]);

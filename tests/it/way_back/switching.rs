@@ -13,9 +13,10 @@ const AUDITED: &str = "CREATE TABLE audit (what text);
     ALTER TABLE orders ENABLE ALWAYS TRIGGER audit;
     CREATE MATERIALIZED VIEW totals AS SELECT count(*) FROM orders";
 
+/// A migration that the old primary runs after the promotion, so that it is not replicated.
 const STRANDED: &str = "CREATE TABLE stranded (id serial PRIMARY KEY, n int REFERENCES orders); INSERT INTO stranded (n) VALUES (1)";
 
-/// Slots, active publications and enabled event triggers.
+/// Counts the slots, active publications and enabled event triggers. Only a primary may have any.
 const ACTIVITY: &str = "SELECT (SELECT count(*) FROM pg_replication_slots), (SELECT count(*) FROM pg_publication WHERE pubinsert),
     (SELECT count(*) FROM pg_event_trigger WHERE evtenabled <> 'D')";
 
@@ -28,21 +29,26 @@ async fn the_application_migrates_on_each_side_and_nothing_is_copied() {
     let mut site = Site::start(AUDITED).await;
     assert_eq!(site.replica.execute(ACTIVITY).await, ["0|0|0"]);
     assert_eq!(order(&site.sources[0]).await, Ok(1));
+
     for turn in 1..=3 {
         site.run(&format!("init {}", site.servers()), 0, "nothing to change");
         site.run("switchover --lock-out", 0, "done: the primary is");
         assert_eq!(site.daemon.copied_rows(), 0);
+        // The direction is recorded on the servers, so it survives the loss of the data directory.
         if turn == 1 {
             site.daemon.kill();
             std::fs::remove_dir_all(site.daemon.data()).unwrap();
             site.launch();
         }
+
+        // The sides have swapped their parts, and the IDs continue without a gap.
         let mut servers = [&site.sources[0], &site.replica];
         servers.rotate_left(turn % 2);
         let [primary, replica] = servers;
         assert_eq!(primary.execute(ACTIVITY).await, ["1|1|5"]);
         assert_eq!(replica.execute(ACTIVITY).await, ["0|0|0"]);
         assert_eq!(order(primary).await, Ok(i64::try_from(turn).unwrap() + 1));
+
         let migration = format!(
             "ALTER TABLE orders ADD c{turn} int DEFAULT 7; CREATE TABLE t{turn} (n int); INSERT INTO t{turn} VALUES (1);
              UPDATE t{turn} SET n = 2; DROP TABLE IF EXISTS t{}; UPDATE audit SET what = 'seen'; REFRESH MATERIALIZED VIEW totals",
@@ -52,10 +58,14 @@ async fn the_application_migrates_on_each_side_and_nothing_is_copied() {
         site.verify();
         assert_eq!(site.daemon.copied_rows(), 0);
         replica.until_rows(&format!("SELECT count FROM totals WHERE count = {}", turn + 1)).await;
+
+        // The primary has ENABLE ALWAYS and GENERATED ALWAYS, and the other side is locked.
         let details = "SELECT tgenabled, attidentity FROM pg_trigger JOIN pg_attribute ON (attrelid, attnum) = (tgrelid, 1) WHERE tgname = 'audit'";
         assert_eq!(primary.execute(details).await, ["A|a"]);
         assert!(order(replica).await.unwrap_err().contains("permission denied for database"));
     }
+
+    // Unlocking the old primary must not undo a later revocation, or allow writes.
     site.replica.execute("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC").await;
     site.verify();
     site.run("switchover --unlock", 0, "no longer locked out of shard-a");
@@ -68,6 +78,7 @@ async fn the_application_migrates_on_each_side_and_nothing_is_copied() {
     assert_eq!(order(&site.sources[0]).await.unwrap_err(), "table orders is a replica");
     site.run("switchover --to nowhere", 1, "must name exactly one");
 
+    // Uninstalling leaves nothing behind, and both sides writable.
     site.daemon.kill();
     site.run(&format!("uninstall {}", site.servers()), 0, "done");
     let remains = "SELECT name FROM (SELECT rolname FROM pg_roles UNION SELECT datname FROM pg_database
@@ -84,6 +95,8 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
     let mut site =
         Site::prepare(&["RESET ROLE; CREATE TABLE rates (id int PRIMARY KEY)"], &[]).await;
     site.launch();
+
+    // A way back needs another `init`, and then a restart.
     site.run("switchover", 1, "run `untorn init` again with --way-back");
     site.run(&format!("init {} --way-back", site.servers()), 0, "restart untorn afterward");
     assert_eq!(order(&site.sources[0]).await, Ok(1));
@@ -91,6 +104,7 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
     site.run("switchover", 1, "restart it");
     site.daemon.kill();
     site.launch();
+
     let source = &site.sources[0];
     let replica = &site.replica;
     let swapped = format!("init {} --to {} --yes", replica.url("postgres"), source.url("postgres"));
@@ -103,6 +117,9 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
         source.url("postgres"),
         replica.url("postgres")
     );
+
+    // Each of these prevents the switchover: a large object, a superuser's session, a client
+    // without `--lock-out`, and a prepared transaction.
     source.execute("SELECT lo_create(1)").await;
     site.run(&switchover, 1, "stays at shard-a: large objects");
     source.execute("SELECT lo_unlink(1)").await;
@@ -119,7 +136,8 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
     );
     as_application(source, "COMMIT PREPARED 'open'").await;
 
-    // An administrator's own lock-out reaches neither the new primary nor, after the return, the old one.
+    // An administrator's own lock-out reaches neither the new primary nor, after the return, the
+    // old one.
     source.execute("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC, app").await;
     site.run(&switchover, 0, "done");
     assert_eq!(order(replica).await, Ok(3));
@@ -141,9 +159,12 @@ async fn a_rejoin_rewrites_only_what_differs_after_both_sides_have_migrated() {
         CREATE TABLE old (id int PRIMARY KEY); CREATE TABLE notes AS SELECT 'kept' AS body",
     )
     .await;
+
     site.sources[0].kill();
     site.run("promote --accept-loss", 0, "promoted at");
     site.run("rejoin", 1, "needs both sides");
+
+    // The sides diverge: first the promoted replica changes, and then the returning old primary.
     as_application(
         &site.replica,
         "UPDATE orders SET item = 'ink' WHERE id = 1; ALTER TABLE orders ADD article text;
@@ -156,6 +177,8 @@ async fn a_rejoin_rewrites_only_what_differs_after_both_sides_have_migrated() {
     as_application(source, &format!("DELETE FROM orders WHERE id = 2; {STRANDED}")).await;
     as_application(source, "BEGIN; DELETE FROM orders WHERE id = 3; PREPARE TRANSACTION 'open'")
         .await;
+
+    // `xmin` and `ctid` will show that the rejoin has left the equal rows alone.
     let versions = "SELECT xmin, ctid FROM orders WHERE id > 3 ORDER BY id";
     let before = source.execute(versions).await;
     site.run("rejoin", 1, "ROLLBACK PREPARED 'open'");
@@ -167,6 +190,9 @@ async fn a_rejoin_rewrites_only_what_differs_after_both_sides_have_migrated() {
         1,
         "this would promote another one",
     );
+
+    // The new primary can create the stranded table itself. The old primary's lost changes are
+    // listed.
     as_application(&site.replica, STRANDED).await;
     site.verify();
     assert_eq!(source.execute(versions).await, before);
@@ -176,6 +202,7 @@ async fn a_rejoin_rewrites_only_what_differs_after_both_sides_have_migrated() {
         ["public.orders", "public.stranded"]
     );
 
+    // The list survives the switch back, under another name.
     site.run("switchover", 0, "done: the primary is shard-a");
     as_application(source, "UPDATE new SET n = 2; INSERT INTO orders (article) VALUES ('pad')")
         .await;
@@ -192,6 +219,8 @@ async fn a_second_file_still_works_after_a_lock_out_by_hand() {
     site.launch();
     let source = &site.sources[0];
     let replica = &site.replica;
+
+    // Set up the way back by hand, with its own role and configuration file.
     replica.execute("CREATE ROLE back LOGIN REPLICATION BYPASSRLS IN ROLE pg_read_all_data; CREATE PUBLICATION untorn FOR ALL TABLES").await;
     source.execute("CREATE ROLE back LOGIN BYPASSRLS IN ROLE app; GRANT SET ON PARAMETER session_replication_role TO back;
         GRANT CONNECT ON DATABASE postgres TO untorn_reader; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC").await;
@@ -200,6 +229,7 @@ async fn a_second_file_still_works_after_a_lock_out_by_hand() {
             "SELECT true FROM pg_database, aclexplode(datacl) WHERE grantee = 'back'::regrole",
         )
         .await;
+
     let sections = by_hand(source, std::slice::from_ref(replica), "follow_schema = true\n");
     let mut back = Daemon::new(&sections.replace("postgres@", "back@"));
     site.run(
@@ -207,6 +237,7 @@ async fn a_second_file_still_works_after_a_lock_out_by_hand() {
         0,
         "applications can write",
     );
+
     site.daemon.kill();
     back.start();
     as_application(

@@ -38,6 +38,7 @@ pub async fn append() {
     };
     report("entry", opened.last.0);
     report("epoch", opened.epoch.0);
+
     let mut position = opened.last;
     let mut snapshot = log.read_snapshot().await.unwrap().map_or(0, |stored| stored.position.0);
     loop {
@@ -75,6 +76,7 @@ struct Acknowledged {
 /// Cuts the power `cuts` times. The seed determines when.
 pub async fn cut_power(name: &str, seed: u64, cuts: u64) {
     let disk = LoopDisk::new(256 << 20);
+    // Counts the entries that were acknowledged during a shutdown and then lost.
     let mut overtaken = 0;
     for cut in seed * cuts + 1..=(seed + 1) * cuts {
         let (before, after) = append_until_cut(name, &disk, cut);
@@ -101,11 +103,13 @@ fn append_until_cut(name: &str, disk: &LoopDisk, cut: u64) -> (Acknowledged, Ack
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
+
     let mut acknowledged = Acknowledged::default();
     let mut before = None;
     let mut report_count = 0;
     for line in BufReader::new(appender.stdout.take().unwrap()).lines() {
         let line = line.unwrap();
+        // The test harness writes to the same pipe. Its lines are skipped.
         let Some((what, number)) = line.split_once(' ') else { continue };
         let Ok(number) = number.parse() else { continue };
         match what {
@@ -122,6 +126,7 @@ fn append_until_cut(name: &str, disk: &LoopDisk, cut: u64) -> (Acknowledged, Ack
         }
     }
     power.cut();
+
     // The appender has hit an I/O error, which is fatal for a log. SQLite treats what it reads from
     // a dead disk as corruption.
     let output = appender.wait_with_output().unwrap();
@@ -134,16 +139,20 @@ fn append_until_cut(name: &str, disk: &LoopDisk, cut: u64) -> (Acknowledged, Ack
     (before.unwrap_or_else(|| panic!("the appender exited unexpectedly: {stderr}")), acknowledged)
 }
 
+/// Checks the recovered log against the results of `append_until_cut`, and returns the position of
+/// its last entry.
 async fn check(name: &str, dir: &Path, before: &Acknowledged, after: &Acknowledged) -> u64 {
     let mut log = log(name, dir);
     let opened = log.open("check").await.unwrap();
     assert!(opened.epoch > Epoch(before.epoch), "the epoch moved backward: {opened:?}, {before:?}");
     let last = opened.last.0;
     assert!(last >= before.entry, "entries up to {last}, {before:?}, {after:?}");
+    // One more entry may have become durable without being reported.
     assert!(
         last <= after.entry.max(before.entry) + 1,
         "entries that were never appended: {last}, {after:?}"
     );
+
     let stored = log.read_snapshot().await.unwrap();
     let at = stored.as_ref().map_or(0, |held| held.position.0);
     assert!(at >= before.snapshot, "the snapshot is at {at}, {before:?}");
@@ -153,6 +162,7 @@ async fn check(name: &str, dir: &Path, before: &Acknowledged, after: &Acknowledg
             "the snapshot's content differs"
         );
     }
+
     // The next trim may already have happened. It retains the entries after the snapshot's position
     // minus ten.
     let mut from = at.saturating_sub(10) + 1;

@@ -38,6 +38,7 @@ struct Acknowledged {
     applied: AtomicU64,
 }
 
+/// The values of an `Acknowledged` at one moment.
 #[derive(Clone, Copy, PartialEq, Debug)]
 struct Counts {
     stored: [u64; STREAMS as usize],
@@ -100,6 +101,7 @@ fn decided(position: u64) -> (u64, u64) {
     ((position + 1) % STREAMS, position.div_ceil(STREAMS))
 }
 
+/// Returns the commits at the log positions after `follows`, up to and including `through`.
 fn decisions(follows: u64, through: u64) -> ApplyBatch {
     let commit = |position| {
         let (stream_index, number) = decided(position);
@@ -167,10 +169,12 @@ async fn verify_recovered(tablet: &dyn TabletLeader, number: u32) -> Counts {
         stored[watermark.stream.0 as usize - 1] = watermark.stored.term;
     }
     let counts = Counts { stored, applied: announced.applied.0 };
+
     // Decide the remaining batches, so that every stored write becomes a row.
     let through = stored[0].min(stored[1]) * STREAMS;
     assert!(through >= counts.applied, "the writes of applied decisions are missing: {counts:?}");
     tablet.apply(decisions(counts.applied, through)).await.unwrap();
+
     let at = ReadPoint { position: LogPosition(through), time: HybridTime::MAX };
     let mut request =
         ReadRequest { table: TABLE, at, key: None, after: None, history: true, max_bytes: 1 << 20 };
@@ -183,6 +187,7 @@ async fn verify_recovered(tablet: &dyn TabletLeader, number: u32) -> Counts {
             break;
         }
     }
+
     let mut expected: Vec<_> =
         (1..=through).flat_map(|position| rows(decided(position).0, decided(position).1)).collect();
     expected.sort_by(|a, b| a.0.cmp(&b.0));
@@ -207,9 +212,11 @@ pub async fn cut_power(seed: u64, cuts: u64) {
     let dir = disk.mounted.join("tablets");
     let mut before = Vec::new();
     let overtaken = Mutex::new(0);
+    // What each tablet had acknowledged before the last cut began, and after it had ended.
     let mut all_before: Vec<Counts> = vec![Counts { stored: [0; 2], applied: 0 }; TABLETS.len()];
     let mut all_after = all_before.clone();
     for cut in 0..=cuts {
+        // Each round first checks what has survived the previous cut. The last round only checks.
         let (tablets, threads) = open_tablets(&dir);
         let mut acknowledged = Vec::new();
         for (number, tablet) in tablets.iter().enumerate() {
@@ -227,6 +234,8 @@ pub async fn cut_power(seed: u64, cuts: u64) {
                 .any(|stream_index| counts.stored[stream_index] < late.stored[stream_index])
                 || counts.applied < late.applied;
             *overtaken.lock().unwrap() += u64::from(lost_late);
+
+            // The workload continues from the recovered state.
             let now = Acknowledged::default();
             (0..2).for_each(|stream_index| {
                 now.stored[stream_index].store(counts.stored[stream_index], Ordering::SeqCst)
@@ -238,6 +247,8 @@ pub async fn cut_power(seed: u64, cuts: u64) {
         if cut == cuts {
             break;
         }
+
+        // Cut the power while all tablets store and apply.
         let switch =
             disk.power_switch(if cut % 2 == 0 { Cut::NothingFlushed } else { Cut::JournalFlushed });
         let mut tasks = tokio::task::JoinSet::new();
