@@ -144,9 +144,11 @@ async fn close_sources(file: &Path, reversals: u32, report: &mut Report) -> Resu
         let Ok(Ok(mut side)) = timeout(DIRECTION_READ_TIMEOUT, Side::connect(target)).await else {
             continue;
         };
-        side.lock_out().await?;
-        side.end_sessions().await?;
-        side.close().await?;
+        // An error at one shard must not leave the later ones open.
+        if let Err(error) = close_source(&mut side).await {
+            report.warnings.push(format!("the application is not locked out of {name}: {error}"));
+            continue;
+        }
 
         // The daemon's warning about this server is no longer true.
         report
@@ -156,6 +158,13 @@ async fn close_sources(file: &Path, reversals: u32, report: &mut Report) -> Resu
             "locked the application out of {name}; `untorn rejoin` makes it the replica"
         ));
     }
+    Ok(())
+}
+
+async fn close_source(side: &mut Side) -> Result<(), SetupError> {
+    side.lock_out().await?;
+    side.end_sessions().await?;
+    side.close().await?;
     Ok(())
 }
 
