@@ -89,7 +89,7 @@ pub struct CopyFinished {
     pub table: String,
     /// The time at which the copied rows are stored.
     pub base: HybridTime,
-    /// The copy contains the transactions that committed at or before this position.
+    /// Every transaction that the copy contains committed at or before this position.
     pub snapshot: OpId,
     /// The number of rows.
     pub rows: u64,

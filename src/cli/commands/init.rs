@@ -127,7 +127,9 @@ pub async fn init(args: &InitArgs, out: &mut impl Write) -> Result<(), CommandEr
     // passwords.
     let mut secret = args.secret.read().await?;
     if let Some(secret) = &mut secret {
-        secret.add_passwords(&args.prefix).await?;
+        if !args.dry_run {
+            secret.add_passwords(&args.prefix).await?;
+        }
         secret.unpack(&args.config)?;
     }
 
