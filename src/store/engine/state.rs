@@ -80,9 +80,11 @@ pub(super) struct TabletState<S> {
     pub(super) shared: Arc<Shared<S>>,
     pub(super) options: TabletOptions,
     pub(super) fencing: Fencing,
-    /// How far the transaction log has been applied and can be read. This may not be durable yet.
+    /// How far the tablet has received the transaction log. Reads reflect the decisions up to here,
+    /// but a crash may lose those after `applied`.
     pub(super) received: AppliedThrough,
-    /// The received position as of the last successful sync.
+    /// How far the tablet has applied the transaction log durably. A decision counts as applied
+    /// only once it is synced, so this lags behind `received` until `mark_durable` is called.
     applied: LogPosition,
     pub(super) schemas: Schemas,
     pub(super) branches: Branches,
@@ -271,7 +273,7 @@ impl<S: Store> TabletState<S> {
         self.wal.mark_durable();
     }
 
-    /// Returns how far the transaction log has been received, and how far durably.
+    /// Returns how far the transaction log has been received, and how far it is durably applied.
     pub(super) fn applied(&self) -> Applied {
         let received = self.received.position;
         if planted(Bug::ReceivedCountsAsDurable) {

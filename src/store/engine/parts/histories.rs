@@ -1,8 +1,13 @@
 //! The histories of the tablet's WAL.
 //!
-//! A tablet cannot tell whether its directory was restored from a backup, so every startup begins a
-//! new history. A reader may continue only if it has not read beyond the point at which the next
-//! history after its own began.
+//! A history is the WAL as one run of the tablet knows it: the records that it found at startup,
+//! and those that it appends. It resembles a timeline in PostgreSQL, and is unrelated to a key's
+//! history of versions.
+//!
+//! A tablet that is restored from a backup writes new records at indexes that readers may have read
+//! already, so an index identifies a record only together with a history. The tablet cannot tell
+//! whether it was restored, so every startup begins a new history. A reader may continue only if it
+//! has not read beyond the index at which its history's successor began.
 
 use crate::format::{decode, encode};
 use crate::keys::KeyKind;
@@ -19,6 +24,7 @@ struct History {
     follows: u64,
 }
 
+/// The most recent histories, of which the last is the current one.
 #[derive(Default)]
 pub(crate) struct Histories {
     oldest_first: Vec<History>,
@@ -38,9 +44,11 @@ impl Histories {
             Some(value) => decode("the WAL's histories", value.as_ref())?,
             None => Vec::new(),
         };
+
         all.push(History { id: history, follows: last });
         let excess = all.len().saturating_sub(WAL_HISTORIES_MAX);
         all.drain(..excess);
+
         let mut batch = StoreBatch::default();
         batch.put(Space::Wal, KeyKind::WalHistories.single_key(), encode(&all)?);
         store.write(batch)?;
