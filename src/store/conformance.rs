@@ -2,6 +2,19 @@
 //!
 //! An engine's tests invoke `tablet_conformance!(open)`, where `open` creates a [`Rig`]. Each rule
 //! becomes a separate test.
+//!
+//! # Reading the rules
+//!
+//! The rules play the applier's part: they store the writes of the streams `S1` and `S2`, send
+//! decisions, and read. There is one table, with a key and a value. Three things are counted:
+//!
+//! - Positions in a stream. A write's first argument is its position, as in `put(3, "a", "1")`.
+//!   A branch, which is one stream's share of a transaction, is named by the position at which it
+//!   opened, as in `branch(S1, 3)`. That number is also its XID.
+//! - Positions in the transaction log (`LogPosition`), which order the decisions.
+//! - Hybrid times (`Time`, `Base`), which order the versions of a row.
+//!
+//! A reader names both a log position and a time, and sees what is at or before both.
 
 mod copying;
 mod deciding;
@@ -35,6 +48,7 @@ pub type Running = (Arc<dyn TabletLeader>, Vec<JoinHandle<()>>);
 
 /// A tablet under test, which can be restarted from its storage.
 pub struct Rig {
+    /// This is `None` only during a restart.
     running: Option<Running>,
     open: Box<dyn Fn() -> Running>,
     /// The transactions that the snapshots of copies include.
@@ -51,6 +65,7 @@ impl Rig {
         self.running.as_ref().unwrap().0.as_ref()
     }
 
+    /// Stops the tablet and opens its storage again. No owner is announced.
     fn restart(&mut self) {
         let (tablet, threads) = self.running.take().unwrap();
         drop(tablet);
@@ -69,9 +84,40 @@ impl Rig {
 
 const S1: SourceTabletId = SourceTabletId(1);
 const S2: SourceTabletId = SourceTabletId(2);
+/// The transaction leader's epoch.
 const OWNER: Epoch = Epoch(1);
 const PULLER: Epoch = Epoch(1);
 const TABLE: TableId = TableId(1);
+
+/// The connection to the source that delivers chunks, unless a rule names another.
+const CONNECTION: u64 = 1;
+/// The transaction to which all chunks belong.
+const XID: u32 = 7;
+/// A subtransaction of `XID`.
+const SUB_XID: u32 = 8;
+
+/// Marks the batch that completes a copy.
+const LAST_BATCH: bool = true;
+/// Marks any earlier batch of a copy.
+const MORE_FOLLOW: bool = false;
+
+/// The time at which a reader sees the newest versions.
+const LATEST: Time = Time(u64::MAX);
+
+/// The hybrid time of a commit or a read.
+struct Time(u64);
+
+/// The hybrid time of a copy's rows, which also identifies the copy.
+struct Base(u64);
+
+/// The position that a batch follows: in its stream for writes, in the log for decisions.
+struct After(u64);
+
+/// The last position that a batch or a request covers.
+struct UpTo(u64);
+
+/// A chunk's number within its transaction, starting at 1.
+struct Chunk(u64);
 
 fn key(name: &str) -> Key {
     Key::from_columns([name.as_bytes()])
@@ -85,6 +131,7 @@ fn row(name: &str, value: &str) -> Row {
     Row { schema_version: 1, cells: vec![text(name), text(value)] }
 }
 
+/// Returns the stream position with this index.
 fn at(index: u64) -> OpId {
     OpId::new(1, index)
 }
@@ -105,7 +152,8 @@ fn truncate(index: u64) -> Write {
     Write { at: at(index), table: TABLE, key: Key::default(), op: WriteOp::Truncate }
 }
 
-/// A write that leaves the value unchanged.
+/// Returns a write that omits the value, so that the tablet must fill it in. If the row's key has
+/// changed, `fill_from` is the old key.
 fn unchanged(index: u64, name: &str, fill_from: Option<&str>) -> Write {
     let row = Row { schema_version: 1, cells: vec![text(name), Cell::Unchanged] };
     write(index, name, WriteOp::Put { row, fill_from: fill_from.map(key), is_insert: false })
@@ -131,9 +179,10 @@ fn branch(stream: SourceTabletId, opened: u64) -> BranchId {
 }
 
 /// Returns a batch of one stream that starts after `follows` and ends with its last write.
+/// Each branch is given as the position at which it opened, and its writes.
 fn batch(
     stream: SourceTabletId,
-    follows: u64,
+    After(follows): After,
     branches: Vec<(u64, Vec<Write>)>,
 ) -> ProvisionalBatch {
     let upto = branches
@@ -163,7 +212,12 @@ fn batch(
     }
 }
 
-fn commit(position: u64, time: u64, branches: Vec<BranchId>) -> Decided {
+/// Returns the decision that commits the branches as one transaction.
+fn commit(
+    LogPosition(position): LogPosition,
+    Time(time): Time,
+    branches: Vec<BranchId>,
+) -> Decided {
     let transaction = TransactionId(position);
     let work = Work::Commit {
         transaction,
@@ -174,7 +228,8 @@ fn commit(position: u64, time: u64, branches: Vec<BranchId>) -> Decided {
     Decided { position: LogPosition(position), work }
 }
 
-fn decisions(follows: u64, through: u64, work: Vec<Decided>) -> ApplyBatch {
+/// Returns a batch of decisions from sources that share a clock, without a safe read point.
+fn decisions(After(follows): After, UpTo(through): UpTo, work: Vec<Decided>) -> ApplyBatch {
     ApplyBatch {
         owner: OWNER,
         follows: LogPosition(follows),
@@ -186,10 +241,11 @@ fn decisions(follows: u64, through: u64, work: Vec<Decided>) -> ApplyBatch {
     }
 }
 
-fn request(position: u64, time: u64) -> ReadRequest {
+/// Returns a request for the first page of the table's visible rows.
+fn request(position: LogPosition, Time(time): Time) -> ReadRequest {
     ReadRequest {
         table: TABLE,
-        at: ReadPoint { position: LogPosition(position), time: HybridTime::from_u64(time) },
+        at: ReadPoint { position, time: HybridTime::from_u64(time) },
         key: None,
         after: None,
         history: false,
@@ -197,64 +253,73 @@ fn request(position: u64, time: u64) -> ReadRequest {
     }
 }
 
-const LATEST: u64 = u64::MAX;
-
 impl Rig {
+    /// Announces the owner, without which the tablet accepts no writes.
     async fn announced(self) -> Self {
         self.tablet().announce("log", ReplicaTabletId(1), OWNER).await.unwrap();
         self
     }
 
+    /// Stores provisional records, which the tablet must accept.
     async fn store(&self, batch: ProvisionalBatch) -> Stored {
         self.tablet().write_provisional(batch).await.unwrap()
     }
 
-    async fn decide(&self, follows: u64, work: Vec<Decided>) {
+    /// Applies a batch that ends with its last decision.
+    async fn decide(&self, After(follows): After, work: Vec<Decided>) {
         let through = work.last().map_or(follows + 1, |decided| decided.position.0);
-        self.tablet().apply(decisions(follows, through, work)).await.unwrap();
+        self.tablet().apply(decisions(After(follows), UpTo(through), work)).await.unwrap();
     }
 
     /// Commits the branches at a position, with ten times the position as the commit time and one
     /// writer per key.
-    async fn commit(&self, position: u64, branches: Vec<BranchId>) {
-        let decided = vec![commit(position, position * 10, branches)];
-        let decided = ApplyBatch { one_writer: true, ..decisions(position - 1, position, decided) };
+    async fn commit(&self, LogPosition(position): LogPosition, branches: Vec<BranchId>) {
+        let decided = vec![commit(LogPosition(position), Time(position * 10), branches)];
+        let decided = ApplyBatch {
+            one_writer: true,
+            ..decisions(After(position - 1), UpTo(position), decided)
+        };
         self.tablet().apply(decided).await.unwrap();
     }
 
-    /// Stores and commits one transaction of one stream.
+    /// Stores and commits one transaction of one stream. Its branch opens at its first write.
     async fn transaction(
         &self,
         stream: SourceTabletId,
-        position: u64,
-        time: u64,
-        follows: u64,
+        LogPosition(position): LogPosition,
+        time: Time,
+        follows: After,
         writes: Vec<Write>,
     ) {
         let opened = writes[0].at.index;
         self.store(batch(stream, follows, vec![(opened, writes)])).await;
-        self.decide(position - 1, vec![commit(position, time, vec![branch(stream, opened)])]).await;
+        let work = vec![commit(LogPosition(position), time, vec![branch(stream, opened)])];
+        self.decide(After(position - 1), work).await;
     }
 
     /// Returns the key and value of every visible row.
-    async fn rows(&self, position: u64, time: u64) -> Vec<(String, String)> {
+    async fn rows(&self, position: LogPosition, time: Time) -> Vec<(String, String)> {
         let page = self.tablet().read(request(position, time)).await.unwrap();
         assert_eq!(page.more_after, None);
         page.rows.iter().map(|row| key_and_value(row.row.as_ref().unwrap())).collect()
     }
 
-    async fn history(&self, position: u64) -> Vec<(u64, String)> {
+    /// Returns the time and value of every retained version, by key and then newest first. A delete
+    /// has the value "gone".
+    async fn history(&self, position: LogPosition) -> Vec<(u64, String)> {
         let request = ReadRequest { history: true, ..request(position, LATEST) };
         let page = self.tablet().read(request).await.unwrap();
         let value = |row: Option<&Row>| row.map_or("gone".into(), |row| key_and_value(row).1);
         page.rows.iter().map(|row| (row.time.to_u64(), value(row.row.as_ref()))).collect()
     }
 
+    /// Stages a chunk of transaction `XID` in `S1`. For writes outside any subtransaction,
+    /// `sub_xid` is `XID` itself.
     async fn chunk(
         &self,
         connection: u64,
         sub_xid: u32,
-        number: u64,
+        Chunk(number): Chunk,
         writes: Vec<Write>,
     ) -> Result<(), TabletError> {
         let chunk = ChunkBatch {
@@ -262,7 +327,7 @@ impl Rig {
             owner: OWNER,
             puller: PULLER,
             connection,
-            xid: 7,
+            xid: XID,
             sub_xid,
             number,
             follows: None,
@@ -272,8 +337,9 @@ impl Rig {
         self.tablet().stage_chunk(chunk).await
     }
 
+    /// Returns a request to drop one subtransaction's chunks, or with `None` all those of `XID`.
     fn drop_request(&self, sub_xid: Option<u32>) -> DropChunks {
-        let dropped = DroppedChunks { connection: 1, xid: 7, sub_xid };
+        let dropped = DroppedChunks { connection: CONNECTION, xid: XID, sub_xid };
         DropChunks { stream: S1, owner: OWNER, puller: PULLER, dropped }
     }
 
@@ -281,19 +347,25 @@ impl Rig {
         self.tablet().drop_chunks(self.drop_request(sub_xid)).await.unwrap();
     }
 
-    /// Returns the value that is filled into a row whose old key was `from`, on connection 1, after
-    /// position `upto`.
+    /// Returns the value that is filled into a row of transaction `XID` whose old key was `from`,
+    /// or "Unchanged" if the tablet leaves the cell empty. The row comes after position `upto` of
+    /// `S1`. `rolled_back` lists the subtransactions that have been rolled back by then.
     async fn filled(
         &self,
         from: &str,
-        upto: u64,
+        UpTo(upto): UpTo,
         rolled_back: &[u32],
     ) -> Result<String, TabletError> {
-        self.fill(7, from, upto, rolled_back).await
+        self.fill(XID, from, upto, rolled_back).await
     }
 
     /// Like `filled`, in the transaction with this XID.
-    async fn filled_by(&self, xid: u32, from: &str, upto: u64) -> Result<String, TabletError> {
+    async fn filled_by(
+        &self,
+        xid: u32,
+        from: &str,
+        UpTo(upto): UpTo,
+    ) -> Result<String, TabletError> {
         self.fill(xid, from, upto, &[]).await
     }
 
@@ -308,7 +380,7 @@ impl Rig {
             stream: S1,
             owner: OWNER,
             puller: PULLER,
-            connection: 1,
+            connection: CONNECTION,
             xid,
             rolled_back: rolled_back.to_vec(),
             upto: at(upto),
@@ -322,8 +394,9 @@ impl Rig {
         Ok(value)
     }
 
-    async fn copy(&self, stream: SourceTabletId, base: u64, last: bool, rows: &[(&str, &str)]) {
-        self.copy_after(None, stream, (base, last), rows).await.unwrap();
+    /// Sends one batch of a copy, given as keys and values.
+    async fn copy(&self, stream: SourceTabletId, base: Base, last: bool, rows: &[(&str, &str)]) {
+        self.copy_after(None, stream, base, last, rows).await.unwrap();
     }
 
     /// Like `copy`, for a batch that follows the given number of rows.
@@ -331,7 +404,8 @@ impl Rig {
         &self,
         follows: Option<u64>,
         stream: SourceTabletId,
-        (base, last): (u64, bool),
+        Base(base): Base,
+        last: bool,
         rows: &[(&str, &str)],
     ) -> Result<(), TabletError> {
         let rows = rows.iter().map(|(name, value)| (key(name), row(name, value))).collect();
@@ -353,27 +427,36 @@ impl Rig {
     }
 
     /// Applies a switch of the stream's table part at this position.
-    async fn switch(&self, stream: SourceTabletId, position: u64, switch: TableSwitch) {
+    async fn switch(
+        &self,
+        stream: SourceTabletId,
+        LogPosition(position): LogPosition,
+        switch: TableSwitch,
+    ) {
         let work = Work::TableSwitch { stream, table: schema().table, switch };
-        self.decide(position - 1, vec![Decided { position: LogPosition(position), work }]).await;
+        let work = vec![Decided { position: LogPosition(position), work }];
+        self.decide(After(position - 1), work).await;
     }
 
     /// Starts a copy at `position`, sends all its rows, and makes it visible at the next position.
+    /// The time at which it becomes visible is `base + 1`.
     async fn copied(
         &self,
         stream: SourceTabletId,
-        position: u64,
-        base: u64,
+        LogPosition(position): LogPosition,
+        Base(base): Base,
         rows: &[(&str, &str)],
     ) {
         let base_time = HybridTime::from_u64(base);
         let time = HybridTime::from_u64(base + 1);
-        self.switch(stream, position, TableSwitch::Started { base: base_time }).await;
-        self.copy(stream, base, true, rows).await;
-        self.switch(stream, position + 1, TableSwitch::Visible { base: base_time, time }).await;
+        self.switch(stream, LogPosition(position), TableSwitch::Started { base: base_time }).await;
+        self.copy(stream, Base(base), LAST_BATCH, rows).await;
+        let switch = TableSwitch::Visible { base: base_time, time };
+        self.switch(stream, LogPosition(position + 1), switch).await;
     }
 }
 
+/// Returns a row's two cells as text. A cell without text gives its variant's name.
 fn key_and_value(row: &Row) -> (String, String) {
     let cell = |cell: &Cell| match cell {
         Cell::Text(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
@@ -382,20 +465,23 @@ fn key_and_value(row: &Row) -> (String, String) {
     (cell(&row.cells[0]), cell(&row.cells[1]))
 }
 
+/// Converts expected rows to the type that `Rig::rows` returns.
 fn pairs(rows: &[(&str, &str)]) -> Vec<(String, String)> {
     rows.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
+/// Returns the batch that ends transaction `XID` in `S1`. Its only branch opens at `upto`, and
+/// adopts the connection's chunks, except those of the subtransactions in `rolled_back`.
 fn adoption_batch(
-    follows: u64,
-    upto: u64,
+    follows: After,
+    UpTo(upto): UpTo,
     connection: u64,
     rolled_back: Vec<u32>,
-    last_chunk: u64,
+    Chunk(last_chunk): Chunk,
 ) -> ProvisionalBatch {
     let mut batch = batch(S1, follows, vec![(upto, vec![])]);
     batch.upto = at(upto);
-    batch.branches[0].adopt = Some(Adopt { connection, xid: 7, rolled_back, last_chunk });
+    batch.branches[0].adopt = Some(Adopt { connection, xid: XID, rolled_back, last_chunk });
     batch
 }
 

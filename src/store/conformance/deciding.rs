@@ -5,52 +5,72 @@ use super::*;
 /// Decisions are received in order, and receiving one again has no effect.
 pub async fn applies_in_order_and_idempotently(rig: Rig) {
     let mut rig = rig.announced().await;
-    rig.store(batch(S1, 0, vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "b", "1")])])).await;
-    rig.decide(0, vec![commit(2, 10, vec![branch(S1, 1)])]).await;
-    let wrong = rig.tablet().apply(decisions(0, 3, vec![])).await;
+    let branches = vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "b", "1")])];
+    rig.store(batch(S1, After(0), branches)).await;
+    rig.decide(After(0), vec![commit(LogPosition(2), Time(10), vec![branch(S1, 1)])]).await;
+
+    // A batch that does not follow the tablet's position is rejected with that position.
+    let wrong = rig.tablet().apply(decisions(After(0), UpTo(3), vec![])).await;
     assert_eq!(
         wrong,
         Err(TabletError::ApplyOutOfOrder { received: LogPosition(2), follows: LogPosition(0) })
     );
     let applied = rig.tablet().sync().await.unwrap();
     assert_eq!((applied.received, applied.applied), (LogPosition(2), LogPosition(2)));
+
     // A branch that no longer exists has already been applied.
-    rig.decide(2, vec![commit(3, 10, vec![branch(S1, 1)]), commit(4, 20, vec![branch(S1, 2)])])
-        .await;
+    let work = vec![
+        commit(LogPosition(3), Time(10), vec![branch(S1, 1)]),
+        commit(LogPosition(4), Time(20), vec![branch(S1, 2)]),
+    ];
+    rig.decide(After(2), work).await;
+
+    // After a restart, the owner must announce itself again to learn how far the storage has come.
     rig.tablet().sync().await.unwrap();
     rig.restart();
-    let unannounced = rig.tablet().apply(decisions(4, 5, vec![])).await;
+    let unannounced = rig.tablet().apply(decisions(After(4), UpTo(5), vec![])).await;
     assert!(
         matches!(unannounced, Err(TabletError::Indeterminate(_))),
         "its storage may be an older one: {unannounced:?}"
     );
     let announced = rig.tablet().announce("log", ReplicaTabletId(1), OWNER).await.unwrap();
     assert_eq!((announced.received, announced.applied), (LogPosition(4), LogPosition(4)));
-    assert_eq!(rig.rows(4, LATEST).await, pairs(&[("a", "1"), ("b", "1")]));
+    assert_eq!(rig.rows(LogPosition(4), LATEST).await, pairs(&[("a", "1"), ("b", "1")]));
     assert_eq!(rig.tablet().stats().await.unwrap().provisional_branches, 0);
-    let above = rig.tablet().apply(decisions(4, 5, vec![commit(6, 1, vec![])])).await;
+
+    // A decision beyond the end of its batch is malformed.
+    let work = vec![commit(LogPosition(6), Time(1), vec![])];
+    let above = rig.tablet().apply(decisions(After(4), UpTo(5), work)).await;
     assert!(matches!(above, Err(TabletError::Refused(_))), "{above:?}");
 }
 
 /// A transaction that takes several steps to apply is applied completely.
 pub async fn applies_a_large_transaction(rig: Rig) {
     let mut rig = rig.announced().await;
+
+    // One branch receives 64 rows of 64 KiB, in four batches.
     let value = "x".repeat(64 << 10);
     let mut follows = 0;
     for run in 0..4 {
         let writes =
             (1..=16).map(|n| put(run * 16 + n, &format!("{:03}", run * 16 + n), &value)).collect();
-        rig.store(batch(S1, follows, vec![(1, writes)])).await;
+        rig.store(batch(S1, After(follows), vec![(1, writes)])).await;
         follows = (run + 1) * 16;
     }
     assert_eq!(rig.tablet().stats().await.unwrap().provisional_records, 64);
     rig.resume().await;
     assert_eq!(rig.tablet().stats().await.unwrap().provisional_records, 64);
-    rig.decide(0, vec![commit(1, 10, vec![branch(S1, 1)])]).await;
+
+    // After the commit, every row can be read, although that takes several pages.
+    rig.decide(After(0), vec![commit(LogPosition(1), Time(10), vec![branch(S1, 1)])]).await;
     let mut rows_read = 0;
     let mut after = None;
     loop {
-        let page = rig.tablet().read(ReadRequest { after, ..request(1, LATEST) }).await.unwrap();
+        let page = rig
+            .tablet()
+            .read(ReadRequest { after, ..request(LogPosition(1), LATEST) })
+            .await
+            .unwrap();
         rows_read += page.rows.len();
         assert!(page.rows.len() < 32, "a page holds about {PAGE_BYTES} bytes");
         after = page.more_after;
@@ -59,6 +79,8 @@ pub async fn applies_a_large_transaction(rig: Rig) {
         }
     }
     assert_eq!(rows_read, 64);
+
+    // No provisional record is left.
     let stats = rig.tablet().stats().await.unwrap();
     assert_eq!(
         (stats.provisional_branches, stats.provisional_records, stats.provisional_bytes),
@@ -69,11 +91,15 @@ pub async fn applies_a_large_transaction(rig: Rig) {
 /// Aborted branches leave no data behind.
 pub async fn discards_aborted_branches(rig: Rig) {
     let rig = rig.announced().await;
-    rig.store(batch(S1, 0, vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "a", "2")])])).await;
+    let branches = vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "a", "2")])];
+    rig.store(batch(S1, After(0), branches)).await;
+
+    // The later write would win, but its branch is discarded.
     let discard =
         Decided { position: LogPosition(1), work: Work::Discard { branches: vec![branch(S1, 2)] } };
-    rig.decide(0, vec![discard, commit(2, 10, vec![branch(S1, 1)])]).await;
-    assert_eq!(rig.rows(2, LATEST).await, pairs(&[("a", "1")]));
+    let work = vec![discard, commit(LogPosition(2), Time(10), vec![branch(S1, 1)])];
+    rig.decide(After(0), work).await;
+    assert_eq!(rig.rows(LogPosition(2), LATEST).await, pairs(&[("a", "1")]));
     assert_eq!(rig.tablet().stats().await.unwrap().provisional_branches, 0);
 }
 
@@ -83,26 +109,35 @@ pub async fn cleans_up_a_removed_stream(rig: Rig) {
     let mut rig = rig.announced().await;
     let reported =
         vec![(1, vec![put(1, "a", "1")]), (2, vec![put(2, "b", "1")]), (3, vec![put(3, "c", "1")])];
-    rig.store(batch(S1, 0, reported)).await;
-    rig.store(batch(S2, 0, vec![(1, vec![put(1, "d", "1")])])).await;
-    rig.chunk(1, 7, 1, vec![put(4, "e", "1")]).await.unwrap();
+    rig.store(batch(S1, After(0), reported)).await;
+    rig.store(batch(S2, After(0), vec![(1, vec![put(1, "d", "1")])])).await;
+    rig.chunk(CONNECTION, XID, Chunk(1), vec![put(4, "e", "1")]).await.unwrap();
+
+    // `S1` leaves. Its branch 2 and its chunk are not retained.
     let left = Work::Left { stream: S1, retained: vec![branch(S1, 1), branch(S1, 3)] };
-    rig.decide(0, vec![Decided { position: LogPosition(1), work: left }]).await;
+    rig.decide(After(0), vec![Decided { position: LogPosition(1), work: left }]).await;
     rig.tablet().sync().await.unwrap();
+
+    // Two branches of `S1` and one of `S2` remain, and `S1` is fenced. The second round checks the
+    // same after a restart.
     for _ in 0..2 {
         let stats = rig.tablet().stats().await.unwrap();
         assert_eq!((stats.provisional_branches, stats.provisional_records), (3, 3));
-        let late =
-            rig.tablet().write_provisional(batch(S1, 3, vec![(4, vec![put(4, "f", "1")])])).await;
+        let branches = vec![(4, vec![put(4, "f", "1")])];
+        let late = rig.tablet().write_provisional(batch(S1, After(3), branches)).await;
         assert!(matches!(late, Err(TabletError::Fenced { .. })), "{late:?}");
-        let late = rig.chunk(2, 8, 1, vec![put(4, "f", "1")]).await;
+        let new_connection = 2;
+        let late = rig.chunk(new_connection, SUB_XID, Chunk(1), vec![put(4, "f", "1")]).await;
         assert!(matches!(late, Err(TabletError::Fenced { .. })), "{late:?}");
         rig.resume().await;
     }
+
+    // The retained branches can still be committed or discarded.
     let discard =
         Decided { position: LogPosition(3), work: Work::Discard { branches: vec![branch(S1, 3)] } };
-    rig.decide(1, vec![commit(2, 10, vec![branch(S1, 1), branch(S2, 1)]), discard]).await;
-    assert_eq!(rig.rows(3, LATEST).await, pairs(&[("a", "1"), ("d", "1")]));
+    let work = vec![commit(LogPosition(2), Time(10), vec![branch(S1, 1), branch(S2, 1)]), discard];
+    rig.decide(After(1), work).await;
+    assert_eq!(rig.rows(LogPosition(3), LATEST).await, pairs(&[("a", "1"), ("d", "1")]));
     let stats = rig.tablet().stats().await.unwrap();
     assert_eq!(
         (stats.provisional_branches, stats.provisional_records, stats.provisional_bytes),
@@ -114,21 +149,28 @@ pub async fn cleans_up_a_removed_stream(rig: Rig) {
 /// history.
 pub async fn keeps_older_commits_as_history(rig: Rig) {
     let rig = rig.announced().await;
-    rig.transaction(S1, 1, 20, 0, vec![put(1, "a", "new")]).await;
-    rig.transaction(S2, 2, 10, 0, vec![put(1, "a", "old")]).await;
-    rig.transaction(S1, 3, 30, 1, vec![delete(2, "a"), put(3, "b", "1")]).await;
-    assert_eq!(rig.rows(2, LATEST).await, pairs(&[("a", "new")]));
-    assert_eq!(rig.rows(2, 15).await, pairs(&[("a", "old")]));
-    assert_eq!(rig.rows(1, 15).await, pairs(&[]));
-    assert_eq!(rig.rows(3, LATEST).await, pairs(&[("b", "1")]));
+
+    // The second decision has an earlier commit time than the first.
+    rig.transaction(S1, LogPosition(1), Time(20), After(0), vec![put(1, "a", "new")]).await;
+    rig.transaction(S2, LogPosition(2), Time(10), After(0), vec![put(1, "a", "old")]).await;
+    let writes = vec![delete(2, "a"), put(3, "b", "1")];
+    rig.transaction(S1, LogPosition(3), Time(30), After(1), writes).await;
+
+    // Among the versions up to the reader's log position, the commit time decides.
+    assert_eq!(rig.rows(LogPosition(2), LATEST).await, pairs(&[("a", "new")]));
+    assert_eq!(rig.rows(LogPosition(2), Time(15)).await, pairs(&[("a", "old")]));
+    assert_eq!(rig.rows(LogPosition(1), Time(15)).await, pairs(&[]));
+    assert_eq!(rig.rows(LogPosition(3), LATEST).await, pairs(&[("b", "1")]));
+
+    // The history lists the three versions of a, newest first, and then that of b.
     let to_history = |history: &[(u64, &str)]| {
         history.iter().map(|(t, v)| (*t, (*v).to_owned())).collect::<Vec<_>>()
     };
     assert_eq!(
-        rig.history(3).await,
+        rig.history(LogPosition(3)).await,
         to_history(&[(30, "gone"), (20, "new"), (10, "old"), (30, "1")])
     );
-    assert_eq!(rig.history(1).await, to_history(&[(20, "new")]));
+    assert_eq!(rig.history(LogPosition(1)).await, to_history(&[(20, "new")]));
 }
 
 /// Within one transaction, a branch's later writes win, and a put overrides another stream's
@@ -136,98 +178,123 @@ pub async fn keeps_older_commits_as_history(rig: Rig) {
 pub async fn resolves_writes_of_one_transaction(rig: Rig) {
     let rig = rig.announced().await;
     let writes = vec![put(1, "moved", "there"), put(2, "twice", "1"), put(3, "twice", "2")];
-    rig.store(batch(S1, 0, vec![(1, writes)])).await;
-    rig.store(batch(
-        S2,
-        0,
-        vec![(1, vec![delete(1, "moved"), put(2, "gone", "1"), delete(3, "gone")])],
-    ))
-    .await;
-    rig.decide(0, vec![commit(1, 10, vec![branch(S1, 1), branch(S2, 1)])]).await;
-    assert_eq!(rig.rows(1, LATEST).await, pairs(&[("moved", "there"), ("twice", "2")]));
-    assert_eq!(rig.history(1).await.len(), 3, "one version per key and transaction");
+    rig.store(batch(S1, After(0), vec![(1, writes)])).await;
+    let branches = vec![(1, vec![delete(1, "moved"), put(2, "gone", "1"), delete(3, "gone")])];
+    rig.store(batch(S2, After(0), branches)).await;
+
+    // The delete of "moved" is applied after the put, but must not remove the row.
+    let work = vec![commit(LogPosition(1), Time(10), vec![branch(S1, 1), branch(S2, 1)])];
+    rig.decide(After(0), work).await;
+    assert_eq!(
+        rig.rows(LogPosition(1), LATEST).await,
+        pairs(&[("moved", "there"), ("twice", "2")])
+    );
+    assert_eq!(rig.history(LogPosition(1)).await.len(), 3, "one version per key and transaction");
 }
 
 /// TRUNCATE removes its own stream's rows, for readers at later read points.
 pub async fn truncates_one_streams_rows(rig: Rig) {
     let mut rig = rig.announced().await;
-    rig.copied(S1, 1, 1, &[("copied", "1")]).await;
-    rig.transaction(S1, 3, 10, 0, vec![put(1, "a", "1")]).await;
-    rig.transaction(S2, 4, 20, 0, vec![put(1, "b", "1")]).await;
-    rig.transaction(S1, 5, 30, 1, vec![put(2, "before", "1"), truncate(3), put(4, "after", "1")])
-        .await;
+    rig.copied(S1, LogPosition(1), Base(1), &[("copied", "1")]).await;
+    rig.transaction(S1, LogPosition(3), Time(10), After(0), vec![put(1, "a", "1")]).await;
+    rig.transaction(S2, LogPosition(4), Time(20), After(0), vec![put(1, "b", "1")]).await;
+
+    // The truncation also removes what its own transaction wrote before it.
+    let writes = vec![put(2, "before", "1"), truncate(3), put(4, "after", "1")];
+    rig.transaction(S1, LogPosition(5), Time(30), After(1), writes).await;
     rig.tablet().sync().await.unwrap();
     rig.resume().await;
-    assert_eq!(rig.rows(5, LATEST).await, pairs(&[("after", "1"), ("b", "1")]));
-    assert_eq!(rig.rows(4, LATEST).await, pairs(&[("a", "1"), ("b", "1"), ("copied", "1")]));
-    assert_eq!(rig.rows(5, 29).await, pairs(&[("a", "1"), ("b", "1"), ("copied", "1")]));
+
+    // Row b belongs to `S2`, and stays. Readers at an earlier position or time see the old rows.
+    assert_eq!(rig.rows(LogPosition(5), LATEST).await, pairs(&[("after", "1"), ("b", "1")]));
+    assert_eq!(
+        rig.rows(LogPosition(4), LATEST).await,
+        pairs(&[("a", "1"), ("b", "1"), ("copied", "1")])
+    );
+    assert_eq!(
+        rig.rows(LogPosition(5), Time(29)).await,
+        pairs(&[("a", "1"), ("b", "1"), ("copied", "1")])
+    );
 }
 
 /// Without a common clock, a stream that puts a row under a key where another stream has one is
 /// rejected until that row is deleted. A row that moves between streams is not rejected.
 pub async fn lets_a_key_have_one_writer(rig: Rig) {
     let mut rig = rig.announced().await;
-    let next = |stream, follows| {
-        batch(stream, follows, vec![(follows + 1, vec![put(follows + 1, "next", "1")])])
+
+    // This batch writes an unrelated key, to find out whether a stream is still accepted.
+    let next = |stream, After(follows): After| {
+        batch(stream, After(follows), vec![(follows + 1, vec![put(follows + 1, "next", "1")])])
     };
     let refused = |key: &str, first| {
         Err(TabletError::WrittenTwice { table: "public.t".into(), key: format!("({key})"), first })
     };
-    let commit = async |rig: &Rig, position: u64, branches: Vec<BranchId>| {
-        let decided = vec![commit(position, position * 10, branches)];
-        let decided = ApplyBatch { one_writer: true, ..decisions(position - 1, position, decided) };
-        rig.tablet().apply(decided).await.unwrap();
-    };
+
     // Rows move within one transaction, in either branch order, and in two consecutive
     // transactions.
-    rig.store(batch(
-        S1,
-        0,
-        vec![(1, vec![put(1, "m", "1"), put(2, "n", "1"), put(3, "a", "first")])],
-    ))
-    .await;
-    commit(&rig, 1, vec![branch(S1, 1)]).await;
-    rig.store(batch(S1, 3, vec![(4, vec![delete(4, "m")])])).await;
-    rig.store(batch(S2, 0, vec![(1, vec![put(1, "m", "2")])])).await;
-    commit(&rig, 2, vec![branch(S2, 1), branch(S1, 4)]).await;
-    rig.store(batch(S1, 4, vec![(5, vec![delete(5, "n")])])).await;
-    commit(&rig, 3, vec![branch(S1, 5)]).await;
-    rig.store(batch(S2, 1, vec![(2, vec![put(2, "n", "2"), put(3, "own", "2")])])).await;
-    commit(&rig, 4, vec![branch(S2, 2)]).await;
+    let branches = vec![(1, vec![put(1, "m", "1"), put(2, "n", "1"), put(3, "a", "first")])];
+    rig.store(batch(S1, After(0), branches)).await;
+    rig.commit(LogPosition(1), vec![branch(S1, 1)]).await;
+    rig.store(batch(S1, After(3), vec![(4, vec![delete(4, "m")])])).await;
+    rig.store(batch(S2, After(0), vec![(1, vec![put(1, "m", "2")])])).await;
+    rig.commit(LogPosition(2), vec![branch(S2, 1), branch(S1, 4)]).await;
+    rig.store(batch(S1, After(4), vec![(5, vec![delete(5, "n")])])).await;
+    rig.commit(LogPosition(3), vec![branch(S1, 5)]).await;
+    rig.store(batch(S2, After(1), vec![(2, vec![put(2, "n", "2"), put(3, "own", "2")])])).await;
+    rig.commit(LogPosition(4), vec![branch(S2, 2)]).await;
 
-    rig.store(batch(S2, 3, vec![(4, vec![put(4, "a", "second")])])).await;
-    commit(&rig, 5, vec![branch(S2, 4)]).await;
-    assert_eq!(rig.tablet().write_provisional(next(S2, 4)).await.map(drop), refused("a", S1));
+    // `S2` writes a key that `S1` still has. The commit is applied, but `S2` is then rejected, also
+    // after a restart.
+    rig.store(batch(S2, After(3), vec![(4, vec![put(4, "a", "second")])])).await;
+    rig.commit(LogPosition(5), vec![branch(S2, 4)]).await;
+    assert_eq!(
+        rig.tablet().write_provisional(next(S2, After(4))).await.map(drop),
+        refused("a", S1)
+    );
     rig.resume().await;
     assert_eq!(rig.tablet().announce_puller(S2, OWNER, PULLER).await.map(drop), refused("a", S1));
     let visible = pairs(&[("a", "second"), ("m", "2"), ("n", "2"), ("own", "2")]);
-    assert_eq!(rig.rows(5, LATEST).await, visible, "decided transactions are completely visible");
+    assert_eq!(
+        rig.rows(LogPosition(5), LATEST).await,
+        visible,
+        "decided transactions are completely visible"
+    );
+
     // Deleting the first stream's row does not delete the second stream's row.
-    rig.store(batch(S1, 5, vec![(6, vec![delete(6, "a")])])).await;
-    commit(&rig, 6, vec![branch(S1, 6)]).await;
-    assert_eq!(rig.rows(6, LATEST).await, visible);
-    rig.store(next(S2, 4)).await;
+    rig.store(batch(S1, After(5), vec![(6, vec![delete(6, "a")])])).await;
+    rig.commit(LogPosition(6), vec![branch(S1, 6)]).await;
+    assert_eq!(rig.rows(LogPosition(6), LATEST).await, visible);
+    rig.store(next(S2, After(4))).await;
 
     // Both streams write the same keys in one transaction. Then the first stream deletes one row,
     // and truncates the rest.
-    let both = |stream, follows, value| {
+    let both = |stream, After(follows): After, value| {
         batch(
             stream,
-            follows,
+            After(follows),
             vec![(follows + 1, vec![put(follows + 1, "b", value), put(follows + 2, "c", value)])],
         )
     };
-    rig.store(both(S1, 6, "first")).await;
-    rig.store(both(S2, 5, "second")).await;
-    commit(&rig, 7, vec![branch(S1, 7), branch(S2, 6)]).await;
-    assert_eq!(rig.tablet().write_provisional(next(S2, 7)).await.map(drop), refused("b", S1));
-    rig.store(batch(S1, 8, vec![(9, vec![delete(9, "b")])])).await;
-    commit(&rig, 8, vec![branch(S1, 9)]).await;
-    assert_eq!(rig.tablet().write_provisional(next(S2, 7)).await.map(drop), refused("c", S1));
-    rig.store(batch(S1, 9, vec![(10, vec![truncate(10)])])).await;
-    commit(&rig, 9, vec![branch(S1, 10)]).await;
-    rig.store(next(S2, 7)).await;
+    rig.store(both(S1, After(6), "first")).await;
+    rig.store(both(S2, After(5), "second")).await;
+    rig.commit(LogPosition(7), vec![branch(S1, 7), branch(S2, 6)]).await;
+    assert_eq!(
+        rig.tablet().write_provisional(next(S2, After(7))).await.map(drop),
+        refused("b", S1)
+    );
+
+    // `S2` stays rejected until the last of the shared keys is resolved.
+    rig.store(batch(S1, After(8), vec![(9, vec![delete(9, "b")])])).await;
+    rig.commit(LogPosition(8), vec![branch(S1, 9)]).await;
+    assert_eq!(
+        rig.tablet().write_provisional(next(S2, After(7))).await.map(drop),
+        refused("c", S1)
+    );
+    rig.store(batch(S1, After(9), vec![(10, vec![truncate(10)])])).await;
+    rig.commit(LogPosition(9), vec![branch(S1, 10)]).await;
+    rig.store(next(S2, After(7))).await;
+
     let visible =
         [("a", "second"), ("b", "second"), ("c", "second"), ("m", "2"), ("n", "2"), ("own", "2")];
-    assert_eq!(rig.rows(9, LATEST).await, pairs(&visible));
+    assert_eq!(rig.rows(LogPosition(9), LATEST).await, pairs(&visible));
 }
