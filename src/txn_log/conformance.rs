@@ -150,6 +150,7 @@ impl Client {
         panic!("the log cannot be read");
     }
 
+    /// Reads about `max_bytes` of entries, starting at position `from`.
     async fn page(&mut self, from: u64, max_bytes: usize) -> Result<Vec<LogRecord>, LogError> {
         for _ in 0..TRIES {
             match self.log.read(LogPosition(from), max_bytes).await {
@@ -160,11 +161,13 @@ impl Client {
         panic!("the log cannot be read");
     }
 
+    /// Reads the entries from position `from` to the end of the log.
     async fn all(&mut self, from: u64) -> Vec<LogRecord> {
         self.page(from, usize::MAX).await.unwrap()
     }
 
-    /// Snapshots and trims are idempotent, so an unknown outcome is resolved by retrying.
+    /// Stores `state` as the snapshot at position `at`. Snapshots and trims are idempotent, so an
+    /// unknown outcome is resolved by retrying.
     async fn snapshot(&mut self, epoch: Epoch, at: u64, state: &[u8]) -> Result<(), LogError> {
         for _ in 0..TRIES {
             let snapshot =
@@ -190,6 +193,7 @@ impl Client {
         panic!("the snapshot cannot be read");
     }
 
+    /// Removes the entries up to and including position `up_to`.
     async fn trim(&mut self, epoch: Epoch, up_to: u64) -> Result<(), LogError> {
         for _ in 0..TRIES {
             match self.log.trim(epoch, LogPosition(up_to)).await {
@@ -215,6 +219,7 @@ fn assert_next<T: std::fmt::Debug>(result: Result<T, LogError>, next: u64) {
     );
 }
 
+/// Asserts that a call was rejected because the owner with epoch `by` has taken over.
 #[track_caller]
 fn assert_fenced<T: std::fmt::Debug>(result: Result<T, LogError>, by: Epoch) {
     assert!(
@@ -223,15 +228,18 @@ fn assert_fenced<T: std::fmt::Debug>(result: Result<T, LogError>, by: Epoch) {
     );
 }
 
+/// Entries are numbered from 1 without gaps, and are read back as they were appended.
 async fn positions_are_dense(suite: Suite<'_>) {
     let mut log = suite.client();
     let opened = log.open("first").await;
     assert_eq!(opened.last, LogPosition(0), "an empty log ends at 0");
     assert!(opened.epoch > Epoch(0), "epochs begin at 1");
     assert!(log.all(1).await.is_empty());
+
     for at in 1..=20 {
         assert_eq!(log.put(at, opened.epoch, &text(at)).await.unwrap(), LogPosition(at));
     }
+
     let records = log.all(1).await;
     assert_eq!(
         records.iter().map(|record| record.position.0).collect::<Vec<_>>(),
@@ -242,17 +250,20 @@ async fn positions_are_dense(suite: Suite<'_>) {
     }
 }
 
+/// An append succeeds only directly after the last entry.
 async fn a_conflict_reports_the_next_position(suite: Suite<'_>) {
     let mut log = suite.client();
     let epoch = log.open("first").await.epoch;
     assert_next(log.put(0, epoch, b"before the first").await, 1);
     assert_next(log.put(2, epoch, b"would leave a hole").await, 1);
+
     log.put(1, epoch, b"one").await.unwrap();
     assert_next(log.put(1, epoch, b"another").await, 2);
     assert_next(log.put(3, epoch, b"would leave a hole").await, 2);
     assert_eq!(log.all(1).await.len(), 1, "a conflict stores nothing");
 }
 
+/// After a takeover, the former owner can change nothing (rule "fencing").
 async fn a_higher_epoch_fences_every_call(suite: Suite<'_>) {
     let mut log = suite.client();
     let first = log.open("first").await.epoch;
@@ -276,12 +287,14 @@ async fn a_higher_epoch_fences_every_call(suite: Suite<'_>) {
     assert_eq!(epochs, [first, third], "an entry keeps its owner's epoch");
 }
 
+/// A read keeps roughly to its size limit, but always lets the reader advance.
 async fn a_page_has_at_least_one_entry(suite: Suite<'_>) {
     let mut log = suite.client();
     let epoch = log.open("first").await.epoch;
     for at in 1..=10 {
         log.put(at, epoch, &[7; 100]).await.unwrap();
     }
+
     assert_eq!(log.page(1, 0).await.unwrap().len(), 1, "at least one");
     let mut from = 1;
     while from <= 10 {
@@ -290,6 +303,7 @@ async fn a_page_has_at_least_one_entry(suite: Suite<'_>) {
         assert_eq!(page[0].position.0, from, "in order, without a gap");
         from += page.len() as u64;
     }
+
     assert!(log.all(11).await.is_empty(), "empty at the end");
     assert!(log.all(1_000).await.is_empty(), "and beyond it");
 }
@@ -301,6 +315,7 @@ async fn entries_of_any_size_come_back(suite: Suite<'_>) {
     let bytes = |at: usize| -> Vec<u8> {
         (0..sizes[at]).map(|i| (i * 31 + at * 7 + i / 253) as u8).collect()
     };
+
     let mut log = suite.client();
     let epoch = log.open("first").await.epoch;
     for at in 0..sizes.len() {
@@ -319,6 +334,7 @@ async fn entries_of_any_size_come_back(suite: Suite<'_>) {
     }
 }
 
+/// The log keeps one snapshot. A new one must lie between the previous one and the log's end.
 async fn a_snapshot_replaces_the_one_before(suite: Suite<'_>) {
     let mut log = suite.client();
     let epoch = log.open("first").await.epoch;
@@ -333,6 +349,8 @@ async fn a_snapshot_replaces_the_one_before(suite: Suite<'_>) {
     let large: Vec<u8> = (0..5 << 20).map(|i: u32| (i % 251) as u8).collect();
     log.snapshot(epoch, 2, &large).await.unwrap();
     assert_eq!(log.newest().await, Some((2, Bytes::from(large))));
+
+    // A snapshot may be replaced at its own position or a later one, but not at an earlier one.
     assert_next(log.snapshot(epoch, 1, b"going back").await, 4);
     log.snapshot(epoch, 2, b"").await.unwrap();
     assert_eq!(
@@ -345,12 +363,15 @@ async fn a_snapshot_replaces_the_one_before(suite: Suite<'_>) {
     assert_eq!(log.all(1).await.len(), 3, "a snapshot alone trims nothing");
 }
 
+/// Only entries that a snapshot covers may be trimmed, because recovery needs all others.
 async fn trimming_requires_a_snapshot(suite: Suite<'_>) {
     let mut log = suite.client();
     let epoch = log.open("first").await.epoch;
     for at in 1..=5 {
         log.put(at, epoch, &text(at)).await.unwrap();
     }
+
+    // A trim fails without a snapshot, and beyond the snapshot.
     assert_next(log.trim(epoch, 1).await, 6);
     log.snapshot(epoch, 3, b"three").await.unwrap();
     assert_next(log.trim(epoch, 4).await, 6);
@@ -359,6 +380,8 @@ async fn trimming_requires_a_snapshot(suite: Suite<'_>) {
     // Trimming entries that are already gone succeeds, so that a trim can be retried.
     log.trim(epoch, 2).await.unwrap();
     log.trim(epoch, 1).await.unwrap();
+
+    // A read of trimmed entries fails, instead of skipping them.
     assert_next(log.page(2, 100).await, 6);
     assert_next(log.page(0, 100).await, 6);
     assert_eq!(
@@ -372,6 +395,7 @@ async fn trimming_requires_a_snapshot(suite: Suite<'_>) {
     assert!(log.all(6).await.is_empty());
     log.put(6, epoch, b"positions go on").await.unwrap();
 
+    // Both the end and the trim survive a reopen.
     drop(log);
     let mut log = suite.client();
     assert_eq!(log.open("second").await.last, LogPosition(6));
@@ -434,6 +458,7 @@ async fn exactly_one_of_two_writers_wins(suite: Suite<'_>) {
     clients[0].open("left").await;
     let epoch = clients[1].open("right").await.epoch;
     let mut outcomes: Vec<Vec<bool>> = Vec::new();
+
     // An engine with connections needs a multi-threaded runtime, because its connections belong to
     // the runtime that opened them.
     let runtime = &tokio::runtime::Handle::current();
@@ -448,6 +473,7 @@ async fn exactly_one_of_two_writers_wins(suite: Suite<'_>) {
         outcomes.extend(writers.into_iter().map(|writer| writer.join().unwrap()));
     });
 
+    // Each position holds the entry of the one writer that was told of its success.
     let records = clients[0].all(1).await;
     assert_eq!(records.len(), 40);
     for (i, record) in records.iter().enumerate() {
@@ -461,6 +487,7 @@ async fn exactly_one_of_two_writers_wins(suite: Suite<'_>) {
     }
 }
 
+/// An append that the network delays races with its own retry, and only one of them is stored.
 async fn a_late_append_is_stored_at_most_once(suite: Suite<'_>) {
     let mut log = suite.client();
     let epoch = log.open("first").await.epoch;
@@ -475,12 +502,14 @@ async fn a_late_append_is_stored_at_most_once(suite: Suite<'_>) {
         if at % 2 == 0 {
             assert!(log.log.deliver_late().await.unwrap() <= 1);
         }
-        log.resolve(at, epoch, &text(at), true).await.unwrap();
+        let in_doubt = true;
+        log.resolve(at, epoch, &text(at), in_doubt).await.unwrap();
         assert_eq!(log.log.deliver_late().await.unwrap(), 0, "the entry is already stored");
     }
     assert_eq!(log.all(1).await.len(), 10);
 }
 
+/// An append that the network delays until after a takeover is fenced.
 async fn a_late_append_fails_after_a_takeover(suite: Suite<'_>) {
     let mut log = suite.client();
     let first = log.open("first").await.epoch;
@@ -488,12 +517,15 @@ async fn a_late_append_fails_after_a_takeover(suite: Suite<'_>) {
     let result = log.log.append(LogPosition(1), first, Bytes::from_static(b"late")).await;
     assert!(matches!(result, Err(LogError::Indeterminate(_))), "{result:?}");
     log.log.set_faults(FaultRates::NONE);
+
+    // The position is still free when the append arrives, so only its epoch can stop it.
     let second = suite.take_over(&mut log).await;
     assert_eq!(log.log.deliver_late().await.unwrap(), 0);
     assert!(log.all(1).await.is_empty(), "a fenced owner stores nothing");
     log.put(1, second, b"the successor's").await.unwrap();
 }
 
+/// A log that is restored into empty storage keeps its ID, its position and its epoch.
 async fn a_restored_log_continues_above_its_epoch(suite: Suite<'_>) {
     let mut log = suite.client();
     let snapshot = Snapshot { position: LogPosition(40), state: "forty".into() };
@@ -517,6 +549,8 @@ async fn a_restored_log_continues_above_its_epoch(suite: Suite<'_>) {
         "inspecting does not take over the log"
     );
     assert_eq!(log.newest().await, Some((40, "forty".into())));
+
+    // The next owner's epoch must exceed those of all owners before the move.
     let epoch = log.open("first").await.epoch;
     assert!(epoch > Epoch(7));
     log.put(41, epoch, b"next").await.unwrap();

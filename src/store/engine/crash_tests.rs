@@ -1,5 +1,12 @@
 //! Crash tests. Whichever two storage writes the process dies between, redoing the rest must
-//! produce the same rows and the same WAL records (traces Y2, Y3, Y4).
+//! produce the same rows and the same WAL records.
+//!
+//! A test first runs without a crash, on a `Recorder`. Each prefix of the recorded batches is a
+//! state that a crash could leave, and the test starts a new tablet from each. Other tests here
+//! check what abandoned copies leave in the store, and how long the WAL is retained.
+//!
+//! A stream position consists of a term and an index. Here, the term is a transaction's number in
+//! its stream, and the index is a write's number in that transaction.
 
 use super::{Engine, TabletOptions, TabletWals, start};
 use crate::keys::KeyKind;
@@ -70,6 +77,7 @@ impl Store for Recorder {
     }
 }
 
+/// The tablet keeps all versions and always writes a WAL, so that both can be compared.
 const OPTIONS: TabletOptions = TabletOptions {
     keep_age: None,
     keep_versions: 1,
@@ -86,6 +94,7 @@ pub(super) fn running<S: Store>(store: S) -> Engine<S> {
     running_with(store, OPTIONS)
 }
 
+/// Starts a tablet named "r1" on the store, with a thread for each of its workers.
 pub(super) fn running_with<S: Store>(store: S, options: TabletOptions) -> Engine<S> {
     let (engines, workers) = start(vec![("r1".to_owned(), store)], options).unwrap();
     for worker in workers {
@@ -109,6 +118,8 @@ fn key(name: &str) -> Key {
     Key::from_columns([name.as_bytes()])
 }
 
+/// Returns a put of the row with key `name`. Without a value, the tablet must fill the cell: from
+/// the old key `fill_from` if there is one, and otherwise from the row's own key.
 fn op(name: &str, value: Option<Vec<u8>>, fill_from: Option<&str>) -> WriteOp {
     let text = |bytes: Vec<u8>| Cell::Text(bytes.into());
     let cells = vec![text(name.into()), value.map_or(Cell::Unchanged, text)];
@@ -119,6 +130,7 @@ fn op(name: &str, value: Option<Vec<u8>>, fill_from: Option<&str>) -> WriteOp {
     }
 }
 
+/// Turns keys and their operations into the writes of transaction number `term`.
 fn writes(term: u64, ops: Vec<(&str, WriteOp)>) -> Vec<Write> {
     let write = |(index, (name, op)): (u64, (&str, WriteOp))| Write {
         at: OpId::new(term, index),
@@ -129,6 +141,7 @@ fn writes(term: u64, ops: Vec<(&str, WriteOp)>) -> Vec<Write> {
     (0..).zip(ops).map(write).collect()
 }
 
+/// Returns the batch that holds all of the stream's transaction number `term`.
 pub(super) fn batch(
     stream: SourceTabletId,
     term: u64,
@@ -161,6 +174,7 @@ async fn store_transactions(tablet: &dyn TabletLeader) {
     let first =
         writes(1, vec![("a", op("a", large(b'a'), None)), ("b", op("b", Some(b"1".into()), None))]);
     tablet.write_provisional(batch(S1, 1, first, None)).await.unwrap();
+
     let moved = vec![
         ("a", op("a", large(b'A'), None)),
         ("a", WriteOp::Delete),
@@ -176,6 +190,7 @@ async fn store_transactions(tablet: &dyn TabletLeader) {
         vec![("m", WriteOp::Delete), ("s2", op("s2", large(b's'), None)), ("x", WriteOp::Delete)],
     );
     tablet.write_provisional(batch(S2, 1, other, None)).await.unwrap();
+
     let staged = [
         vec![("d", op("d", large(b'd'), None)), ("e", op("e", large(b'e'), None))],
         vec![("", WriteOp::Truncate), ("f", op("f", large(b'f'), None))],
@@ -205,7 +220,8 @@ async fn store_transactions(tablet: &dyn TabletLeader) {
     tablet.write_provisional(batch(S1, 3, vec![], Some(adopt))).await.unwrap();
 }
 
-/// Applies the decisions after `follows`.
+/// Commits the three transactions of `store_transactions` at log positions 1 to 3, skipping those
+/// up to `follows`.
 async fn decide(tablet: &dyn TabletLeader, follows: LogPosition) -> Result<(), TabletError> {
     let commit = |position: u64, branches: &[(SourceTabletId, u64)]| {
         let branch = |&(stream, term): &_| BranchId { stream, opened: OpId::new(term, 0) };
@@ -215,25 +231,25 @@ async fn decide(tablet: &dyn TabletLeader, follows: LogPosition) -> Result<(), T
         let work = Work::Commit { transaction, time, branches, tablets: vec![ReplicaTabletId(1)] };
         Decided { position: LogPosition(position), work }
     };
+
     let mut work =
         vec![commit(1, &[(S1, 1)]), commit(2, &[(S1, 2), (S2, 1)]), commit(3, &[(S1, 3)])];
     work.retain(|decided| decided.position > follows);
     let through = LogPosition(3);
     let safe = Some(ReadPoint { position: through, time: HybridTime::from_u64(30) });
-    tablet
-        .apply(ApplyBatch {
-            owner: Epoch(1),
-            follows,
-            through,
-            safe,
-            one_writer: false,
-            awaited: Vec::new(),
-            work,
-        })
-        .await
-        .map(drop)
+    let decisions = ApplyBatch {
+        owner: Epoch(1),
+        follows,
+        through,
+        safe,
+        one_writer: false,
+        awaited: Vec::new(),
+        work,
+    };
+    tablet.apply(decisions).await.map(drop)
 }
 
+/// Returns every version of every row, up to log position 3.
 async fn history(tablet: &dyn TabletLeader) -> Vec<VersionedRow> {
     let at = ReadPoint { position: LogPosition(3), time: HybridTime::MAX };
     let mut request =
@@ -249,6 +265,7 @@ async fn history(tablet: &dyn TabletLeader) -> Vec<VersionedRow> {
     }
 }
 
+/// Returns a request for the WAL records after a position, which does not wait for new ones.
 fn changes(after: OpId, acknowledged: Option<OpId>) -> ReadChanges {
     ReadChanges {
         tablet: "r1".into(),
@@ -282,6 +299,7 @@ async fn wal<S: Store>(tablet: &Engine<S>) -> Vec<Record> {
     }
 }
 
+/// Abbreviates each record to the first letter of its kind.
 fn kinds(records: &[Record]) -> String {
     let kind = |record: &Record| match record {
         Record::Write(_) => 'w',
@@ -300,12 +318,15 @@ async fn redo_after_any_crash_gives_the_same_result() {
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     store_transactions(&tablet).await;
     let setup_batches = recorder.batches.lock().len();
+
+    // The run without a crash gives the expected rows and WAL.
     decide(&tablet, LogPosition(0)).await.unwrap();
     let rows = history(&tablet).await;
     let records = wal(&tablet).await;
     let names: Vec<_> =
         rows.iter().filter(|row| row.row.is_some()).map(|row| row.key.columns().unwrap()).collect();
     assert_eq!(names.len(), 11, "{names:?}");
+
     // The WAL omits both writes that their own transaction truncated and the delete that another
     // stream's put overrides. The truncation spares the other stream's row, so it is written as
     // five deletes.
@@ -325,6 +346,8 @@ async fn redo_after_any_crash_gives_the_same_result() {
         "the transactions take several steps: {}",
         batches.len() - setup_batches
     );
+
+    // Only the first `crash` batches survive. The remaining decisions are then sent again.
     for crash in setup_batches..=batches.len() {
         let store = MemoryStore::default();
         for batch in &batches[..crash] {
@@ -335,6 +358,7 @@ async fn redo_after_any_crash_gives_the_same_result() {
         if announced.applied < LogPosition(3) {
             decide(&tablet, announced.applied).await.unwrap();
         }
+
         assert!(
             history(&tablet).await == rows,
             "after {crash} of {} writes the rows differ",
@@ -354,22 +378,19 @@ async fn redo_after_any_crash_gives_the_same_result() {
 async fn the_wal_applies_a_truncation_to_older_rows_that_arrive_later() {
     let tablet = running(MemoryStore::default());
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
+
+    // `S1` writes a, truncates, and writes b. `S2` writes c.
     let row = |name| writes(1, vec![(name, op(name, Some(b"1".into()), None))]);
     tablet.write_provisional(batch(S1, 1, row("a"), None)).await.unwrap();
     tablet
         .write_provisional(batch(S1, 2, writes(2, vec![("", WriteOp::Truncate)]), None))
         .await
         .unwrap();
-    tablet
-        .write_provisional(batch(
-            S1,
-            3,
-            writes(3, vec![("b", op("b", Some(b"1".into()), None))]),
-            None,
-        ))
-        .await
-        .unwrap();
+    let older = writes(3, vec![("b", op("b", Some(b"1".into()), None))]);
+    tablet.write_provisional(batch(S1, 3, older, None)).await.unwrap();
     tablet.write_provisional(batch(S2, 1, row("c"), None)).await.unwrap();
+
+    // Rows b and c are decided after the truncation, but have an earlier commit time.
     let commit = |(position, stream, term, time)| {
         let branches = vec![BranchId { stream, opened: OpId::new(term, 0) }];
         let transaction = TransactionId(position);
@@ -377,23 +398,25 @@ async fn the_wal_applies_a_truncation_to_older_rows_that_arrive_later() {
         let work = Work::Commit { transaction, time, branches, tablets: vec![ReplicaTabletId(1)] };
         Decided { position: LogPosition(position), work }
     };
-    let work = [(1, S1, 1, 10), (2, S1, 2, 30), (3, S1, 3, 20), (4, S2, 1, 20)].map(commit).into();
+    let first_time = 10;
+    let older_time = 20;
+    let truncation_time = 30;
+    let commits = [
+        (1, S1, 1, first_time),
+        (2, S1, 2, truncation_time),
+        (3, S1, 3, older_time),
+        (4, S2, 1, older_time),
+    ];
+    let work = commits.map(commit).into();
     let owner = Epoch(1);
     let follows = LogPosition(0);
     let through = LogPosition(4);
     let safe = None;
-    tablet
-        .apply(ApplyBatch {
-            owner,
-            follows,
-            through,
-            safe,
-            one_writer: false,
-            awaited: Vec::new(),
-            work,
-        })
-        .await
-        .unwrap();
+    let decisions =
+        ApplyBatch { owner, follows, through, safe, one_writer: false, awaited: Vec::new(), work };
+    tablet.apply(decisions).await.unwrap();
+
+    // Each write is reduced to its key, and whether it is a put.
     let wal_writes = wal(&tablet).await.into_iter().filter_map(|record| match record {
         Record::Write(cdc::Write { key, operation, .. }) => {
             let key = key.first().map_or("", |key| std::str::from_utf8(key).unwrap()).to_owned();
@@ -401,6 +424,7 @@ async fn the_wal_applies_a_truncation_to_older_rows_that_arrive_later() {
         }
         _ => None,
     });
+
     // A WAL reader sees a single stream, so a Truncate record would remove the other stream's row
     // as well. A row that was written before the truncation but applied after it exists until the
     // truncation's time.
@@ -423,6 +447,7 @@ async fn a_redone_transaction_does_not_fill_from_its_later_writes() {
         ("a", op("a", small("new"), None)),
         ("x", op("x", None, None)),
     ];
+
     let decide = async |tablet: &dyn TabletLeader, follows: LogPosition| {
         let commit = |position: u64| {
             let branches = vec![BranchId { stream: S1, opened: OpId::new(position, 0) }];
@@ -436,19 +461,19 @@ async fn a_redone_transaction_does_not_fill_from_its_later_writes() {
         let owner = Epoch(1);
         let through = LogPosition(3);
         let safe = None;
-        tablet
-            .apply(ApplyBatch {
-                owner,
-                follows,
-                through,
-                safe,
-                one_writer: true,
-                awaited: Vec::new(),
-                work,
-            })
-            .await
-            .unwrap();
+        let decisions = ApplyBatch {
+            owner,
+            follows,
+            through,
+            safe,
+            one_writer: true,
+            awaited: Vec::new(),
+            work,
+        };
+        tablet.apply(decisions).await.unwrap();
     };
+
+    // The run without a crash gives the expected rows.
     let tablet = running(recorder.clone());
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     tablet.write_provisional(batch(S1, 1, before, None)).await.unwrap();
@@ -456,6 +481,8 @@ async fn a_redone_transaction_does_not_fill_from_its_later_writes() {
     let setup_batches = recorder.batches.lock().len();
     decide(&tablet, LogPosition(0)).await;
     let rows = history(&tablet).await;
+
+    // A crash may leave the new row a in the store. The redo must still fill c from the old one.
     let batches = recorder.batches.lock().clone();
     for crash in setup_batches..=batches.len() {
         let store = MemoryStore::default();
@@ -482,6 +509,9 @@ async fn a_restarted_copy_leaves_nothing_of_the_previous_attempt() {
         .write_provisional(batch(S1, 1, writes(1, vec![("a", WriteOp::Delete)]), None))
         .await
         .unwrap();
+
+    // The delete of `S1` falls between two starts of a copy of `S2`. It records a pending reinsert,
+    // because the first attempt might still deliver the row.
     let start_copy = |position, base| {
         let switch = TableSwitch::Started { base: HybridTime::from_u64(base) };
         Decided {
@@ -502,18 +532,11 @@ async fn a_restarted_copy_leaves_nothing_of_the_previous_attempt() {
     let follows = LogPosition(0);
     let through = LogPosition(3);
     let safe = None;
-    tablet
-        .apply(ApplyBatch {
-            owner,
-            follows,
-            through,
-            safe,
-            one_writer: true,
-            awaited: Vec::new(),
-            work,
-        })
-        .await
-        .unwrap();
+    let decisions =
+        ApplyBatch { owner, follows, through, safe, one_writer: true, awaited: Vec::new(), work };
+    tablet.apply(decisions).await.unwrap();
+
+    // The second start must have removed that record.
     let (from, below) = KeyKind::PendingReinsert.bounds();
     assert_eq!(store.scan(Space::Undecided, &from, &below).count(), 0);
 }
@@ -530,9 +553,12 @@ async fn a_moved_row_survives_a_resent_copy_start() {
         .write_provisional(batch(S1, 1, writes(1, vec![("k", WriteOp::Delete)]), None))
         .await
         .unwrap();
+
+    // A large transaction follows the delete, so that a crash can fall in the middle of the batch.
     let filler = ["w", "x", "y", "z"].map(|name| (name, op(name, large(b'x'), None)));
     tablet.write_provisional(batch(S1, 2, writes(2, filler.into()), None)).await.unwrap();
     let setup_batches = recorder.batches.lock().len();
+
     let time = HybridTime::from_u64;
     let switch = |position, switch| {
         let work = Work::TableSwitch { stream: S2, table: TABLE, switch };
@@ -550,27 +576,28 @@ async fn a_moved_row_survives_a_resent_copy_start() {
         let through = work.last().unwrap().position;
         let safe = None;
         work.retain(|decided| decided.position > follows);
-        tablet
-            .apply(ApplyBatch {
-                owner,
-                follows,
-                through,
-                safe,
-                one_writer: true,
-                awaited: Vec::new(),
-                work,
-            })
-            .await
-            .unwrap();
+        let decisions = ApplyBatch {
+            owner,
+            follows,
+            through,
+            safe,
+            one_writer: true,
+            awaited: Vec::new(),
+            work,
+        };
+        tablet.apply(decisions).await.unwrap();
     };
     let start_work = || {
         let hidden = TableSwitch::Hidden { time: time(10) };
         let started = TableSwitch::Started { base: time(20) };
         vec![switch(1, hidden), switch(2, started), commit(3, 1), commit(4, 2)]
     };
+
     apply(&tablet, LogPosition(0), start_work()).await;
     let batches = recorder.batches.lock().clone();
     assert!(batches.len() > setup_batches + 4, "it takes several steps");
+
+    // After each possible crash, the unfinished batch is sent again, including the copy's start.
     for crash in setup_batches..=batches.len() {
         let store = MemoryStore::default();
         for batch in &batches[..crash] {
@@ -581,6 +608,8 @@ async fn a_moved_row_survives_a_resent_copy_start() {
         if received < LogPosition(4) {
             apply(&tablet, received, start_work()).await;
         }
+
+        // The copy delivers the moved row, and becomes visible.
         let row = Row {
             schema_version: 1,
             cells: ["k", "new"].map(|text| Cell::Text(text.into())).into(),
@@ -608,6 +637,8 @@ async fn a_moved_row_survives_a_resent_copy_start() {
             vec![switch(5, TableSwitch::Visible { base, time: time(50) })],
         )
         .await;
+
+        // The delete is later than the base, and would hide the row if the reinsert had been lost.
         let at = ReadPoint { position: LogPosition(5), time: HybridTime::MAX };
         let key = Some(key("k"));
         let after = None;
@@ -629,6 +660,8 @@ async fn snapshots_of_abandoned_copies_are_deleted_at_the_switch() {
     let store = MemoryStore::default();
     let tablet = running(store.clone());
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
+
+    // Each of three attempts stores its snapshot. Only the third completes.
     for (base, last) in [(10, false), (20, false), (30, true)] {
         let base = HybridTime::from_u64(base);
         let seen = XidSnapshot::default();
@@ -651,6 +684,7 @@ async fn snapshots_of_abandoned_copies_are_deleted_at_the_switch() {
             .await
             .unwrap();
     }
+
     let switch = |position, switch| {
         let work = Work::TableSwitch { stream: S1, table: TABLE, switch };
         Decided { position: LogPosition(position), work }
@@ -665,23 +699,17 @@ async fn snapshots_of_abandoned_copies_are_deleted_at_the_switch() {
     let follows = LogPosition(0);
     let through = LogPosition(2);
     let safe = None;
-    tablet
-        .apply(ApplyBatch {
-            owner,
-            follows,
-            through,
-            safe,
-            one_writer: true,
-            awaited: Vec::new(),
-            work,
-        })
-        .await
-        .unwrap();
+    let decisions =
+        ApplyBatch { owner, follows, through, safe, one_writer: true, awaited: Vec::new(), work };
+    tablet.apply(decisions).await.unwrap();
+
+    // Only the visible copy's snapshot remains.
     let (from, below) = KeyKind::CopySnapshot.bounds();
     assert_eq!(store.scan(Space::Undecided, &from, &below).count(), 1);
 }
 
-/// Stores transactions of one write each, and commits them in one batch.
+/// Stores transactions of one write each, and commits them in one batch. A transaction's number is
+/// also its log position and its time. `bytes` is the size of each written value.
 async fn commit(tablet: &dyn TabletLeader, numbers: std::ops::RangeInclusive<u64>, bytes: usize) {
     let mut work = Vec::new();
     for n in numbers.clone() {
@@ -696,6 +724,7 @@ async fn commit(tablet: &dyn TabletLeader, numbers: std::ops::RangeInclusive<u64
             work: Work::Commit { transaction: TransactionId(n), time, branches, tablets },
         });
     }
+
     let follows = LogPosition(numbers.start() - 1);
     let through = LogPosition(*numbers.end());
     let decided = ApplyBatch {
@@ -718,14 +747,20 @@ async fn a_full_wal_still_serves_nearly_current_readers() {
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     let wals = TabletWals::new(vec![tablet.clone()]);
     wals.read(ReadChanges { reader: "gone".into(), ..changes(OpId::ZERO, None) }).await.unwrap();
+
+    // Another reader keeps up, while 20 KiB pass through a WAL of 16 KiB.
     let mut upto = OpId::ZERO;
     for n in 1..=20 {
         commit(&tablet, n..=n, 1 << 10).await;
         upto = wals.read(changes(upto, Some(upto))).await.unwrap().upto;
     }
+
+    // That reader falls behind by 10 KiB, which is within the limit, so it can continue.
     commit(&tablet, 21..=30, 1 << 10).await;
     let next = wals.read(changes(upto, Some(upto))).await.unwrap();
     assert!(next.upto > upto, "{next:?}");
+
+    // The oldest records are gone, although the first reader never acknowledged them.
     let late = wals.read(changes(OpId::ZERO, None)).await;
     assert!(matches!(late, Err(ChangeLogError::Trimmed { .. })), "{late:?}");
 }
@@ -737,11 +772,15 @@ async fn the_wal_is_retained_for_its_readers() {
     let wals = TabletWals::new(vec![tablet.clone()]);
     assert_eq!(wals.tablets().await.unwrap(), ["r1"]);
     assert!(wals.read(changes(OpId::ZERO, None)).await.unwrap().records.is_empty());
+
+    // The only reader acknowledges what it has read, which lets the tablet trim the WAL.
     let mut upto = OpId::ZERO;
     for n in 1..=20 {
         commit(&tablet, n..=n, 1).await;
         upto = wals.read(changes(upto, Some(upto))).await.unwrap().upto;
     }
+
+    // Reads fail before the WAL's start, beyond its end, and for an unknown tablet.
     let trimmed =
         wals.read(ReadChanges { reader: "late".into(), ..changes(OpId::ZERO, None) }).await;
     assert!(matches!(trimmed, Err(ChangeLogError::Trimmed { .. })), "{trimmed:?}");
@@ -749,6 +788,8 @@ async fn the_wal_is_retained_for_its_readers() {
     assert!(matches!(ahead, Err(ChangeLogError::Trimmed { .. })), "{ahead:?}");
     let unknown = wals.read(ReadChanges { tablet: "r2".into(), ..changes(OpId::ZERO, None) }).await;
     assert_eq!(unknown, Err(ChangeLogError::NotFound("r2".into())));
+
+    // A tablet with a WAL refuses a write to a table whose schema it does not know.
     let mut without_schema =
         batch(S1, 21, writes(21, vec![("a", op("a", Some(b"1".into()), None))]), None);
     without_schema.schemas.clear();

@@ -1,4 +1,8 @@
 //! Tests that compare tables without a key against a multiset model.
+//!
+//! Such a table can hold equal rows, and a delete removes only one of them. In the model, a row
+//! is one small number. The copy starts at log position 1 and time 1, and the nth transaction
+//! commits at position and time n + 1.
 
 use super::crash_tests::{Recorder, S1, TABLE, batch, running, schema};
 use crate::memory::MemoryStore;
@@ -17,6 +21,7 @@ use untorn_core::record::{
 /// The number of occurrences of each row.
 type Bag = BTreeMap<u8, usize>;
 
+/// One write of a transaction on the source.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Insert(u8),
@@ -38,6 +43,7 @@ struct Scenario {
     early: bool,
 }
 
+/// Returns the test table's schema without its key.
 fn keyless() -> TableSchema {
     let mut schema = schema();
     for column in schema.columns.iter_mut() {
@@ -50,6 +56,8 @@ fn cells(content: u8) -> Vec<Cell> {
     vec![Cell::Text(vec![b'a' + content].into()), Cell::Null]
 }
 
+/// Returns the key that a delete of this row names. A stored row's key adds its origin, which tells
+/// equal rows apart.
 fn content(content: u8) -> Key {
     Key::of_content("a", &keyless().columns, &cells(content))
 }
@@ -68,6 +76,7 @@ impl Scenario {
         }
         let mut bags = vec![bag.clone()];
         let mut all = Vec::new();
+
         for (term, steps) in (1..).zip(&self.transactions) {
             let mut writes = Vec::new();
             for (index, step) in (0..).zip(steps) {
@@ -106,6 +115,7 @@ impl Scenario {
         HybridTime::from_u64(self.in_copy as u64 + if self.in_copy == 0 { 1 } else { 2 })
     }
 
+    /// Returns the log position of the last commit.
     fn end(&self) -> LogPosition {
         LogPosition(self.transactions.len() as u64 + 1)
     }
@@ -114,10 +124,14 @@ impl Scenario {
     /// still missing.
     async fn resume(&self, tablet: &dyn TabletLeader) -> Result<(), TabletError> {
         let announced = tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await?;
+
+        // Store the transactions that the tablet does not have yet.
         let stored = announced.watermarks.first().map_or(0, |mark| mark.stored.term);
         for (term, writes) in (1..).zip(self.simulate().1).skip(stored as usize) {
             tablet.write_provisional(provisional(term, writes)).await?;
         }
+
+        // The log has the copy's start, and then each commit.
         let start = TableSwitch::Started { base: HybridTime::from_u64(1) };
         let mut work = vec![(1, Work::TableSwitch { stream: S1, table: TABLE, switch: start })];
         work.extend((1..=self.transactions.len() as u64).map(|term| {
@@ -129,6 +143,8 @@ impl Scenario {
                 Work::Commit { transaction, time, branches, tablets: vec![ReplicaTabletId(1)] },
             )
         }));
+
+        // The copy has the source's rows after `in_copy` transactions, and is sent in two halves.
         let copied_bag = &self.simulate().0[self.in_copy];
         let copied = copied_bag.iter().flat_map(|(value, count)| vec![*value; *count]);
         let rows: Vec<_> = (0..)
@@ -155,16 +171,19 @@ impl Scenario {
                 rows,
             })
         };
+
+        // The first half arrives before or after the commits. The second always arrives after them.
         if self.early {
             apply(tablet, announced.received, LogPosition(1), work[..1].to_vec()).await?;
             copy(first, false).await?;
         }
-        apply(tablet, announced.received.max(LogPosition(u64::from(self.early))), self.end(), work)
-            .await?;
+        let sent_through = LogPosition(if self.early { 1 } else { 0 });
+        apply(tablet, announced.received.max(sent_through), self.end(), work).await?;
         if !self.early {
             copy(first, false).await?;
         }
         copy(rest, true).await?;
+
         let switch =
             TableSwitch::Visible { base: HybridTime::from_u64(1), time: self.visible_from() };
         let make_visible =
@@ -181,6 +200,8 @@ fn provisional(term: u64, writes: Vec<Write>) -> ProvisionalBatch {
     batch
 }
 
+/// Applies those decisions, given with their log positions, that come after `follows`. Does nothing
+/// if the tablet has already reached `through`.
 async fn apply(
     tablet: &dyn TabletLeader,
     follows: LogPosition,
@@ -193,20 +214,19 @@ async fn apply(
     let decided = |(position, work)| Decided { position: LogPosition(position), work };
     let work = work.into_iter().map(decided).filter(|decided| decided.position > follows).collect();
     let owner = Epoch(1);
-    tablet
-        .apply(ApplyBatch {
-            owner,
-            follows,
-            through,
-            safe: None,
-            one_writer: true,
-            awaited: Vec::new(),
-            work,
-        })
-        .await
-        .map(|_| ())
+    let decisions = ApplyBatch {
+        owner,
+        follows,
+        through,
+        safe: None,
+        one_writer: true,
+        awaited: Vec::new(),
+        work,
+    };
+    tablet.apply(decisions).await.map(|_| ())
 }
 
+/// Reads the table at a read point, and counts its rows.
 async fn bag(tablet: &dyn TabletLeader, position: LogPosition, time: u64) -> Bag {
     let at = ReadPoint { position, time: HybridTime::from_u64(time) };
     let request = ReadRequest {
@@ -227,6 +247,7 @@ async fn bag(tablet: &dyn TabletLeader, position: LogPosition, time: u64) -> Bag
     bag
 }
 
+/// Generates scenarios with only three different rows, so that duplicates are common.
 fn scenarios() -> impl Strategy<Value = Scenario> {
     let step = prop_oneof![
         6 => (0..3_u8).prop_map(Step::Insert),
@@ -261,12 +282,15 @@ proptest! {
             let recorder = Recorder::default();
             scenario.resume(&running(recorder.clone())).await.unwrap();
             let batches = recorder.batches.lock().clone();
+
             // The process dies after one of its writes, and resumes.
             let store = MemoryStore::default();
             let survivors = &batches[..crash.index(batches.len() + 1)];
             for batch in survivors.iter() { store.write(batch.clone()).unwrap(); }
             let tablet = running(store);
             scenario.resume(&tablet).await.unwrap();
+
+            // From the time when the copy is visible, every read must match the model.
             let invisible = scenario.visible_from().to_u64() as usize - 1;
             for (time, expected) in (1..).zip(&bags).skip(invisible) {
                 assert_eq!(&bag(&tablet, scenario.end().next(), time).await, expected, "at {time}");
@@ -282,6 +306,7 @@ fn removing_a_missing_row_stops_the_stream_until_a_recopy() {
     block_on(async {
         let tablet = running(MemoryStore::default());
         let lacking = Scenario { before: vec![], ..scenario.clone() };
+
         // The stream removes a row that the copy did not contain.
         let (_, writes) = scenario.simulate();
         tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
@@ -289,11 +314,15 @@ fn removing_a_missing_row_stops_the_stream_until_a_recopy() {
         store(1, writes[0].clone()).await.unwrap();
         store(2, writes[1].clone()).await.unwrap();
         lacking.resume(&tablet).await.unwrap();
+
+        // The stream's next batch is refused, and the error names the remedy.
         let refused = store(3, vec![]).await.unwrap_err().to_string();
         assert!(
             refused.contains("public.t") && refused.contains("untorn recopy --table public.t"),
             "{refused}"
         );
+
+        // The start of a new copy lets the stream continue.
         let start = TableSwitch::Started { base: HybridTime::from_u64(9) };
         let from = scenario.end().next();
         let upto = scenario.end().next().next();

@@ -1,4 +1,8 @@
 //! Tests that messages round-trip unchanged, and that malformed ones are rejected safely.
+//!
+//! The file begins with a proptest strategy for each type that is sent. Their values need not make
+//! sense to a tablet, because they are only converted. The later tests connect a client to a real
+//! server, to check how errors and large messages travel.
 
 use super::error::{from_status, to_status};
 use super::{GrpcTablet, ServedTablets};
@@ -93,9 +97,8 @@ fn branch_writes() -> impl Strategy<Value = BranchWrites> {
         rolled_back,
         last_chunk,
     });
-    (branch(), any::<u32>(), vec(write(), 0..4), option::of(adopt)).prop_map(
-        |(branch, number, writes, adopt)| BranchWrites { branch, xid: number, writes, adopt },
-    )
+    (branch(), any::<u32>(), vec(write(), 0..4), option::of(adopt))
+        .prop_map(|(branch, xid, writes, adopt)| BranchWrites { branch, xid, writes, adopt })
 }
 
 fn provisional() -> impl Strategy<Value = ProvisionalBatch> {
@@ -327,8 +330,10 @@ proptest! {
         prop_assert_eq!(round_trip::<_, pb::ApplyRequest>(apply.clone()), apply);
         prop_assert_eq!(round_trip::<_, pb::ReadRequest>(read.clone()), read);
         prop_assert_eq!(round_trip::<_, pb::ReadResponse>(page.clone()), page);
+
         let stored = Stored { watermark, conflicts };
         prop_assert_eq!(round_trip::<_, pb::WriteProvisionalResponse>(stored.clone()), stored);
+
         let received = LogPosition(received);
         let applied = LogPosition(applied);
         let stream = SourceTabletId(1);
@@ -337,11 +342,14 @@ proptest! {
         prop_assert_eq!(round_trip::<_, pb::AnnounceResponse>(announced.clone()), announced);
         let decoded = round_trip::<_, pb::Applied>(Applied { received, applied });
         prop_assert_eq!(decoded, Applied { received, applied });
+
         let [provisional_branches, provisional_records, provisional_bytes, disk_bytes] = stats;
         let stats = TabletStats {
             provisional_branches, provisional_records, provisional_bytes, disk_bytes
         };
         prop_assert_eq!(round_trip::<_, pb::StatsResponse>(stats), stats);
+
+        // An error travels as a gRPC status instead of a message.
         prop_assert_eq!(from_status(&to_status(error.clone())), error);
     }
 
@@ -352,11 +360,13 @@ proptest! {
         flip: proptest::sample::Index,
         byte: u8,
     ) {
+        // Noise rarely decodes. A valid message with one changed byte gets further.
         let mut damaged = pb::WriteProvisionalRequest::from(batch).encode_to_vec();
         if !damaged.is_empty() {
             let index = flip.index(damaged.len());
             damaged[index] = byte;
         }
+
         for bytes in [noise, damaged] {
             read_as::<pb::WriteProvisionalRequest, ProvisionalBatch>(&bytes);
             read_as::<pb::StageChunkRequest, ChunkBatch>(&bytes);
@@ -375,6 +385,8 @@ proptest! {
 
 #[test]
 fn a_conversion_error_names_its_field() {
+    // Returns the error for a request from which `change` has removed a field. The request's write
+    // always lacks its operation, which is reported if nothing else is missing.
     let without = |change: fn(&mut pb::WriteProvisionalRequest)| {
         let write = pb::Write { at: None, operation: None, ..pb::Write::default() };
         let branch = BranchId { stream: SourceTabletId(1), opened: OpId::new(1, 1) };
@@ -393,6 +405,7 @@ fn a_conversion_error_names_its_field() {
         change(&mut request);
         ProvisionalBatch::try_from(request).unwrap_err()
     };
+
     let missing = |field| Malformed::new(field, "is missing");
     assert_eq!(without(|request| request.follows = None), missing("follows"));
     assert_eq!(without(|request| request.upto = None), missing("upto"));
@@ -413,6 +426,7 @@ impl TabletLeader for Refusing {
     ) -> Result<Announced, TabletError> {
         Err(self.0.clone())
     }
+
     async fn announce_puller(
         &self,
         _: SourceTabletId,
@@ -421,35 +435,45 @@ impl TabletLeader for Refusing {
     ) -> Result<StreamWatermark, TabletError> {
         Err(self.0.clone())
     }
+
     async fn write_provisional(&self, _: ProvisionalBatch) -> Result<Stored, TabletError> {
         Err(self.0.clone())
     }
+
     async fn stage_chunk(&self, _: ChunkBatch) -> Result<(), TabletError> {
         Err(self.0.clone())
     }
+
     async fn drop_chunks(&self, _: DropChunks) -> Result<(), TabletError> {
         Err(self.0.clone())
     }
+
     async fn fill(&self, _: FillRequest) -> Result<Row, TabletError> {
         Err(self.0.clone())
     }
+
     async fn copy_rows(&self, _: CopyBatch) -> Result<(), TabletError> {
         Err(self.0.clone())
     }
+
     async fn apply(&self, _: ApplyBatch) -> Result<Applied, TabletError> {
         Err(self.0.clone())
     }
+
     async fn read(&self, _: ReadRequest) -> Result<ReadPage, TabletError> {
         Err(self.0.clone())
     }
+
     async fn sync(&self) -> Result<Applied, TabletError> {
         Err(self.0.clone())
     }
+
     async fn stats(&self) -> Result<TabletStats, TabletError> {
         Err(self.0.clone())
     }
 }
 
+/// Listens on a free local port, and returns the listener with its URL.
 async fn listen() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -474,6 +498,8 @@ async fn every_call_returns_the_tablets_error() {
     let tablet = GrpcTablet::new(&refusing(error.clone()).await, "r0").unwrap();
     let stream = SourceTabletId(1);
     let epoch = Epoch(1);
+
+    // The tablet ignores the requests' contents, so any generated value will do.
     let mut any = proptest::test_runner::TestRunner::deterministic();
     assert_eq!(tablet.announce("log", ReplicaTabletId(0), epoch).await, Err(error.clone()));
     assert_eq!(tablet.announce_puller(stream, epoch, epoch).await, Err(error.clone()));
@@ -516,6 +542,8 @@ async fn an_unknown_tablet_error_lists_the_known_names() {
 #[tokio::test]
 async fn an_unreachable_server_is_indeterminate() {
     let (listener, url) = listen().await;
+
+    // Nothing listens on the port any more.
     drop(listener);
     let error = GrpcTablet::new(&url, "r0").unwrap().sync().await.unwrap_err();
     assert!(
@@ -548,12 +576,16 @@ fn copied_row(bytes: usize) -> CopyBatch {
 async fn a_row_larger_than_the_usual_message_limit_arrives() {
     let fenced = TabletError::Fenced { epoch: Epoch(1) };
     let tablet = GrpcTablet::new(&refusing(fenced.clone()).await, "r0").unwrap();
+
+    // Only the tablet returns this error, which proves that the row reached it.
     assert_eq!(tablet.copy_rows(copied_row(GRPC_MESSAGE_BYTES_MAX + 1)).await, Err(fenced));
 }
 
 #[tokio::test]
 async fn an_oversized_batch_is_rejected_before_it_is_sent() {
     let url = refusing(TabletError::Fenced { epoch: Epoch(1) }).await;
+
+    // If the batch reached the tablet, the error would be `Fenced`.
     let error = GrpcTablet::new(&url, "r0")
         .unwrap()
         .copy_rows(copied_row(GRPC_ROWS_BYTES_MAX))
@@ -592,6 +624,7 @@ mod conformance {
             let url = format!("http://{}", listener.local_addr().unwrap());
             let client = Arc::new(GrpcTablet::new(&url, "r0").unwrap());
             let used = Arc::downgrade(&client);
+
             let (engine, workers) = memory::open(store.clone(), TabletOptions::default()).unwrap();
             let tablets =
                 ServedTablets::from([("r0".to_owned(), Arc::new(engine) as Arc<dyn TabletLeader>)]);
@@ -600,6 +633,7 @@ mod conformance {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
+
             // The client's runtime blocks on this thread, so its connection would not close during
             // a graceful shutdown.
             let server = async move {
@@ -611,6 +645,7 @@ mod conformance {
                     () = unused => (),
                 }
             };
+
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let mut threads = vec![std::thread::spawn(move || runtime.block_on(server))];

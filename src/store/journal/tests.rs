@@ -1,3 +1,5 @@
+//! Tests of the journal: what a successor recovers from it, its compaction, and its format.
+
 use super::*;
 use crate::memory::MemoryStore;
 use bytes::Bytes;
@@ -6,6 +8,8 @@ use rand::{Rng, SeedableRng};
 use std::sync::atomic::Ordering;
 use untorn_txn_log::MemoryLog;
 
+/// Takes over the journal, and replays it into an empty store. The returned flag is set when this
+/// store finds that a successor has taken over.
 fn open(log: &MemoryLog) -> (Journaled<MemoryStore>, Arc<AtomicBool>) {
     let is_fenced = Arc::default();
     let store =
@@ -13,10 +17,12 @@ fn open(log: &MemoryLog) -> (Journaled<MemoryStore>, Arc<AtomicBool>) {
     (store.unwrap(), is_fenced)
 }
 
+/// Returns the keys and values of each space.
 fn contents(store: &Journaled<MemoryStore>) -> [Vec<(Bytes, Bytes)>; 3] {
     SPACES.map(|space| store.scan(space, &[], END).map(Result::unwrap).collect())
 }
 
+/// Returns a few puts and deletes. There are only ten keys, so batches often overwrite each other.
 fn random_batch(random: &mut SmallRng) -> StoreBatch {
     let mut batch = StoreBatch::default();
     for _ in 0..random.random_range(1..5) {
@@ -36,12 +42,16 @@ fn a_successor_finds_whole_batches_and_all_that_were_synced() {
     let mut random = SmallRng::seed_from_u64(1);
     let (mut store, mut is_fenced) = open(&log);
     for _ in 0..50 {
+        // Compactions race with the writes and the takeover, until they are fenced.
         let old = store.clone();
         let mut allowed = vec![contents(&store)];
         let compactions =
             std::thread::spawn(
                 move || while compact(&old.store, old.journal.as_ref().unwrap()).is_ok() {},
             );
+
+        // `allowed` has the states that a successor may find: the state at the last sync, and that
+        // after each later batch.
         for _ in 0..random.random_range(1..30) {
             store.write(random_batch(&mut random)).unwrap();
             if random.random_bool(0.2) {
@@ -50,8 +60,11 @@ fn a_successor_finds_whole_batches_and_all_that_were_synced() {
             }
             allowed.push(contents(&store));
         }
+
         let successor = open(&log);
         assert!(allowed.contains(&contents(&successor.0)));
+
+        // The old owner can make nothing durable any more.
         store.write(random_batch(&mut random)).and_then(|()| store.sync()).unwrap_err();
         assert!(is_fenced.load(Ordering::SeqCst));
         compactions.join().unwrap();
@@ -65,8 +78,12 @@ fn only_a_journal_of_mostly_deleted_values_is_compacted() {
     let value = vec![7; JOURNAL_REPLAY_BYTES];
     let store = open(&log).0;
     let small = open(&MemoryLog::default()).0;
+
+    // The journal is large, but its only value is still needed.
     store.load(Space::Versions, &[(b"a", &value)]).unwrap();
     assert!(!is_mostly_garbage(&store, store.journal.as_ref().unwrap()).unwrap());
+
+    // Replacing the store's contents deletes that value.
     small.load(Space::Undecided, &[(b"b", b"")]).unwrap();
     store.replace_with(&small).unwrap();
 
@@ -74,6 +91,8 @@ fn only_a_journal_of_mostly_deleted_values_is_compacted() {
     let journal = store.journal.as_ref().unwrap();
     assert!(is_mostly_garbage(&store, journal).unwrap());
     compact(&store, journal).unwrap();
+
+    // The compacted journal has the same contents, which are a key of one byte.
     let store = open(&log).0;
     assert_eq!(contents(&store), contents(&small));
     assert_eq!(store.journal.unwrap().lock().bytes, 1);
@@ -81,10 +100,16 @@ fn only_a_journal_of_mostly_deleted_values_is_compacted() {
 
 #[test]
 fn the_format_is_stable_and_a_truncated_entry_is_refused() {
+    // The entry puts k = v, and then deletes d.
     let stored = b"\x01\0\0\0\x01k\0\0\0\x01v\0\0\0\0\x01d\xff\xff\xff\xff";
     let changes = |length| Some(format::decode(&format::encode(&stored[..length]))?.changes);
     let expected =
         [(Space::Versions, b"k".into(), Some(b"v".into())), (Space::Undecided, b"d".into(), None)];
     assert_eq!(changes(stored.len()).unwrap(), expected);
-    assert_eq!(Vec::from_iter((1..stored.len()).filter(|length| changes(*length).is_some())), [11]);
+
+    // The only prefix that decodes is the one that ends between the two changes.
+    let first_change_bytes: usize = 11;
+    let valid_lengths =
+        Vec::from_iter((1..stored.len()).filter(|length| changes(*length).is_some()));
+    assert_eq!(valid_lengths, [first_change_bytes]);
 }

@@ -1,7 +1,11 @@
+//! Tests of the sled engine: the conformance suite, the stored format, recovery from damage, and
+//! the use of disk space.
+
 use super::*;
 use crate::FaultRates;
 use crate::conformance::{self, Storage};
 
+/// A log in a temporary directory.
 struct TempStorage(tempfile::TempDir);
 
 impl Storage for TempStorage {
@@ -30,11 +34,14 @@ async fn conforms_behind_a_bad_network() {
     }
 }
 
+/// Existing logs must stay readable, so these bytes must not change. Each value has the format
+/// version, four bytes of checksum, and then the record's fields.
 #[test]
 fn golden_bytes() {
     let entry = EntryRecord { epoch: Epoch(300), parts: 1, bytes: Bytes::from_static(b"ab") };
     let head = HeadRecord { log_id: "id".into(), epoch: Epoch(7) };
     let snapshot = SnapshotRecord { number: 2, position: LogPosition(300), parts: 1 };
+
     assert_eq!(
         codec::encode(FORMAT_VERSION, &entry).unwrap(),
         [1, 166, 191, 103, 75, 172, 2, 1, 2, 97, 98]
@@ -55,13 +62,9 @@ async fn write_five_entries(storage: &TempStorage) {
     let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
     for at in 1..=5 {
-        log.append(
-            LogPosition(at),
-            epoch,
-            Bytes::from(vec![at as u8; if at == 3 { 10_000 } else { 10 }]),
-        )
-        .await
-        .unwrap();
+        let size = if at == 3 { 10_000 } else { 10 };
+        let entry = Bytes::from(vec![at as u8; size]);
+        log.append(LogPosition(at), epoch, entry).await.unwrap();
     }
 }
 
@@ -82,6 +85,8 @@ async fn reopened_after(
 async fn a_torn_tail_is_truncated() {
     let storage = temp_storage();
     write_five_entries(&storage).await;
+
+    // A crash left part 2 of entry 6, but not part 0, which commits an entry.
     let part = codec::encode(
         1,
         &EntryRecord { epoch: Epoch(1), parts: 3, bytes: Bytes::from_static(b"half") },
@@ -91,6 +96,8 @@ async fn a_torn_tail_is_truncated() {
         .await
         .unwrap();
     assert_eq!(opened.last, LogPosition(5));
+
+    // The position can be used again, and the leftover part does not join the new entry.
     let mut log = storage.log();
     let epoch = log.open("third").await.unwrap().epoch;
     log.append(LogPosition(6), epoch, Bytes::from_static(b"six")).await.unwrap();
@@ -99,6 +106,7 @@ async fn a_torn_tail_is_truncated() {
 
 #[tokio::test]
 async fn a_hole_and_damage_are_refused() {
+    // Each case has a part of the expected message, and the damage that causes it.
     type Change = (&'static str, fn(&Db));
     let changes: [Change; 6] = [
         ("entry p2 is missing", |db| drop(db.remove(key(ENTRIES, 2, 0)).unwrap())),
@@ -118,6 +126,7 @@ async fn a_hole_and_damage_are_refused() {
             db.insert(SNAPSHOT, codec::encode(1, &record).unwrap()).unwrap();
         }),
     ];
+
     for (expected, change) in changes {
         let storage = temp_storage();
         write_five_entries(&storage).await;
@@ -134,6 +143,7 @@ async fn a_second_open_names_the_current_owner() {
     let storage = temp_storage();
     let mut first = storage.log();
     first.open("applier one").await.unwrap();
+
     let result = storage.log().open("applier two").await;
     assert!(
         matches!(
@@ -157,9 +167,13 @@ async fn the_directory_stays_as_small_as_the_outstanding_work() {
     let storage = temp_storage();
     let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
+
+    // The multiplication scrambles the entry's 16 KiB.
     let entry = Bytes::from(
         (0..16 << 10).map(|i: u32| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect::<Vec<_>>(),
     );
+
+    // A snapshot and a trim follow every 200 entries, so sled can reuse their space.
     for at in 1..=4_000 {
         let position = LogPosition(at);
         log.append(position, epoch, entry.clone()).await.unwrap();
@@ -173,6 +187,7 @@ async fn the_directory_stays_as_small_as_the_outstanding_work() {
             log.trim(epoch, position).await.unwrap();
         }
     }
+
     let dir = storage.0.path().join("log");
     let size = fs::metadata(dir.join("db")).unwrap().len();
     assert!(
@@ -192,6 +207,8 @@ async fn trimmed_entries_are_removed_by_later_appends_and_at_the_next_open() {
     let append = async |log: &mut Box<dyn TransactionLog>, at| {
         log.append(LogPosition(at), epoch, Bytes::from_static(b"entry")).await.unwrap();
     };
+
+    // Thirty of forty entries are trimmed.
     for at in 1..=40 {
         append(&mut log, at).await;
     }
@@ -200,15 +217,26 @@ async fn trimmed_entries_are_removed_by_later_appends_and_at_the_next_open() {
         .await
         .unwrap();
     log.trim(epoch, position).await.unwrap();
+
+    // Deleting is spread over later appends, so that it does not delay decisions.
     for at in 41..=45 {
         append(&mut log, at).await;
     }
     drop(log);
-    assert_eq!(stored(), 15 + 10 + 5, "each append removes three of the thirty");
+    let awaiting_removal: usize = 15;
+    let untrimmed: usize = 10;
+    let appended: usize = 5;
+    assert_eq!(
+        stored(),
+        awaiting_removal + untrimmed + appended,
+        "each append removes three of the thirty"
+    );
+
+    // Opening the log removes the rest.
     let mut log = storage.log();
     assert_eq!(log.open("second").await.unwrap().last, LogPosition(45));
     drop(log);
-    assert_eq!(stored(), 15);
+    assert_eq!(stored(), untrimmed + appended);
 }
 
 #[tokio::test]
@@ -217,6 +245,8 @@ async fn a_flipped_bit_is_harmless_or_refused() {
     write_five_entries(&original).await;
     let data = fs::read(original.0.path().join("log/db")).unwrap();
     let used = data.iter().rposition(|byte| *byte != 0).unwrap();
+
+    // About thirty bits are tried, spread over the used part of the file, each in a fresh log.
     let mut refused = 0;
     for bit in (0..used * 8).step_by(used * 8 / 30) {
         let damaged = temp_storage();
@@ -225,6 +255,8 @@ async fn a_flipped_bit_is_harmless_or_refused() {
         let mut data = fs::read(&path).unwrap();
         data[bit / 8] ^= 1 << (bit % 8);
         fs::write(&path, data).unwrap();
+
+        // A log that opens must be complete: it must never silently lose its last entries.
         let mut log = damaged.log();
         match log.open("second").await {
             Err(LogError::Damaged(_)) => refused += 1,

@@ -1,7 +1,11 @@
+//! Tests of the SQLite engine: the conformance suite, the stored format, the detection of damage,
+//! and the use of disk space.
+
 use super::*;
 use crate::FaultRates;
 use crate::conformance::{self, Storage};
 
+/// A log in a temporary directory.
 struct TempStorage(tempfile::TempDir);
 
 impl TempStorage {
@@ -36,6 +40,8 @@ async fn conforms_behind_a_bad_network() {
     }
 }
 
+/// Existing logs must stay readable, so these bytes must not change. Each value has the format
+/// version, four bytes of checksum, and then the record's fields.
 #[test]
 fn golden_bytes() {
     let entry = EntryRecord { epoch: Epoch(300), bytes: Bytes::from_static(b"ab") };
@@ -46,6 +52,7 @@ fn golden_bytes() {
         snapshot: Some(LogPosition(300)),
     };
     let state = StateRecord { parts: 1, bytes: Bytes::from_static(b"s") };
+
     assert_eq!(
         codec::encode(FORMAT_VERSION, &entry).unwrap(),
         [1, 230, 70, 158, 185, 172, 2, 2, 97, 98]
@@ -57,6 +64,7 @@ fn golden_bytes() {
     assert_eq!(codec::encode(FORMAT_VERSION, &state).unwrap(), [1, 137, 195, 45, 72, 1, 1, 115]);
 }
 
+/// Writes a log of five entries, with a snapshot at position 2 that has several parts.
 async fn write_five_entries(storage: &TempStorage) {
     let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
@@ -73,6 +81,7 @@ async fn write_five_entries(storage: &TempStorage) {
 
 #[tokio::test]
 async fn a_hole_and_damage_are_refused() {
+    // Each case has a part of the expected message, and the statement that does the damage.
     for (expected, change) in [
         ("entry p2 is missing", "DELETE FROM entry WHERE position = 2"),
         (
@@ -89,6 +98,7 @@ async fn a_hole_and_damage_are_refused() {
         let storage = temp_storage();
         write_five_entries(&storage).await;
         Connection::open(storage.file()).unwrap().execute_batch(change).unwrap();
+
         let result = storage.log().open("second").await;
         assert!(
             matches!(&result, Err(LogError::Damaged(message)) if message.contains(expected)),
@@ -101,12 +111,16 @@ async fn a_hole_and_damage_are_refused() {
 async fn another_kind_of_file_is_refused() {
     let storage = temp_storage();
     std::fs::create_dir_all(storage.file().parent().unwrap()).unwrap();
+
+    // The file is not a SQLite database.
     std::fs::write(
         storage.file(),
         "no database at all, but long enough to have a header of one, were it one",
     )
     .unwrap();
     assert!(matches!(storage.log().open("first").await, Err(LogError::Damaged(_))));
+
+    // The file is another application's database.
     std::fs::remove_file(storage.file()).unwrap();
     Connection::open(storage.file())
         .unwrap()
@@ -123,6 +137,8 @@ async fn the_file_stays_as_small_as_the_outstanding_work() {
     let storage = temp_storage();
     let mut log = storage.log();
     let epoch = log.open("first").await.unwrap().epoch;
+
+    // A snapshot and a trim follow every 200 entries, so their space can be freed.
     for at in 1..=2_000 {
         let position = LogPosition(at);
         log.append(position, epoch, Bytes::from(vec![at as u8; 16 << 10])).await.unwrap();
@@ -133,12 +149,15 @@ async fn the_file_stays_as_small_as_the_outstanding_work() {
             log.trim(epoch, position).await.unwrap();
         }
     }
+
+    // The size includes SQLite's WAL.
     let files = std::fs::read_dir(storage.file().parent().unwrap()).unwrap();
     let size: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
     assert!(size < 8 << 20, "31 MiB were written, 1 MiB is outstanding, and {size} bytes remain");
 }
 
-/// SQLite treats a corrupt frame in its WAL as the end of the WAL.
+/// SQLite treats a corrupt frame in its WAL as the end of the WAL, so the engine itself must notice
+/// that entries are missing.
 #[tokio::test]
 async fn a_flipped_bit_in_the_journal_is_refused() {
     let storage = temp_storage();
@@ -147,17 +166,20 @@ async fn a_flipped_bit_in_the_journal_is_refused() {
     for at in 1..=5 {
         log.append(LogPosition(at), epoch, Bytes::from(vec![at as u8; 5_000])).await.unwrap();
     }
+
     // Copy the files in the state that a killed process would leave them in.
     let copy = self::temp_storage();
     std::fs::create_dir_all(copy.file().parent().unwrap()).unwrap();
     for file in std::fs::read_dir(storage.file().parent().unwrap()).unwrap().map(Result::unwrap) {
         std::fs::copy(file.path(), copy.file().with_file_name(file.file_name())).unwrap();
     }
+
     let journal = copy.0.path().join("log/log.sqlite-wal");
     let mut data = std::fs::read(&journal).unwrap();
     let middle = data.len() * 3 / 4;
     data[middle] ^= 1;
     std::fs::write(&journal, data).unwrap();
+
     let result = copy.log().open("second").await;
     assert!(
         matches!(

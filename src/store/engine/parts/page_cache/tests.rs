@@ -18,14 +18,17 @@ const KEYS: u8 = 60;
 /// Whether each version has a row, by version key.
 type Versions = BTreeMap<Vec<u8>, bool>;
 
+/// A snapshot of the stored versions, which is read as of the time `at`.
 struct View<'a> {
     versions: Versions,
     at: HybridTime,
+    /// Counts the versions that scans have looked at.
     scanned: &'a Cell<usize>,
 }
 
 impl RowReader for View<'_> {
     fn rows(&self, from: Vec<u8>, below: &[u8], found: &mut ScanOutput) -> Result {
+        // A key's versions come newest first. The first that is not after `at` resolves the key.
         let mut resolved = None;
         for (version, has_row) in
             self.versions.range(from..).take_while(|(version, _)| &version[..] < below)
@@ -45,18 +48,23 @@ impl RowReader for View<'_> {
     }
 }
 
+/// Stands in for the tablet's write worker, and puts or deletes one random key at a time.
 struct Writer {
     rng: SmallRng,
     versions: Versions,
+    /// The time of the last completed write.
     received: u64,
     /// The write in progress, and the versions of it that are not stored yet.
     writing: Option<(WriteSet, Versions)>,
 }
 
 impl Writer {
+    /// Takes a random number of steps, possibly none. A write takes three steps, so the reader can
+    /// find it at any stage.
     fn steps(&mut self, cache: &PageCache) {
         while self.rng.random_bool(0.3) {
             match self.writing.take() {
+                // First, the cache is told that a write begins.
                 None => {
                     let key = Key::from_columns([&[self.rng.random_range(0..KEYS)][..]]);
                     let version = keys::version(
@@ -68,10 +76,14 @@ impl Writer {
                     let written = cache.writing([&version[..]].into_iter());
                     self.writing = Some((written, [(version, self.rng.random_bool(0.7))].into()));
                 }
+
+                // Third, the cache is told that the write is complete.
                 Some((written, unstored)) if unstored.is_empty() => {
                     cache.written(&written);
                     self.received += 1;
                 }
+
+                // Second, the version is stored.
                 Some((written, mut unstored)) => {
                     self.versions.append(&mut unstored);
                     self.writing = Some((written, unstored));
@@ -83,11 +95,15 @@ impl Writer {
 
 #[test]
 fn cached_scans_match_the_store_and_read_far_less() {
+    // These count the versions that are scanned with and without the cache.
     let cached = Cell::new(0);
     let plain = Cell::new(0);
     let mut single_rows = 0;
+
     for seed in 0..60 {
         let mut rng = SmallRng::seed_from_u64(seed);
+
+        // Every fourth cache is so small that it must evict pages.
         let cache = PageCache::new(if seed % 4 == 0 { 3_000 } else { 1 << 20 });
         let mut truncations = Arc::default();
         let writer = RefCell::new(Writer {
@@ -97,12 +113,16 @@ fn cached_scans_match_the_store_and_read_far_less() {
             writing: None,
         });
         for _ in 0..100 {
+            // Occasionally the truncations are replaced, or so much time passes that pages are
+            // idle.
             if rng.random_bool(0.02) {
                 truncations = Arc::default();
             }
             for _ in 0..if rng.random_bool(0.02) { 1_000 } else { 1 } {
                 cache.tick();
             }
+
+            // Most scans read the newest state, and some a slightly older one.
             let lag = if rng.random_bool(0.1) { rng.random_range(0..5) } else { 0 };
             let time = HybridTime::from_u64(writer.borrow().received.saturating_sub(lag));
             let scan = Scan {
@@ -112,12 +132,16 @@ fn cached_scans_match_the_store_and_read_far_less() {
             };
             let view =
                 |scanned| View { versions: writer.borrow().versions.clone(), at: time, scanned };
+
+            // The writer may advance just before and just after the cache takes its snapshot.
             let open = || {
                 writer.borrow_mut().steps(&cache);
                 let view = view(&cached);
                 writer.borrow_mut().steps(&cache);
                 Ok(view)
             };
+
+            // A scan through the cache, in pages of random sizes, must equal a scan of the store.
             let mut collected = ScanOutput::up_to(usize::MAX).rows;
             let mut more = true;
             while more {
@@ -133,6 +157,8 @@ fn cached_scans_match_the_store_and_read_far_less() {
             let mut stored = ScanOutput::up_to(usize::MAX);
             view(&plain).rows(from, &below, &mut stored).unwrap();
             assert_eq!(collected, stored.rows, "seed {seed}");
+
+            // If the cache can answer for a single key after further writes, it must be right too.
             writer.borrow_mut().steps(&cache);
             let later = Scan {
                 at: ReadPoint { time: HybridTime::from_u64(writer.borrow().received), ..scan.at },
@@ -146,6 +172,8 @@ fn cached_scans_match_the_store_and_read_far_less() {
                 assert_eq!(row, stored.rows, "seed {seed}");
                 single_rows += 1;
             }
+
+            // The cache must account for its size exactly, and stay within its capacity.
             let pages = cache.pages.lock();
             let sizes = pages
                 .tables
@@ -158,6 +186,8 @@ fn cached_scans_match_the_store_and_read_far_less() {
             );
         }
     }
+
+    // A cache that never kept anything would pass the checks above.
     assert!(single_rows > 1_000, "{single_rows} single rows were cached");
     assert!(2 * cached.get() < plain.get(), "{cached:?} of {plain:?} versions were looked at");
 }
