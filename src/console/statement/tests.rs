@@ -1,14 +1,19 @@
+//! Tests how a query string is split into statements, and how the session's own statements, such as
+//! `SET` and `FETCH`, are parsed.
+
 use super::{Command, CopyFormat, Fetch, Query, Quoting, Statement, Subscribe, TableName, parse};
 use crate::error::SqlState;
 use crate::limits::CONSOLE_STATEMENT_BYTES_MAX;
 use proptest::prelude::{prop, proptest};
 use std::time::Duration;
 
+/// Parses a string that must contain exactly one statement.
 fn one(text: &str) -> Statement {
     let [statement] = parse(text).unwrap().try_into().unwrap();
     statement
 }
 
+/// Returns what `SET name = value` parses to.
 fn set(name: &str, value: &str) -> Statement {
     Statement::Set {
         tag: "SET",
@@ -25,9 +30,13 @@ fn a_semicolon_ends_a_statement_only_outside_of_quotes_and_comments() {
         "SELECT $a$ ;$$; $a$, $1, b$c$",
         "SELECT /* ; /* ; */ ; */ 1 -- ;\n + 1",
     ];
+
+    // The empty statements and the comment around these queries are skipped.
     let statements = parse(&format!(" ;{};; -- ;", texts.join("; "))).unwrap();
     let queries: Vec<_> = statements.iter().filter_map(Statement::query).collect();
     assert_eq!(queries.iter().map(|query| &*query.text).collect::<Vec<_>>(), texts);
+
+    // Offsets count characters, so `é` counts as one.
     assert_eq!((queries[0].offset, queries[1].offset), (Some(2), Some(18)));
 }
 
@@ -43,7 +52,9 @@ fn session_statements_are_parsed() {
         delimiter: b',',
         null: String::new(),
     };
+    // `COPY` of a table generates this query, which has no offset in the client's string.
     let select = Statement::Query(Query { text: r#"SELECT "a" FROM "t""#.into(), offset: None });
+
     let cases = [
         ("set TIME ZONE -3.5", set("timezone", "-3.5")),
         (
@@ -80,6 +91,7 @@ fn session_statements_are_parsed() {
     for (text, expected) in cases {
         assert_eq!(one(text), expected, "{text}");
     }
+
     assert!(matches!(one("EXPLAIN SELECT 1"), Statement::Query(_)));
     assert_eq!(one("SAVEPOINT \"_pg3_1\""), Statement::Savepoint("_pg3_1".into()));
     assert_eq!(one("release savepoint a"), Statement::Release("a".into()));
@@ -89,6 +101,7 @@ fn session_statements_are_parsed() {
 
 #[test]
 fn errors_have_a_position() {
+    // A position counts characters in the whole string, and starts at 1.
     let cases = [
         ("SELECT 'é'; BEGIN NOW", 19),
         ("SELECT 'a", 8),
@@ -104,6 +117,8 @@ fn errors_have_a_position() {
             "{text}"
         );
     }
+
+    // An overlong string is not a syntax error, but exceeds a limit.
     assert_eq!(
         parse(&"a ".repeat(CONSOLE_STATEMENT_BYTES_MAX)).unwrap_err().code,
         SqlState::PROGRAM_LIMIT_EXCEEDED
@@ -111,6 +126,8 @@ fn errors_have_a_position() {
 }
 
 proptest! {
+    /// Parses random keywords and punctuation. An error at the end of the input is one position
+    /// past the last character.
     #[test]
     fn a_position_lies_in_the_string(words in prop::collection::vec(
         "set|copy|fetch|declare|cursor|for|prepare|as|with|subscribe|execute|show|to|e|[ \

@@ -1,14 +1,16 @@
+//! Tests how a configuration file and the environment are parsed, and what each mistake reports.
+
 use super::*;
 use std::path::PathBuf;
 use untorn_api::access::Role;
 use untorn_core::coordinator::CommitOrder;
-
 use untorn_txn_log::EngineConfig;
 
 fn vars(pairs: &[(&str, &str)]) -> Vars {
     pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
+/// Returns the errors of a file in an empty environment. A valid file has none.
 fn errors_of(text: &str) -> Vec<String> {
     match Configuration::parse(text, &Vars::new()) {
         Ok(_) => Vec::new(),
@@ -16,6 +18,7 @@ fn errors_of(text: &str) -> Vec<String> {
     }
 }
 
+/// Parses a daemon's file with these environment variables. Panics if it is invalid.
 fn daemon(text: &str, pairs: &[(&str, &str)]) -> DaemonConfig {
     Configuration::parse(text, &vars(pairs)).unwrap().daemon().unwrap()
 }
@@ -32,6 +35,8 @@ fn the_sample_is_valid_and_has_every_key() {
         !SAMPLE.contains("\ngid_pattern"),
         "a pattern disables the known coordinators' patterns"
     );
+
+    // A key counts even if the sample has it only in a comment.
     for key in keys::KEYS {
         let name = key.path.rsplit('.').next().unwrap();
         let is_listed = SAMPLE.lines().any(|line| {
@@ -104,6 +109,7 @@ fn all_errors_are_reported_together() {
         format = "xml"
         filter = "untorn=loud"
     "#;
+
     let reported = errors_of(text);
     let expected = [
         "data_dir: must be a string, not an integer; put it in quotes",
@@ -160,6 +166,7 @@ fn all_errors_are_reported_together() {
          \"off\", \"error\", \"warn\", \"info\", \"debug\", \"trace\", or a number 0-5; use a \
          filter such as \"info,untorn::source=debug\"",
     ];
+
     for error in expected {
         assert!(
             reported.contains(&error.to_owned()),
@@ -174,13 +181,17 @@ fn all_errors_are_reported_together() {
 fn each_mistake_gives_one_error() {
     let postgres = "data_dir = 'd'\n[source]\nkind = 'postgres'\n";
     let cdc = "data_dir = 'd'\n[source]\nkind = 'cdc'\n";
+    // Three replica servers, `p`, `q` and `r`, and a sharding entry that each case completes.
     let shards = format!(
-        "data_dir='d'\n[replica]\nkind='postgres'\n{P}tables=['s.t']\n{}{}tables=['s.r']\n\
+        "data_dir='d'\n[replica]\nkind='postgres'\n{REPLICA_P}tables=['s.t']\n\
+         {}{}tables=['s.r']\n\
          [[replica.sharded]]\n",
-        P.replace("'p'", "'q'"),
-        P.replace("'p'", "'r'")
+        REPLICA_P.replace("'p'", "'q'"),
+        REPLICA_P.replace("'p'", "'r'")
     );
-    let table: &[(&str, String, &str)] = &[
+
+    // Each case has a description, a file, and the beginning of its only error.
+    let cases: &[(&str, String, &str)] = &[
         ("not TOML", "data_dir = ".into(), "line 1: is not valid TOML"),
         (
             "not TOML further down",
@@ -225,17 +236,17 @@ fn each_mistake_gives_one_error() {
         ),
         (
             "a broken pattern",
-            format!("{postgres}gid_pattern='('\n{A}"),
+            format!("{postgres}gid_pattern='('\n{SOURCE_A}"),
             "source.gid_pattern: is not a valid regular expression",
         ),
         (
             "one slot twice",
-            format!("{postgres}{A}{}", A.replace("'a'", "'b'")),
+            format!("{postgres}{SOURCE_A}{}", SOURCE_A.replace("'a'", "'b'")),
             "source.tablets[1].slot: is also the slot of",
         ),
         (
             "a stream polled twice",
-            format!("{postgres}poll=['a','a']\n{A}"),
+            format!("{postgres}poll=['a','a']\n{SOURCE_A}"),
             "source.poll[1]: \"a\" is listed twice",
         ),
         (
@@ -250,7 +261,7 @@ fn each_mistake_gives_one_error() {
         ),
         (
             "embedded with entries",
-            format!("data_dir='d'\n{R}"),
+            format!("data_dir='d'\n{GRPC_R0}"),
             "replica.tablets: requires replica.kind = \"grpc\"",
         ),
         (
@@ -265,14 +276,18 @@ fn each_mistake_gives_one_error() {
         ),
         (
             "a postgres replica of two servers that have every table",
-            format!("data_dir='d'\n[replica]\nkind='postgres'\n{P}{}", P.replace("'p'", "'q'")),
+            format!(
+                "data_dir='d'\n[replica]\nkind='postgres'\n{REPLICA_P}{}",
+                REPLICA_P.replace("'p'", "'q'")
+            ),
             "replica.tablets[1].tables: is missing",
         ),
         (
             "a table on two servers",
             format!(
-                "data_dir='d'\n[replica]\nkind='postgres'\n{P}tables=['s.t']\n{}tables=['s.t']\n",
-                P.replace("'p'", "'q'")
+                "data_dir='d'\n[replica]\nkind='postgres'\n{REPLICA_P}tables=['s.t']\n\
+                 {}tables=['s.t']\n",
+                REPLICA_P.replace("'p'", "'q'")
             ),
             "replica.tablets[1].tables: lists \"s.t\"",
         ),
@@ -308,14 +323,15 @@ fn each_mistake_gives_one_error() {
         ),
         (
             "a server without tables",
-            format!("data_dir='d'\n[replica]\nkind='postgres'\n{P}tables=[]"),
+            format!("data_dir='d'\n[replica]\nkind='postgres'\n{REPLICA_P}tables=[]"),
             "replica.tablets[0].tables: is empty",
         ),
         (
             "a source column for a source with a common clock",
             format!(
                 "data_dir='d'\n[source]\nkind='cdc'\n[[source.tablets]]\nname='a'\n\
-                 url='http://127.0.0.1:1'\n[replica]\nkind='postgres'\nsource_column=true\n{P}"
+                 url='http://127.0.0.1:1'\n[replica]\nkind='postgres'\nsource_column=true\n\
+                 {REPLICA_P}"
             ),
             "replica.source_column: ",
         ),
@@ -326,12 +342,14 @@ fn each_mistake_gives_one_error() {
         ),
         (
             "descending keys",
-            format!("data_dir='d'\nreplica.kind='grpc'\n{R}from_key='m'\n{S}from_key='c'"),
+            format!(
+                "data_dir='d'\nreplica.kind='grpc'\n{GRPC_R0}from_key='m'\n{GRPC_R1}from_key='c'"
+            ),
             "replica.tablets[1].from_key: is not in ascending order",
         ),
         (
             "a key left out",
-            format!("data_dir='d'\nreplica.kind='grpc'\n{R}from_key='m'\n{S}"),
+            format!("data_dir='d'\nreplica.kind='grpc'\n{GRPC_R0}from_key='m'\n{GRPC_R1}"),
             "replica.tablets[1].from_key: is missing",
         ),
         (
@@ -367,7 +385,7 @@ fn each_mistake_gives_one_error() {
         (
             "both a local and a remote leader",
             format!(
-                "data_dir='d'\nreplica.kind='grpc'\n{R}[leader]\nlisten='127.0.0.1:1'\n\
+                "data_dir='d'\nreplica.kind='grpc'\n{GRPC_R0}[leader]\nlisten='127.0.0.1:1'\n\
                  url='http://127.0.0.1:1'"
             ),
             "leader.listen: cannot be combined with",
@@ -375,7 +393,7 @@ fn each_mistake_gives_one_error() {
         (
             "a puller with a log",
             format!(
-                "data_dir='d'\nreplica.kind='grpc'\n{R}[leader]\nurl='http://127.0.0.1:1'\n\
+                "data_dir='d'\nreplica.kind='grpc'\n{GRPC_R0}[leader]\nurl='http://127.0.0.1:1'\n\
                  [log]\nkind='sled'"
             ),
             "log: belongs to the transaction leader",
@@ -402,25 +420,27 @@ fn each_mistake_gives_one_error() {
             "tablet.listen: is missing",
         ),
     ];
-    for (case, text, expected) in table {
+
+    for (case, text, expected) in cases {
         let reported = errors_of(text);
         assert!(reported.len() == 1 && reported[0].starts_with(expected), "{case}: {reported:?}");
         assert!(reported[0].contains("; "), "{case}: the error has a remedy");
     }
 }
 
+// Valid sections, from which the tests assemble their files.
 const POSTGRES_LOG: &str = "[log]\nkind='postgres'\nurl='postgres://u@localhost/log'\n";
-const A: &str =
+const SOURCE_A: &str =
     "[[source.tablets]]\nname='a'\nurl='postgres://u@localhost/app'\npublication='p'\nslot='s'\n";
-const R: &str = "[[replica.tablets]]\nname='r0'\nurl='http://127.0.0.1:1'\n";
-const P: &str = "[[replica.tablets]]\nname='p'\nurl='postgres://u@localhost/app'\n";
-const S: &str = "[[replica.tablets]]\nname='r1'\nurl='http://127.0.0.1:2'\n";
+const GRPC_R0: &str = "[[replica.tablets]]\nname='r0'\nurl='http://127.0.0.1:1'\n";
+const REPLICA_P: &str = "[[replica.tablets]]\nname='p'\nurl='postgres://u@localhost/app'\n";
+const GRPC_R1: &str = "[[replica.tablets]]\nname='r1'\nurl='http://127.0.0.1:2'\n";
 
 #[test]
 fn common_spellings_are_accepted() {
     let config = daemon(
         &format!(
-            "data_dir='d'\nmemory_budget='1GB'\nsource.kind='PostgreSQL'\n{A}[replica]\n\
+            "data_dir='d'\nmemory_budget='1GB'\nsource.kind='PostgreSQL'\n{SOURCE_A}[replica]\n\
              release='Atomic'"
         ),
         &[("UNTORN__TRACING__FORMAT", "JSON")],
@@ -443,6 +463,8 @@ fn mistakes_get_a_specific_remedy() {
     for (text, remedy) in cases {
         assert!(errors_of(text)[0].contains(remedy), "{text}: {:?}", errors_of(text));
     }
+
+    // A syntax error must not quote a password from the offending line.
     let reported = errors_of("data_dir = 'd'\nurl = postgres://u:hunter2@h/app");
     assert!(
         reported[0].starts_with("line 2: is not valid TOML (url =): ")
@@ -469,9 +491,11 @@ fn the_environment_overrides_the_file() {
             ("UNTORN__SOURCE__TABLETS__1__NAME", "b"),
             ("UNTORN__SOURCE__TABLETS__1__URL", "http://127.0.0.1:1"),
             ("UNTORN__SOURCE__POLL", "b, a"),
+            // With a single underscore, this variable is not a configuration key.
             ("UNTORN_ADMIN", "http://elsewhere:7100"),
         ],
     );
+
     assert_eq!(config.data_dir, PathBuf::from("/e"));
     assert_eq!(config.replica, ReplicaConfig::Embedded { tablet_count: 5 });
     assert_eq!(config.admin.to_string(), "0.0.0.0:7000");
@@ -481,8 +505,10 @@ fn the_environment_overrides_the_file() {
 
 #[test]
 fn servers_may_be_called_tablets() {
-    let file =
-        format!("data_dir='d'\n[source]\nkind='postgres'\n{A}[replica]\nkind='postgres'\n{P}");
+    let file = format!(
+        "data_dir='d'\n[source]\nkind='postgres'\n{SOURCE_A}[replica]\nkind='postgres'\n{REPLICA_P}"
+    );
+    // Returns the sources, the replica's servers, and the names of both arrays, concatenated.
     let parse = |file: &str, pairs: &[(&str, &str)]| {
         let Configuration::Daemon(config) = Configuration::parse(file, &vars(pairs)).unwrap()
         else {
@@ -495,8 +521,11 @@ fn servers_may_be_called_tablets() {
         };
         (source.tablets, replica.servers, source.key + &replica.key)
     };
+
     let (sources, replicas, keys) = parse(&file, &[]);
     assert_eq!(keys, "source.tabletsreplica.tablets");
+
+    // The other spelling gives the same servers.
     let renamed = file
         .replace("source.tablets", "source.servers")
         .replace("replica.tablets", "replica.servers");
@@ -504,6 +533,7 @@ fn servers_may_be_called_tablets() {
         parse(&renamed, &[]),
         (sources, replicas, "source.serversreplica.servers".to_owned())
     );
+
     // A variable addresses the same entry under either array name.
     for word in ["SERVERS", "TABLETS"] {
         let slot = format!("UNTORN__SOURCE__{word}__0__SLOT");
@@ -511,7 +541,9 @@ fn servers_may_be_called_tablets() {
             assert_eq!(parse(file, &[(&slot, "other")]).0[0].slot, "other", "{word} {file}");
         }
     }
-    let both = format!("{file}{}", A.replace("tablets", "servers"));
+
+    // A file must choose one spelling.
+    let both = format!("{file}{}", SOURCE_A.replace("tablets", "servers"));
     let errors = Configuration::parse(&both, &vars(&[])).unwrap_err().to_string();
     assert!(
         errors.contains("source.tablets: is an alias of source.servers, and both are set"),
@@ -545,18 +577,23 @@ fn credentials_may_come_from_a_file_or_from_libpq() {
         let url = "postgres://u@10.0.0.1/app?sslmode=verify-full";
         format!(
             "data_dir='d'\n[source]\nkind='postgres'\n{}{more}",
-            A.replace("postgres://u@localhost/app", url)
+            SOURCE_A.replace("postgres://u@localhost/app", url)
         )
     };
+
     let with_file = tablet(&format!("password_file = '{}'", file.display()));
     let config = daemon(&with_file, &[]);
     let SourceConfig::Postgres(source) = &config.source else { panic!("{config:?}") };
     assert_eq!(source.tablets[0].password_file.as_deref(), Some(file.as_path()));
+
+    // A password file must not be blank.
     std::fs::write(&file, "\n").unwrap();
     assert!(errors_of(&with_file)[0].starts_with("source.tablets[0].password_file: "));
+
     let in_url = daemon(&tablet("").replace("u@", "u:hunter2@"), &[]);
     assert!(!format!("{in_url:?}").contains("hunter2"), "a password is never printed");
 
+    // A remote server without a password is an error, unless libpq's file or `insecure` is set.
     assert_eq!(errors_of(&tablet("")).len(), 1);
     daemon(&tablet(""), &[("PGPASSFILE", "/etc/untorn/pgpass")]);
     daemon(&tablet("insecure = true"), &[]);
@@ -571,12 +608,15 @@ fn tls_needs_its_files_and_client_identities() {
     std::fs::write(&cert, generated.cert.pem()).unwrap();
     std::fs::write(&key, generated.signing_key.serialize_pem()).unwrap();
     std::fs::write(&other, rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
+
     let admin = |more: &str| format!("data_dir='d'\n[admin]\nlisten='0.0.0.0:7100'\n{more}");
     let files = format!("tls = {{ cert = '{cert}', key = '{key}', client_ca = '{cert}' }}\n");
     let access = "[[admin.access]]\nidentity='a'\nrole='viewer'\n";
 
+    // A listener and a client are valid with all their files.
     let tls = daemon(&admin(&format!("{files}{access}")), &[]).admin.tls.unwrap();
     assert_eq!((tls.grants[0].identity.as_str(), tls.grants[0].role), ("a", Role::Viewer));
+
     let replica = |tls: &str| {
         let entry = format!("name='r'\nurl='https://10.0.0.1:7300'\ntls = {{ {tls} }}");
         format!("data_dir='d'\n[replica]\nkind='grpc'\n[[replica.tablets]]\n{entry}\n")
@@ -585,7 +625,8 @@ fn tls_needs_its_files_and_client_identities() {
         format!("ca = '{cert}', cert = '{cert}', key = '{key}', server_name = 'untorn.example'");
     assert!(errors_of(&replica(&good)).is_empty());
 
-    let table: &[(&str, String, &str)] = &[
+    // Each case has a description, a file, and the beginning of its only error.
+    let cases: &[(&str, String, &str)] = &[
         ("no access entries", admin(&files), "admin.access: is missing"),
         (
             "access entries without TLS",
@@ -622,7 +663,7 @@ fn tls_needs_its_files_and_client_identities() {
         (
             "client keys on a listener",
             format!(
-                "data_dir='d'\nreplica.kind='grpc'\n{R}[leader]\nlisten='127.0.0.1:1'\n\
+                "data_dir='d'\nreplica.kind='grpc'\n{GRPC_R0}[leader]\nlisten='127.0.0.1:1'\n\
                  {files}{access}"
             )
             .replace("tls = {", "tls = { ca = 'x',")
@@ -640,7 +681,8 @@ fn tls_needs_its_files_and_client_identities() {
             "replica.tablets[0].tls.cert: is missing",
         ),
     ];
-    for (case, text, expected) in table {
+
+    for (case, text, expected) in cases {
         let reported = errors_of(text);
         assert!(reported.len() == 1 && reported[0].starts_with(expected), "{case}: {reported:?}");
     }
@@ -654,11 +696,13 @@ fn a_tablet_servers_file() {
     assert!(config.clone().daemon().unwrap_err().to_string().contains("untorn tablet"));
     let server = config.tablet_server().unwrap();
     assert_eq!((server.names.len(), server.wal_retention, server.metrics), (2, 64 << 20, None));
+
     assert!(Configuration::parse("data_dir='d'", &Vars::new()).unwrap().tablet_server().is_err());
 }
 
 #[test]
 fn a_servers_rules_replace_the_shared_ones() {
+    // Builds a file from the rules of `[source]`, of server `a` and of server `b`.
     let file = |rules: [&str; 3]| {
         let [shared, a, b] = rules;
         let tablet = |name, rules| {
@@ -673,6 +717,8 @@ fn a_servers_rules_replace_the_shared_ones() {
             tablet("b", b)
         )
     };
+
+    // Server `b` overrides `exclude`, but still inherits `rename`.
     let text =
         file(["exclude = ['public.x']\nrename = ['shop.* -> public.*']", "", "exclude = []"]);
     let SourceConfig::Postgres(source) = daemon(&text, &[]).source else { panic!("postgres") };
@@ -682,6 +728,8 @@ fn a_servers_rules_replace_the_shared_ones() {
         [name(0, "shop", "y"), name(1, "shop", "y")],
         [Some("public.y".into()), Some("public.y".into())]
     );
+
+    // A shared table comes from one server only: `history` from `b`, and all others from `a`.
     let shared =
         |tables, server| format!("[[source.shared]]\ntables = {tables}\nserver = '{server}'\n");
     let rules = shared("['public.history']", "b") + &shared("['public.*']", "a");
@@ -689,12 +737,16 @@ fn a_servers_rules_replace_the_shared_ones() {
     let SourceConfig::Postgres(source) = daemon(&text, &[]).source else { panic!("postgres") };
     let has = |table| [0, 1].map(|at| source.tablets[at].tables.name_of("public", table).is_some());
     assert_eq!([has("history"), has("other")], [[false, true], [true, false]]);
+
+    // A shared entry needs a known server and at least one table.
     let found = errors_of(&file([&(shared("['public.t']", "c") + &shared("[]", "a")), "", ""]));
     assert!(
         found[0].contains("source.shared[0].server: \"c\" is not a source server"),
         "{found:?}"
     );
     assert!(found[1].contains("source.shared[1].tables: is empty"), "{found:?}");
+
+    // An invalid rule is reported once, where it is written, although two servers inherit it.
     let text = file(["include = ['accounts']", "rename = ['public.a -> public.*']", ""]);
     let found = errors_of(&text);
     assert!(

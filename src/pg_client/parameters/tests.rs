@@ -1,11 +1,17 @@
+//! Tests that connection parameters are taken from URLs, service files and the environment as libpq
+//! takes them.
+
 use super::*;
 
+/// Parses a URL in an empty environment.
 fn parse(url: &str) -> Result<Parameters, String> {
     Parameters::from_url(url, &|_| None).map_err(|error| error.to_string())
 }
 
 #[test]
 fn a_url_is_parsed_like_libpq() {
+    // Percent escapes are decoded, and a password may contain a bare `:`, `?` or `#`. A host
+    // without a port gets the default one.
     let url = "postgresql://u%40x:p%25a:ss?w#rd%2F@h1:5433,[::1],h3/a%20b\
                ?sslmode=verify-ca&sslrootcert=/a%20b.crt";
     let parameters = parse(url).unwrap();
@@ -16,6 +22,7 @@ fn a_url_is_parsed_like_libpq() {
         parameters.host_addresses().unwrap().iter().map(ToString::to_string).collect();
     assert_eq!(hosts, ["h1:5433", "::1:5432", "h3:5432"]);
 
+    // In the query, `host` and `hostaddr` are parallel lists, and a single port applies to all.
     let parameters = parse(
         "postgres:///app?host=%2Frun%2Fa,db&hostaddr=,10.0.0.7&port=5433&user=u&password=x=y",
     )
@@ -27,6 +34,8 @@ fn a_url_is_parsed_like_libpq() {
     );
     assert_eq!(hosts[1].address, Some("10.0.0.7".parse().unwrap()));
     assert_eq!(parameters.password(), Some(&b"x=y"[..]));
+
+    // `ssl=true` and `sslrootcert=system` each imply an SSL mode.
     assert_eq!(
         parse("postgres://u@h/d?ssl=true&client_encoding=UTF8&gssencmode=prefer")
             .unwrap()
@@ -55,6 +64,7 @@ fn errors_do_not_contain_the_password() {
         assert!(!error.contains("secret") && !error.contains("pass@"), "{url}: {error}");
     }
 
+    // Without a password to protect, an error says what is wrong.
     for (url, expected) in [
         ("postgres://u@h/d?sslmode=maybe", "maybe"),
         ("postgres://u@h/d?require_auth=oauth", "require_auth"),
@@ -77,11 +87,16 @@ fn url_overrides_service_and_service_overrides_environment() {
         "PGPASSWORD" | "PGUSER" | "PGDATABASE" => Some("e".to_owned()),
         _ => None,
     };
+
+    // The user comes from the URL, the address and password from the service, and only the database
+    // from the environment.
     let parameters = Parameters::from_url("postgres://u@/?service=shop", &env).unwrap();
     assert_eq!(parameters.host_addresses().unwrap()[0].to_string(), "h2:5433");
     assert_eq!((parameters.text("user"), parameters.text("dbname")), (Some("u"), Some("e")));
     assert_eq!(parameters.password(), Some(&b"of the service"[..]));
     assert!(!parameters.password_in_url);
+
+    // Without a service, the environment supplies the user and the password too.
     let parameters = Parameters::from_url("postgres://h/d", &env).unwrap();
     assert_eq!((parameters.text("user"), parameters.password()), (Some("e"), Some(&b"e"[..])));
 }

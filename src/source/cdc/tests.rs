@@ -50,9 +50,11 @@ impl Catalog for TestCatalog {
         if let Some(known) = of_name().find(|known| known.columns == columns) {
             return Ok(known.clone());
         }
-        let others =
+
+        // A known table keeps its ID, and gets a new version.
+        let next_id =
             || tables.iter().map(|known| known.table.0).max().map_or(7, |highest| highest + 1);
-        let table = TableId(of_name().next().map_or_else(others, |known| known.table.0));
+        let table = TableId(of_name().next().map_or_else(next_id, |known| known.table.0));
         let version = of_name().count() as u32 + 1;
         tables.push(TableSchema { table, name: name.to_owned(), version, columns });
         Ok(tables.last().unwrap().clone())
@@ -65,7 +67,9 @@ type Page = pb::GetCdcRecordsResponse;
 #[derive(Default)]
 struct ScriptedService {
     pages: Mutex<VecDeque<Result<Page, Status>>>,
+    /// The polls that the service has received.
     requests: Mutex<Vec<pb::GetCdcRecordsRequest>>,
+    /// The responses to `CheckTransactions`, which fails once they are used up.
     check: Mutex<VecDeque<pb::CheckTransactionsResponse>>,
 }
 
@@ -116,12 +120,15 @@ impl CdcService for ScriptedService {
     }
 }
 
+/// Binds a free local port, and returns the listener and its URL.
 async fn listen() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     (listener, url)
 }
 
+/// Configures the tablets `t1` and `t2` as the streams `shard-a` and `shard-b`, and returns the
+/// source of the first.
 fn source_at(url: &str) -> CdcSource {
     let entry = |(tablet, name): (&str, &str)| CdcTablet {
         tablet: tablet.to_owned(),
@@ -191,6 +198,7 @@ fn transaction(id: &[u8]) -> Option<pb::SourceTransactionId> {
     Some(pb::SourceTransactionId { id: Bytes::copy_from_slice(id), incarnation: 0 })
 }
 
+/// Places a record at the position `1.index`. The first index after `AFTER` is 6.
 fn at(index: u64, record: PbRecord) -> pb::CdcRecord {
     pb::CdcRecord { at: Some(pb::OpId { term: 1, index }), record: Some(record) }
 }
@@ -208,11 +216,13 @@ fn schema(version: u32) -> pb::Schema {
     pb::Schema { table: "public.accounts".to_owned(), version, columns }
 }
 
+/// Returns the row `(42, 100, NULL)`, which fits `schema(3)`.
 fn row() -> pb::Row {
     let values = vec![Bytes::from_static(b"42"), Bytes::from_static(b"100"), Bytes::new()];
     pb::Row { schema_version: 3, values, null_columns: vec![2], ..pb::Row::default() }
 }
 
+/// Returns a write of transaction `x1` to `public.accounts`. `key` has one value per key column.
 fn write(index: u64, key: &[&'static [u8]], operation: Operation) -> pb::CdcRecord {
     let key = key.iter().map(|column| Bytes::from_static(column)).collect();
     let table = "public.accounts".to_owned();
@@ -227,6 +237,7 @@ fn write(index: u64, key: &[&'static [u8]], operation: Operation) -> pb::CdcReco
     )
 }
 
+/// Returns the commit of transaction `x1`, with two records on each of these tablets.
 fn commit(index: u64, time: u64, tablets: &[&str]) -> pb::CdcRecord {
     let involved = tablets
         .iter()
@@ -241,6 +252,7 @@ fn commit(index: u64, time: u64, tablets: &[&str]) -> pb::CdcRecord {
     )
 }
 
+/// Returns a response that ends at its last record, or at `AFTER` if it has none.
 fn page(records: Vec<pb::CdcRecord>) -> Page {
     let upto = records.last().and_then(|record| record.at).or(Some(AFTER.into()));
     Page { records, upto, sent_at_micros: 17, ..Page::default() }
@@ -248,6 +260,7 @@ fn page(records: Vec<pb::CdcRecord>) -> Page {
 
 #[tokio::test]
 async fn records_arrive_as_they_were_sent() {
+    // This update changes the key from 41 to 42, and leaves the balance unchanged.
     let put = Operation::Put(pb::Row {
         unchanged_columns: vec![1],
         values: vec![Bytes::from_static(b"42"), Bytes::new(), Bytes::new()],
@@ -273,6 +286,7 @@ async fn records_arrive_as_they_were_sent() {
     let (source, service) = scripted(vec![Ok(first), Ok(second)]).await;
     let mut stream = open(&source).await;
 
+    // The catalog's numbers replace the service's: the table becomes 7, and version 3 becomes 1.
     let batch = next_batch(&mut stream).await;
     let x1 = SourceTransactionId::first(b"x1");
     let write_at = |index, key: &[u8], op| Record::Write {
@@ -290,6 +304,7 @@ async fn records_arrive_as_they_were_sent() {
         fill_from: Some(Key::from_columns([b"41".as_slice()])),
         is_insert: false,
     };
+
     let records: Vec<Record> = batch.records.into_iter().map(|(_, record)| record).collect();
     assert_eq!(records[2], write_at(8, b"42", op), "numbered by the catalog");
     assert_eq!(records[3], write_at(9, b"41", WriteOp::Delete));
@@ -310,6 +325,7 @@ async fn records_arrive_as_they_were_sent() {
     assert_eq!(batch.records[0].1, committed, "tablets are mapped to stream names");
     assert_eq!(batch.records[2].1, Record::Split { children: vec!["shard-b".to_owned()] });
 
+    // Each poll continues where the previous page ended.
     let requests = service.requests.lock().clone();
     assert_eq!(requests[0].after, Some(AFTER.into()));
     assert!(requests[0].need_schemas && !requests[1].need_schemas, "requested only once");
@@ -323,12 +339,15 @@ async fn an_acknowledgment_is_sent_with_a_later_poll() {
     let mut stream = open(&source).await;
     assert_eq!(stream.acknowledged(), OpId::ZERO);
     next_batch(&mut stream).await;
+
+    // The lower position must not replace the higher one.
     stream.acknowledge(OpId::new(1, 6));
     stream.acknowledge(OpId::new(1, 4));
     while stream.acknowledged() == OpId::ZERO {
         next_batch(&mut stream).await;
     }
     assert_eq!(stream.acknowledged(), OpId::new(1, 6));
+
     let sent =
         service.requests.lock().iter().filter_map(|request| request.acknowledged).next_back();
     assert_eq!(sent, Some(OpId::new(1, 6).into()));
@@ -340,10 +359,13 @@ async fn one_batch_is_prefetched_and_no_more() {
         scripted((6..40).map(|index| Ok(page(vec![created(index)]))).collect()).await;
     let mut stream = open(&source).await;
     next_batch(&mut stream).await;
+
     let polls = || service.requests.lock().len();
     while polls() < 2 {
         tokio::task::yield_now().await;
     }
+
+    // Leave time for a third poll, which must not happen.
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(polls(), 2);
 }
@@ -362,6 +384,8 @@ async fn every_slot_has_a_unique_reader_name() {
     let (_, other) = create(another).await;
     assert_eq!(start, OpId::ZERO);
     assert_ne!(identity, other);
+
+    // The slot's identity is the name under which its stream polls.
     let resume = Resume { identity: identity.clone(), ..Resume::default() };
     let (_stream, task) = source.open(resume, Arc::new(TestCatalog::default())).await.unwrap();
     tokio::spawn(task);
@@ -377,6 +401,7 @@ async fn a_reader_that_resumes_learns_the_schemas_in_force() {
     let put = write(6, &[b"42"], Operation::Put(row()));
     let (source, _) = scripted(vec![Ok(empty), Ok(page(vec![put, created(7)]))]).await;
     let mut stream = open(&source).await;
+
     assert_eq!(next_batch(&mut stream).await.records, []);
     let records = next_batch(&mut stream).await.records;
     let indexes: Vec<u64> = records.iter().map(|(at, _)| at.index).collect();
@@ -392,7 +417,7 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
     let put = |row: pb::Row| after_schema(write(7, &[b"42"], Operation::Put(row)));
     let safe_time =
         |index, hybrid_time| at(index, PbRecord::SafeTime(pb::SafeTime { hybrid_time }));
-    let of = |id: &[u8]| {
+    let pending_with_id = |id: &[u8]| {
         page(vec![at(6, PbRecord::Pending(pb::Pending { transaction: transaction(id) }))])
     };
     let other_columns = pb::Schema { columns: vec![column("id", true)], ..schema(3) };
@@ -402,6 +427,8 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
         values: vec![Bytes::from(vec![b'x'; CDC_RECORD_BYTES_MAX])],
         ..pb::Row::default()
     };
+
+    // Each case has a part of the expected error, a description, and the faulty page.
     let cases: Vec<(&str, &str, Page)> = vec![
         (
             "at 1.5: the record is not after the requested position 1.5",
@@ -497,11 +524,11 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
         ("was redefined with different columns", "a schema that contradicts itself", {
             after_schema(at(7, PbRecord::Schema(other_columns)))
         }),
-        ("has an empty id", "a transaction without an id", of(b"")),
+        ("has an empty id", "a transaction without an id", pending_with_id(b"")),
         (
             "has an id of 1025 bytes",
             "an oversized id",
-            of(&[b'x'; SOURCE_TRANSACTION_ID_BYTES_MAX + 1]),
+            pending_with_id(&[b'x'; SOURCE_TRANSACTION_ID_BYTES_MAX + 1]),
         ),
         ("`pending.transaction` is missing", "a record without a transaction", {
             page(vec![at(6, PbRecord::Pending(pb::Pending { transaction: None }))])
@@ -523,6 +550,7 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
             page(vec![safe_time(6, u64::MAX)]),
         ),
     ];
+
     for (expected, what, page) in cases {
         let (source, _) = scripted(vec![Ok(page)]).await;
         let text = stop_text(read_until_error(&source).await);
@@ -535,6 +563,7 @@ async fn bad_input_stops_the_stream_with_an_explicit_error() {
 
 #[tokio::test]
 async fn a_new_tablet_is_adopted_if_it_is_a_child_or_listed() {
+    // Neither tablet is configured. The service lists `t3`, and `t9` results from a split.
     let split = at(6, PbRecord::Split(pb::Split { children: vec!["t9".to_owned()] }));
     for (record, name) in [(commit(6, 9, &["t1", "t3"]), "t3"), (split, "t9")] {
         let (source, _) = scripted(vec![Ok(page(vec![record]))]).await;
@@ -542,6 +571,8 @@ async fn a_new_tablet_is_adopted_if_it_is_a_child_or_listed() {
         let Ok(StreamEvent::Notice(Notice::Children(_, new))) = &event else { panic!("{event:?}") };
         assert_eq!(new.names, [name]);
     }
+
+    // Without the split, nothing explains `t9`.
     let (source, _) = scripted(vec![Ok(page(vec![commit(6, 9, &["t1", "t9"])]))]).await;
     let text = stop_text(read_until_error(&source).await);
     assert!(
@@ -552,6 +583,7 @@ async fn a_new_tablet_is_adopted_if_it_is_a_child_or_listed() {
 
 #[tokio::test]
 async fn a_good_page_before_a_bad_one_is_delivered_first() {
+    // The second page repeats the position of the first.
     let (source, _) = scripted(vec![Ok(page(vec![created(6)])), Ok(page(vec![created(6)]))]).await;
     let mut stream = open(&source).await;
     assert_eq!(next_batch(&mut stream).await.upto, OpId::new(1, 6));
@@ -572,6 +604,8 @@ async fn statuses_stop_or_are_tried_again() {
         let text = stop_text(read_until_error(&source).await);
         assert!(text.contains(expected) && text.contains("because"), "{text}");
     }
+
+    // These failures may be temporary.
     for code in
         [Code::Unavailable, Code::Aborted, Code::ResourceExhausted, Code::Internal, Code::Unknown]
     {
@@ -604,8 +638,12 @@ async fn raw(response: &'static [u8]) -> CdcSource {
 
 #[tokio::test]
 async fn an_undecodable_response_stops_the_stream() {
+    // A gRPC frame has a compression flag, four bytes of length, and the message. This message ends
+    // in the middle of a field.
     let text = stop_text(read_until_error(&raw(b"\0\0\0\0\x03\x0a\xff\xff").await).await);
     assert!(text.contains("failed to decode"), "{text}");
+
+    // This frame announces 256 MiB.
     let text = stop_text(read_until_error(&raw(b"\0\x0f\xff\xff\xff").await).await);
     assert!(text.contains("message length too large"), "{text}");
 }
@@ -625,8 +663,11 @@ async fn not_running_queries_the_service_and_validates_its_response() {
         response(b"x3", as_of),
         response(b"x1", None),
     ]);
+
     let result = source.not_running(requested.clone()).await;
     assert_eq!(result, Ok((vec![SourceTransactionId::first(b"x2")], OpId::new(2, 9))));
+
+    // The second response names another transaction, and the third has no position.
     assert!(
         stop_text(source.not_running(requested.clone()).await.unwrap_err())
             .contains("was not requested")
@@ -635,6 +676,8 @@ async fn not_running_queries_the_service_and_validates_its_response() {
         stop_text(source.not_running(requested.clone()).await.unwrap_err())
             .contains("`as_of` is missing")
     );
+
+    // The script has run out, so the service is unavailable.
     assert!(matches!(source.not_running(requested).await, Err(SourceError::Retry(_))));
 }
 
@@ -643,14 +686,16 @@ proptest! {
     fn arbitrary_bytes_are_decoded_or_rejected(
         noise in vec(any::<u8>(), 0..64),
         flip: Index,
-        with: u8,
+        replacement: u8,
     ) {
+        // Random bytes rarely get past protobuf, so also try a valid page with one byte replaced.
         let put = write(8, &[b"42"], Operation::Put(row()));
         let described = at(7, PbRecord::Schema(schema(3)));
         let intact = page(vec![created(6), described, put, commit(9, 4096, &["t1", "t2"])]);
         let mut damaged = intact.encode_to_vec();
         let offset = flip.index(damaged.len());
-        damaged[offset] = with;
+        damaged[offset] = replacement;
+
         let errors = ServiceErrors {
             name: "shard-a".into(),
             url: "http://127.0.0.1:1".into(),

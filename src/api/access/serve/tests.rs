@@ -1,3 +1,5 @@
+//! Tests that a connection ends when its peer is no longer trusted, and that gRPC needs HTTP/2.
+
 use super::*;
 use crate::access::{Address, ClientFiles, ClientKeys, Grant, ServerFiles, ServerKeys};
 use crate::limits::CA_POLL_MS;
@@ -30,12 +32,14 @@ fn files(dir: &Path, until: Duration) -> (ServerFiles, ClientFiles) {
     let [ca, cert, key] = ["ca.crt", "tls.crt", "tls.key"].map(|file| dir.join(file));
     std::fs::write(&ca, parameters.self_signed(&ca_key).unwrap().pem()).unwrap();
     let issuer = Issuer::new(parameters, ca_key);
+
     let mut parameters =
         CertificateParams::new(vec!["127.0.0.1".into(), "caller.example".into()]).unwrap();
     parameters.not_after = date_time_ymd(1970, 1, 1) + until;
     let leaf_key = KeyPair::generate().unwrap();
     std::fs::write(&cert, parameters.signed_by(&leaf_key, &issuer).unwrap().pem()).unwrap();
     std::fs::write(&key, leaf_key.serialize_pem()).unwrap();
+
     let section = || "test".to_owned();
     let client = ClientFiles {
         section: section(),
@@ -47,7 +51,7 @@ fn files(dir: &Path, until: Duration) -> (ServerFiles, ClientFiles) {
     (ServerFiles { section: section(), cert, key, client_ca: ca, has_passwords: false }, client)
 }
 
-/// Serves a page over TLS.
+/// Serves `GET /livez` over TLS. The tests send POST, so a working connection returns status 405.
 async fn start(files: ServerFiles, tasks: &mut JoinSet<()>) -> SocketAddr {
     let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = tcp.local_addr().unwrap();
@@ -69,6 +73,7 @@ async fn post_http1(
             format!("POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n").as_bytes(),
         )
         .await?;
+
     let mut response = vec![0; 4_096];
     let read = connection.read(&mut response).await?;
     Ok(String::from_utf8(response[..read].to_vec()).unwrap())
@@ -81,24 +86,30 @@ async fn a_connection_ends_when_the_certificate_of_its_caller_expires() {
     let (server, client) = files(dir.path(), until);
     let mut tasks = JoinSet::new();
     let address = start(server, &mut tasks).await;
+
     let connect = async || {
         let config = ClientKeys::load(client.clone()).unwrap().current();
         let mut config = (*config).clone();
+        // Do not offer HTTP/2, because the request is written by hand.
         config.alpn_protocols.clear();
         let tcp = TcpStream::connect(address).await.unwrap();
         tokio_rustls::TlsConnector::from(Arc::new(config))
             .connect("127.0.0.1".try_into().unwrap(), tcp)
             .await
     };
+
     let mut connection = connect().await.expect("the certificate is valid for a few more seconds");
     // The status does not matter: any response shows that the connection works.
     assert!(post_http1(&mut connection, "/livez").await.unwrap().starts_with("HTTP/1.1 405"));
+
+    // The server must close the connection when the certificate expires, and no earlier.
     let mut rest = Vec::new();
     let _ = timeout(TIMEOUT, connection.read_to_end(&mut rest))
         .await
         .expect("the connection outlives the certificate");
     assert!(since_epoch() >= until, "the connection closed too early");
     assert!(rest.is_empty());
+
     // The server's certificate expires too, so new connections fail once its last valid second has
     // passed.
     while since_epoch() < until + Duration::from_secs(1) {
@@ -115,10 +126,14 @@ async fn a_connection_ends_when_the_ca_of_its_peer_is_removed() {
     let until = since_epoch() + Duration::from_secs(86_400);
     let (server, mut client) = files(dir.path(), until);
     let (other, _) = files(other_dir.path(), until);
+
+    // Each side gets its own copy of the CA, so that the test can replace them separately.
     client.ca = dir.path().join("servers.crt");
     std::fs::copy(&server.client_ca, &client.ca).unwrap();
     let mut tasks = JoinSet::new();
     let address = start(server.clone(), &mut tasks).await;
+
+    // A hand-made HTTP/1 connection never checks the CA again, and so tests the server's check.
     let keys = Arc::new(ClientKeys::load(client.clone()).unwrap());
     let mut config = (*keys.current()).clone();
     config.alpn_protocols.clear();
@@ -127,6 +142,8 @@ async fn a_connection_ends_when_the_ca_of_its_peer_is_removed() {
         .connect("127.0.0.1".try_into().unwrap(), tcp);
     let mut connection = connection.await.unwrap();
     assert!(post_http1(&mut connection, "/livez").await.unwrap().starts_with("HTTP/1.1 405"));
+
+    // A channel tests the client's check.
     let mut channel =
         Address::new(&format!("https://{address}"), Some(Arc::clone(&keys))).channel().unwrap();
     let mut call = async || {
@@ -155,7 +172,7 @@ async fn a_connection_ends_when_the_ca_of_its_peer_is_removed() {
         sleep(Duration::from_millis(50)).await;
     }
 
-    // The server side.
+    // The server side: the server no longer trusts the client, and closes its connection.
     std::fs::copy(&other.client_ca, &server.client_ca).unwrap();
     let mut rest = Vec::new();
     let _ = timeout(TIMEOUT, connection.read_to_end(&mut rest))
@@ -176,6 +193,8 @@ async fn grpc_is_served_over_http_2_only() {
         .route("/livez", handler())
         .route("/untorn.admin.v1.AdminService/Status", handler());
     tasks.spawn(async move { serve(tcp.into(), routes, std::future::pending()).await.unwrap() });
+
+    // Over HTTP/1, a gRPC path returns 505 (HTTP Version Not Supported) without running a handler.
     for (path, code) in
         [("/livez", "200"), ("/untorn.admin.v1.AdminService/Status", "505"), ("/untorn.x/y", "505")]
     {
@@ -184,6 +203,8 @@ async fn grpc_is_served_over_http_2_only() {
         assert!(response.starts_with(&format!("HTTP/1.1 {code}")), "{path}: {response}");
         assert_eq!(response.contains("done"), code == "200", "{path}: {response}");
     }
+
+    // Over HTTP/2, the call succeeds.
     let mut channel = Address::from(format!("http://{address}").as_str()).channel().unwrap();
     let request =
         http::Request::post(format!("http://{address}/untorn.admin.v1.AdminService/Status"));

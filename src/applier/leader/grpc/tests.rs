@@ -32,6 +32,7 @@ use untorn_core::record::{
 /// Returns fixed responses, and records the calls that it receives.
 #[derive(Default)]
 struct MockLeader {
+    /// If set, every call fails with this error.
     refuses_with: Option<LeaderError>,
     reports: Mutex<Vec<Report>>,
     states: Mutex<Vec<StreamState>>,
@@ -61,6 +62,8 @@ fn created_slot() -> CreatedSlot {
     CreatedSlot { start: OpId::new(1, 1), identity: "7340".to_owned(), tables: vec![table] }
 }
 
+/// The mock's response to `open_stream`. Like the other fixtures, it has arbitrary values. Most
+/// differ from the defaults, so that a field that is lost on the way fails a comparison.
 fn opened() -> StreamOpened {
     let tablet = |id, from_key| MappedTablet {
         id: ReplicaTabletId(id),
@@ -110,6 +113,7 @@ fn directives() -> Directives {
     }
 }
 
+/// The record of transaction 5, which is the only one that the mock knows.
 fn record() -> pb::TransactionRecord {
     pb::TransactionRecord {
         transaction_id: 5,
@@ -151,6 +155,7 @@ impl TransactionLeader for MockLeader {
         columns: Vec<Column>,
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, LeaderError> {
+        // The version echoes the relation's OID, so that the caller can see whether it arrived.
         let version = relation_info.map_or(2, |RelationInfo { relation, content, .. }| {
             assert_eq!(content, created_slot().tables[0].columns);
             relation
@@ -179,6 +184,7 @@ impl TransactionLeader for MockLeader {
         _: PullerId,
         tables: Vec<String>,
     ) -> Result<HybridTime, LeaderError> {
+        // The time echoes the number of tables.
         self.respond(HybridTime::from_u64(tables.len() as u64))
     }
 
@@ -205,6 +211,7 @@ impl TransactionLeader for MockLeader {
     }
 }
 
+/// Serves a leader on a local port, and returns a client for it.
 async fn behind_grpc(leader: Arc<MockLeader>) -> GrpcLeader {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -213,6 +220,7 @@ async fn behind_grpc(leader: Arc<MockLeader>) -> GrpcLeader {
     GrpcLeader::new(&url).unwrap()
 }
 
+/// Returns one of a chain of reports. Report 0 starts where the stream of `opened` resumes.
 fn report(number: u64) -> Report {
     Report {
         stream: opened().stream,
@@ -229,9 +237,12 @@ async fn requests_and_responses_round_trip() {
     let mock = Arc::new(MockLeader::default());
     let leader = behind_grpc(mock.clone()).await;
     assert_eq!(leader.open_stream("shard-a", open_request()).await, Ok(opened()));
+
     let reported = Reported { checkpoint: OpId::new(4, 1), acknowledge: OpId::new(4, 0) };
     assert_eq!(leader.report(report(0)).await, Ok(reported));
     assert_eq!(*mock.reports.lock(), [report(0)]);
+
+    // The mock returns version 2 without a relation, and otherwise the relation's OID.
     let columns = vec![Column { name: "id".to_owned(), type_name: "int8".to_owned(), key: true }];
     for (relation, version) in [(None, 2), (Some(7), 7)] {
         let relation_info = relation.map(|relation| RelationInfo {
@@ -252,6 +263,7 @@ async fn requests_and_responses_round_trip() {
             ("public.a".to_owned(), version, columns.clone())
         );
     }
+
     assert_eq!(leader.slot(PULLER, created_slot()).await, Ok(HybridTime::from_u64(7)));
     let CreatedSlot { tables, .. } = created_slot();
     assert_eq!(
@@ -263,6 +275,7 @@ async fn requests_and_responses_round_trip() {
         leader.copy_begun(PULLER, vec!["public.a".to_owned()]).await,
         Ok(HybridTime::from_u64(1))
     );
+
     let states = [
         StreamState::NotPolled,
         StreamState::Copying { rows: 1, total: None },
@@ -276,6 +289,7 @@ async fn requests_and_responses_round_trip() {
         assert_eq!(leader.stream_state(SourceTabletId(3), Epoch(8), state).await, Ok(directives()));
     }
     assert_eq!(*mock.states.lock(), states);
+
     let snapshot = OpId::new(9, 9);
     let copied = CopyFinished {
         table: "public.a".to_owned(),
@@ -285,6 +299,7 @@ async fn requests_and_responses_round_trip() {
     };
     leader.copied(PULLER, copied.clone()).await.unwrap();
     assert_eq!(*mock.copies.lock(), [copied]);
+
     assert_eq!(leader.transaction_record(TransactionId(5)).await, Ok(Some(record())));
     assert_eq!(leader.transaction_record(TransactionId(6)).await, Ok(None));
 }
@@ -311,6 +326,7 @@ async fn an_unreachable_leader_is_unavailable() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);
+
     let error = GrpcLeader::new(&url).unwrap().report(report(0)).await.unwrap_err();
     assert!(matches!(&error, LeaderError::Unavailable(why) if why.contains(&url)), "{error}");
 }
@@ -320,6 +336,8 @@ async fn reordered_reports_are_submitted_in_order() {
     let mock = Arc::new(MockLeader::default());
     let leader = behind_grpc(mock.clone()).await;
     leader.open_stream("shard-a", open_request()).await.unwrap();
+
+    // The reports are sent concurrently, the last one first.
     let results = join_all((0..100).rev().map(|number| leader.report(report(number)))).await;
     assert!(results.iter().all(Result::is_ok));
     assert_eq!(*mock.reports.lock(), (0..100).map(report).collect::<Vec<_>>());
@@ -332,6 +350,8 @@ async fn a_duplicate_report_does_not_delay_the_next_one() {
     let started_at = tokio::time::Instant::now();
     let first = report(0);
     order.opened(first.stream, first.puller, first.follows);
+
+    // Report 0 arrives again. If report 2 then waited for its turn, the paused clock would advance.
     for number in [0, 1, 0, 2] {
         order.submit(&mock, report(number)).await.unwrap();
     }
@@ -340,17 +360,24 @@ async fn a_duplicate_report_does_not_delay_the_next_one() {
 
 proptest! {
     #[test]
-    fn arbitrary_bytes_do_not_panic(noise in vec(any::<u8>(), 0..64), flip: Index, with: u8) {
+    fn arbitrary_bytes_do_not_panic(
+        noise in vec(any::<u8>(), 0..64),
+        flip: Index,
+        replacement: u8,
+    ) {
         let damage = |mut bytes: Vec<u8>| {
             let index = flip.index(bytes.len());
-            bytes[index] = with;
+            bytes[index] = replacement;
             bytes
         };
+
         let response = damage(pb::OpenStreamResponse::from(opened()).encode_to_vec());
         let sent = encoded(&report(0)).unwrap();
         let reported = damage(sent.to_vec());
         let is_rejected = decoded::<Report>("report", &reported).is_err();
         prop_assert!(reported == sent || is_rejected, "the checksum must detect every change");
+
+        // Each decoder may accept or reject the bytes, as long as it returns.
         for bytes in [noise, response, reported] {
             let _ = decoded::<Report>("report", &bytes);
             let _ = pb::OpenStreamResponse::decode(&bytes[..]).map(StreamOpened::try_from);

@@ -9,6 +9,7 @@ use crate::sql::errors::unsupported;
 use futures::TryStreamExt;
 use std::sync::Arc;
 
+/// A session that has every privilege, but no settings, tables or views.
 pub(super) struct EmptyContext;
 
 impl Context for EmptyContext {
@@ -64,9 +65,11 @@ impl Context for EmptyContext {
 /// Returns the values of `SELECT list`, separated by `|`.
 async fn select(list: &str) -> Result<String> {
     let context: Arc<dyn Context> = Arc::new(EmptyContext);
-    let engine = SqlEngine::new(16 << 20, Vec::new())?;
+    let memory_bytes = 16 << 20;
+    let engine = SqlEngine::new(memory_bytes, Vec::new())?;
     let prepared = engine.prepare(&format!("SELECT {list}"), &[], &context).await?;
     let rows = prepared.execute(&[], &context).await?.rows.try_concat().await?;
+
     let texts = rows
         .iter()
         .flatten()
@@ -74,6 +77,7 @@ async fn select(list: &str) -> Result<String> {
     Ok(texts.collect::<Vec<_>>().join("|"))
 }
 
+/// Checks that each select list gives the values or the error beside it.
 async fn assert_results(cases: &[(&str, &str)]) {
     for (list, expected) in cases {
         let found = select(list).await.unwrap_or_else(|error| format!("!{}", error.code.code()));
@@ -87,7 +91,9 @@ async fn overloads_are_resolved_by_argument_types() {
         ("pg_typeof(1::int2 + 1), pg_typeof(1 + 1.0)", "integer|numeric"),
         ("pg_typeof(1::float4 * 2), pg_typeof(round(1))", "double precision|double precision"),
         ("1 + '2', 1 || 'a', '{1}'::int[] || 2", "3|1a|{1,2}"),
+        // No overload matches.
         ("lower(1)", "!42883"),
+        // Several overloads match: the literal could be a number of days, a time or an interval.
         ("date '2026-01-01' + '1'", "!42725"),
     ])
     .await;
@@ -96,6 +102,7 @@ async fn overloads_are_resolved_by_argument_types() {
 #[tokio::test]
 async fn arithmetic_truncates_and_checks_overflow() {
     assert_results(&[
+        // A numeric tie is rounded away from zero, and a floating-point tie to the even integer.
         ("-7 / 2, -7 % 2, round(2.5), round(2.5::float8)", "-3|-1|3|2"),
         ("2147483647 + 1", "!22003"),
         ("1 / 0", "!22012"),
@@ -124,6 +131,7 @@ async fn date_functions_follow_the_calendar() {
     assert_results(&[
         ("date '2024-01-31' + interval '1 month'", "2024-02-29 00:00:00"),
         ("age(timestamp '2001-04-10', timestamp '1957-06-13')", "43 years 9 mons 27 days"),
+        // This Sunday belongs to the last ISO week of the year before.
         (
             "extract(week FROM date '2006-01-01'), extract(isoyear FROM date '2006-01-01')",
             "52|2005",
@@ -150,7 +158,9 @@ async fn array_and_json_elements_are_accessed() {
 async fn aggregates_and_windows_nest_only_as_in_postgresql() {
     assert_results(&[
         ("sum(n), avg(n) FROM generate_series(1, 4) n", "10|2.5000000000000000"),
+        // Windows are computed after aggregates, so a window function may take an aggregate.
         ("sum(count(*)) OVER ()", "1"),
+        // No other nesting is allowed.
         ("sum(count(*))", "!42803"),
         ("sum(rank() OVER ())", "!42803"),
         ("sum(rank() OVER ()) OVER ()", "!42P20"),

@@ -1,8 +1,12 @@
+//! Tests that the parser reads SQL as PostgreSQL does, and rejects it with the right errors.
+
 use super::{Definition, Parsed, Term, parse_expression, parse_name, parse_statement, parse_type};
 
+/// The limit on nesting that the tests give the parser.
 const DEPTH: usize = 20;
 
-/// Prints an expression's tree in prefix notation.
+/// Prints an expression's tree in prefix notation: `1 + 2 * 3` becomes `(+ 1 (* 2 3))`. A cast is
+/// printed like a call of its type.
 fn tree(term: &Term) -> String {
     let node = |name: &str, terms: &[Term]| {
         format!("({name} {})", terms.iter().map(tree).collect::<Vec<_>>().join(" "))
@@ -23,6 +27,7 @@ fn tree(term: &Term) -> String {
     }
 }
 
+/// Checks that each expression parses to the tree beside it.
 fn assert_trees(cases: &[(&str, &str)]) {
     for (text, expected) in cases {
         assert_eq!(tree(&parse_expression(text, DEPTH).unwrap()), *expected, "{text}");
@@ -34,10 +39,12 @@ fn operators_have_postgresqls_precedence() {
     assert_trees(&[
         ("1 + 2 * 3", "(+ 1 (* 2 3))"),
         ("1 - 2 - 3", "(- (- 1 2) 3)"),
+        // Unlike in mathematics, `^` associates to the left, and a sign binds more tightly.
         ("2 ^ 3 ^ 2", "(^ (^ 2 3) 2)"),
         ("-a ^ 2", "(^ (- a) 2)"),
         ("-1::text", "(- (text 1))"),
         ("a || b + 1", "(|| a (+ b 1))"),
+        // `=-` is not read as one operator.
         ("a=-1", "(= a -1)"),
         ("a != b IS NULL", "(isnull (<> a b))"),
         ("a OR NOT b = 1 AND c", "(or a (and (not (= b 1)) c))"),
@@ -66,6 +73,8 @@ fn names_are_folded_and_truncated() {
         parse_name(r#"Public."My ""T""".Select"#).unwrap().parts,
         ["public", r#"My "T""#, "select"]
     );
+
+    // PostgreSQL keeps 63 bytes of a name.
     assert_eq!(parse_name(&"A".repeat(70)).unwrap().parts, ["a".repeat(63)]);
 }
 
@@ -94,6 +103,7 @@ fn a_column_default_keeps_its_text() {
     else {
         panic!("expected CREATE TABLE");
     };
+
     assert_eq!(columns[0].default.as_deref(), Some("1 +  2"));
     assert!(columns[0].not_null);
     assert_eq!(key, ["a"]);
@@ -101,6 +111,7 @@ fn a_column_default_keeps_its_text() {
 
 #[test]
 fn syntax_errors_have_postgresqls_message_and_position() {
+    // A position counts characters, not bytes, and starts at 1.
     let cases = [
         ("SELECT 1 +", "syntax error at end of input", 11),
         ("SELECT 'é' FROM Where", r#"syntax error at or near "Where""#, 17),
@@ -121,13 +132,16 @@ fn invalid_unsupported_and_deep_statements_are_rejected() {
     let parentheses = format!("SELECT {}1{}", "(".repeat(DEPTH), ")".repeat(DEPTH));
     let chain = format!("SELECT 1{}", " + 1".repeat(DEPTH));
     let cases = [
+        // These are invalid: an empty name, a string that is not UTF-8, and a parameter 0.
         (r#"SELECT """#, "42601"),
         (r"SELECT E'\xff'", "22021"),
         ("SELECT $0", "42P02"),
+        // These are valid in PostgreSQL, but not supported.
         ("SELECT X'1f'", "0A000"),
         ("SELECT U&'a'", "0A000"),
         ("SELECT 1 FOR UPDATE", "0A000"),
         ("ALTER TABLE t ADD a int", "0A000"),
+        // These are too deep. A chain of operators nests even without parentheses.
         (&parentheses, "54001"),
         (&chain, "54001"),
     ];

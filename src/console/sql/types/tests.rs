@@ -1,3 +1,5 @@
+//! Tests the arithmetic, order, text forms and casts of the console's types.
+//!
 //! The expected results are PostgreSQL 15's. An error is written as `!` and its SQLSTATE.
 
 use super::cast::{Coercion, cast, coercion, common};
@@ -10,6 +12,7 @@ use super::{
 };
 use crate::error::Result;
 
+/// Prints a value as a client would see it, or an error in the notation above.
 fn outcome(ty: Type, result: Result<impl Into<Value>>) -> String {
     match result {
         Ok(value) => print(ty, &value.into()).into_owned(),
@@ -21,6 +24,7 @@ fn number(text: &str) -> Numeric {
     Numeric::parse(text).unwrap()
 }
 
+/// Checks an operation. Each case has the left operand, the right one, and the result.
 fn assert_operation(
     operation: fn(&Numeric, &Numeric) -> Result<Numeric>,
     cases: &[(&str, &str, &str)],
@@ -98,6 +102,8 @@ fn values_and_their_keys_sort_alike() {
             assert!(order::compare_keys(&key(&pair[0]), &key(&pair[1])).is_lt(), "{pair:?}");
         }
     }
+
+    // Equal numbers have equal keys, whatever their scales.
     assert_eq!(number("1.10").key(), number("1.1").key());
 }
 
@@ -122,6 +128,7 @@ fn input_is_printed_in_canonical_form() {
         (TIME, "08:40", "08:40:00"),
         (TIMESTAMPTZ, "2026-01-01T00:30:00.50+01:00", "2025-12-31 23:30:00.5+00"),
         (INTERVAL, "14 months 36 hours", "1 year 2 mons 36:00:00"),
+        // `json` keeps its text. `jsonb` sorts shorter keys first, and keeps the last duplicate.
         (JSON, r#"{"b":1,"a":2}"#, r#"{"b":1,"a":2}"#),
         (JSONB, r#"{"aa":1,"b":[1e2],"aa":2}"#, r#"{"b": [100], "aa": 2}"#),
         (TEXT.array().unwrap(), r#"{ a b ,null,"c"}"#, r#"{"a b",NULL,c}"#),
@@ -138,6 +145,8 @@ fn casts_are_allowed_in_postgresqls_contexts() {
     assert_eq!(coercion(INT4, TEXT), Some(Coercion::Assignment));
     assert_eq!(coercion(TEXT, INT4), Some(Coercion::Explicit));
     assert_eq!(coercion(INT8, BOOL), None);
+
+    // An untyped literal takes the type of the other values, or `text` if there are none.
     assert_eq!(common([INT4, UNKNOWN, NUMERIC, INT8]), Ok(NUMERIC));
     assert_eq!(common([UNKNOWN]), Ok(TEXT));
     assert_eq!(common([INT4, TEXT]), Err([INT4, TEXT]));
@@ -146,6 +155,7 @@ fn casts_are_allowed_in_postgresqls_contexts() {
 #[test]
 fn casts_round_and_check_ranges() {
     let cases = [
+        // A numeric tie is rounded away from zero, and a floating-point tie to the even integer.
         (NUMERIC, "2.5", INT4, "3"),
         (FLOAT8, "2.5", INT4, "2"),
         (NUMERIC, "NaN", INT4, "!0A000"),
@@ -170,15 +180,18 @@ fn casts_round_and_check_ranges() {
 fn assignments_apply_type_modifiers() {
     let cases = [
         ("numeric(4,2)", "12.345", "12.35"),
+        // Rounding gives 100.00, which has too many digits.
         ("numeric(4,2)", "99.995", "!22003"),
+        // Only spaces may be cut off.
         ("varchar(2)", "ab  ", "ab"),
         ("varchar(2)", "abc", "!22001"),
         ("bpchar(3)", "é", "é  "),
         ("time(0)", "08:40:11.5", "08:40:12"),
     ];
+    let is_explicit = false;
     for (type_name, text, expected) in cases {
         let (ty, modifier) = modifier::parse_column_type(type_name);
-        let result = modifier::apply(ty, modifier, parse(ty, text).unwrap(), false);
+        let result = modifier::apply(ty, modifier, parse(ty, text).unwrap(), is_explicit);
         assert_eq!(outcome(ty, result), expected, "{text} as {type_name}");
     }
 }
@@ -187,6 +200,8 @@ fn assignments_apply_type_modifiers() {
 fn skipped_and_repeated_local_times_are_read_as_standard_time() {
     let berlin = Zone::named("Europe/Berlin").unwrap();
     let utc = |local| outcome(TIMESTAMPTZ, berlin.parse(TIMESTAMPTZ, local));
+
+    // The clocks skip 02:30 on the first date, and pass it twice on the second. Both mean UTC+1.
     assert_eq!(utc("2026-03-29 02:30"), "2026-03-29 01:30:00+00");
     assert_eq!(utc("2026-10-25 02:30"), "2026-10-25 01:30:00+00");
 }

@@ -1,3 +1,12 @@
+//! Tests how a stream's records are divided among the replica tablets, and reported to the leader.
+//!
+//! A *run* holds the records that are stored and reported together. A tablet's *watermark* is the
+//! last position that it has stored. A *branch* is this stream's share of a transaction, and a
+//! *chunk* holds writes that are sent before their transaction ends.
+//!
+//! The helpers take a record's position first and its transaction second: `write(3, 1, 2)` is at
+//! position 3, where transaction 1 writes key 2.
+
 use super::*;
 use crate::coordinator::{Involvement, MappedTablet};
 use crate::record::{
@@ -8,11 +17,16 @@ use proptest::prelude::*;
 
 const STREAM: SourceTabletId = SourceTabletId(4);
 
+// Whether a branch's fact includes its Applying record.
+const APPLYING: bool = true;
+const STILL_OPEN: bool = false;
+
 fn map(tablets: u32) -> TabletMap {
     let tablet = |n| MappedTablet { id: ReplicaTabletId(n), name: format!("r{n}"), from_key: None };
     TabletMap { version: 1, tablets: (0..tablets).map(tablet).collect() }
 }
 
+/// Opens stream `a` at its start, with this many replica tablets. The only other stream is `b`.
 fn opening(tablets: u32, watermarks: Vec<(ReplicaTabletId, OpId)>) -> Opening {
     Opening {
         stream: STREAM,
@@ -33,33 +47,34 @@ fn id(n: u64) -> SourceTransactionId {
     SourceTransactionId::first(&n.to_be_bytes())
 }
 
-fn at(n: u64) -> OpId {
-    OpId::new(1, n)
+fn at(position: u64) -> OpId {
+    OpId::new(1, position)
 }
 
-fn put(n: u64, key: u64) -> Write {
+fn put(position: u64, key: u64) -> Write {
     let row = Row { schema_version: 1, cells: vec![Cell::Null] };
     let key = Key::from_columns([key.to_string().as_bytes()]);
     Write {
-        at: at(n),
+        at: at(position),
         table: TableId(0),
         key,
         op: WriteOp::Put { row, fill_from: None, is_insert: false },
     }
 }
 
-fn write(n: u64, transaction: u64, key: u64) -> (OpId, Record) {
-    (at(n), Record::Write { transaction: id(transaction), write: put(n, key) })
+fn write(position: u64, transaction: u64, key: u64) -> (OpId, Record) {
+    (at(position), Record::Write { transaction: id(transaction), write: put(position, key) })
 }
 
-fn applying(n: u64, transaction: u64, records: u64) -> (OpId, Record) {
+/// Returns the record that completes a branch of `records` writes.
+fn applying(position: u64, transaction: u64, records: u64) -> (OpId, Record) {
     let record = Record::Applying {
         transaction: id(transaction),
         records: Some(records),
         prepared_at: None,
         label: None,
     };
-    (at(n), record)
+    (at(position), record)
 }
 
 fn batch(records: Vec<(OpId, Record)>) -> SourceBatch {
@@ -67,6 +82,8 @@ fn batch(records: Vec<(OpId, Record)>) -> SourceBatch {
     SourceBatch { records, upto, ..SourceBatch::default() }
 }
 
+/// Returns each branch fact of a report: the transaction, the position at which the branch opened,
+/// the number of newly reported writes, and whether the Applying record has arrived.
 fn branches(report: &Report) -> Vec<(SourceTransactionId, OpId, u64, bool)> {
     let branch = |fact: &Fact| match fact {
         Fact::Branch { transaction, opened, records, applying, .. } => {
@@ -84,16 +101,16 @@ fn stream() -> impl Strategy<Value = Vec<(OpId, Record)>> {
         let mut generation = 0;
         let mut records = Vec::new();
         for (slot, key, ends) in steps {
-            let n = records.len() as u64 + 1;
+            let position = records.len() as u64 + 1;
             let transaction = slot + 100 * generation;
             if ends {
                 let written = counts.remove(&transaction).unwrap_or(0);
-                records.push(applying(n, transaction, written));
+                records.push(applying(position, transaction, written));
                 // The next transaction in this slot gets a new ID.
                 generation += 1;
             } else {
                 *counts.entry(transaction).or_default() += 1;
-                records.push(write(n, transaction, key));
+                records.push(write(position, transaction, key));
             }
         }
         records
@@ -115,19 +132,23 @@ proptest! {
         let mut batch_router = BatchRouter::new(opening(3, held.clone()));
         let router = Router::new(map(3));
         let mut marks: BTreeMap<_, _> = held.iter().copied().collect();
-        let mut got: BTreeMap<ReplicaTabletId, Vec<OpId>> = BTreeMap::new();
+        let mut received: BTreeMap<ReplicaTabletId, Vec<OpId>> = BTreeMap::new();
         let mut counted: BTreeMap<SourceTransactionId, u64> = BTreeMap::new();
         let mut follows = OpId::ZERO;
         let mut rest = &records[..];
         let mut cuts = cuts.into_iter();
+
+        // Each cut gives the length of a batch, and whether a run ends after it.
         while !rest.is_empty() {
-            let (len, take) = cuts.next().unwrap_or((7, true));
+            let (len, ends_run) = cuts.next().unwrap_or((7, true));
             let (now, later) = rest.split_at(len.min(rest.len()));
             rest = later;
             batch_router.push(batch(now.to_vec())).unwrap();
-            if !take && !rest.is_empty() {
+            if !ends_run && !rest.is_empty() {
                 continue;
             }
+
+            // The reports must follow each other without gaps, and so must each tablet's parts.
             let run = batch_router.take().unwrap();
             prop_assert_eq!(run.report.follows, follows);
             follows = run.report.upto;
@@ -137,17 +158,20 @@ proptest! {
                 for writes in part.branches {
                     for write in writes.writes {
                         prop_assert!(write.at > part.follows && write.at <= part.upto);
-                        got.entry(tablet).or_default().push(write.at);
+                        received.entry(tablet).or_default().push(write.at);
                     }
                 }
                 marks.insert(tablet, part.upto);
             }
+
             for (tablet, stored) in &run.report.stored {
                 prop_assert!(
                     *stored <= marks[tablet],
                     "the report overstates what {} has stored", tablet
                 );
             }
+
+            // By its Applying record, a branch's facts must add up to the source's count.
             for fact in &run.report.facts {
                 if let Fact::Branch { transaction, records, applying, .. } = fact {
                     let total = counted.entry(transaction.clone()).or_default();
@@ -159,6 +183,8 @@ proptest! {
             }
         }
         prop_assert!(batch_router.take().is_none());
+
+        // Each tablet has received exactly its own writes after its initial watermark.
         for (tablet, mark) in held {
             let mut wanted = Vec::new();
             for (at, record) in &records {
@@ -168,10 +194,12 @@ proptest! {
                     wanted.push(*at);
                 }
             }
-            let mut got = got.remove(&tablet).unwrap_or_default();
-            got.sort_unstable();
-            prop_assert_eq!(got, wanted);
+            let mut received = received.remove(&tablet).unwrap_or_default();
+            received.sort_unstable();
+            prop_assert_eq!(received, wanted);
         }
+
+        // The facts also count the writes that a tablet already had.
         let writes =
             records.iter().filter(|(_, record)| matches!(record, Record::Write { .. })).count();
         prop_assert_eq!(counted.values().sum::<u64>(), writes as u64);
@@ -183,6 +211,8 @@ fn a_forced_watermark_is_stored_and_reported_once_the_stream_advances() {
     let tablet = ReplicaTabletId(0);
     let mut router = BatchRouter::new(opening(1, vec![(tablet, at(1))]));
     router.force_watermark();
+
+    // The tablet already has position 1. Position 2 is forced, and that uses up the request.
     for (upto, expected) in [(1, vec![]), (2, vec![(tablet, at(2))]), (3, vec![])] {
         router.push(SourceBatch { upto: at(upto), ..SourceBatch::default() }).unwrap();
         let run = router.take().unwrap();
@@ -202,8 +232,10 @@ fn a_record_that_ends_a_branch_is_reported_after_its_writes() {
     };
     let records = vec![write(1, 1, 1), (at(2), commit), write(3, 1, 2), applying(4, 1, 2)];
     batch_router.push(batch(records)).unwrap();
+
+    // The Commit record keeps its place between the two writes, so the branch has two facts.
     let report = batch_router.take().unwrap().report;
-    assert_eq!(branches(&report), [(id(1), at(1), 1, false), (id(1), at(1), 1, true)]);
+    assert_eq!(branches(&report), [(id(1), at(1), 1, STILL_OPEN), (id(1), at(1), 1, APPLYING)]);
     assert!(matches!(&report.facts[1], Fact::Commit { involved: Involvement::Listed(listed), .. }
         if listed[0].stream == SourceTabletId(5)));
 }
@@ -212,8 +244,10 @@ fn a_record_that_ends_a_branch_is_reported_after_its_writes() {
 fn a_repeated_applying_record_refers_to_the_same_branch() {
     let mut batch_router = BatchRouter::new(opening(2, Vec::new()));
     batch_router.push(batch(vec![write(1, 1, 1), applying(2, 1, 1), applying(3, 1, 1)])).unwrap();
+
     let report = batch_router.take().unwrap().report;
-    assert_eq!(branches(&report), [(id(1), at(1), 1, true), (id(1), at(1), 0, true)]);
+    assert_eq!(branches(&report), [(id(1), at(1), 1, APPLYING), (id(1), at(1), 0, APPLYING)]);
+
     assert!(
         batch_router.push(batch(vec![write(4, 1, 1)])).is_err(),
         "a write after the Applying record"
@@ -227,7 +261,7 @@ fn a_resumed_branch_keeps_its_opening_position() {
     batch_router.push(batch(vec![write(1, 1, 1)])).unwrap();
     assert_eq!(
         branches(&batch_router.take().unwrap().report),
-        [(id(1), OpId::new(0, 7), 1, false)]
+        [(id(1), OpId::new(0, 7), 1, STILL_OPEN)]
     );
 }
 
@@ -235,7 +269,11 @@ fn a_resumed_branch_keeps_its_opening_position() {
 fn inconsistent_batches_fail_with_an_explicit_error() {
     let mut batch_router = BatchRouter::new(opening(2, Vec::new()));
     batch_router.push(batch(vec![write(5, 1, 1)])).unwrap();
+
+    // The positions do not advance.
     assert!(batch_router.push(batch(vec![write(5, 1, 1), write(4, 1, 1)])).is_err());
+
+    // The commit involves a stream that does not exist.
     let involved = Involved::Listed(vec![InvolvedTablet { tablet: "gone".into(), records: None }]);
     let commit =
         Record::Commit { transaction: id(2), branch: None, time: HybridTime::MIN, involved };
@@ -248,6 +286,8 @@ fn inconsistent_batches_fail_with_an_explicit_error() {
 fn outside_of_chunks_a_fill_from_another_tablet_fails_unless_nothing_is_omitted() {
     let router = Router::new(map(2));
     let key = |n: u32| Key::from_columns([n.to_string().as_bytes()]);
+
+    // A row moves to key 0 from a key on the other tablet.
     let other = (1..)
         .find(|n| router.route(TableId(0), &key(*n)) != router.route(TableId(0), &key(0)))
         .unwrap();
@@ -257,6 +297,8 @@ fn outside_of_chunks_a_fill_from_another_tablet_fails_unless_nothing_is_omitted(
         let write = Write { at: at(1), table: TableId(0), key: key(0), op };
         batch(vec![(at(1), Record::Write { transaction: id(1), write })])
     };
+
+    // A complete row needs nothing from the old key, but an unchanged value does.
     BatchRouter::new(opening(2, Vec::new())).push(moved(Cell::Null)).unwrap();
     let error = BatchRouter::new(opening(2, Vec::new())).push(moved(Cell::Unchanged)).unwrap_err();
     assert!(error.message.contains("on another replica tablet"), "{error}");
@@ -266,14 +308,17 @@ fn outside_of_chunks_a_fill_from_another_tablet_fails_unless_nothing_is_omitted(
 fn a_fill_request_goes_to_the_tablet_of_the_old_key() {
     let router = Router::new(map(2));
     let key = |n: u64| Key::from_columns([n.to_string().as_bytes()]);
-    let of = |n: u64| router.route(TableId(0), &key(n)).unwrap();
-    let other = (1..).find(|n| of(*n) != of(0)).unwrap();
+    let tablet_of = |n: u64| router.route(TableId(0), &key(n)).unwrap();
+
+    // A row moves to key 0 from a key on the other tablet, and omits an unchanged value.
+    let other = (1..).find(|n| tablet_of(*n) != tablet_of(0)).unwrap();
     let row = |cell| Row { schema_version: 1, cells: vec![cell] };
     let mut moved = put(1, 0);
     moved.op =
         WriteOp::Put { row: row(Cell::Unchanged), fill_from: Some(key(other)), is_insert: false };
     let deleted = Write { at: at(2), table: TableId(0), key: key(other), op: WriteOp::Delete };
     let writes = vec![moved, deleted];
+
     let mut batch_router = BatchRouter::new(opening(2, Vec::new()));
     batch_router.push(batch(vec![write(1, 1, 1), applying(2, 1, 1)])).unwrap();
     assert!(!batch_router.is_empty());
@@ -286,16 +331,21 @@ fn a_fill_request_goes_to_the_tablet_of_the_old_key() {
         rolled_back: vec![5],
         bytes: 0,
     };
+
+    // The request says what the old row may come from: the stream so far, and this transaction's
+    // chunks that were not rolled back.
     let mut routed = batch_router.chunk(chunk).unwrap();
     let (old_tablet, request) = routed.fill.take().unwrap();
-    assert_eq!((old_tablet, &request.from, request.upto), (of(other), &key(other), at(2)));
+    assert_eq!((old_tablet, &request.from, request.upto), (tablet_of(other), &key(other), at(2)));
     assert_eq!((request.connection, request.xid, &request.rolled_back[..]), (9, 7, &[5][..]));
+
+    // Once it is filled, the row no longer refers to the old key.
     routed.set_filled_row(row(Cell::Null));
     let ops: Vec<_> =
         routed.parts.iter().map(|(tablet, part)| (*tablet, part.writes[0].op.clone())).collect();
     let mut expected = vec![
-        (of(0), WriteOp::Put { row: row(Cell::Null), fill_from: None, is_insert: false }),
-        (of(other), WriteOp::Delete),
+        (tablet_of(0), WriteOp::Put { row: row(Cell::Null), fill_from: None, is_insert: false }),
+        (tablet_of(other), WriteOp::Delete),
     ];
     expected.sort_by_key(|(tablet, _)| *tablet);
     assert_eq!(ops, expected);
@@ -308,6 +358,7 @@ fn a_rollback_is_sent_to_every_tablet() {
     batch_router
         .push(batch(vec![(at(2), Record::Aborted { transaction: id(1), branch })]))
         .unwrap();
+
     let parts = batch_router.take().unwrap().parts;
     assert_eq!(
         parts.iter().map(|(_, part)| &part.rolled_back[..]).collect::<Vec<_>>(),
@@ -322,9 +373,10 @@ fn a_truncate_goes_to_every_tablet_and_counts_once() {
     batch_router
         .push(batch(vec![(at(1), Record::Write { transaction: id(1), write }), applying(2, 1, 1)]))
         .unwrap();
+
     let run = batch_router.take().unwrap();
     assert_eq!(run.parts.len(), 3);
-    assert_eq!(branches(&run.report), [(id(1), at(1), 1, true)]);
+    assert_eq!(branches(&run.report), [(id(1), at(1), 1, APPLYING)]);
 }
 
 #[test]
@@ -340,7 +392,11 @@ fn repeated_chunks_are_dropped_where_their_transaction_is_stored() {
         rolled_back: Vec::new(),
         bytes: 0,
     };
+
+    // A chunk has no position in the stream yet, so both tablets get their share.
     assert_eq!(batch_router.chunk(chunk).unwrap().parts.len(), 2);
+
+    // The transaction turns out to end at 5, before the watermark of `stored`.
     let origin = ChunkOrigin {
         transaction: id(1),
         opened: at(5),
@@ -351,6 +407,8 @@ fn repeated_chunks_are_dropped_where_their_transaction_is_stored() {
     };
     let adopting = SourceBatch { adopted: vec![origin], ..batch(vec![applying(5, 1, 20)]) };
     batch_router.push(adopting).unwrap();
+
+    // That tablet is told once to drop its chunk, and only the other one adopts.
     let dropped = batch_router.take_repeated_chunks();
     assert_eq!(
         dropped.iter().map(|(tablet, drop)| (*tablet, drop.dropped.xid)).collect::<Vec<_>>(),
@@ -374,20 +432,26 @@ fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
         rolled_back: Vec::new(),
         bytes: 0,
     };
-    let mut last = BTreeMap::new();
+
+    // The last chunk reaches only one tablet. Each tablet's numbers must still have no gaps.
+    let mut last_numbers = BTreeMap::new();
     for keys in [0..20, 20..40, 40..41] {
         for (tablet, batch) in batch_router.chunk(chunk(keys)).unwrap().parts {
-            let before: u64 = last.insert(tablet, batch.number).unwrap_or(0);
+            let before: u64 = last_numbers.insert(tablet, batch.number).unwrap_or(0);
             assert_eq!(batch.number, before + 1);
         }
     }
-    let both: Vec<_> = last.keys().copied().collect();
+
+    // A rollback goes to the tablets that have chunks of its transaction. Transaction 76 has none.
+    let both: Vec<_> = last_numbers.keys().copied().collect();
     let dropped = |xid, sub_xid| DroppedChunks { connection: 9, xid, sub_xid };
     let mut notified = |dropped| {
         batch_router.dropped(dropped).into_iter().map(|(tablet, _)| tablet).collect::<Vec<_>>()
     };
     assert_eq!(notified(dropped(77, Some(78))), both, "the transaction continues");
     assert_eq!(notified(dropped(76, None)), []);
+
+    // The branch consists of the 41 writes in chunks and one more.
     let origin = ChunkOrigin {
         transaction: id(1),
         opened: at(1),
@@ -399,12 +463,13 @@ fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
     let adopting =
         SourceBatch { adopted: vec![origin], ..batch(vec![write(42, 1, 3), applying(43, 1, 42)]) };
     batch_router.push(adopting).unwrap();
+
     let run = batch_router.take().unwrap();
-    assert_eq!(branches(&run.report), [(id(1), at(1), 42, true)]);
+    assert_eq!(branches(&run.report), [(id(1), at(1), 42, APPLYING)]);
     for (tablet, part) in &run.parts {
         assert_eq!(part.branches.len(), 1, "the rest of the transaction joins its chunks");
         let adopt = part.branches[0].adopt.as_ref().unwrap();
-        assert_eq!((adopt.last_chunk, &adopt.rolled_back[..]), (last[tablet], &[78][..]));
+        assert_eq!((adopt.last_chunk, &adopt.rolled_back[..]), (last_numbers[tablet], &[78][..]));
     }
 }
 
@@ -412,10 +477,12 @@ fn chunks_are_numbered_at_each_tablet_and_adopted_by_name() {
 fn a_keepalive_only_reports_the_stream_position() {
     let mut batch_router = BatchRouter::new(opening(2, Vec::new()));
     assert!(batch_router.take().is_none());
+
     batch_router.push(SourceBatch { head: at(50), ..SourceBatch::default() }).unwrap();
     let run = batch_router.take().unwrap();
     assert_eq!((run.parts.len(), run.report.head, run.report.upto), (0, at(50), OpId::ZERO));
     assert_eq!(batch_router.reached(), at(50));
+
     batch_router.push(SourceBatch { head: at(40), ..SourceBatch::default() }).unwrap();
     assert!(batch_router.take().is_none(), "an earlier one is ignored");
 }
@@ -427,9 +494,11 @@ fn a_schema_goes_to_every_tablet_with_the_run_that_carries_it() {
         TableSchema { table: TableId(0), name: "public.t".into(), version: 2, columns: Vec::new() };
     let schema_record = (at(1), Record::Schema(schema.clone()));
     batch_router.push(batch(vec![schema_record, write(1, 1, 1), applying(2, 1, 1)])).unwrap();
+
     let parts = batch_router.take().unwrap().parts;
     assert_eq!(parts.len(), 2);
     assert!(parts.iter().all(|(_, part)| part.schemas == std::slice::from_ref(&schema)));
+
     let schemas = vec![schema.clone()];
     let writes = vec![put(1, 1)];
     let chunk = StagedChunk {

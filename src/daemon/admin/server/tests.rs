@@ -1,3 +1,5 @@
+//! Tests the admin and metrics listeners over real connections, with a fake daemon behind them.
+
 use super::*;
 use crate::admin::RecopyError;
 use crate::admin::client::{AdminClient, ClientError};
@@ -43,6 +45,8 @@ impl Inspect for Fake {
         vec![explain::tests::sample()]
     }
 
+    /// The table's name selects the behavior. `public.t` has two pages of 100 rows at the safe
+    /// time. After one page, `public.broken` fails and `public.endless` hangs.
     async fn scan(&self, table: &str, at: ScanAt) -> Result<Scan, ScanError> {
         let row = |n: u64| ScanRow {
             cells: vec![Some(Bytes::from(n.to_string())), None],
@@ -51,6 +55,7 @@ impl Inspect for Fake {
         let page = move |from: u64| Ok((from..from + 100).map(row).collect::<Vec<_>>());
         let rows: Vec<Result<Vec<ScanRow>, ScanError>> = match (table, at) {
             ("public.t", ScanAt::Safe) => vec![page(0), page(100)],
+            // The row echoes the requested time, so that a test can see that it arrived.
             ("public.t", ScanAt::Time(time)) => vec![Ok(vec![ScanRow { cells: Vec::new(), time }])],
             ("public.t", ScanAt::Latest) => {
                 return Err(ScanError::NotReady("no safe point yet".into()));
@@ -90,6 +95,7 @@ impl Inspect for Fake {
     }
 }
 
+/// Serves the fake daemon's admin API, and returns its host and port.
 async fn serve() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -115,6 +121,7 @@ async fn status_and_explanations_round_trip() {
     assert_eq!(client.status().await.unwrap(), sample());
     let explanations = client.explain("order-4711").await.unwrap();
     assert_eq!(explanations, vec![explain::tests::sample(); 2]);
+
     let error = client.explain("nothing").await.unwrap_err();
     assert!(
         matches!(error, ClientError::Refused(_))
@@ -131,6 +138,7 @@ async fn a_scan_returns_every_row() {
         rows.columns.iter().map(|column| column.name.as_str()).collect::<Vec<_>>(),
         ["id", "b"]
     );
+
     let mut all = Vec::new();
     while let Some(page) = rows.next().await.unwrap() {
         all.extend(page);
@@ -139,8 +147,10 @@ async fn a_scan_returns_every_row() {
     assert_eq!(all[150].cells, [Some(Bytes::from_static(b"150")), None]);
     assert_eq!(all[150].time, HybridTime::from_u64(150));
 
+    // A requested time reaches the daemon unchanged.
     let mut at = client.scan("public.t", ScanAt::Time(HybridTime::from_u64(9))).await.unwrap();
     assert_eq!(at.next().await.unwrap().unwrap()[0].time, HybridTime::from_u64(9));
+
     assert_eq!(
         client.scan("public.empty", ScanAt::Safe).await.unwrap().next().await.unwrap(),
         None
@@ -150,9 +160,13 @@ async fn a_scan_returns_every_row() {
 #[tokio::test]
 async fn an_interrupted_scan_never_reports_success() {
     let mut client = client().await;
+
+    // An error after the first page must not look like the end of the table.
     let mut rows = client.scan("public.broken", ScanAt::Safe).await.unwrap();
     assert_eq!(rows.next().await.unwrap().unwrap().len(), 100);
     assert_eq!(rows.next().await.unwrap_err().to_string(), "tablet r1 does not respond");
+
+    // These scans fail before their first row.
     let error = client.scan("public.t", ScanAt::Latest).await.err().unwrap();
     assert_eq!(error.to_string(), "not ready: no safe point yet");
     let error = client.scan("public.none", ScanAt::Safe).await.err().unwrap();
@@ -169,9 +183,12 @@ async fn scans_are_limited_and_release_their_permits() {
         let mut client = AdminClient::connect(&url).await.unwrap();
         open.push((client.scan("public.endless", ScanAt::Safe).await.unwrap(), client));
     }
+
+    // All permits are taken, so one more scan is refused.
     let mut client = AdminClient::connect(&url).await.unwrap();
     let error = client.scan("public.t", ScanAt::Safe).await.err().unwrap();
     assert!(error.to_string().contains("scans are running"), "{error}");
+
     drop(open);
     // The server learns of a dropped stream from a separate message, which the next scan may
     // overtake.
@@ -203,10 +220,12 @@ async fn http_is_served_on_the_same_port() {
     let address = serve().await;
     let (code, body) = get_text(&address, "/status").await;
     assert_eq!((code, serde_json::from_str::<status::Status>(&body).unwrap()), (200, sample()));
+
     let (code, body) = get_text(&address, "/explain/order-4711").await;
     assert_eq!((code, serde_json::from_str::<Vec<Explanation>>(&body).unwrap().len()), (200, 2));
     assert_eq!(get_text(&address, "/explain/nothing").await, (404, "[]".to_owned()));
     assert_eq!(get_text(&address, "/livez").await, (200, "ok\n".to_owned()));
+
     // The first sample is taken when the listener starts.
     let history: serde_json::Value = loop {
         let (code, body) = get_text(&address, "/history").await;
@@ -220,6 +239,7 @@ async fn http_is_served_on_the_same_port() {
         (&history["lag_seconds"][0], &history["troubles"][0]["stream"]),
         (&2.5.into(), &"b".into())
     );
+
     let (code, body) = get_text(&address, "/readyz").await;
     assert!(code == 503 && body.starts_with("not ready"), "{body}");
     assert_eq!(get_text(&address, "/elsewhere").await.0, 404);
@@ -232,6 +252,7 @@ async fn metrics_and_probes_share_a_listener() {
     ::metrics::with_local_recorder(&recorder, || {
         ::metrics::counter!(untorn_api::metrics::LOG_APPENDS).increment(3)
     });
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -240,14 +261,18 @@ async fn metrics_and_probes_share_a_listener() {
         tokio::spawn(metrics(listener, handle, health.clone(), Keyring::default(), async {
             drop(stopped.await)
         }));
+
     let (code, body) = get_text(&address, "/metrics").await;
     assert!(code == 200 && body.contains("untorn_log_appends_total 3"), "{body}");
+
+    // Readiness follows the daemon's phases. A draining daemon is not ready, but still alive.
     assert_eq!(get_text(&address, "/readyz").await, (503, "not ready: starting\n".to_owned()));
     health.set_running(None);
     assert_eq!(get_text(&address, "/readyz").await, (200, "ready\n".to_owned()));
     health.set_draining();
     assert_eq!(get_text(&address, "/readyz").await, (503, "not ready: draining\n".to_owned()));
     assert_eq!(get_text(&address, "/livez").await.0, 200);
+
     stop.send(()).unwrap();
     server.await.unwrap().unwrap();
 }
@@ -256,6 +281,7 @@ async fn metrics_and_probes_share_a_listener() {
 async fn one_verification_runs_at_a_time_and_ends_with_its_result() {
     let mut client = client().await;
     assert_eq!(client.verify_tables().await.unwrap(), ["public.t"]);
+
     let mut events = client.verify("public.t").await.unwrap();
     assert!(matches!(events.next().await, Ok(verify::Event::Progress(_))));
     let last = events.next().await;
@@ -265,12 +291,16 @@ async fn one_verification_runs_at_a_time_and_ends_with_its_result() {
         "the result is the last event"
     );
     drop(events);
-    let mut none = client.verify("public.none").await.unwrap();
-    let next = none.next().await;
+
+    // A finished verification makes way for the next, whose error arrives as an event.
+    let mut unknown_table = client.verify("public.none").await.unwrap();
+    let next = unknown_table.next().await;
     assert!(
         matches!(next, Err(ClientError::Refused(text)) if text.contains("no server publishes"))
     );
-    drop(none);
+    drop(unknown_table);
+
+    // An unfinished verification blocks all others.
     let endless = client.verify("public.endless").await.unwrap();
     let second = client.verify("public.t").await;
     assert!(matches!(second, Err(ClientError::Refused(text)) if text.contains("already running")));

@@ -1,11 +1,21 @@
+//! Tests which table definitions are reported to the transaction leader, and when
+//! (rule "published tables"). They come from *readings* of the catalog and *notes* in the stream.
+//!
+//! Transaction `n` ends at the WAL position `10 * n`, and its statement begins just before. The
+//! pair `(TABLE, n)` stands for the definition that transaction `n` gave that table.
+
 use super::*;
 use crate::postgres::tables::rules::TableRules;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use untorn_core::coordinator::Scope;
 
+// The OIDs of two tables.
 const TABLE: u32 = 20_000;
 const OTHER: u32 = 20_001;
+
+/// Allows `take_reading` to hold back a reading that is ahead of the stream.
+const NOT_REQUIRED: bool = false;
 
 /// Returns the entry of a table whose columns were last altered by this transaction.
 fn entry(oid: u32, altered: u32) -> Value {
@@ -21,7 +31,8 @@ fn entry(oid: u32, altered: u32) -> Value {
     })
 }
 
-/// In these tests, transaction `n` ends at position `10 * n`, and its statement begins just before.
+/// Returns a note that has seen the transactions before `began`. Its statement changed the objects
+/// `units`. Of those, `existing` were not dropped, and `entries` describes the published ones.
 fn note_of(began: u32, units: &[u32], existing: &[u32], entries: Vec<Value>) -> Note {
     let format = untorn_pg_client::triggers::entries_format();
     let json = json!({
@@ -33,10 +44,12 @@ fn note_of(began: u32, units: &[u32], existing: &[u32], entries: Vec<Value>) -> 
     Note::parse(json.to_string().as_bytes(), "p", &TableRules::default()).unwrap()
 }
 
+/// Returns the note with which a transaction alters or creates a published table.
 fn alters(xid: u32, oid: u32) -> Note {
     note_of(xid, &[oid], &[oid], vec![entry(oid, xid)])
 }
 
+/// Adds a committed transaction with one note.
 fn add(timeline: &mut Timeline, xid: u32, note: Note) -> Coverage {
     timeline.add_transaction(xid, u64::from(10 * xid), Some(&[note]))
 }
@@ -57,7 +70,8 @@ fn read(timeline: &mut Timeline, last: u32, tables: &[(u32, u32)]) {
     });
 }
 
-/// Reports what is due, and returns for each table who has altered it last.
+/// Reports what `take` finds due. Returns each table's OID and the transaction that last altered
+/// it, or `None` if nothing is due.
 fn report(
     timeline: &mut Timeline,
     take: impl FnOnce(&mut Timeline) -> Option<Due>,
@@ -71,12 +85,13 @@ fn report(
     Some(tables.map(|(oid, altered)| (oid, altered.parse().unwrap())).collect())
 }
 
+/// Returns a timeline that has reported `TABLE` as of transaction 5.
 fn started() -> Timeline {
     let mut timeline = Timeline::default();
     assert!(timeline.restore(&BTreeMap::new(), &TableRules::default()).is_none());
     read(&mut timeline, 5, &[(TABLE, 5)]);
     assert_eq!(
-        report(&mut timeline, |timeline| timeline.take_reading(0, false)),
+        report(&mut timeline, |timeline| timeline.take_reading(0, NOT_REQUIRED)),
         Some(vec![(TABLE, 5)])
     );
     timeline
@@ -85,21 +100,27 @@ fn started() -> Timeline {
 #[test]
 fn a_reading_waits_until_the_stream_has_passed_it() {
     let mut timeline = started();
+
+    // The reading is at position 70, but the stream only at 50.
     read(&mut timeline, 7, &[(TABLE, 7)]);
-    assert!(timeline.take_reading(50, false).is_none());
+    assert!(timeline.take_reading(50, NOT_REQUIRED).is_none());
+
+    // Meanwhile, the notes report each migration separately.
     for xid in [6, 7, 8] {
         assert_eq!(add(&mut timeline, xid, alters(xid, TABLE)), Coverage::Included);
         assert_eq!(report(&mut timeline, Timeline::take_noted), Some(vec![(TABLE, xid)]));
     }
+
     // The stream still lags, and the older reading must not undo the note after it.
     read(&mut timeline, 9, &[(TABLE, 9)]);
     assert_eq!(
-        report(&mut timeline, |timeline| timeline.take_reading(80, false)),
+        report(&mut timeline, |timeline| timeline.take_reading(80, NOT_REQUIRED)),
         Some(vec![(TABLE, 8)])
     );
+
     // No note has announced the last change.
     assert_eq!(
-        report(&mut timeline, |timeline| timeline.take_reading(90, false)),
+        report(&mut timeline, |timeline| timeline.take_reading(90, NOT_REQUIRED)),
         Some(vec![(TABLE, 9)])
     );
 }
@@ -108,11 +129,15 @@ fn a_reading_waits_until_the_stream_has_passed_it() {
 fn a_transaction_without_notes_needs_a_reading_that_has_seen_it() {
     let mut timeline = started();
     assert_eq!(timeline.add_transaction(7, 70, None), Coverage::Unknown);
+
+    // This reading is too old to show what transaction 7 has changed.
     read(&mut timeline, 6, &[(TABLE, 5)]);
-    report(&mut timeline, |timeline| timeline.take_reading(50, false)).unwrap();
+    report(&mut timeline, |timeline| timeline.take_reading(50, NOT_REQUIRED)).unwrap();
     assert!(!timeline.is_current());
+
+    // This one has seen it, and is used although it is ahead of the stream.
     read(&mut timeline, 9, &[(TABLE, 9)]);
-    report(&mut timeline, |timeline| timeline.take_reading(70, false)).unwrap();
+    report(&mut timeline, |timeline| timeline.take_reading(70, NOT_REQUIRED)).unwrap();
     assert_eq!(add(&mut timeline, 8, alters(8, TABLE)), Coverage::Included);
     assert!(timeline.take_noted().is_none(), "the reading is newer than the note");
 }
@@ -122,16 +147,21 @@ fn a_note_that_may_be_outdated_or_incomplete_is_not_used() {
     let mut rewritten = entry(TABLE, 7);
     rewritten["file"] = json!(format!("{TABLE}:1"));
     let cases = [
+        // The note has not seen transaction 6, which changed the same table.
         ("concurrent", note_of(6, &[TABLE], &[TABLE], vec![entry(TABLE, 7)])),
         ("older than a reading", note_of(5, &[OTHER], &[OTHER], vec![entry(OTHER, 7)])),
+        // The table still exists, but has no entry.
         ("unpublished", note_of(7, &[TABLE], &[TABLE], Vec::new())),
         ("rewritten", note_of(7, &[TABLE], &[TABLE], vec![rewritten])),
     ];
+
     for (case, note) in cases {
         let mut timeline = started();
         add(&mut timeline, 6, alters(6, TABLE));
         assert_eq!(add(&mut timeline, 7, note), Coverage::Unknown, "{case}");
     }
+
+    // A concurrent transaction does no harm if it changed another table.
     let mut timeline = started();
     add(&mut timeline, 6, alters(6, TABLE));
     let unrelated = note_of(6, &[OTHER], &[OTHER], vec![entry(OTHER, 7)]);
@@ -141,11 +171,15 @@ fn a_note_that_may_be_outdated_or_incomplete_is_not_used() {
 #[test]
 fn notes_create_and_drop_tables() {
     let mut timeline = started();
+
+    // Transaction 6 creates `OTHER`, which is then the only table with an unreported change.
     add(&mut timeline, 6, alters(6, OTHER));
     assert!(
         timeline.changes_unreported(&[alters(7, OTHER)])
             && !timeline.changes_unreported(&[alters(7, TABLE)])
     );
+
+    // Transaction 7 drops `TABLE`. One report covers both transactions.
     add(&mut timeline, 7, note_of(7, &[TABLE], &[], Vec::new()));
     let Due { created, until, .. } = timeline.take_noted().unwrap();
     assert_eq!((created, until), ([OTHER].into(), 70));
@@ -155,6 +189,8 @@ fn notes_create_and_drop_tables() {
 #[test]
 fn a_table_that_was_filled_before_it_was_published_is_not_new() {
     let mut timeline = started();
+
+    // The first note shows the table as unpublished, so the stream may lack its first rows.
     let notes = [note_of(6, &[OTHER], &[OTHER], Vec::new()), alters(6, OTHER)];
     assert_eq!(timeline.add_transaction(6, 60, Some(&notes)), Coverage::Included);
     assert!(timeline.take_noted().unwrap().created.is_empty());
@@ -163,6 +199,7 @@ fn a_table_that_was_filled_before_it_was_published_is_not_new() {
 #[test]
 fn saved_tables_are_restored_unless_they_were_outdated() {
     let mut records = BTreeMap::new();
+    // Saves the changes. Returns their number, and the timeline that a new process would restore.
     let mut save = |timeline: &mut Timeline| {
         assert!(timeline.has_unsaved());
         let (changes, saved) = timeline.unsaved();
@@ -174,21 +211,29 @@ fn saved_tables_are_restored_unless_they_were_outdated() {
             };
         }
         timeline.on_saved(saved);
+
         let mut restored = Timeline::default();
         restored.restore(&records, &TableRules::default());
         (count, restored)
     };
+
     let mut timeline = started();
     save(&mut timeline);
     add(&mut timeline, 6, alters(6, OTHER));
     let (count, mut restored) = save(&mut timeline);
     assert_eq!(count, 2, "the header, and the table that has changed");
+
+    // A new process has both tables, and recognizes the transaction if it is sent again.
     assert_eq!(report(&mut restored, Timeline::take_noted), Some(vec![(TABLE, 5), (OTHER, 6)]));
     assert_eq!(add(&mut restored, 6, alters(6, OTHER)), Coverage::Included);
     assert!(restored.take_noted().is_none(), "the transaction is repeated");
-    restored.on_opened("b", true);
+
+    // The tables were read at server `a`, and say nothing about a server that replaces it.
+    let has_notes = true;
+    restored.on_opened("b", has_notes);
     assert!(!restored.is_current());
 
+    // A transaction without notes makes the saved tables outdated.
     timeline.add_transaction(7, 70, None);
     assert!(!save(&mut timeline).1.is_current());
 }
