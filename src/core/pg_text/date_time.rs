@@ -140,6 +140,7 @@ impl<'a> Scanner<'a> {
         digits.parse().ok()
     }
 
+    /// Consumes a separator and a number of up to two digits. Returns `None` if either is missing.
     fn number_after(&mut self, separator: &str) -> Option<i64> {
         if self.eat(separator) { self.number(2) } else { None }
     }
@@ -150,11 +151,14 @@ impl<'a> Scanner<'a> {
             self.is_lenient = true;
             [self.number(4)?, self.number(2)?, self.number(2)?]
         } else {
+            // A year has up to seven digits, because PostgreSQL's dates end in AD 5874897.
             [self.number(7)?, self.number_after("-")?, self.number_after("-")?]
         };
+        // A leftover digit means that the day is too long. It must not be taken for an hour.
         (self.digits() == 0).then_some(Date { year, month, day, is_before_christ: false })
     }
 
+    /// Parses `03:04`, `03:04:05` or `03:04:05.678`.
     fn time(&mut self) -> Option<Time<'a>> {
         let hours = self.number(2)?;
         let minutes = self.number_after(":")?;

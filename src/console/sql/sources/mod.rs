@@ -1,11 +1,16 @@
-//! What only the sources' catalogs know about replicated tables: collations, user-defined types,
-//! inheritance and partitions. None of it is in a change stream.
+//! Gives the console the facts about replicated tables that change streams do not carry:
+//! collations, user-defined types, inheritance and partitions. The console needs them to answer a
+//! query as the source would, and gets them from the source servers' catalogs.
 //!
 //! The catalogs are read while statements need them. If a source cannot be reached, its last
 //! catalog is used.
 //!
-//! `read` queries one server, and `refresh` decides when to do so. This file has the resulting
-//! snapshot, `SourceCatalog`, which answers the binder's questions across all servers.
+//! The module `read` queries one server, and `refresh` decides when to do so. This file has the
+//! resulting snapshot, `SourceCatalog`. The binder, which resolves a statement's names and types,
+//! consults it for all servers at once.
+//!
+//! A *parent* is a table with partitions or inheritance children. Its *family* consists of the
+//! replicated tables that a query of the parent must read.
 
 mod read;
 mod refresh;
@@ -84,23 +89,27 @@ struct SourceColumn {
 struct Relative {
     /// The name on the replica.
     name: String,
-    /// The column names if the table is partitioned, and so stores no rows itself. Otherwise
-    /// `None`.
+    /// `Some` marks a partitioned table, which stores no rows itself, and holds its column names.
+    /// The replica may have only the partitions, so it cannot supply those names.
     partitioned: Option<Vec<String>>,
+    /// The OIDs of the direct children or partitions.
     children: Vec<u32>,
 }
 
 /// The replicated tables that hold the rows of a parent.
 #[derive(Default)]
 pub struct Family {
-    /// The column names of a partitioned table.
+    /// The parent's column names if it is partitioned. The list is empty for an inheritance parent,
+    /// which stores rows and so is one of the members.
     pub columns: Vec<String>,
+    /// The tables, by their names on the replica.
     pub members: BTreeMap<String, Arc<Table>>,
     /// The name of a table that stores some of the parent's rows, but is not replicated.
     missing: Option<String>,
 }
 
 impl SourceCatalog {
+    /// Returns the catalogs that have been read.
     fn servers(&self) -> impl Iterator<Item = &Server> {
         self.by_server.iter().filter_map(|(_, server)| server.as_deref())
     }
@@ -118,28 +127,38 @@ impl SourceCatalog {
         self.servers().map(|server| server.collation)
     }
 
-    /// Returns a column's user-defined type, if any, and its non-default collations at the sources.
+    /// Returns what the sources add to the replica's description of a column:
+    ///
+    /// - The type to use instead, if the column has a user-defined type or a nondeterministic
+    ///   collation.
+    /// - The column's collation at each source where that is not the default.
     pub fn describe(&self, table: &Table, column: &TableColumn) -> (Option<Type>, Vec<Collation>) {
+        // Only replicated columns with a special type or collation have entries.
         if table.is_local || self.servers().all(|server| server.columns.is_empty()) {
             return (None, Vec::new());
         }
 
         let key = (table_name(&table.schema, &table.name), column.name.clone());
-        let found = self.servers().filter_map(|server| server.columns.get(&key));
+        let same_name = self.servers().filter_map(|server| server.columns.get(&key));
         // During a migration, a source's column may have another type than the replica's.
-        let found: Vec<_> = found.filter(|source| source.type_name == column.type_name).collect();
-        let ty = match Type::named(&column.type_name) {
-            // A separate type keeps the binder from comparing these strings by their bytes.
-            Some(ty) if found.iter().any(|source| !source.is_deterministic) => {
-                let name = ty.to_string();
-                let kind = UserKind::Collated(ty);
+        let source_columns: Vec<_> =
+            same_name.filter(|source| source.type_name == column.type_name).collect();
+
+        let user_type = match Type::named(&column.type_name) {
+            // A nondeterministic collation can treat different bytes as equal. A separate type
+            // keeps the binder from comparing such strings by their bytes.
+            Some(built_in) if source_columns.iter().any(|source| !source.is_deterministic) => {
+                let name = built_in.to_string();
+                let kind = UserKind::Collated(built_in);
                 Some(UserType { schema: String::new(), name, kind }.intern())
             }
-            _ => agreed(found.iter().filter_map(|source| source.user_type)),
+            _ => agreed(source_columns.iter().filter_map(|source| source.user_type)),
         };
-        (ty, found.iter().filter_map(|source| source.collation).collect())
+
+        (user_type, source_columns.iter().filter_map(|source| source.collation).collect())
     }
 
+    /// Looks up a user-defined type. The result is opaque if the servers define it differently.
     pub fn type_named(&self, schema: &str, name: &str) -> Option<Type> {
         let key = (schema.to_owned(), name.to_owned());
         agreed(self.servers().filter_map(|server| server.types.get(&key).copied()))
@@ -152,6 +171,7 @@ impl SourceCatalog {
         let mut tables = Vec::new();
         for name in names {
             let Some(table) = self.describe_parent(database, name) else { continue };
+            // `describe_parent` gives an inheritance parent no columns.
             let is_partitioned = !table.columns.is_empty();
             if is_partitioned && database.table(&table.schema, &table.name).is_none() {
                 tables.push(table);
@@ -160,7 +180,8 @@ impl SourceCatalog {
         tables
     }
 
-    /// Describes a parent with the column types of its first replicated member.
+    /// Describes a parent with the column types of its first replicated member. Only a partitioned
+    /// parent gets columns. Returns `None` if it has no family, or an incomplete one.
     fn describe_parent(&self, database: &dyn Database, name: &str) -> Option<Table> {
         let (schema, name) = split_table_name(name)?;
         let Ok(Some(family)) = self.family(database, &schema, name) else { return None };
@@ -231,6 +252,8 @@ impl Server {
 
         let table = split_table_name(&relative.name)
             .and_then(|(schema, name)| database.table(&schema, name));
+
+        // A parent is visited before its partitions, so its order of columns is the one kept.
         if family.columns.is_empty()
             && let Some(columns) = &relative.partitioned
         {
@@ -238,11 +261,11 @@ impl Server {
         }
 
         match (table.filter(|table| !table.is_local), &relative.partitioned) {
-            (Some(table), partitioned) => {
+            (Some(table), partitioned_columns) => {
                 family.members.insert(relative.name.clone(), table);
                 // A partitioned table is replicated itself with `publish_via_partition_root`. The
                 // replica's table then already has the rows of all partitions.
-                if partitioned.is_some() {
+                if partitioned_columns.is_some() {
                     return;
                 }
             }
