@@ -184,8 +184,9 @@ async fn suggest_key(sql: &mut Sql, table: &PublishedRelation) -> Result<String,
         }
         // Citus refuses a key without the distribution column.
         None if table.distributed.is_some() => String::new(),
+        // A sequence would give out the same keys on every shard, and their rows would overlap.
         None => format!(
-            "ALTER TABLE {name} ADD COLUMN row_id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY;"
+            "ALTER TABLE {name} ADD COLUMN row_id uuid PRIMARY KEY DEFAULT gen_random_uuid();"
         ),
     })
 }
