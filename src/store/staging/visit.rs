@@ -52,7 +52,7 @@ impl dyn Staging + '_ {
         self.read_versioned(work, from, end, max_bytes, visit).await
     }
 
-    /// Like [`Self::read_staged`], but a delete that names its schema version remains a
+    /// Like `read_staged`, but a delete that names its schema version remains a
     /// `StoredOp::Remove`. See [`StagedWrites::forget_delete_versions`].
     pub async fn read_versioned<T: Send + 'static>(
         &self,

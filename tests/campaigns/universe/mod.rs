@@ -385,7 +385,6 @@ impl Universe {
 
     fn sources(&self, node: &Arc<Node>) -> Vec<Arc<dyn Source>> {
         let world = &self.world;
-        let node = node;
         match &self.database {
             Database::Servers(servers) => servers
                 .iter()
