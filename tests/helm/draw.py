@@ -8,6 +8,7 @@ with each panel's title, unit and legend.
 
 import json
 import math
+import re
 import sys
 import urllib.parse
 import urllib.request
@@ -28,7 +29,7 @@ def legend(target, labels):
     text = target["legendFormat"]
     for name, value in labels.items():
         text = text.replace("{{%s}}" % name, value)
-    return text.strip()
+    return re.sub(r"\{\{\w+\}\}", "", text).strip()
 
 
 def series(prometheus, panel, begin, end):
@@ -91,9 +92,12 @@ def stat(panel, found, box):
     least = panel["title"] == "Ready"
     value, name = min(values) if least else max(values)
     what = name if panel["options"]["textMode"] == "name" else formatted(value, unit)
+    color = threshold_color(panel, value)
     for mapping in panel["fieldConfig"]["defaults"].get("mappings", []):
-        what = mapping["options"].get(f"{value:.0f}", {}).get("text", what)
-    return (text(x + w / 2, y + h / 2 + 14, what, 22, threshold_color(panel, value), "middle", "bold")
+        mapped = mapping["options"].get(f"{value:.0f}", {})
+        what = mapped.get("text", what)
+        color = NAMED.get(mapped.get("color"), color)
+    return (text(x + w / 2, y + h / 2 + 14, what, 22, color, "middle", "bold")
             + text(x + w / 2, y + h - 8, "lowest" if least else "highest", 9, "#888", "middle"))
 
 
@@ -183,7 +187,7 @@ def main(dashboard, prometheus, begin, end, picture):
            f'font-family="Helvetica, Arial, sans-serif">',
            f'<rect width="{24 * COLUMN}" height="{height}" fill="#f4f5f5"/>',
            text(10, 24, dashboard["title"], 18, "#111", weight="bold"),
-           text(10, 42, f"{end - begin} seconds of a real daemon under injected faults. "
+           text(10, 42, f"{end - begin} seconds of a real daemon. "
                 f"Drawn by tests/helm/draw.py from the panels' queries; Grafana's rendering differs.", 11, "#666")]
     for panel in panels:
         place = panel["gridPos"]
