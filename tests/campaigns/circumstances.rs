@@ -97,7 +97,15 @@ pub fn for_bug(bug: Bug, seed: u64) -> RunConfig {
         Bug::RemovedTwice => (&[KilledInWrite], Some(Ordered)),
         Bug::DecidedRecordsReappear => (&[CrashTablet], None),
         Bug::DroppedColumnIgnored => (&[TableAltered], Some(Ordered)),
-        Bug::RemovalNotDeferred => (&[TableAdded, StreamsComeAndGo], Some(Ordered)),
+        // A server must remove a keyless row while it is copied. `LateBranch` makes copies slow.
+        Bug::RemovalNotDeferred => {
+            return RunConfig {
+                only_faults: Some(&[LateBranch, TableAdded]),
+                commit_order: Some(Ordered),
+                source_tablets: Some(2),
+                ..drawn
+            };
+        }
         Bug::CopiedTwice => {
             (&[TableReplaced, TableAdded, ReorderStreams, ManagerDies], Some(Ordered))
         }
