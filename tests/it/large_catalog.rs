@@ -41,6 +41,15 @@ async fn changed_objects_are_described(options: &[&str]) {
     daemon.start();
     until_followed(&daemon).await;
 
+    // A migration also describes the objects on which the last two polls of the replica disagree.
+    // If one of them ran during the first copy, those are all tables. Only a poll finds a comment
+    // that was changed at the replica, so its repair proves that there has been a later one.
+    let has_comment = "SELECT 1 WHERE obj_description('t3'::regclass) = 'source'";
+    sources[0].execute("COMMENT ON TABLE t3 IS 'source'").await;
+    replica.until_rows(has_comment).await;
+    replica.execute("COMMENT ON TABLE t3 IS 'replica'").await;
+    replica.until_rows(has_comment).await;
+
     let ledger = "SELECT xmin FROM untorn.schema_ledger WHERE entries LIKE '%\"t2\\\\\"%'";
     let untouched = replica.execute(ledger).await;
     assert_eq!(untouched.len(), 1);
