@@ -48,6 +48,8 @@ pub struct Sql {
     client: Client,
     /// The prepared statements of `query_cached`, by their text.
     statements: Mutex<HashMap<String, Statement>>,
+    /// The current text of each statement of `prepare_variant`, by its name.
+    variants: Mutex<HashMap<&'static str, String>>,
     backend_pid: i32,
     warnings: Arc<AtomicU64>,
     reports: mpsc::Receiver<String>,
@@ -95,6 +97,7 @@ impl Session for Sql {
         Ok(Self {
             client,
             statements: Mutex::default(),
+            variants: Mutex::default(),
             backend_pid,
             // Fused, so that a request on a closed session fails instead of panicking.
             connection: Mutex::new(Box::pin(
@@ -222,16 +225,29 @@ impl Sql {
         sql: &str,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<Vec<Row>, Failure> {
-        let known = self.statements.lock().get(sql).cloned();
-        let statement = match known {
-            Some(statement) => statement,
-            None => {
-                let statement = drive(&self.connection, self.client.prepare(sql)).await?;
-                self.statements.lock().insert(sql.to_owned(), statement.clone());
-                statement
-            }
-        };
+        let statement = self.prepare_cached(sql).await?;
         drive(&self.connection, self.client.query(&statement, parameters)).await
+    }
+
+    async fn prepare_cached(&self, sql: &str) -> Result<Statement, Failure> {
+        if let Some(statement) = self.statements.lock().get(sql) {
+            return Ok(statement.clone());
+        }
+        let statement = drive(&self.connection, self.client.prepare(sql)).await?;
+        self.statements.lock().insert(sql.to_owned(), statement.clone());
+        Ok(statement)
+    }
+
+    /// Prepares a statement for [`Self::query_cached`], and closes the previous variant of this
+    /// name, whose plan would otherwise stay in the server's memory.
+    pub async fn prepare_variant(&self, name: &'static str, sql: &str) -> Result<(), Failure> {
+        let previous = self.variants.lock().insert(name, sql.to_owned());
+        if let Some(previous) = previous
+            && previous != sql
+        {
+            self.statements.lock().remove(&previous);
+        }
+        self.prepare_cached(sql).await.map(drop)
     }
 
     /// Like [`Self::query`], but takes one round trip instead of two, and may run concurrently with

@@ -145,6 +145,20 @@ impl Catalog {
         self.units.get(&ROLES) == other.units.get(&ROLES)
     }
 
+    /// Whether every role of `older` is still there, and unchanged.
+    pub(crate) fn has_all_roles_of(&self, older: &Self) -> bool {
+        let Some(former) = older.unit(ROLES) else { return true };
+        let Some(current) = self.unit(ROLES) else { return false };
+        self.has_roles_of(older)
+            || former.objects.iter().all(|(id, role)| current.objects.0.get(id) == Some(role))
+    }
+
+    /// Whether it has an object that only an administrator can create.
+    #[must_use]
+    pub fn has_other_objects(&self) -> bool {
+        self.objects().any(|(id, _)| id.kind == Kind::Other)
+    }
+
     /// Returns the objects of the chosen units.
     pub(crate) fn select(&self, is_chosen: impl Fn(u32, &Unit) -> bool) -> Schema {
         let chosen = self.units().filter(|(oid, unit)| is_chosen(*oid, unit));

@@ -62,7 +62,7 @@ mod watch;
 pub use access::{Access, Exposure};
 pub use builds::{GiveWay, build};
 pub use catalog::{Catalog, SourceCatalogs, StoredUnit};
-pub use describe::Describer;
+pub use describe::{Describer, trigger_queries};
 pub use differences::{Comparison, Difference, compare_changed, differences};
 pub use first_build::{Blueprint, Preview, SourceDescriptions};
 pub use goal::{CopiedTable, Published, PublishedTable, Stage};
@@ -73,7 +73,6 @@ pub use ledger::{
 pub use migrate::{Outcome, migrate};
 pub use moved_rows::{MovedRows, moved_rows};
 pub use names::{LaggingColumn, OtherNames};
-pub use note::describe_query;
 pub use object::Schema;
 pub use outline::{Outline, Runner};
 pub use renaming::Renaming;

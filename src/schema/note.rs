@@ -1,24 +1,15 @@
 //! Parses *notes*: the definitions that a source's event trigger writes into the stream after a DDL
 //! statement. The `Timeline` applies them to the source's known schema.
 //!
-//! The trigger runs the query with which a [`crate::Describer`] reads the catalog, so both describe
+//! The trigger runs the queries with which a [`crate::Describer`] reads the catalog, so both describe
 //! an object alike.
 
-use crate::describe::{Described, SOME_UNITS};
+use crate::describe::Described;
 use crate::object::{Id, Object};
 use serde::Deserialize;
-use std::sync::LazyLock;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::record::XidSnapshot;
-use untorn_pg_client::triggers::DescribeQuery;
-
-static QUERY: LazyLock<DescribeQuery> = LazyLock::new(|| DescribeQuery::new(&SOME_UNITS));
-
-/// Returns what the event triggers must run.
-#[must_use]
-pub fn describe_query() -> &'static DescribeQuery {
-    &QUERY
-}
+use untorn_pg_client::triggers::DEFINITIONS_FORMAT;
 
 /// The units that one statement may have changed.
 #[cfg_attr(test, derive(Clone))]
@@ -44,11 +35,11 @@ struct Json {
 }
 
 impl Note {
-    /// Parses a note. Returns `None` if another version of untorn installed the trigger, or if an
-    /// object was dropped while it was described.
+    /// Parses a note. Returns `None` if it has another format, or if an object was dropped while it
+    /// was described.
     pub(crate) fn parse(json: &[u8]) -> Option<Self> {
         let Json { format, began, snapshot, units, objects } = serde_json::from_slice(json).ok()?;
-        if format != QUERY.format() {
+        if format != DEFINITIONS_FORMAT {
             return None;
         }
         Some(Self {

@@ -239,7 +239,7 @@ pub(crate) const INVALID: &str = "INVALID";
 /// It compares as equal to every definition, so a migration leaves the object alone.
 pub(crate) const LOCKED: &str = "LOCKED";
 
-/// One server's description of an object, from a row of `describe.sql`.
+/// One server's description of an object, from a row of `describe/objects.sql`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Object {
     /// The statement that creates the object, or the clause from which `ddl` builds the statement.

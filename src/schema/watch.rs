@@ -86,6 +86,12 @@ impl Watch {
         Self { describer: Describer::of_replica(), ..Self::new(target) }
     }
 
+    /// See [`Describer::for_reader`].
+    #[must_use]
+    pub fn for_reader(target: Target, reader: &str) -> Self {
+        Self { describer: Describer::for_reader(reader), ..Self::new(target) }
+    }
+
     /// Supplies an earlier process's description, which is used if the catalog has not changed
     /// since.
     pub fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {

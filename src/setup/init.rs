@@ -215,8 +215,7 @@ impl<'a> Run<'a> {
             }
         }
 
-        // The schema is read and built with the daemon's logins, so both sides must have their
-        // roles by now.
+        // The schema is built with the daemon's login, and only once all its logins work.
         let warnings = if changes_replica || self.context.is_reversed() {
             self.build_schemas().await?
         } else {
@@ -248,12 +247,13 @@ impl<'a> Run<'a> {
     /// have is returned once.
     async fn build_schemas(&mut self) -> Result<Vec<String>, SetupError> {
         let mut warnings = Vec::new();
+        let Some(model) = &mut self.model else { return Ok(warnings) };
         for following in self.servers.following(&self.context)? {
             // A promoted database no longer follows its former sources.
             if following.server.holds(IS_PROMOTED).await? {
                 continue;
             }
-            let mut at_server = schema::build(following, &self.context).await?;
+            let mut at_server = schema::build(following, &mut model.survey, &self.context).await?;
             at_server.retain(|warning| !warnings.contains(warning));
             warnings.extend(at_server);
         }

@@ -33,4 +33,4 @@ SELECT DISTINCT object FROM (SELECT DISTINCT objid FROM listed) found, LATERAL (
     -- The sequence of an identity column.
     UNION ALL SELECT refobjid FROM pg_catalog.pg_depend d
     WHERE classid = 'pg_catalog.pg_class'::regclass AND d.objid = found.objid AND deptype = 'i' AND refobjsubid > 0
-    OFFSET 0) objects (object)) END
+    OFFSET 0) objects (object)) END AS objects

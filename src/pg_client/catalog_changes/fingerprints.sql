@@ -1,5 +1,5 @@
 -- A fingerprint of the catalog rows of each object that is not temporary. The second column lists them,
--- unless their total is $1: eight bytes each, an OID and a hash. mod.rs explains the entries 0 to 2.
+-- unless their total is $1: eight bytes each, an OID and a hash. mod.rs explains the entries 0 to 3.
 WITH hidden AS MATERIALIZED (
     SELECT oid FROM pg_catalog.pg_class WHERE relpersistence = 't' OR relnamespace = 'pg_toast'::regnamespace),
 written (entry, place, writer) AS NOT MATERIALIZED (
@@ -56,7 +56,7 @@ hashes (entry, hash) AS NOT MATERIALIZED (
     SELECT entry, pg_catalog.hashtidextended(place, coalesce(
         (nullif(pg_catalog.age(writer), 2147483647) - (SELECT pg_catalog.age('3'::xid)::int8)) & 4294967295, 0)) >> 32
     FROM written
-    UNION ALL SELECT 0, pg_catalog.hashtext(pg_catalog.concat(oid, rolname, rolsuper,
+    UNION ALL SELECT 3, pg_catalog.hashtext(pg_catalog.concat(oid, rolname, rolsuper,
         pg_catalog.pg_has_role(oid, 'USAGE'), pg_catalog.pg_has_role(oid, 'MEMBER'))) FROM pg_catalog.pg_roles
     UNION ALL SELECT 0, pg_catalog.hashoid(datdba) FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()
     UNION ALL SELECT 0, pg_catalog.hashtext(pg_catalog.version())),

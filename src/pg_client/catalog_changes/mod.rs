@@ -35,18 +35,20 @@ const FINGERPRINTS: &str = include_str!("fingerprints.sql");
 /// The query of [`Changes::affected`].
 pub(crate) const AFFECTED: &str = include_str!("affected.sql");
 
-/// The entry for the roles, the extensions, the database's owner and the server's version. Any
-/// description may depend on them.
+/// The entry for the extensions, the database's owner and the server's version. Any description
+/// may depend on them.
 const GLOBAL: u32 = 0;
 /// The entry for the publications and the event triggers.
 const PUBLICATIONS: u32 = 1;
 /// The entry for the labels of all enums.
 const ENUMS: u32 = 2;
+/// The entry for the roles.
+const ROLES: u32 = 3;
 
 /// If more objects have changed, it is cheaper to describe all than to look each of them up.
 const LOOKED_UP_MAX: u16 = 2000;
 
-/// One object's fingerprint. The OIDs 0 to 2 stand for `GLOBAL`, `PUBLICATIONS` and `ENUMS`.
+/// One object's fingerprint. The OIDs 0 to 3 stand for the entries above.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Entry {
     oid: u32,
@@ -158,16 +160,30 @@ impl Changes {
         self.has(ENUMS)
     }
 
+    /// Whether a role has been created, changed or dropped.
+    #[must_use]
+    pub fn has_roles(&self) -> bool {
+        self.has(ROLES)
+    }
+
     /// Returns the OIDs of the objects to describe again, or `None` for all of them. That includes
     /// dropped objects, and those that depend on a changed one, because they may mention its name.
     pub async fn affected(&self, sql: &Sql) -> Result<Option<Vec<u32>>, Failure> {
+        if self.has_roles() {
+            return Ok(None);
+        }
+        self.affected_by_objects(sql).await
+    }
+
+    /// Like [`Self::affected`], for a caller that examines the changes of roles itself.
+    pub async fn affected_by_objects(&self, sql: &Sql) -> Result<Option<Vec<u32>>, Failure> {
         let Some(changed) = &self.changed else { return Ok(None) };
         if self.has(GLOBAL) || changed.len() > usize::from(LOOKED_UP_MAX) {
             return Ok(None);
         }
 
-        // The three special entries are not objects.
-        let objects: Vec<u32> = changed.iter().copied().filter(|oid| *oid > ENUMS).collect();
+        // The special entries are not objects.
+        let objects: Vec<u32> = changed.iter().copied().filter(|oid| *oid > ROLES).collect();
         with_dependents(sql, &objects, LOOKED_UP_MAX).await
     }
 }
@@ -181,8 +197,7 @@ pub async fn with_dependents(
 ) -> Result<Option<Vec<u32>>, Failure> {
     let rows = sql.query_cached(AFFECTED, &[&objects, &i32::from(most)]).await?;
     let Some(row) = rows.first() else { return Ok(None) };
-    // The only column has no alias, because the query's text is part of the installed triggers.
-    Ok(row.try_get(0)?)
+    Ok(row.try_get("objects")?)
 }
 
 #[cfg(test)]

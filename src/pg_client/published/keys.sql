@@ -13,7 +13,7 @@ SELECT pg_catalog.json_build_object(
             AND (indisprimary OR indisreplident OR c.relkind = 'p' AND are_required)
         ORDER BY indexrelid::int8),
     -- Most partitions are alike, so each identity is listed once.
-    'partitions', CASE WHEN c.relkind <> 'p' THEN '{}' ELSE ARRAY(
+    'partitions', CASE WHEN NOT (c.relkind = 'p') THEN '{}' ELSE ARRAY(
         WITH RECURSIVE tree (part) AS (
             SELECT c.oid UNION ALL SELECT inhrelid FROM tree JOIN pg_catalog.pg_inherits ON inhparent = part),
         logged AS (

@@ -53,28 +53,45 @@ pub static SOME_ENTRIES: LazyLock<String> = LazyLock::new(|| {
     ))
 });
 
-/// Like [`SOME_ENTRIES`], as JSON, for a publication that [is plain](IS_PLAIN).
-pub(crate) static PLAIN_ENTRIES: LazyLock<String> = LazyLock::new(|| entries(PLAIN_MEMBERS));
-
-fn as_text(members: &str) -> String {
-    format!("SELECT entry::text FROM (\n{}) entries", entries(members))
+/// Like [`SOME_ENTRIES`], as JSON, for a publication that [is plain](IS_PLAIN). `types` is an
+/// expression with the result of [`types`].
+pub(crate) fn plain_entries(types: &str) -> String {
+    // Such a publication sends no partitioned table, and the server does not plan a false branch.
+    entries(PLAIN_MEMBERS, types).replace("c.relkind = 'p'", "false")
 }
 
-/// Assembles the query for the tables that the query `members` returns. Its text is hashed into
-/// [`crate::triggers::entries_format`], so any change makes the installed triggers' notes outdated.
-fn entries(members: &str) -> String {
-    let naming_types = NAMING_TYPES.map(|id| id.to_string()).join(",");
+fn as_text(members: &str) -> String {
+    let entries = entries(members, &types("a.types", "made.xmin"));
+    format!("SELECT entry::text FROM (\n{entries}) entries")
+}
+
+/// Returns the query for a table's types. The arguments are expressions for the types' OIDs, and
+/// for the XID that has created the table.
+pub(crate) fn types(ids: &str, created_by: &str) -> String {
+    include_str!("types.sql")
+        .replace(":column_type_ids", ids)
+        .replace(":created_by", created_by)
+        .replace(":naming_types", &naming_types())
+        .replace(":label_bytes_max", &LABEL_BYTES_MAX.to_string())
+}
+
+fn naming_types() -> String {
+    format!("'{{{}}}'::oid[]", NAMING_TYPES.map(|id| id.to_string()).join(","))
+}
+
+/// Assembles the query for the tables that the query `members` returns. A change of its result
+/// needs a new [`crate::triggers::ENTRIES_FORMAT`].
+fn entries(members: &str, types: &str) -> String {
     include_str!("entries.sql")
         .replace(":members", members)
         .replace(":columns", include_str!("columns.sql"))
         .replace(":traces", include_str!("traces.sql"))
         .replace(":keys", KEYS)
-        .replace(":types", include_str!("types.sql"))
+        .replace(":types", types)
         .replace(":creation", include_str!("creation.sql"))
         .replace(":column_types", &column_types::query("c.oid"))
-        .replace(":naming_types", &format!("'{{{naming_types}}}'::oid[]"))
+        .replace(":naming_types", &naming_types())
         .replace(":value_bytes_max", &VALUE_BYTES_MAX.to_string())
-        .replace(":label_bytes_max", &LABEL_BYTES_MAX.to_string())
         .replace(":ignores_generated", &generated::are_ignored())
         .replace(":options_version", &generated::options_version())
         .replace(":rewrite_trigger", REWRITE_TRIGGER)

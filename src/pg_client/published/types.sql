@@ -1,6 +1,6 @@
--- The types `a.types`, and all that they consist of.
+-- The types of a table's columns, and all that they consist of.
 WITH RECURSIVE tree (type) AS (
-    SELECT pg_catalog.unnest(a.types)
+    SELECT pg_catalog.unnest(:column_type_ids)
     UNION SELECT part FROM tree, LATERAL (
         SELECT part FROM pg_catalog.pg_type t, LATERAL (
             SELECT t.typelem UNION ALL SELECT t.typbasetype
@@ -39,7 +39,7 @@ SELECT pg_catalog.json_build_object(
     'may_postdate_rows', pg_catalog.bool_or(
         EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = t.typrelid AND attisdropped)
         OR EXISTS (SELECT FROM pg_catalog.pg_enum l WHERE enumtypid = t.oid AND NOT (l.xmin = t.xmin AND l.cmin = t.cmin)
-            AND pg_catalog.age(l.xmin) <= pg_catalog.age(made.xmin))),
+            AND pg_catalog.age(l.xmin) <= pg_catalog.age(:created_by))),
     'renamed_labels', pg_catalog.pg_stat_get_tuples_updated('pg_catalog.pg_enum'::regclass),
     -- Any transaction that is running now may have started before the state that is read here.
     'running', pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()) || '.'

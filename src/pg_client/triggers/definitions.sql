@@ -5,14 +5,37 @@ CREATE FUNCTION :schema.affected(oid[], int4) RETURNS oid[] LANGUAGE plpgsql
 BEGIN RETURN (
 :affected_query
 ); END $$;
-CREATE FUNCTION :schema.describe(boolean, oid[]) RETURNS json LANGUAGE plpgsql
+-- A session plans each statement when it first runs it, while the migration has its locks. So each kind of object has
+-- its own statement, and the rarer ones are in functions that are not even compiled until they are needed. Those
+-- functions have their callers' settings. They are STABLE, so that all statements have the same snapshot.
+CREATE FUNCTION :schema.describe_kind(oid[], text) RETURNS json[] LANGUAGE plpgsql STABLE AS $$
+BEGIN CASE $2
+:other_kinds
+ELSE RETURN NULL; END CASE; END $$;
+CREATE FUNCTION :schema.types(oid[], xid) RETURNS json LANGUAGE plpgsql STABLE AS $$
+BEGIN RETURN (
+:types_query
+); END $$;
+CREATE FUNCTION :schema.describe(oid[]) RETURNS json LANGUAGE plpgsql STABLE
     SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan :plan_settings
     SET lock_timeout = '1ms' SET quote_all_identifiers = on SET standard_conforming_strings = on
     SET datestyle = 'ISO, MDY' SET intervalstyle = postgres SET timezone = 'UTC' SET lc_monetary = 'C'
     SET extra_float_digits = 3 SET bytea_output = hex SET transform_null_equals = off AS $$
-BEGIN RETURN (SELECT coalesce(json_agg(described), '[]') FROM (
-:describe_query
-) described); END $$;
+DECLARE
+    found_kind text;
+    found_objects json[] := '{}';
+BEGIN
+    FOR found_kind IN
+:present_query
+    LOOP
+        IF found_kind = ':usual_kind' THEN
+            found_objects := found_objects || :usual_query;
+        ELSE
+            found_objects := found_objects || :schema.describe_kind($1, found_kind);
+        END IF;
+    END LOOP;
+    RETURN to_json(found_objects);
+END $$;
 -- Returns the entries of the published tables among the objects $2, unless only untorn's own queries can.
 CREATE FUNCTION :schema.published(name, oid[]) RETURNS json LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan :plan_settings
@@ -45,6 +68,7 @@ END $$;
 -- Returns NULL if the event does not name all that it has changed. It must be called by an event trigger.
 CREATE FUNCTION :schema.definitions(event text, tag text) RETURNS bytea LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan :plan_settings AS $$
+-- `untorn init` replaces the functions of any other revision than its own. This is revision :revision.
 DECLARE
     described constant regclass[] := '{pg_class, pg_attrdef, pg_constraint, pg_trigger, pg_rewrite, pg_policy,
         pg_statistic_ext, pg_type, pg_proc, pg_namespace, pg_collation, pg_operator, pg_cast, pg_ts_config, pg_ts_dict}';
@@ -92,7 +116,7 @@ BEGIN
     END IF;
     BEGIN
         body := convert_to(json_build_object('format', ':format', 'began', began, 'snapshot', snapshot,
-            'units', units::int8[], 'objects', :schema.describe(false, units),
+            'units', units::int8[], 'objects', :schema.describe(units),
             'published', :schema.published(:publication, units))::text, 'UTF8');
         -- The rollback releases the locks that describing has taken.
         RAISE SQLSTATE 'UT001';

@@ -91,6 +91,13 @@ BEGIN
         END IF;
     END IF;
     FOREACH relation IN ARRAY tables LOOP
+        -- Most tables have an ordinary primary key and no mark, which this finds without planning the query below.
+        CONTINUE WHEN (SELECT relreplident = 'd'
+            AND EXISTS (SELECT FROM pg_index WHERE indrelid = relation AND indisprimary AND indisvalid AND indimmediate)
+            AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = relation AND attgenerated <> '')
+            AND NOT EXISTS (SELECT FROM pg_description
+                WHERE objoid = (SELECT typarray FROM pg_type WHERE oid = reltype) OFFSET 0)
+            FROM pg_class WHERE oid = relation);
         :identity_query
         INTO change;
         IF change.is_unfixable THEN

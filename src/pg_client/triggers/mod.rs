@@ -11,11 +11,9 @@ pub mod identity;
 pub mod notes;
 
 use crate::catalog_changes::AFFECTED;
-use crate::published::{IS_PLAIN, PLAIN_ENTRIES};
-use crate::{Failure, Sql, literal, quote};
+use crate::{Failure, Sql, literal, published, quote};
 use notes::{DEFINITIONS_BYTES_MAX, DEFINITIONS_NOTE, DROP_NOTE, REWRITE_NOTE, Signer};
 use sha2::{Digest, Sha256};
-use std::sync::LazyLock;
 use tokio_postgres::types::Type;
 
 /// The suffixes of the triggers' names. Each name begins with the name of the triggers' schema.
@@ -44,38 +42,72 @@ const UNITS_MAX: usize = 300;
 const PLAN_SETTINGS: &str = "\n    SET enable_seqscan = off SET enable_indexscan = on SET enable_nestloop = on \
     SET jit = off SET max_parallel_workers_per_gather = 0";
 
-/// The query with which the triggers describe objects. `$1` is false, and `$2` has their OIDs.
-pub struct DescribeQuery {
-    text: &'static str,
-    format: String,
+/// Identifies the meaning of a note's definitions. Notes and stored definitions of another format
+/// are ignored, so change it only if an object's description changes, and not with the queries.
+pub const DEFINITIONS_FORMAT: &str = "format f8b50d23e28818be";
+/// Like [`DEFINITIONS_FORMAT`], for the entries of published tables.
+pub const ENTRIES_FORMAT: &str = "b1013462f3a1a644";
+
+/// The kind of object that nearly every migration changes.
+const USUAL_KIND: &str = "relations";
+
+/// The queries with which the triggers describe the objects whose OIDs are `$1`.
+pub struct DescribeQueries {
+    /// Returns the names of the kinds of object to describe, in the column `kind`.
+    pub present: String,
+    /// Each kind's name and query.
+    pub kinds: Vec<(&'static str, String)>,
 }
 
-impl DescribeQuery {
+/// The SQL that installs the triggers, with placeholders for what differs between installations.
+pub struct Template {
+    text: String,
+    revision: String,
+}
+
+impl Template {
     #[must_use]
-    pub fn new(text: &'static str) -> Self {
-        let format = digest(&[text, AFFECTED, include_str!("definitions.sql"), entries_format()]);
-        Self { text, format: format!("format {format}") }
+    pub fn new(describe: &DescribeQueries) -> Self {
+        let mut usual_query = String::new();
+        let mut other_kinds = String::new();
+        for (kind, query) in &describe.kinds {
+            let query = query.replace("current_user", "':role'");
+            let rows = format!("ARRAY(SELECT row_to_json(described) FROM (\n{query}) described)");
+            if *kind == USUAL_KIND {
+                usual_query = rows;
+            } else {
+                other_kinds += &format!("WHEN '{kind}' THEN RETURN {rows};\n");
+            }
+        }
+        let entries = published::plain_entries(":schema.types(a.types, made.xmin)");
+        let rewritten_columns = include_str!("rewritten_columns.sql").trim_end();
+
+        // The order matters, because some of the inserted texts have placeholders of their own.
+        let text = include_str!("install.sql")
+            .trim_end()
+            .replace(":definitions", include_str!("definitions.sql").trim_end())
+            .replace(":plan_settings", PLAN_SETTINGS)
+            .replace(":units_max", &UNITS_MAX.to_string())
+            .replace(":bytes_max", &DEFINITIONS_BYTES_MAX.to_string())
+            .replace(":define", DEFINITIONS_NOTE)
+            .replace(":format", DEFINITIONS_FORMAT)
+            .replace(":entries_format", ENTRIES_FORMAT)
+            .replace(":identity_query", &identity::trigger_query().replace('\n', "\n        "))
+            .replace(":rewritten_columns", &rewritten_columns.replace('\n', "\n        "))
+            .replace(":rewrite", REWRITE_NOTE)
+            .replace(":dropped", DROP_NOTE)
+            .replace(":is_plain", published::IS_PLAIN)
+            .replace(":entries_query", &entries.replace("session_user", "':role'"))
+            .replace(":types_query", &published::types("$1", "$2"))
+            .replace(":affected_query", AFFECTED.trim_end())
+            .replace(":present_query", describe.present.trim_end())
+            .replace(":usual_kind", USUAL_KIND)
+            .replace(":usual_query", &usual_query)
+            .replace(":other_kinds", other_kinds.trim_end());
+        let hash = Sha256::digest(&text);
+        let revision: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+        Self { text: text.replace(":revision", &revision), revision }
     }
-
-    /// Returns a digest of the queries behind the notes. It reveals notes from triggers that
-    /// another version of untorn has installed.
-    #[must_use]
-    pub fn format(&self) -> &str {
-        &self.format
-    }
-}
-
-/// Returns a digest of the query that describes published tables.
-#[must_use]
-pub fn entries_format() -> &'static str {
-    static FORMAT: LazyLock<String> = LazyLock::new(|| digest(&[PLAIN_ENTRIES.as_str(), IS_PLAIN]));
-    &FORMAT
-}
-
-/// Returns the first 16 hexadecimal digits of the texts' SHA-256.
-fn digest(texts: &[&str]) -> String {
-    let hash = Sha256::digest(texts.concat());
-    hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Whether a role's triggers are installed.
@@ -95,8 +127,10 @@ pub struct Triggers {
     pub state: State,
     /// The UUID with which the triggers mark each DDL statement.
     token: Option<String>,
-    /// See [`DescribeQuery::format`]. `None` if their notes have no definitions.
-    pub format: Option<String>,
+    /// Whether their notes have definitions.
+    has_definitions: bool,
+    /// The digest of the [`Template`] that has installed them. Version 0.3.0 has recorded none.
+    revision: Option<String>,
 }
 
 impl Triggers {
@@ -108,7 +142,13 @@ impl Triggers {
         let rows = sql.query_typed(&query, &[(&schema, Type::TEXT)]).await?;
         let role = role.to_owned();
         let Some(row) = rows.first() else {
-            return Ok(Self { role, state: State::Missing, token: None, format: None });
+            return Ok(Self {
+                role,
+                state: State::Missing,
+                token: None,
+                has_definitions: false,
+                revision: None,
+            });
         };
 
         let enabled_triggers: i64 = row.try_get("enabled_triggers")?;
@@ -119,7 +159,19 @@ impl Triggers {
         } else {
             State::Incomplete
         };
-        Ok(Self { role, state, token: row.try_get("token")?, format: row.try_get("format")? })
+        Ok(Self {
+            role,
+            state,
+            token: row.try_get("token")?,
+            has_definitions: row.try_get("has_definitions")?,
+            revision: row.try_get("revision")?,
+        })
+    }
+
+    /// Whether installing this template would give the same functions.
+    #[must_use]
+    pub fn are_from(&self, template: &Template) -> bool {
+        self.revision.as_ref() == Some(&template.revision)
     }
 
     fn schema(&self) -> String {
@@ -130,7 +182,7 @@ impl Triggers {
     /// untorn's role.
     pub async fn signer(&self, sql: &mut Sql) -> Result<Signer, Failure> {
         let mut signer = Signer { token: self.token(sql).await?, key: None };
-        if self.format.is_some() {
+        if self.has_definitions {
             let query = format!("SELECT {}.signing_key() AS key", quote(&self.schema()));
             if let Some(row) = sql.query(&query, &[]).await?.first() {
                 signer.key = row.try_get("key")?;
@@ -154,7 +206,7 @@ impl Triggers {
         &self,
         sql: &mut Sql,
         publication: &str,
-        describe: &DescribeQuery,
+        template: &Template,
     ) -> Result<String, Failure> {
         // Keep the token, so that the notes which are still in the WAL stay valid. Reading it fails
         // if the view `secret` was restored without data, and a new token is then needed.
@@ -166,33 +218,13 @@ impl Triggers {
         // A superuser's function runs as its definer. Other administrators cannot alter every
         // table, so their function runs as the user who issued the DDL.
         let is_superuser = sql.text("SHOW is_superuser").await?.as_deref() == Some("on");
-        let rewritten_columns = include_str!("rewritten_columns.sql").trim_end();
-        // The order matters, because some of the inserted texts have placeholders of their own.
-        Ok(include_str!("install.sql")
-            .trim_end()
-            .replace(":definitions", include_str!("definitions.sql").trim_end())
-            .replace(":plan_settings", PLAN_SETTINGS)
-            .replace(":units_max", &UNITS_MAX.to_string())
-            .replace(":bytes_max", &DEFINITIONS_BYTES_MAX.to_string())
-            .replace(":define", DEFINITIONS_NOTE)
-            .replace(":format", &describe.format)
-            .replace(":entries_format", entries_format())
-            .replace(":identity_query", &identity::trigger_query().replace('\n', "\n        "))
-            .replace(":rewritten_columns", &rewritten_columns.replace('\n', "\n        "))
+        Ok(template
+            .text
             .replace(":security", if is_superuser { "DEFINER" } else { "INVOKER" })
-            .replace(":publication", &literal(publication))
             .replace(":schema", &self.schema())
-            .replace(":rewrite", REWRITE_NOTE)
-            .replace(":dropped", DROP_NOTE)
             .replace(":role", &self.role)
             .replace("':token'", &literal(&token))
-            .replace(":is_plain", IS_PLAIN)
-            .replace(":entries_query", &PLAIN_ENTRIES.replace("session_user", &literal(&self.role)))
-            .replace(":affected_query", AFFECTED.trim_end())
-            .replace(
-                ":describe_query",
-                &describe.text.trim_end().replace("current_user", &literal(&self.role)),
-            ))
+            .replace(":publication", &literal(publication)))
     }
 
     /// Returns the statements that disable the triggers, for a database that is not a source yet.

@@ -10,8 +10,10 @@ SELECT
     (SELECT pg_catalog.substring(prosrc, '[-0-9a-f]{36}') FROM pg_catalog.pg_proc
      WHERE proname = 'write_note' AND pronamespace = n.oid)
         AS token,
-    (SELECT pg_catalog.substring(prosrc, 'format [0-9a-f]{16}') FROM pg_catalog.pg_proc
+    EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proname = 'definitions' AND pronamespace = n.oid)
+        AS has_definitions,
+    (SELECT pg_catalog.substring(prosrc, 'revision ([0-9a-f]{16})') FROM pg_catalog.pg_proc
      WHERE proname = 'definitions' AND pronamespace = n.oid)
-        AS format
+        AS revision
 FROM pg_catalog.pg_namespace n
 WHERE nspname = $1::pg_catalog.name AND nspowner IN (:administrators)

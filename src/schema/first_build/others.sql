@@ -1,4 +1,4 @@
--- The statements that create those objects which describe.sql only names. Nearly all need a superuser, so only
+-- The statements that create those objects which describe/kinds/others.sql only names. Nearly all need a superuser, so only
 -- `untorn init` creates them. User mappings are omitted, because they contain passwords. Owners and
 -- privileges are omitted, because nothing would follow their revocation. It runs with an empty
 -- search_path, and with quote_all_identifiers.

@@ -5,6 +5,7 @@ use super::logins::Logins;
 use super::servers::Servers;
 use super::survey::Survey;
 use crate::error::SetupError;
+use untorn_schema::Watch;
 
 /// Whether the database is a promoted replica. Unlike `to_regclass`, this condition needs no
 /// privilege on the schema.
@@ -44,7 +45,7 @@ impl Model {
             logins.read(&mut server.sql).await.map_err(|failure| server.error(&failure.message))?;
             logins.has_first_source = true;
         }
-        let survey = Survey::read(&readers, context).await?;
+        let survey = Survey::read(readers.into_iter().map(Watch::new).collect(), context).await?;
         Ok(Self { survey, logins, is_way_back: true })
     }
 
@@ -52,7 +53,7 @@ impl Model {
         servers: &mut Servers,
         context: &Context<'_>,
     ) -> Result<Self, SetupError> {
-        let survey = Survey::read(&servers.surveyed().await, context).await?;
+        let survey = Survey::read(servers.watches(), context).await?;
         let mut model = Self { survey, logins: Logins::default(), is_way_back: false };
 
         // If several sources have the same login, the first one in the configuration wins. Sources

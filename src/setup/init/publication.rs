@@ -13,7 +13,7 @@ use super::script::Script;
 use crate::lock_wait::{LockWait, after_canceling_autovacuum};
 use crate::user::User;
 use untorn_pg_client::triggers::identity::{self, Unsuitable};
-use untorn_pg_client::triggers::{ADMINISTRATORS, State, Triggers, generated};
+use untorn_pg_client::triggers::{ADMINISTRATORS, State, Template, Triggers, generated};
 use untorn_pg_client::{Failure, Sql, citus_version, literal, quote};
 
 /// Lists the transactions that may be creating or altering a permanent table. An uncommitted table
@@ -71,8 +71,8 @@ impl TriggerPlan {
         // A dormant source's triggers are disabled, which makes them appear incomplete.
         let are_installed = triggers.state == State::Current
             || (publishing.is_dormant && triggers.state == State::Incomplete);
-        let describe = untorn_schema::describe_query();
-        let are_up_to_date = triggers.format.as_deref() == Some(describe.format());
+        let template = Template::new(&untorn_schema::trigger_queries());
+        let are_up_to_date = triggers.are_from(&template);
         // Without the privilege to replace them, triggers of another version are still of use.
         if are_installed && (are_up_to_date || !may_install) {
             return Ok(Self::Keep);
@@ -89,7 +89,7 @@ impl TriggerPlan {
             return Ok(missing("Citus would send their functions to its workers"));
         }
 
-        let mut statements = triggers.install_sql(sql, publishing.name, describe).await?;
+        let mut statements = triggers.install_sql(sql, publishing.name, &template).await?;
         if publishing.is_dormant {
             statements.push('\n');
             statements.push_str(&triggers.disable_sql());

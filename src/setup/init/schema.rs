@@ -1,7 +1,7 @@
 //! Creates the sources' tables and other objects at the replica, near the end of `untorn init`.
 //!
-//! This step uses the daemon's logins, so it sees the same definitions as the daemon will. Code
-//! from a source then also runs without the administrator's privileges, unless it needs them.
+//! This step uses the daemon's login at the replica, so that code from a source runs without the
+//! administrator's privileges, unless it needs them.
 
 use super::context::Context;
 use super::servers::Following;
@@ -13,6 +13,7 @@ use untorn_schema::Blueprint;
 /// Builds the schema on one server, and returns warnings about what it lacks afterward.
 pub(super) async fn build(
     following: Following<'_>,
+    survey: &mut Survey,
     context: &Context<'_>,
 ) -> Result<Vec<String>, SetupError> {
     let Following { server: replica, readers, writer } = following;
@@ -28,7 +29,8 @@ pub(super) async fn build(
         }
     }
 
-    let survey = Survey::read(&readers, context).await?;
+    // The set-up has changed the sources, and so may have a migration since they were surveyed.
+    survey.update_descriptions().await?;
     let built = async {
         let mut sql = writer.sql_with(&[("default_transaction_read_only", "off")]).await?;
         sql.adapt_to_citus().await?;

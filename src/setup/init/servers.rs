@@ -11,9 +11,10 @@ use super::installed::{ConfiguredSource, Installed};
 use crate::administrator::{Address, Administrator};
 use crate::error::SetupError;
 use crate::names::slot_name;
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::{Target, literal};
+use untorn_schema::Watch;
 
 pub(super) struct Servers {
     /// The sources on the command line, in its order.
@@ -78,15 +79,11 @@ impl Servers {
         self.all_sources.first().map(|first| first.name().to_owned()).unwrap_or_default()
     }
 
-    /// Returns a login for reading each source's schema: the daemon's if it already works, and
-    /// otherwise the administrator's. The daemon's is preferred because a schema's description
-    /// omits the privileges of the role that reads it.
-    pub(super) async fn surveyed(&self) -> Vec<Target> {
-        let logins = self.all_sources.iter().zip(&self.readers).map(async |(given, reader)| {
-            let is_new = self.new_sources.iter().any(|new| new.name == reader.name());
-            if !is_new && reader.sql().await.is_ok() { reader.clone() } else { given.clone() }
-        });
-        join_all(logins).await
+    /// Returns a watch of each source's schema, as the daemon will see it. The daemon's own login
+    /// may not exist yet.
+    pub(super) fn watches(&self) -> Vec<Watch> {
+        let logins = self.all_sources.iter().zip(&self.readers);
+        logins.map(|(given, reader)| Watch::for_reader(given.clone(), reader.user())).collect()
     }
 
     /// Returns the daemon's logins for reading the configured replica, if that is the primary now.

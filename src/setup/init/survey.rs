@@ -20,6 +20,8 @@ const NAMES: &str = "
 /// The combined findings from all sources.
 #[derive(Default)]
 pub(super) struct Survey {
+    /// They stay open, so that a later reading describes only what has changed.
+    watches: Vec<Watch>,
     pub(super) described: SourceDescriptions,
     /// The unquoted names of the roles that the sources' databases use.
     pub(super) named_roles: BTreeSet<String>,
@@ -28,16 +30,13 @@ pub(super) struct Survey {
 
 impl Survey {
     pub(super) async fn read(
-        sources: &[Target],
+        watches: Vec<Watch>,
         context: &Context<'_>,
     ) -> Result<Self, SetupError> {
-        let mut watches: Vec<Watch> = sources.iter().cloned().map(Watch::new).collect();
-        let catalogs = try_join_all(watches.iter_mut().map(read_catalog)).await?;
-        let mut survey = Self::default();
-        for (watch, catalog) in watches.iter().zip(catalogs) {
-            let target = &watch.target;
-            survey.described.catalogs.insert(target.name().to_owned(), catalog);
-            survey.described.roles.extend(watch.roles());
+        let targets: Vec<Target> = watches.iter().map(|watch| watch.target.clone()).collect();
+        let mut survey = Self { watches, ..Self::default() };
+        survey.update_descriptions().await?;
+        for target in &targets {
             survey
                 .add_details(target)
                 .await
@@ -53,13 +52,29 @@ impl Survey {
         Ok(survey)
     }
 
+    /// Makes `described` current.
+    pub(super) async fn update_descriptions(&mut self) -> Result<(), SetupError> {
+        let catalogs = try_join_all(self.watches.iter_mut().map(read_catalog)).await?;
+        let mut described = SourceDescriptions::default();
+        for (watch, catalog) in self.watches.iter().zip(catalogs) {
+            let target = &watch.target;
+            if catalog.has_other_objects() {
+                let read = async { described.others.read(&mut open(target).await?).await };
+                read.await.map_err(|failure| SetupError::at(target, failure.message))?;
+            }
+            described.catalogs.insert(target.name().to_owned(), catalog);
+            described.roles.extend(watch.roles());
+        }
+        self.described = described;
+        Ok(())
+    }
+
     async fn add_details(&mut self, target: &Target) -> Result<(), Failure> {
         let mut sql = open(target).await?;
         for row in sql.query(include_str!("named_roles.sql"), &[]).await? {
             self.named_roles.insert(row.try_get("rolname")?);
         }
-        self.settings.read(&mut sql).await?;
-        self.described.others.read(&mut sql).await
+        self.settings.read(&mut sql).await
     }
 
     /// Returns the encoding and locale for a new replica: those of a source that can store every

@@ -8,11 +8,12 @@ use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use untorn_core::coordinator::SourcePositions;
 use untorn_core::record::{Epoch, LogPosition};
+use untorn_pg_client::triggers::DEFINITIONS_FORMAT;
+use untorn_schema::Past;
 use untorn_schema::roles::RoleState;
-use untorn_schema::{Past, describe_query};
 
-/// The version of the records' format. Increase it when a record changes, or the meaning of an
-/// object that `describe.sql` returns. Records of another format are discarded.
+/// The version of the records' format. Increase it when a record changes. Records of another
+/// format are discarded.
 const FORMAT: u32 = 1;
 const CHECKSUM_BYTES: usize = 8;
 
@@ -27,7 +28,7 @@ pub(super) struct Format {
 
 impl Format {
     pub(super) fn current() -> Self {
-        Self { format: format!("{FORMAT} {}", describe_query().format()) }
+        Self { format: format!("{FORMAT} {DEFINITIONS_FORMAT}") }
     }
 }
 

@@ -238,7 +238,7 @@ fn golden_records() {
     });
     let one = json!({"count": 1, "next_id": 1});
     let header = json!({
-        "format": format!("1 {}", untorn_schema::describe_query().format()),
+        "format": format!("1 {}", untorn_pg_client::triggers::DEFINITIONS_FORMAT),
         "owner": 1, "roles": roles,
         "servers": {"a": {"past": past, "pending": "Tables", "units": one}},
         "names": null, "published": null, "published_tables": one, "due_count": 1

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use std::sync::Arc;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::record::XidSnapshot;
-use untorn_pg_client::triggers::entries_format;
+use untorn_pg_client::triggers::ENTRIES_FORMAT;
 
 /// The state, after one statement, of the objects that the statement may have changed.
 pub struct Note {
@@ -53,7 +53,7 @@ impl Note {
     pub fn parse(json: &[u8], publication: &str, rules: &TableRules) -> Option<Self> {
         let Json { began, snapshot, units, published } = serde_json::from_slice(json).ok()?;
         let Published { format, publication: noted_for, entries, existing } = published?;
-        if format != entries_format()
+        if format != ENTRIES_FORMAT
             || noted_for != publication
             || entries.iter().any(Names::are_needed_by)
         {

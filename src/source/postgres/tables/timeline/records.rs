@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::source::publication::RecordChanges;
-use untorn_pg_client::triggers::entries_format;
+use untorn_pg_client::triggers::ENTRIES_FORMAT;
 
 /// The key of the [`Header`]. The others are the tables' OIDs.
 const HEADER: u64 = u64::MAX;
@@ -78,7 +78,7 @@ impl Saved {
 /// `None` if the header is missing, the format is another one, or any record is unreadable.
 fn parse(records: &BTreeMap<u64, Bytes>, rules: &TableRules) -> Option<(Known, Option<String>)> {
     let Header { format, place, version } = serde_json::from_slice(records.get(&HEADER)?).ok()?;
-    if format != entries_format() {
+    if format != ENTRIES_FORMAT {
         return None;
     }
 
@@ -150,7 +150,7 @@ impl Timeline {
         let mut changes = self.saved.changes_to(tables);
         let version = self.version();
         let header = Header {
-            format: entries_format().to_owned(),
+            format: ENTRIES_FORMAT.to_owned(),
             place: place.clone(),
             version: version.clone(),
         };

@@ -34,7 +34,7 @@ fn entry(oid: u32, altered: u32) -> Value {
 /// Returns a note that has seen the transactions before `began`. Its statement changed the objects
 /// `units`. Of those, `existing` were not dropped, and `entries` describes the published ones.
 fn note_of(began: u32, units: &[u32], existing: &[u32], entries: Vec<Value>) -> Note {
-    let format = untorn_pg_client::triggers::entries_format();
+    let format = untorn_pg_client::triggers::ENTRIES_FORMAT;
     let json = json!({
         "began": format!("0/{:X}", 10 * began - 5), "snapshot": format!("{began}:{began}:"),
         "units": units,

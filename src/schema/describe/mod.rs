@@ -2,42 +2,41 @@
 //!
 //! The description is a `Catalog`, which consists of *units*: objects with an OID, such as a table
 //! with its columns and indexes. *Fingerprints* are hashes of catalog rows, and show which units
-//! must be read again with `describe.sql`. During a migration, a *focus* can replace the
+//! must be read again, with a statement from `query`. During a migration, a *focus* can replace the
 //! fingerprints with a short list of relations.
 
-use crate::catalog::Catalog;
+mod query;
+
+pub use query::trigger_queries;
+
+use crate::catalog::{Catalog, ROLES};
 use crate::focus::Focus;
 use crate::object::{Id, Kind, LOCKED, Object};
 use crate::tokens::with_quoted_json;
 use futures::future::try_join;
+use query::{Kinds, PRESENT, Side};
 use serde::Deserialize;
 use serde::de::value::{Error, StrDeserializer};
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use tokio_postgres::Row;
+use tokio_postgres::types::Type;
 use untorn_pg_client::catalog_changes::{Changes, Fingerprints, Observation};
 use untorn_pg_client::lock_guard::GuardedName;
-use untorn_pg_client::{Failure, Sql, Target};
+use untorn_pg_client::{Failure, Sql, Target, literal};
 
 /// Makes the server qualify and quote every name. Rolling back to the savepoint undoes the
 /// settings.
 const BEGIN: &str = "SAVEPOINT described; SET LOCAL search_path = '';
     SET LOCAL quote_all_identifiers = on";
+/// Undoes `BEGIN`, and returns the transaction's isolation level.
+const END: &str = "ROLLBACK TO described; RELEASE described; SHOW transaction_isolation";
 
-// The catalog often has no statistics, and the plans must not depend on them.
-const ALL_UNITS: &str = include_str!("describe.sql");
-/// The planner settings for `ALL_UNITS`, which reads whole catalog tables.
+/// The planner settings for reading whole catalog tables. The catalog often has no statistics, and
+/// the plans must not depend on them.
 const FOR_ALL_UNITS: &str =
     "SET LOCAL enable_seqscan = on; SET LOCAL enable_nestloop = off; SET LOCAL work_mem = '64MB';
     SET LOCAL plan_cache_mode = force_custom_plan";
-/// The query for the units `$2`. Planning it takes ten times as long as running it, so each session
-/// keeps one plan.
-pub(crate) static SOME_UNITS: LazyLock<String> =
-    LazyLock::new(|| ALL_UNITS.replace(" OR $2 IS NULL", ""));
-/// Like `SOME_UNITS`, but also describes the roles if their unit, 0, is among the OIDs.
-static SOME_UNITS_OR_ROLES: LazyLock<String> = LazyLock::new(|| {
-    SOME_UNITS.replace("pg_roles WHERE $2 IS NULL", "pg_roles WHERE 0 = ANY ($2)")
-});
 /// The planner settings for looking up a few units through indexes.
 const FOR_SOME_UNITS: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_nestloop = on;
     SET LOCAL plan_cache_mode = force_generic_plan";
@@ -49,8 +48,12 @@ const READ_ATTEMPTS: usize = 5;
 /// compared with the catalog's rows before it is used.
 #[derive(Clone, Default)]
 pub struct Describer {
-    /// A source's definitions must be complete, so only a replica's may be [`LOCKED`].
-    is_replica: bool,
+    side: Side,
+    /// The role whose privileges are omitted, if that is not the session's.
+    reader: Option<String>,
+    /// The kinds of object in the statement for a few units. A kind is never removed, so that the
+    /// session can keep its plan.
+    planned_kinds: Kinds,
     fingerprints: Fingerprints,
     /// The units with a definition that could not be read.
     locked: BTreeSet<u32>,
@@ -72,7 +75,13 @@ impl Describer {
     /// Creates a describer that does not wait for the refresh of a materialized view.
     #[must_use]
     pub fn of_replica() -> Self {
-        Self { is_replica: true, ..Self::default() }
+        Self { side: Side::Replica, ..Self::default() }
+    }
+
+    /// Creates a describer that shows a source as `reader` will see it. That role need not exist.
+    #[must_use]
+    pub fn for_reader(reader: &str) -> Self {
+        Self { reader: Some(reader.to_owned()), ..Self::default() }
     }
 
     /// Returns the last description.
@@ -88,7 +97,7 @@ impl Describer {
             && self.locked.is_empty()
             && let Some(oids) = focus.units(sql, &self.catalog, &self.earlier).await?
         {
-            let (catalog, locked) = self.read(sql, &self.catalog, Some(oids)).await?;
+            let (catalog, locked) = self.read(sql, Arc::clone(&self.catalog), Some(oids)).await?;
             if locked.is_empty() {
                 self.set_catalog(Arc::new(catalog));
                 return Ok(Arc::clone(&self.catalog));
@@ -131,6 +140,7 @@ impl Describer {
     pub fn continue_from(&mut self, watcher: &Self) {
         *self = Self {
             earlier: [Arc::clone(&watcher.catalog), Arc::clone(&self.catalog)],
+            planned_kinds: std::mem::take(&mut self.planned_kinds),
             ..watcher.clone()
         };
     }
@@ -198,11 +208,20 @@ impl Describer {
 
     /// Describes the changed units, and those that were locked last time.
     async fn update(&mut self, sql: &Sql, changes: Changes) -> Result<(), Failure> {
-        let mut oids = changes.affected(sql).await?;
+        let mut oids = changes.affected_by_objects(sql).await?;
+        let is_partial = oids.is_some();
         if let Some(oids) = &mut oids {
             oids.extend(&self.locked);
+            if changes.has_roles() {
+                oids.push(ROLES);
+            }
         }
-        let (catalog, locked) = self.read(sql, &self.scanned, oids).await?;
+        let mut described = self.read(sql, Arc::clone(&self.scanned), oids).await?;
+        // A new role appears only in changed objects, but any object may name a renamed one.
+        if is_partial && !described.0.has_all_roles_of(&self.scanned) {
+            described = self.read(sql, Arc::clone(&self.scanned), None).await?;
+        }
+        let (catalog, locked) = described;
         self.set_catalog(Arc::new(catalog));
         self.scanned = Arc::clone(&self.catalog);
         self.locked = locked;
@@ -213,28 +232,18 @@ impl Describer {
     /// Returns a copy of `known` in which the units `oids` are up to date, or all units if `oids`
     /// is `None`. The second result has the units whose definitions were locked.
     async fn read(
-        &self,
+        &mut self,
         sql: &Sql,
-        known: &Catalog,
+        known: Arc<Catalog>,
         oids: Option<Vec<u32>>,
     ) -> Result<(Catalog, BTreeSet<u32>), Failure> {
-        let (plans, query) = match oids {
-            Some(_) => (FOR_SOME_UNITS, &**SOME_UNITS_OR_ROLES),
-            None => (FOR_ALL_UNITS, ALL_UNITS),
-        };
-        let begin = format!("{BEGIN}; {plans}");
-
         let mut objects: Option<Vec<_>> = None;
         // The server's functions return NULL for an object that is dropped meanwhile.
         for _ in 0..READ_ATTEMPTS {
-            let (_, rows) = try_join(
-                sql.shared_text(&begin),
-                sql.query_cached(query, &[&self.is_replica, &oids]),
-            )
-            .await?;
-            let isolation = sql
-                .shared_text("ROLLBACK TO described; RELEASE described; SHOW transaction_isolation")
-                .await?;
+            let (rows, isolation) = match &oids {
+                Some(oids) => self.query_units(sql, oids).await?,
+                None => self.query_all(sql).await?,
+            };
             objects = rows.iter().map(|row| Described::from_row(row).ok()?.into_object()).collect();
             // At a stricter isolation level, another attempt would use the same snapshot.
             if objects.is_some() || isolation.as_deref() != Some("read committed") {
@@ -249,13 +258,58 @@ impl Describer {
         })?;
         let locked = objects.iter().filter(|(_, _, object)| object.definition == LOCKED);
         let locked = locked.map(|(unit, ..)| *unit).collect();
-        let mut catalog = known.clone();
+        let mut catalog = Arc::unwrap_or_clone(known);
         catalog.update(oids.as_deref(), objects);
         Ok((catalog, locked))
     }
+
+    /// Returns the rows of all units, and the result of `END`. A session seldom does this twice, so
+    /// nothing is prepared.
+    async fn query_all(&self, sql: &Sql) -> Result<(Vec<Row>, Option<String>), Failure> {
+        let begin = format!("{BEGIN}; {FOR_ALL_UNITS}");
+        let all_units = [(&None::<Vec<u32>> as _, Type::OID_ARRAY)];
+        let (_, present) =
+            try_join(sql.shared_text(&begin), sql.query_typed(PRESENT, &all_units)).await?;
+        let statement = self.statement(&kinds_of(&present)?);
+        try_join(sql.query_typed(&statement, &all_units), sql.shared_text(END)).await
+    }
+
+    /// Like [`Self::query_all`], for some units.
+    async fn query_units(
+        &mut self,
+        sql: &Sql,
+        oids: &[u32],
+    ) -> Result<(Vec<Row>, Option<String>), Failure> {
+        static PRESENT_IN_UNITS: LazyLock<String> =
+            LazyLock::new(|| query::for_listed_units(PRESENT));
+        let begin = format!("{BEGIN}; {FOR_SOME_UNITS}");
+        let (_, present) =
+            try_join(sql.shared_text(&begin), sql.query_cached(&PRESENT_IN_UNITS, &[&oids]))
+                .await?;
+        // Another session may create a further kind of object between the two statements. That
+        // changes the fingerprints, which were read before, so the next description finds it.
+        self.planned_kinds.extend(kinds_of(&present)?);
+        let statement = query::for_listed_units(&self.statement(&self.planned_kinds));
+        // `END` would overtake a statement that is not prepared yet.
+        sql.prepare_variant("describe", &statement).await?;
+        try_join(sql.query_cached(&statement, &[&oids]), sql.shared_text(END)).await
+    }
+
+    fn statement(&self, kinds: &Kinds) -> String {
+        let statement = query::statement(kinds, self.side);
+        match &self.reader {
+            Some(reader) => statement.replace("current_user", &literal(reader)),
+            None => statement,
+        }
+    }
 }
 
-/// A row of describe.sql.
+/// Collects the rows of `present.sql`.
+fn kinds_of(rows: &[Row]) -> Result<Kinds, tokio_postgres::Error> {
+    rows.iter().map(|row| row.try_get("kind")).collect()
+}
+
+/// A row of `objects.sql`.
 #[derive(Deserialize)]
 pub(crate) struct Described {
     kind: String,

@@ -1,0 +1,23 @@
+-- Objects that only an administrator can create. Most are only named.
+SELECT 'other', '', format('event trigger %I', evtname),
+    concat(format('CREATE EVENT TRIGGER %I ON %s', evtname, evtevent),
+        ' WHEN TAG IN (' || (SELECT string_agg(quote_literal(tag), ', ') FROM unnest(evttags) AS tag) || ')',
+        ' EXECUTE FUNCTION ', evtfoid::regprocedure, format('; ALTER EVENT TRIGGER %I ', evtname)
+            || CASE evtenabled WHEN 'D' THEN 'DISABLE' WHEN 'A' THEN 'ENABLE ALWAYS' WHEN 'R' THEN 'ENABLE REPLICA' END),
+    format('DROP EVENT TRIGGER IF EXISTS %I', evtname), '{harmless}', 10, oid::text, 0, oid
+FROM pg_event_trigger
+WHERE evtname !~ '^untorn_notes_' AND (tableoid, oid) NOT IN (TABLE members) AND (oid = ANY ($1) OR $1 IS NULL)
+UNION ALL SELECT 'other', '', 'the content of ' || pg_describe_object(tableoid, oid, 0), '', '', ARRAY(
+    SELECT concat('OPERATOR ', amopstrategy, ' ', amopopr::regoperator) COLLATE "C" FROM pg_amop WHERE amopfamily = f.oid
+    UNION ALL SELECT concat('FUNCTION ', amprocnum, ' ', amproc::regprocedure) FROM pg_amproc WHERE amprocfamily = f.oid
+    ORDER BY 1), 10, oid || 'content', 0, oid
+FROM pg_opfamily f WHERE oid >= 16384 AND (tableoid, oid) NOT IN (TABLE members) AND (oid = ANY ($1) OR $1 IS NULL)
+UNION ALL SELECT 'other', '', pg_describe_object(catalog, oid, 0), '', '', NULL, 10, oid::text, 0, oid
+FROM (SELECT tableoid, oid FROM pg_opclass
+    UNION ALL SELECT tableoid, oid FROM pg_ts_parser UNION ALL SELECT tableoid, oid FROM pg_ts_template
+    UNION ALL SELECT tableoid, oid FROM pg_opfamily UNION ALL SELECT tableoid, oid FROM pg_conversion
+    UNION ALL SELECT tableoid, oid FROM pg_language UNION ALL SELECT tableoid, oid FROM pg_am
+    UNION ALL SELECT tableoid, oid FROM pg_foreign_data_wrapper UNION ALL SELECT tableoid, oid FROM pg_foreign_server
+    UNION ALL SELECT tableoid, oid FROM pg_type WHERE typtype = 'b' AND typarray <> 0
+    UNION ALL SELECT tableoid, oid FROM pg_class WHERE relkind = 'f') o (catalog, oid)
+WHERE oid >= 16384 AND (catalog, oid) NOT IN (TABLE members) AND (oid = ANY ($1) OR $1 IS NULL)

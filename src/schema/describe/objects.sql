@@ -1,0 +1,10 @@
+-- One row for each object: see `Object` in object.rs. It runs with an empty search_path, and with
+-- quote_all_identifiers. $1 has the OIDs of the units to describe (see catalog.rs), or is NULL for all.
+SELECT kind, parent, name, definition, removal, coalesce(parts, '{}') AS parts, owner::regrole::text AS owner, origin, rank,
+    unit::int8
+FROM (
+-- This only gives the columns their types.
+SELECT '', '', '' COLLATE "C", '' COLLATE "C", '' COLLATE "C", NULL::text[] COLLATE "C", 0::oid, '', 0::int8, 0::oid
+WHERE $1::oid[] IS NULL AND false
+:kinds
+) objects (kind, parent, name, definition, removal, parts, owner, origin, rank, unit)

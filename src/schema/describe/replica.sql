@@ -1,0 +1,10 @@
+-- Like shared.sql, for what differs at a replica.
+-- Printing these definitions would wait until a materialized view is refreshed.
+locked AS MATERIALIZED (
+    SELECT d.classid, d.objid FROM pg_locks JOIN pg_class c ON c.oid = relation AND relkind = 'm'
+    JOIN pg_depend d ON (refclassid, refobjid) = (c.tableoid, c.oid)
+    WHERE mode = 'AccessExclusiveLock' AND granted AND pid IS DISTINCT FROM pg_backend_pid()
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))
+
+-- What untorn's role owns at the replica is described as having no owner.
+writer AS MATERIALIZED (SELECT oid FROM pg_roles WHERE rolname = current_user AND NOT rolsuper)
