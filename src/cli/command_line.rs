@@ -24,9 +24,9 @@ pub struct Cli {
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Try untorn in one process, without any setup
+    /// Try untorn without any setup
     ///
-    /// The demo runs a source, a replica and an auditor.
+    /// By default, it runs a simulated source, a replica and an auditor in one process.
     Demo(DemoArgs),
     /// Set up the servers, and write a configuration
     ///

@@ -26,7 +26,7 @@ impl Process {
 
     /// Sends a signal, such as `STOP`.
     pub fn signal(&self, name: &str) -> io::Result<()> {
-        run(Command::new("kill").arg(format!("-{name}")).arg(self.pid().to_string())).map(drop)
+        run(&mut kill(name, &[self.pid()])).map(drop)
     }
 
     /// Sends a signal, and waits for the process to exit.
@@ -68,9 +68,28 @@ fn not_started(command: &Command, error: &io::Error) -> io::Error {
 
 /// Sends a signal to those of the processes that still exist.
 pub fn signal(name: &str, pids: &[u32]) -> io::Result<()> {
-    let mut kill = Command::new("kill");
-    kill.arg(format!("-{name}")).args(pids.iter().map(u32::to_string));
+    let mut kill = kill(name, pids);
     kill.output().map(drop).map_err(|error| not_started(&kill, &error))
+}
+
+/// Uses the shell's `kill`, because a minimal system has no program of that name.
+fn kill(signal: &str, pids: &[u32]) -> Command {
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", r#"kill -s "$@""#, "kill", signal]).args(pids.iter().map(u32::to_string));
+    command
+}
+
+/// Removes the user's `UNTORN*` and `PG*` environment variables from a command. They could direct
+/// it to a real installation.
+#[must_use]
+pub fn without_user_settings(mut command: Command) -> Command {
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("UNTORN") || text.starts_with("PG") {
+            command.env_remove(&name);
+        }
+    }
+    command
 }
 
 /// Returns the fields of `/proc/PID/stat` after the process's name, or `None` if the process is

@@ -3,7 +3,7 @@
 //! Each server has its own directory, which holds the cluster in `data`, the file `log`, and the
 //! Unix socket.
 
-use crate::process::{Process, children, run, signal};
+use crate::process::{Process, children, run, signal, without_user_settings};
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -134,7 +134,7 @@ pub fn as_server_user(mut command: Command) -> io::Result<Command> {
 
     // The server's user may have no access to this process's working directory.
     command.current_dir("/");
-    Ok(command)
+    Ok(without_user_settings(command))
 }
 
 /// Makes the user `postgres` the owner of a path if this process is root's.
@@ -154,7 +154,9 @@ pub fn server_user() -> io::Result<Option<(u32, u32)>> {
     };
     let mut user = None;
     if id(&["-u"])? == 0 {
-        user = Some((id(&["-u", "postgres"])?, id(&["-g", "postgres"])?));
+        // Only a distribution's package creates the user `postgres`.
+        let name = if id(&["-u", "postgres"]).is_ok() { "postgres" } else { "nobody" };
+        user = Some((id(&["-u", name])?, id(&["-g", name])?));
     }
     Ok(*USER.get_or_init(|| user))
 }

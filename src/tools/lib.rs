@@ -7,3 +7,6 @@
 pub mod bench;
 pub mod demo;
 mod limits;
+
+/// Runs a worker of the built-in store on its own thread.
+pub type SpawnWorker = fn(untorn_store::engine::Worker) -> std::io::Result<()>;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Output};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-use untorn_harness::process::Process;
+use untorn_harness::process::{Process, without_user_settings};
 
 /// The timeout of every wait. It only bounds the test and is not a property under test.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -163,7 +163,7 @@ impl Daemon {
 
     /// Returns a command for the build that `set_program` selected, by default the current one.
     pub fn program(&self) -> Command {
-        clean(Command::new(&self.program))
+        without_user_settings(Command::new(&self.program))
     }
 
     /// Returns the directory of the configuration and the password files.
@@ -199,7 +199,7 @@ impl Daemon {
         let mut command = match wrapper {
             [] => self.program(),
             [program, arguments @ ..] => {
-                let mut command = clean(Command::new(program));
+                let mut command = without_user_settings(Command::new(program));
                 command.args(arguments).arg(&self.program);
                 command
             }
@@ -432,17 +432,7 @@ fn http_get(port: u16, path: &str) -> std::io::Result<String> {
 /// Returns a command for the binary, without the developer's `UNTORN*` and `PG*` environment
 /// variables.
 pub fn binary() -> Command {
-    clean(Command::new(binary_path()))
-}
-
-/// Removes the developer's `UNTORN*` and `PG*` environment variables from a command.
-pub(crate) fn clean(mut command: Command) -> Command {
-    for (name, _) in
-        std::env::vars().filter(|(name, _)| name.starts_with("UNTORN") || name.starts_with("PG"))
-    {
-        command.env_remove(name);
-    }
-    command
+    without_user_settings(Command::new(binary_path()))
 }
 
 /// Makes a command store its data in `dir` and listen on free ports, because the default

@@ -393,7 +393,7 @@ impl Postgres {
         let pid = format!(
             "SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{slot}' AND active"
         );
-        run(Command::new("kill").arg(format!("-{signal}")).arg(&self.until_rows(&pid).await[0]));
+        process::signal(signal, &[self.until_rows(&pid).await[0].parse().unwrap()]).unwrap();
     }
 
     /// Drops a slot once it is inactive: a walsender briefly outlives its client.

@@ -1,11 +1,12 @@
 //! Applies the remedy of a problem in `untorn status`, exactly as it is printed.
 
-use super::daemon::{Daemon, clean};
+use super::daemon::Daemon;
 use super::postgres::{self, Postgres};
 use serde_json::Value;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
+use untorn_harness::process::without_user_settings;
 
 /// The time limit for a statement or command, in the format of `timeout`.
 const TIMEOUT: &str = "120s";
@@ -93,7 +94,7 @@ fn run_command(daemon: &Daemon, line: &str) -> Result<(), String> {
 
 /// Returns a `timeout` command, without the developer's `UNTORN*` and `PG*` environment variables.
 fn timeout_command() -> Command {
-    let mut command = clean(Command::new("timeout"));
+    let mut command = without_user_settings(Command::new("timeout"));
     command.arg(TIMEOUT);
     command
 }

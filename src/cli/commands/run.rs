@@ -107,6 +107,5 @@ pub fn demo(args: DemoArgs) -> Result<ExitCode, CommandError> {
         start_logging(if is_interactive { "off" } else { "warn" })?;
     }
 
-    let start = async |plan| demo::pipeline::Pipeline::start(plan, spawn_worker).await;
-    block_on(async { Ok::<_, CommandError>(Box::pin(demo::run(args, start)).await) })
+    block_on(async { Ok::<_, CommandError>(demo::run(args, spawn_worker).await) })
 }

@@ -17,7 +17,7 @@ pub(super) fn program() -> io::Result<Command> {
     }
 }
 
-pub(super) fn config_file(database: &str, dir: &Path) -> PathBuf {
+pub(crate) fn config_file(database: &str, dir: &Path) -> PathBuf {
     dir.join(format!("{database}.toml"))
 }
 
@@ -96,7 +96,7 @@ pub(super) fn write(
 }
 
 /// Writes these sections with a data directory and free ports, and returns the admin address.
-pub(super) fn write_sections(name: &str, sections: &str, dir: &Path) -> io::Result<String> {
+pub(crate) fn write_sections(name: &str, sections: &str, dir: &Path) -> io::Result<String> {
     write_with_metrics(name, sections, "127.0.0.1:0", dir)
 }
 

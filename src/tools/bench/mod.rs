@@ -16,6 +16,7 @@ pub mod changes;
 pub mod clusters;
 #[cfg(feature = "sql")]
 pub mod console;
+pub mod contest;
 pub mod copy;
 pub mod daemon;
 pub mod embedded;

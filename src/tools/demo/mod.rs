@@ -1,5 +1,5 @@
 //! `untorn demo`: the entire product in one process, under a workload designed to expose any torn
-//! read.
+//! read. That is the *embedded* demo; `postgres` has the one on real servers.
 //!
 //! Only the source is specific to the demo ([`source`], [`workload`], [`bank`]): in-memory tablets
 //! with bank accounts, served by the product's CDC service over loopback gRPC, each stream with a
@@ -21,6 +21,7 @@ pub mod history;
 mod naive;
 pub mod output;
 pub mod pipeline;
+mod postgres;
 pub mod progress;
 pub mod replica;
 pub mod report;
@@ -31,13 +32,15 @@ pub mod workload;
 
 pub use args::DemoArgs;
 
+use crate::SpawnWorker;
 use auditor::FinalComparison;
 use bank::Bank;
 use directory::{DemoDir, DemoDirError};
 use endpoints::{serve_admin, serve_console};
+use futures::future::LocalBoxFuture;
 use output::ProgressOutput;
 use parking_lot::Mutex;
-use pipeline::PipelineError;
+use pipeline::{Pipeline, PipelineError};
 use progress::DemoProgress;
 use replica::Replica;
 use report::DemoReport;
@@ -71,6 +74,12 @@ const SECONDS: u64 = 20;
 /// How long the replica may take to make the last transaction visible. Anything still missing then
 /// counts as lost.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+
+const WITHOUT_POSTGRES: &str = "\
+The programs of PostgreSQL 15 or newer were not found, so this demo uses a simulated source.
+For the demo on real servers, install them (on Debian: apt-get install postgresql), or name their
+directory with --pg-bin.
+";
 
 /// The configuration of the demo's replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -120,21 +129,35 @@ pub enum DemoError {
     ReplicaRead(TabletError),
 }
 
-/// Runs the demo, using `start` to start the replica. Prints the report and returns the exit code:
-/// 0 if every guarantee held, or if the gate was disabled.
-pub async fn run<R: Replica + 'static>(
-    args: DemoArgs,
-    start: impl AsyncFnOnce(Plan) -> Result<R, PipelineError>,
-) -> ExitCode {
-    match run_and_print(&args, start).await {
-        // Without the gate, torn reads are the expected result.
-        Ok(report) if args.without_gate || report.is_correct() => ExitCode::SUCCESS,
-        Ok(_) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("untorn demo: {error}");
-            ExitCode::FAILURE
+/// Runs the demo. Prints the report and returns the exit code: 0 if every guarantee held, or if the
+/// gate was disabled.
+#[must_use]
+pub fn run(args: DemoArgs, spawn: SpawnWorker) -> LocalBoxFuture<'static, ExitCode> {
+    Box::pin(async move {
+        match run_chosen(&args, spawn).await {
+            Ok(true) => ExitCode::SUCCESS,
+            Ok(false) => ExitCode::FAILURE,
+            Err(error) => {
+                // The terminal may be gone, in which case `eprintln!` would panic.
+                writeln!(io::stderr(), "untorn demo: {error}").ok();
+                ExitCode::FAILURE
+            }
         }
+    })
+}
+
+/// Runs the demo on PostgreSQL or the embedded one, and returns whether it has succeeded.
+async fn run_chosen(args: &DemoArgs, spawn: SpawnWorker) -> Result<bool, DemoError> {
+    if args.wants_postgres() {
+        if let Some(pg_bin) = postgres::programs::find(args.pg_bin.as_deref()) {
+            return postgres::run(args, &pg_bin).await;
+        }
+        writeln!(io::stderr(), "{WITHOUT_POSTGRES}")?;
     }
+    let start = async |plan| Pipeline::start(plan, spawn).await;
+    let report = Box::pin(run_and_print(args, start)).await?;
+    // Without the gate, torn reads are the expected result.
+    Ok(args.without_gate || report.is_correct())
 }
 
 async fn run_and_print<R: Replica>(
