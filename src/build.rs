@@ -28,6 +28,12 @@ fn commit() -> Option<String> {
 }
 
 fn main() {
+    // Tests start the program thousands of times, and relocating it takes half of each start.
+    if std::env::var_os("CARGO_FEATURE_SHARED_BUILD").is_some()
+        && std::env::var("TARGET").is_ok_and(|target| target.ends_with("linux-gnu"))
+    {
+        println!("cargo::rustc-link-arg-bins=-no-pie");
+    }
     println!("cargo::rerun-if-env-changed=UNTORN_REVISION");
     let revision = std::env::var("UNTORN_REVISION").ok().or_else(commit);
     println!("cargo::rustc-env=UNTORN_REVISION={}", revision.as_deref().unwrap_or("unknown"));

@@ -54,6 +54,7 @@ pub use table_check::{StreamCheck, TableCheck, TableChecks};
 pub use tablets::{ApplyFailure, NamedTablet, Tablets};
 
 use crate::limits::APPLIER_DRAIN_MS;
+use futures::future::BoxFuture;
 use leader::LeaderCommand;
 use leader_task::LocalLeader;
 use pull::{ApplyBacklog, Copier, Puller, SharedBudget, StreamContext, Streams, drain_requested};
@@ -142,65 +143,73 @@ impl Applier {
     }
 
     /// Like [`Applier::start`], on the given host.
-    pub async fn start_on(host: Host, components: Components) -> Result<Self, StartError> {
-        let Components { leadership, tablets, sources, pull, copy, memory_budget, owner } =
-            components;
-        let streams: Vec<_> =
-            sources.into_iter().map(|source| Arc::new(StreamContext::new(source))).collect();
-        let has_shared_log = matches!(leadership, Leadership::Elected { .. });
-        let (leader, local_leader) = leadership.start(&host, &tablets, &streams, &owner).await?;
+    pub fn start_on(
+        host: Host,
+        components: Components,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let Components { leadership, tablets, sources, pull, copy, memory_budget, owner } =
+                components;
+            let streams: Vec<_> =
+                sources.into_iter().map(|source| Arc::new(StreamContext::new(source))).collect();
+            let has_shared_log = matches!(leadership, Leadership::Elected { .. });
+            let (leader, local_leader) =
+                leadership.start(&host, &tablets, &streams, &owner).await?;
 
-        let (draining, drain) = watch::channel(false);
-        let budget = Arc::new(SharedBudget::new(memory_budget, streams.len()));
-        let backlog = ApplyBacklog::of(
-            local_leader.as_ref().map_or(&[], |local_leader| &local_leader.view.queues),
-        );
-        let all_streams = Streams::new(&streams);
+            let (draining, drain) = watch::channel(false);
+            let budget = Arc::new(SharedBudget::new(memory_budget, streams.len()));
+            let backlog = ApplyBacklog::of(
+                local_leader.as_ref().map_or(&[], |local_leader| &local_leader.view.queues),
+            );
+            let all_streams = Streams::new(&streams);
 
-        // Each stream gets a puller, a copier, and a task that starts both for any further streams
-        // that its CDC service announces.
-        let mut pullers = JoinSet::new();
-        for (index, context) in streams.iter().enumerate() {
-            let is_pulled_here = pull.as_ref().is_none_or(|names| names.contains(&context.name));
-            if !is_pulled_here {
-                continue;
+            // Each stream gets a puller, a copier, and a task that starts both for any further streams
+            // that its CDC service announces.
+            let mut pullers = JoinSet::new();
+            for (index, context) in streams.iter().enumerate() {
+                let is_pulled_here =
+                    pull.as_ref().is_none_or(|names| names.contains(&context.name));
+                if !is_pulled_here {
+                    continue;
+                }
+
+                let puller = Puller {
+                    context: Arc::clone(context),
+                    index,
+                    leader: Arc::clone(&leader),
+                    tablets: tablets.clone(),
+                    budget: Arc::clone(&budget),
+                    backlog: Arc::clone(&backlog),
+                    draining: drain.clone(),
+                    puller: owner.clone(),
+                    clock: host.clock.clone(),
+                    has_shared_log,
+                };
+
+                let seed = host.seed(index);
+                pullers.spawn(puller.clone().run(seed).instrument(context.span()));
+                pullers
+                    .spawn(Copier::for_puller(&puller, copy).run(seed).instrument(context.span()));
+                pullers.spawn(pull_adopted(puller, all_streams.clone(), copy, seed));
             }
 
-            let puller = Puller {
-                context: Arc::clone(context),
-                index,
-                leader: Arc::clone(&leader),
-                tablets: tablets.clone(),
-                budget: Arc::clone(&budget),
-                backlog: Arc::clone(&backlog),
-                draining: drain.clone(),
-                puller: owner.clone(),
-                clock: host.clock.clone(),
-                has_shared_log,
+            let (checks, table_checks) = watch::channel(TableChecks::default());
+            let inspector = Inspector {
+                table_checks,
+                local_leader: local_leader.as_ref().map(|local_leader| local_leader.view.clone()),
+                streams: all_streams,
+                budget,
+                clock: host.clock,
             };
 
-            let seed = host.seed(index);
-            pullers.spawn(puller.clone().run(seed).instrument(context.span()));
-            pullers.spawn(Copier::for_puller(&puller, copy).run(seed).instrument(context.span()));
-            pullers.spawn(pull_adopted(puller, all_streams.clone(), copy, seed));
-        }
-
-        let (checks, table_checks) = watch::channel(TableChecks::default());
-        let inspector = Inspector {
-            table_checks,
-            local_leader: local_leader.as_ref().map(|local_leader| local_leader.view.clone()),
-            streams: all_streams,
-            budget,
-            clock: host.clock,
-        };
-
-        // Checking tables needs the catalog of a PostgreSQL source, and the coordinator's state.
-        let has_postgres_source = streams.iter().any(|stream| stream.source.tables().is_some());
-        if has_postgres_source && let Some(view) = inspector.local_leader.clone() {
-            let checker = TableChecker::new(view, streams, inspector.clock.clone(), checks);
-            pullers.spawn(run_checks(checker, inspector.clone(), drain));
-        }
-        Ok(Self { leader, local_leader, inspector, draining, pullers })
+            // Checking tables needs the catalog of a PostgreSQL source, and the coordinator's state.
+            let has_postgres_source = streams.iter().any(|stream| stream.source.tables().is_some());
+            if has_postgres_source && let Some(view) = inspector.local_leader.clone() {
+                let checker = TableChecker::new(view, streams, inspector.clock.clone(), checks);
+                pullers.spawn(run_checks(checker, inspector.clone(), drain));
+            }
+            Ok(Self { leader, local_leader, inspector, draining, pullers })
+        })
     }
 
     /// Returns the transaction leader that this applier's pullers report to, so that it can be

@@ -1,7 +1,6 @@
 //! The commands. Each module has the arguments of one command or of a few related ones, turns them
 //! into a call to another crate, and prints the result.
 
-pub mod bench;
 pub mod check;
 pub mod config;
 pub mod cut;

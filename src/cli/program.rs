@@ -3,7 +3,7 @@
 
 use crate::command_line::{Cli, Command};
 use crate::commands::{
-    bench, check, config, cut, init, log, promote, repair, run, scan, source, status, switchover,
+    check, config, cut, init, log, promote, repair, run, scan, source, status, switchover,
     uninstall, verify, version,
 };
 use crate::error::CommandError;
@@ -12,6 +12,8 @@ use crate::{documentation, help};
 use clap::FromArgMatches;
 use std::io::{self, Write};
 use std::process::ExitCode;
+use untorn_service::engines::spawn_worker;
+use untorn_tools::bench;
 
 /// Runs the command given on the command line, and returns the exit code. `revision` is the commit
 /// that the program was built from.
@@ -74,7 +76,10 @@ fn execute(command: Command, revision: &str) -> Result<ExitCode, CommandError> {
         }
         Command::Trim(args) => block_on(repair::trim(&args, out))?,
 
-        Command::Bench(benchmark) => block_on(bench::run(benchmark, out))?,
+        Command::Bench(benchmark) => {
+            let running = bench::run(benchmark, out, spawn_worker);
+            block_on(async { running.await.map_err(CommandError::other) })?;
+        }
         Command::Completions { shell } => documentation::completions(shell, out)?,
         Command::Man => documentation::manual(out)?,
         Command::Version => write!(out, "{}", version::describe(revision))?,

@@ -9,6 +9,7 @@ use crate::limits::{
     CONSOLE_CROWDED_LOGIN_TIMEOUT, CONSOLE_DRAIN_TIMEOUT, CONSOLE_FAILED_LOGIN_DELAY,
     CONSOLE_LOGIN_TIMEOUT, CONSOLE_LOGINS_MAX, CONSOLE_STALL_TIMEOUT,
 };
+use futures::future::BoxFuture;
 use socket2::{SockRef, TcpKeepalive};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,16 +33,22 @@ pub(super) type LoggedIn = Arc<Notify>;
 impl Console {
     /// Serves clients until `stop` completes, then interrupts running statements and tells the
     /// clients why.
-    pub async fn serve(self: Arc<Self>, listeners: Listeners, stop: impl Future<Output = ()>) {
-        let stop = async {
-            stop.await;
-            self.stopping.cancel();
-        };
-        tokio::join!(
-            stop,
-            self.accept(listeners.postgres, wire::serve),
-            self.accept(listeners.http, http::serve)
-        );
+    pub fn serve(
+        self: Arc<Self>,
+        listeners: Listeners,
+        stop: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let stop = async {
+                stop.await;
+                self.stopping.cancel();
+            };
+            tokio::join!(
+                stop,
+                self.accept(listeners.postgres, wire::serve),
+                self.accept(listeners.http, http::serve)
+            );
+        })
     }
 
     /// Accepts connections until the console stops, and runs `serve` in a new task for each.

@@ -4,6 +4,7 @@ use super::connect::Target;
 use super::error::Failure;
 use super::sql::Sql;
 use super::{pool, settings};
+use futures::future::BoxFuture;
 
 impl Target {
     /// Opens a SQL session with the settings that give values the same text form in every session.
@@ -12,14 +13,19 @@ impl Target {
     }
 
     /// Like [`Self::sql`], with additional settings.
-    pub async fn sql_with(&self, overrides: &[(&str, &str)]) -> Result<Sql, Failure> {
-        let (mut sql, pid) = self.open::<Sql>().await?;
-        // This check must come first, or the settings could leak to a pooler's other clients.
-        pool::reject_transaction_pooler(self, &mut sql, pid).await?;
-        sql.text(&settings::statement(overrides)).await?;
-        if let Some(timeline) = &self.timeline {
-            timeline.check(&sql).await?;
-        }
-        Ok(sql)
+    pub fn sql_with<'a>(
+        &'a self,
+        overrides: &'a [(&'a str, &'a str)],
+    ) -> BoxFuture<'a, Result<Sql, Failure>> {
+        Box::pin(async move {
+            let (mut sql, pid) = self.open::<Sql>().await?;
+            // This check must come first, or the settings could leak to a pooler's other clients.
+            pool::reject_transaction_pooler(self, &mut sql, pid).await?;
+            sql.text(&settings::statement(overrides)).await?;
+            if let Some(timeline) = &self.timeline {
+                timeline.check(&sql).await?;
+            }
+            Ok(sql)
+        })
     }
 }

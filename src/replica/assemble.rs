@@ -32,11 +32,11 @@ use untorn_store::staging::Staging;
 impl PostgresReplica {
     /// Creates a tablet that stages in `staging` and applies to `servers`.
     #[must_use]
-    pub fn new(staging: impl Staging + 'static, servers: Servers, options: ReplicaOptions) -> Self {
+    pub fn new(staging: Arc<dyn Staging>, servers: Servers, options: ReplicaOptions) -> Self {
         // A joint commit uses prepared transactions, which are always durable.
         let synchronous_commit = options.synchronous_commit || servers.targets().count() > 1;
         let options = ReplicaOptions { synchronous_commit, ..options };
-        Self::assemble(Shared::new(Arc::new(staging), Arc::new(servers), options, None))
+        Self::assemble(Shared::new(staging, Arc::new(servers), options, None))
     }
 
     /// Makes the schema of every server follow those of these sources. Call it directly after

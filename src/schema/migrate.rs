@@ -14,6 +14,7 @@ use crate::goal::Stage;
 use crate::object::Id;
 use crate::scope::{Baseline, Extent, Scope, Sources};
 use crate::steps::Build;
+use futures::future::BoxFuture;
 use passes::change;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -73,54 +74,58 @@ impl Outcome {
 /// unquoted name of untorn's role.
 ///
 /// An object that cannot be changed causes no error, and is recorded for [`crate::differences()`].
-pub async fn migrate(
-    sql: &mut Sql,
-    describer: &mut Describer,
-    (sources, extent): (&Sources, Extent<'_>),
-    role: &str,
-    stage: &Stage,
-) -> Result<Outcome, Failure> {
-    let migrated = describe_and_change(sql, describer, sources, extent, stage).await;
-    // The describer is used again later, so its focus must end even after an error.
-    describer.end_focus();
-    let (initial, scope, mut outcome) = migrated?;
+pub fn migrate<'a>(
+    sql: &'a mut Sql,
+    describer: &'a mut Describer,
+    (sources, extent): (&'a Sources, Extent<'a>),
+    role: &'a str,
+    stage: &'a Stage,
+) -> BoxFuture<'a, Result<Outcome, Failure>> {
+    Box::pin(async move {
+        let migrated = describe_and_change(sql, describer, sources, extent, stage).await;
+        // The describer is used again later, so its focus must end even after an error.
+        describer.end_focus();
+        let (initial, scope, mut outcome) = migrated?;
 
-    // Choose the objects whose access is compared with the sources'.
-    let changed = access::changed_names(&initial, describer.catalog());
-    let guarded = match stage {
-        Stage::CaughtUp | Stage::Access => scope.clone(),
-        Stage::Copies { tables, .. } => {
-            outcome.unguarded = changed.into_iter().chain(tables.keys().cloned()).collect();
-            return Ok(outcome);
+        // Choose the objects whose access is compared with the sources'.
+        let changed = access::changed_names(&initial, describer.catalog());
+        let guarded = match stage {
+            Stage::CaughtUp | Stage::Access => scope.clone(),
+            Stage::Copies { tables, .. } => {
+                outcome.unguarded = changed.into_iter().chain(tables.keys().cloned()).collect();
+                return Ok(outcome);
+            }
+            // At the other stages, the sources' catalogs may be ahead of the rows. An object that the
+            // migration has not touched must not be closed because it differs from them.
+            _ => Scope(Some(changed)),
+        };
+
+        let is_caught_up = matches!(stage, Stage::CaughtUp);
+        let migrated = Arc::clone(describer.catalog());
+        outcome.access =
+            Some(access::restrict(sql, describer, sources, guarded, is_caught_up).await?);
+        let replica = Arc::clone(describer.catalog());
+        if is_caught_up && !Arc::ptr_eq(&migrated, &replica) {
+            // The migration may have granted privileges on a closed object, which have just been
+            // revoked again. Only the net change counts.
+            outcome.has_changed = replica != initial;
         }
-        // At the other stages, the sources' catalogs may be ahead of the rows. An object that the
-        // migration has not touched must not be closed because it differs from them.
-        _ => Scope(Some(changed)),
-    };
 
-    let is_caught_up = matches!(stage, Stage::CaughtUp);
-    let migrated = Arc::clone(describer.catalog());
-    outcome.access = Some(access::restrict(sql, describer, sources, guarded, is_caught_up).await?);
-    let replica = Arc::clone(describer.catalog());
-    if is_caught_up && !Arc::ptr_eq(&migrated, &replica) {
-        // The migration may have granted privileges on a closed object, which have just been
-        // revoked again. Only the net change counts.
-        outcome.has_changed = replica != initial;
-    }
-
-    let is_complete = is_caught_up && matches!(extent, Extent::Changed(_));
-    let is_settled =
-        !outcome.has_changed && outcome.builds.is_empty() && sources.building.is_empty();
-    // What differs after a migration that found nothing to do is a lasting difference.
-    if is_complete && is_settled {
-        let comparison = compare_scope(sql, sources, &scope, &initial, Some(role)).await?;
-        if outcome.refusal.is_none() {
-            let open = comparison.open.clone();
-            outcome.baseline = Some(Baseline { sources: sources.clone(), replica: initial, open });
+        let is_complete = is_caught_up && matches!(extent, Extent::Changed(_));
+        let is_settled =
+            !outcome.has_changed && outcome.builds.is_empty() && sources.building.is_empty();
+        // What differs after a migration that found nothing to do is a lasting difference.
+        if is_complete && is_settled {
+            let comparison = compare_scope(sql, sources, &scope, &initial, Some(role)).await?;
+            if outcome.refusal.is_none() {
+                let open = comparison.open.clone();
+                outcome.baseline =
+                    Some(Baseline { sources: sources.clone(), replica: initial, open });
+            }
+            outcome.comparison = Some(comparison);
         }
-        outcome.comparison = Some(comparison);
-    }
-    Ok(outcome)
+        Ok(outcome)
+    })
 }
 
 /// Returns the replica's former description, the objects that were examined, and the result of the

@@ -14,6 +14,7 @@ use crate::data_dir::{self, DataDirOwner};
 use crate::direction;
 use crate::error::{REINITIALIZE_REMEDY, ServiceError};
 use daemon::DaemonHealth;
+use futures::future::LocalBoxFuture;
 use log::LogReadError;
 use std::path::Path;
 use std::time::Duration;
@@ -55,16 +56,20 @@ pub struct CheckFindings {
 
 /// Checks a configuration, the data directory, the ports and, if requested, the configured servers.
 /// Changes nothing, except that it writes and deletes one object in a transaction log's bucket.
-pub async fn check(options: &CheckOptions<'_>) -> CheckFindings {
-    let mut findings = CheckFindings::default();
-    match Configuration::load(options.config_file, &config::process_vars()) {
-        Ok(configuration) => Box::pin(findings.check_configuration(configuration, options)).await,
-        Err(errors) => findings.errors = errors,
-    }
-    if let Some(url) = options.daemon {
-        findings.check_daemon(url, options.timeout).await;
-    }
-    findings
+pub fn check<'a>(options: &'a CheckOptions<'a>) -> LocalBoxFuture<'a, CheckFindings> {
+    Box::pin(async move {
+        let mut findings = CheckFindings::default();
+        match Configuration::load(options.config_file, &config::process_vars()) {
+            Ok(configuration) => {
+                Box::pin(findings.check_configuration(configuration, options)).await
+            }
+            Err(errors) => findings.errors = errors,
+        }
+        if let Some(url) = options.daemon {
+            findings.check_daemon(url, options.timeout).await;
+        }
+        findings
+    })
 }
 
 impl CheckFindings {

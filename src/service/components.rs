@@ -284,7 +284,7 @@ fn embedded_tablets(config: &DaemonConfig) -> Result<Tablets, ServiceError> {
         tablets.push(NamedTablet {
             name: name.to_owned(),
             from_key: None,
-            leader: Arc::new(engine),
+            leader: engine.into_leader(),
         });
     }
     Ok(Tablets::new(tablets, true))
@@ -345,7 +345,7 @@ fn postgres_replica(
     let servers = replica_servers(replica)?;
 
     // One engine of the built-in store stages the rows until the servers have applied them.
-    let opened = embedded::start_on([(&*name, staging)], TabletOptions::default());
+    let opened = embedded::start_on(vec![(&*name, staging)], TabletOptions::default());
     let (engines, workers) = opened.map_err(ServiceError::other)?;
     for worker in workers {
         spawn_worker(worker).map_err(ServiceError::StagingThread)?;
@@ -354,7 +354,8 @@ fn postgres_replica(
     let sources = source_targets(config)?;
     let mut tablets = Vec::new();
     for engine in engines {
-        let mut tablet = PostgresReplica::new(engine, servers.clone(), replica_options(replica));
+        let mut tablet =
+            PostgresReplica::new(engine.into_staging(), servers.clone(), replica_options(replica));
         if replica.follow_schema {
             tablet = tablet.following(sources.clone(), Arc::clone(&replica.schemas));
         }

@@ -9,6 +9,7 @@
 use crate::error::ServiceError;
 use crate::log::ConfiguredLog;
 use crate::staging;
+use futures::future::LocalBoxFuture;
 use std::path::Path;
 use untorn_api::access::audit;
 use untorn_api::txn_log::{LogError, Snapshot};
@@ -44,71 +45,79 @@ pub enum MoveOutcome {
 
 /// Moves the log, and the staged rows if either location has a journal for them. After an
 /// interruption, another call completes the move.
-pub async fn move_log(options: &MoveOptions<'_>) -> Result<MoveOutcome, ServiceError> {
-    let mut from = ConfiguredLog::of(options.from).await?;
-    let mut to = ConfiguredLog::destination(options.to)?;
-    let mut replay = from.verified().await?;
-    let destination = to.location.to_string();
+pub fn move_log<'a>(
+    options: &'a MoveOptions<'a>,
+) -> LocalBoxFuture<'a, Result<MoveOutcome, ServiceError>> {
+    Box::pin(async move {
+        let mut from = ConfiguredLog::of(options.from).await?;
+        let mut to = ConfiguredLog::destination(options.to)?;
+        let mut replay = from.verified().await?;
+        let destination = to.location.to_string();
 
-    let moves_rows = from.config.staging.is_some() || to.config.staging.is_some();
-    if moves_rows && !staging::exists(&from.config).await.map_err(ServiceError::other)? {
-        return Err(ServiceError::other(format!(
-            "{} has no staged rows; use the configuration and the machine of the last leader",
-            options.from.display()
-        )));
-    }
-
-    // The destination must be empty, unless it has the result of an earlier run: a log with the
-    // same ID that is at least as new as the seal.
-    if let Some(existing) = to.engine.inspect().await.map_err(ServiceError::other)? {
-        let is_copy = existing.log_id == replay.opened.log_id && from.location != to.location;
-        let follows_seal = replay.moved.as_ref().is_some_and(|seal| existing.epoch >= seal.epoch);
-        if is_copy && follows_seal {
-            return Ok(MoveOutcome::AlreadyMoved { destination });
-        }
-        return Err(ServiceError::other(format!(
-            "{destination} already contains transaction log {}; specify an empty location",
-            existing.log_id
-        )));
-    }
-
-    match &replay.moved {
-        Some(seal) if seal.to != destination && !options.force => {
+        let moves_rows = from.config.staging.is_some() || to.config.staging.is_some();
+        if moves_rows && !staging::exists(&from.config).await.map_err(ServiceError::other)? {
             return Err(ServiceError::other(format!(
-                "the transaction log is sealed, and has moved to {}; copy it from there, or see \
-                 --force",
-                seal.to
+                "{} has no staged rows; use the configuration and the machine of the last leader",
+                options.from.display()
             )));
         }
-        // An earlier run has sealed the log.
-        Some(_) => {}
-        None => {
-            try_writing(&to).await.map_err(ServiceError::other)?;
-            replay = Box::pin(seal(&mut from, replay, &destination)).await?;
+
+        // The destination must be empty, unless it has the result of an earlier run: a log with the
+        // same ID that is at least as new as the seal.
+        if let Some(existing) = to.engine.inspect().await.map_err(ServiceError::other)? {
+            let is_copy = existing.log_id == replay.opened.log_id && from.location != to.location;
+            let follows_seal =
+                replay.moved.as_ref().is_some_and(|seal| existing.epoch >= seal.epoch);
+            if is_copy && follows_seal {
+                return Ok(MoveOutcome::AlreadyMoved { destination });
+            }
+            return Err(ServiceError::other(format!(
+                "{destination} already contains transaction log {}; specify an empty location",
+                existing.log_id
+            )));
         }
-    }
 
-    // Copy the staged rows before the log. Once the new log exists, a daemon can start on it, and
-    // another run of this command considers the move complete.
-    if moves_rows {
-        staging::copy(&from.config, &to.config).await.map_err(|error| {
-            ServiceError::other(format!("{error}; the old log is sealed, so run the command again"))
-        })?;
-    }
+        match &replay.moved {
+            Some(seal) if seal.to != destination && !options.force => {
+                return Err(ServiceError::other(format!(
+                    "the transaction log is sealed, and has moved to {}; copy it from there, or see \
+                 --force",
+                    seal.to
+                )));
+            }
+            // An earlier run has sealed the log.
+            Some(_) => {}
+            None => {
+                try_writing(&to).await.map_err(ServiceError::other)?;
+                replay = Box::pin(seal(&mut from, replay, &destination)).await?;
+            }
+        }
 
-    let (position, state) = replay.coordinator.snapshot().map_err(ServiceError::other)?;
-    let id = &replay.opened.log_id;
-    let epoch = replay.opened.epoch;
-    let restored = to.engine.restore(id, epoch, Snapshot { position, state: state.into() }).await;
-    audit(None, "log copy", &format!("{} to {destination}", from.location), &restored);
-    restored.map_err(|error| {
+        // Copy the staged rows before the log. Once the new log exists, a daemon can start on it, and
+        // another run of this command considers the move complete.
+        if moves_rows {
+            staging::copy(&from.config, &to.config).await.map_err(|error| {
+                ServiceError::other(format!(
+                    "{error}; the old log is sealed, so run the command again"
+                ))
+            })?;
+        }
+
+        let (position, state) = replay.coordinator.snapshot().map_err(ServiceError::other)?;
+        let id = &replay.opened.log_id;
+        let epoch = replay.opened.epoch;
+        let restored =
+            to.engine.restore(id, epoch, Snapshot { position, state: state.into() }).await;
+        audit(None, "log copy", &format!("{} to {destination}", from.location), &restored);
+        restored.map_err(|error| {
         ServiceError::other(format!(
             "{error}; the old log is sealed, so run the command again, or use --force to copy it \
              to another location"
         ))
     })?;
-    to.verified().await?;
-    Ok(MoveOutcome::Moved { destination, log_id: id.clone(), position, epoch })
+        to.verified().await?;
+        Ok(MoveOutcome::Moved { destination, log_id: id.clone(), position, epoch })
+    })
 }
 
 /// Tests write access to the destination, so that missing privileges are detected while the old log

@@ -16,6 +16,7 @@ use crate::data_dir::DataDir;
 use crate::error::{REINITIALIZE_REMEDY, ServiceError};
 use crate::listeners::Listeners;
 use crate::signals::{Signals, wait_until_set};
+use futures::future::LocalBoxFuture;
 use replicator::Replicator;
 use restart::Restart;
 use std::future::Future;
@@ -60,21 +61,26 @@ pub struct RunOptions {
 ///
 /// # Errors
 /// A human-readable description of what failed, at startup or later.
-pub async fn run(config: DaemonConfig, options: RunOptions) -> Result<(), ServiceError> {
-    let mut signals = Signals::new()?;
-    let mut restart = Restart::new(&config)?;
-    let current = tokio::select! {
-        current = restart.current_config() => current?,
-        () = signals.terminated() => return Ok(()),
-    };
+pub fn run(
+    config: DaemonConfig,
+    options: RunOptions,
+) -> LocalBoxFuture<'static, Result<(), ServiceError>> {
+    Box::pin(async move {
+        let mut signals = Signals::new()?;
+        let mut restart = Restart::new(&config)?;
+        let current = tokio::select! {
+            current = restart.current_config() => current?,
+            () = signals.terminated() => return Ok(()),
+        };
 
-    let result = tokio::select! {
-        result = Box::pin(serve(&current, options, signals)) => result,
-        error = restart.when_outdated(&current) => return Err(error),
-    };
+        let result = tokio::select! {
+            result = Box::pin(serve(&current, options, signals)) => result,
+            error = restart.when_outdated(&current) => return Err(error),
+        };
 
-    // A failover of the replica's server can end the daemon before `when_outdated` notices it.
-    result.map_err(|error| restart.after_failure(&current).unwrap_or(error))
+        // A failover of the replica's server can end the daemon before `when_outdated` notices it.
+        result.map_err(|error| restart.after_failure(&current).unwrap_or(error))
+    })
 }
 
 /// Runs the daemon for one direction of replication: starts it, serves requests, and shuts it down.
@@ -164,7 +170,7 @@ async fn serve(
         inspect,
         health.clone(),
         installation::of(config),
-        wait_until_set(stopped),
+        Box::pin(wait_until_set(stopped)),
     );
     let servers = async {
         tokio::try_join!(serve_admin, serve_metrics, serve_leader, serve_console).map(|_| ())

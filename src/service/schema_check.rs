@@ -4,6 +4,7 @@
 use crate::components::source_targets;
 use crate::direction;
 use crate::error::ServiceError;
+use futures::future::LocalBoxFuture;
 use std::path::Path;
 use std::sync::Arc;
 use untorn_daemon::config::{DaemonConfig, PostgresReplicaConfig, ReplicaConfig};
@@ -11,36 +12,39 @@ use untorn_pg_client::{Failure, Target};
 use untorn_schema::{Difference, SourceCatalogs, Watch, differences};
 
 /// Returns the differences at all of the replica's servers, including harmless ones.
-pub async fn compare(config_file: &Path) -> Result<Vec<Difference>, ServiceError> {
-    let config = direction::load(config_file).await?;
-    let replica = comparable_replica(&config)?;
+pub fn compare(config_file: &Path) -> LocalBoxFuture<'_, Result<Vec<Difference>, ServiceError>> {
+    Box::pin(async move {
+        let config = direction::load(config_file).await?;
+        let replica = comparable_replica(&config)?;
 
-    // The expected schema is merged from all sources, so read all of them first.
-    let mut catalogs = SourceCatalogs::new();
-    let mut roles = Vec::new();
-    for target in source_targets(&config)? {
-        let mut watch = Watch::new(target.clone());
-        let catalog = watch.read().await.map_err(|failure| read_failed(&target, &failure))?;
-        catalogs.insert(target.name().to_owned(), catalog);
-        roles.extend(watch.roles());
-    }
-
-    let mut all_differences = Vec::new();
-    for server in &replica.servers {
-        let target = Target::parse(&server.name, server.url.expose(), server.password_file.clone())
-            .map_err(ServiceError::other)?;
-        let expected = (catalogs.clone(), Arc::clone(&replica.schemas));
-        let at_server = differences(&target, expected, &roles, replica.follow_schema)
-            .await
-            .map_err(|failure| read_failed(&target, &failure))?;
-        for mut difference in at_server {
-            if replica.servers.len() > 1 {
-                difference.object = format!("{} at {}", difference.object, server.name);
-            }
-            all_differences.push(difference);
+        // The expected schema is merged from all sources, so read all of them first.
+        let mut catalogs = SourceCatalogs::new();
+        let mut roles = Vec::new();
+        for target in source_targets(&config)? {
+            let mut watch = Watch::new(target.clone());
+            let catalog = watch.read().await.map_err(|failure| read_failed(&target, &failure))?;
+            catalogs.insert(target.name().to_owned(), catalog);
+            roles.extend(watch.roles());
         }
-    }
-    Ok(all_differences)
+
+        let mut all_differences = Vec::new();
+        for server in &replica.servers {
+            let target =
+                Target::parse(&server.name, server.url.expose(), server.password_file.clone())
+                    .map_err(ServiceError::other)?;
+            let expected = (catalogs.clone(), Arc::clone(&replica.schemas));
+            let at_server = differences(&target, expected, &roles, replica.follow_schema)
+                .await
+                .map_err(|failure| read_failed(&target, &failure))?;
+            for mut difference in at_server {
+                if replica.servers.len() > 1 {
+                    difference.object = format!("{} at {}", difference.object, server.name);
+                }
+                all_differences.push(difference);
+            }
+        }
+        Ok(all_differences)
+    })
 }
 
 /// Returns the replica's configuration, or an error if its schema cannot be compared.

@@ -38,6 +38,7 @@ use crate::files::write_configuration;
 use crate::passwords::Passwords;
 use crate::user::User;
 use context::Context;
+use futures::future::LocalBoxFuture;
 use installed::Installed;
 use model::{IS_PROMOTED, Model};
 use plan::Plan;
@@ -52,44 +53,46 @@ use way_back::{set_up_replica, set_up_source};
 ///
 /// The caller should check the configuration afterward, because only that shows whether the
 /// daemon's logins work.
-pub async fn init(
-    options: &InitOptions,
-    user: &dyn User,
-    out: &mut impl Write,
-) -> Result<(), SetupError> {
-    let mut run = Box::pin(Run::connect(options, user)).await?;
-    let mut plan = run.rehearse().await?;
-    if options.dry_run {
-        // A dry run prints the SQL even if an obstacle then makes the command fail.
-        plan.print_sql(&run.context, out)?;
-        plan.check()?;
-    } else {
-        plan.check()?;
-        plan.print_summary(out)?;
-    }
+pub fn init<'a>(
+    options: &'a InitOptions,
+    user: &'a dyn User,
+    out: &'a mut dyn Write,
+) -> LocalBoxFuture<'a, Result<(), SetupError>> {
+    Box::pin(async move {
+        let mut run = Box::pin(Run::connect(options, user)).await?;
+        let mut plan = run.rehearse().await?;
+        if options.dry_run {
+            // A dry run prints the SQL even if an obstacle then makes the command fail.
+            plan.print_sql(&run.context, out)?;
+            plan.check()?;
+        } else {
+            plan.check()?;
+            plan.print_summary(out)?;
+        }
 
-    if !plan.has_changes() {
-        writeln!(out, "nothing to change")?;
-        return Ok(());
-    }
-    if options.dry_run {
-        return Ok(());
-    }
-    out.flush()?;
-    user.confirm("Make these changes? (--dry-run prints their SQL)")?;
+        if !plan.has_changes() {
+            writeln!(out, "nothing to change")?;
+            return Ok(());
+        }
+        if options.dry_run {
+            return Ok(());
+        }
+        out.flush()?;
+        user.confirm("Make these changes? (--dry-run prints their SQL)")?;
 
-    // Nothing could be rehearsed in a missing database, so the second plan may have new warnings.
-    if let Some(complete_plan) = run.create_databases().await? {
-        let printed = plan.warnings();
-        let mut warnings = complete_plan.warnings();
-        warnings.retain(|warning| !printed.contains(warning));
-        print_first_warnings(&warnings, "untorn init --dry-run", out)?;
-        plan = complete_plan;
-    }
+        // Nothing could be rehearsed in a missing database, so the second plan may have new warnings.
+        if let Some(complete_plan) = run.create_databases().await? {
+            let printed = plan.warnings();
+            let mut warnings = complete_plan.warnings();
+            warnings.retain(|warning| !printed.contains(warning));
+            print_first_warnings(&warnings, "untorn init --dry-run", out)?;
+            plan = complete_plan;
+        }
 
-    let warnings = Box::pin(run.apply(&plan)).await?;
-    print_first_warnings(&warnings, "untorn verify --schema", out)?;
-    Ok(())
+        let warnings = Box::pin(run.apply(&plan)).await?;
+        print_first_warnings(&warnings, "untorn verify --schema", out)?;
+        Ok(())
+    })
 }
 
 /// Combines the options with an existing configuration. The caller fills in `way_back`, which

@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use untorn_api::promotion::{Gap, PromotedSequence, PromotedSource, RemainingStep, Report};
 use untorn_core::pg_text::lsn::lsn;
 
-pub fn write_report(report: &Report, out: &mut impl Write) -> io::Result<()> {
+pub fn write_report(report: &Report, out: &mut dyn Write) -> io::Result<()> {
     write_headline(report, out)?;
     for source in &report.sources {
         write_source(source, out)?;
@@ -29,7 +29,7 @@ pub fn write_report(report: &Report, out: &mut impl Write) -> io::Result<()> {
     write_steps("the replica", &report.remaining_steps, out)
 }
 
-fn write_headline(report: &Report, out: &mut impl Write) -> io::Result<()> {
+fn write_headline(report: &Report, out: &mut dyn Write) -> io::Result<()> {
     let Report { promoted_at, missing_committed, missing_prepared, .. } = report;
     let is_promoted = !promoted_at.is_empty();
     let state =
@@ -46,7 +46,7 @@ fn write_headline(report: &Report, out: &mut impl Write) -> io::Result<()> {
     )
 }
 
-fn write_source(source: &PromotedSource, out: &mut impl Write) -> io::Result<()> {
+fn write_source(source: &PromotedSource, out: &mut dyn Write) -> io::Result<()> {
     let name = &source.name;
     if source.complete_through == 0 {
         return writeln!(out, "{name}: its position is unknown");
@@ -55,7 +55,7 @@ fn write_source(source: &PromotedSource, out: &mut impl Write) -> io::Result<()>
     writeln!(out, "{name}: accounted for up to {}{suffix}", lsn(source.complete_through))
 }
 
-pub(crate) fn write_warnings(warnings: &[String], out: &mut impl Write) -> io::Result<()> {
+pub(crate) fn write_warnings(warnings: &[String], out: &mut dyn Write) -> io::Result<()> {
     for warning in warnings {
         writeln!(out, "warning: {warning}")?;
     }
@@ -63,7 +63,7 @@ pub(crate) fn write_warnings(warnings: &[String], out: &mut impl Write) -> io::R
 }
 
 /// Prints what may keep the application from working on the replica, with the remedies.
-pub(crate) fn write_gaps(gaps: &[Gap], out: &mut impl Write) -> io::Result<()> {
+pub(crate) fn write_gaps(gaps: &[Gap], out: &mut dyn Write) -> io::Result<()> {
     for Gap { description, remedy, sql, .. } in gaps {
         writeln!(out, "gap: {description}; {remedy}{}", if sql.is_empty() { "" } else { ":" })?;
         for line in sql.lines() {
@@ -77,7 +77,7 @@ pub(crate) fn write_gaps(gaps: &[Gap], out: &mut impl Write) -> io::Result<()> {
 pub(crate) fn write_steps(
     server: &str,
     steps: &[RemainingStep],
-    out: &mut impl Write,
+    out: &mut dyn Write,
 ) -> io::Result<()> {
     if !steps.is_empty() {
         writeln!(out, "left to an administrator of {server} (see --administrator):")?;

@@ -4,6 +4,7 @@
 use crate::error::SetupError;
 use crate::limits::{DAEMON_EXIT_WAIT_MAX, RETIRE_POLL_INTERVAL};
 use crate::user::User;
+use futures::future::LocalBoxFuture;
 use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
@@ -27,52 +28,59 @@ pub struct RetireOptions<'a> {
 ///
 /// # Errors
 /// A slot may remain that nobody reads.
-pub async fn retire(
-    options: &RetireOptions<'_>,
-    user: &dyn User,
-    out: &mut impl Write,
-) -> Result<(), SetupError> {
-    let file = options.config_file;
-    let vars = config::process_vars();
-    let data_dir = Configuration::data_dir(file, &vars)?;
-    if let Some(slots) = options.removed_slots {
-        SlotList::restore(&data_dir, slots).map_err(SetupError::other)?;
-    }
-
-    // A daemon that never started, perhaps for lack of a password file, has created no slots. So a
-    // missing data directory is checked for before an invalid configuration is reported. If rows
-    // are staged in the log, the directory is only scratch space, and its absence proves nothing.
-    let config = Configuration::load(file, &vars).and_then(Configuration::daemon);
-    let is_scratch = config.as_ref().is_ok_and(|config| config.staging.is_some());
-    if !is_scratch && !data_dir.try_exists().map_err(SetupError::other)? {
-        let data_dir = data_dir.display();
-        return Ok(writeln!(out, "nothing to drop: untorn never ran in {data_dir}")?);
-    }
-    if let Ok(config) = &config {
-        user.confirm_for(config, "Drop all its slots? Replicating again then needs a new copy.")?;
-    }
-
-    let deadline = Instant::now() + options.timeout.min(DAEMON_EXIT_WAIT_MAX);
-    let outcomes = async {
-        let config = direction::current(&config?).await?;
-        while let Some(owner) = DataDirOwner::of(&data_dir) {
-            if Instant::now() >= deadline {
-                return Err(SetupError::other(format!("untorn is running{owner}; stop it first")));
-            }
-            sleep(RETIRE_POLL_INTERVAL).await;
+pub fn retire<'a>(
+    options: &'a RetireOptions<'a>,
+    user: &'a dyn User,
+    out: &'a mut dyn Write,
+) -> LocalBoxFuture<'a, Result<(), SetupError>> {
+    Box::pin(async move {
+        let file = options.config_file;
+        let vars = config::process_vars();
+        let data_dir = Configuration::data_dir(file, &vars)?;
+        if let Some(slots) = options.removed_slots {
+            SlotList::restore(&data_dir, slots).map_err(SetupError::other)?;
         }
-        Box::pin(slots::retire(&config, settings(&config), deadline))
-            .await
-            .map_err(SetupError::other)
-    };
-    let outcomes = outcomes.await.inspect_err(|_| warn_of_listed_slots(&data_dir, user))?;
-    print_outcomes(&outcomes, out)
+
+        // A daemon that never started, perhaps for lack of a password file, has created no slots. So a
+        // missing data directory is checked for before an invalid configuration is reported. If rows
+        // are staged in the log, the directory is only scratch space, and its absence proves nothing.
+        let config = Configuration::load(file, &vars).and_then(Configuration::daemon);
+        let is_scratch = config.as_ref().is_ok_and(|config| config.staging.is_some());
+        if !is_scratch && !data_dir.try_exists().map_err(SetupError::other)? {
+            let data_dir = data_dir.display();
+            return Ok(writeln!(out, "nothing to drop: untorn never ran in {data_dir}")?);
+        }
+        if let Ok(config) = &config {
+            user.confirm_for(
+                config,
+                "Drop all its slots? Replicating again then needs a new copy.",
+            )?;
+        }
+
+        let deadline = Instant::now() + options.timeout.min(DAEMON_EXIT_WAIT_MAX);
+        let outcomes = async {
+            let config = direction::current(&config?).await?;
+            while let Some(owner) = DataDirOwner::of(&data_dir) {
+                if Instant::now() >= deadline {
+                    return Err(SetupError::other(format!(
+                        "untorn is running{owner}; stop it first"
+                    )));
+                }
+                sleep(RETIRE_POLL_INTERVAL).await;
+            }
+            Box::pin(slots::retire(&config, settings(&config), deadline))
+                .await
+                .map_err(SetupError::other)
+        };
+        let outcomes = outcomes.await.inspect_err(|_| warn_of_listed_slots(&data_dir, user))?;
+        print_outcomes(&outcomes, out)
+    })
 }
 
 /// Prints a line for each slot, and fails if any is left.
 fn print_outcomes(
     outcomes: &[(ListedSlot, Outcome)],
-    out: &mut impl Write,
+    out: &mut dyn Write,
 ) -> Result<(), SetupError> {
     let mut left = 0;
     for (slot, outcome) in outcomes {

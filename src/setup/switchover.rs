@@ -28,6 +28,7 @@ pub use options::{Clients, RejoinOptions, ReversalOptions, SwitchoverOptions};
 use crate::error::SetupError;
 use crate::user::User;
 use demotion::Demotion;
+use futures::future::LocalBoxFuture;
 use output::line_by_line;
 use preflight::OldRows;
 use reversal::{NewReplica, Reversal, Stage};
@@ -36,52 +37,54 @@ use untorn_api::promotion::PromoteAction;
 use untorn_service::signals::Signals;
 
 /// Reverses the direction without loss, or continues a switchover that was interrupted.
-pub async fn switchover(
-    options: &SwitchoverOptions,
-    user: &dyn User,
-    out: &mut impl Write,
-) -> Result<(), SetupError> {
-    if let Some(file) = &options.back_file {
-        return Box::pin(back_file::switchover(file, options, user, out)).await;
-    }
-    let out = &mut line_by_line(out);
-    let (mut reversal, stage) = Box::pin(Reversal::connect(&options.common, user)).await?;
-    let old = reversal.old_name();
-    let new = reversal.new_name();
+pub fn switchover<'a>(
+    options: &'a SwitchoverOptions,
+    user: &'a dyn User,
+    out: &'a mut dyn Write,
+) -> LocalBoxFuture<'a, Result<(), SetupError>> {
+    Box::pin(async move {
+        if let Some(file) = &options.back_file {
+            return Box::pin(back_file::switchover(file, options, user, out)).await;
+        }
+        let out = &mut line_by_line(out);
+        let (mut reversal, stage) = Box::pin(Reversal::connect(&options.common, user)).await?;
+        let old = reversal.old_name();
+        let new = reversal.new_name();
 
-    // With `--to`, repeating a finished switchover does not switch back.
-    let is_to_old = match &options.to {
-        Some(name) => reversal.is_old(name)?,
-        None => false,
-    };
+        // With `--to`, repeating a finished switchover does not switch back.
+        let is_to_old = match &options.to {
+            Some(name) => reversal.is_old(name)?,
+            None => false,
+        };
 
-    match stage {
-        Stage::Replicating if reversal.old[0].rejects_writes().await? => {
-            Err(SetupError::other(format!(
-                "{old} is recorded as the primary, but rejects writes, as if its server had lost \
+        match stage {
+            Stage::Replicating if reversal.old[0].rejects_writes().await? => {
+                Err(SetupError::other(format!(
+                    "{old} is recorded as the primary, but rejects writes, as if its server had lost \
                  the promotion; run `untorn promote --accept-loss` to return to {new}, and then \
                  `untorn rejoin`"
-            )))
-        }
-        Stage::Replicating if is_to_old => {
-            reversal.let_application_back(out).await?;
-            Ok(writeln!(out, "the primary is already {old}")?)
-        }
-        Stage::Replicating => Box::pin(begin(&mut reversal, options, out)).await,
-        _ if is_to_old || options.only_check => Err(SetupError::other(format!(
-            "{new} has been promoted, and {old} is not its replica yet; finish with `untorn \
+                )))
+            }
+            Stage::Replicating if is_to_old => {
+                reversal.let_application_back(out).await?;
+                Ok(writeln!(out, "the primary is already {old}")?)
+            }
+            Stage::Replicating => Box::pin(begin(&mut reversal, options, out)).await,
+            _ if is_to_old || options.only_check => Err(SetupError::other(format!(
+                "{new} has been promoted, and {old} is not its replica yet; finish with `untorn \
              switchover`, or after a failover with `untorn rejoin`"
-        ))),
-        Stage::Promoted => Box::pin(resume(&mut reversal, options, out)).await,
-        Stage::Recorded(replica) => reversal.finish(replica, out).await,
-    }
+            ))),
+            Stage::Promoted => Box::pin(resume(&mut reversal, options, out)).await,
+            Stage::Recorded(replica) => reversal.finish(replica, out).await,
+        }
+    })
 }
 
 /// Performs a whole switchover, while the old direction still replicates.
 async fn begin(
     reversal: &mut Reversal<'_>,
     options: &SwitchoverOptions,
-    out: &mut impl Write,
+    out: &mut dyn Write,
 ) -> Result<(), SetupError> {
     let old = reversal.old_name();
     let new = reversal.new_name();
@@ -115,7 +118,7 @@ async fn begin(
 async fn resume(
     reversal: &mut Reversal<'_>,
     options: &SwitchoverOptions,
-    out: &mut impl Write,
+    out: &mut dyn Write,
 ) -> Result<(), SetupError> {
     let old = reversal.old_name();
     let new = reversal.new_name();
@@ -148,34 +151,36 @@ async fn resume(
 
 /// Makes the old primary the replica after `untorn promote`. Its commits that never arrived are
 /// saved in `untorn.missing`, and its rows are then replaced.
-pub async fn rejoin(
-    options: &RejoinOptions,
-    user: &dyn User,
-    out: &mut impl Write,
-) -> Result<(), SetupError> {
-    let out = &mut line_by_line(out);
-    let (mut reversal, stage) = Box::pin(Reversal::connect(&options.common, user)).await?;
-    let old = reversal.old_name();
-    let new = reversal.new_name();
-    match stage {
-        Stage::Replicating => {
-            return Ok(writeln!(
-                out,
-                "nothing to do: the primary is {old}, and {new} has not been promoted"
-            )?);
+pub fn rejoin<'a>(
+    options: &'a RejoinOptions,
+    user: &'a dyn User,
+    out: &'a mut dyn Write,
+) -> LocalBoxFuture<'a, Result<(), SetupError>> {
+    Box::pin(async move {
+        let out = &mut line_by_line(out);
+        let (mut reversal, stage) = Box::pin(Reversal::connect(&options.common, user)).await?;
+        let old = reversal.old_name();
+        let new = reversal.new_name();
+        match stage {
+            Stage::Replicating => {
+                return Ok(writeln!(
+                    out,
+                    "nothing to do: the primary is {old}, and {new} has not been promoted"
+                )?);
+            }
+            Stage::Recorded(replica) => return reversal.finish(replica, out).await,
+            Stage::Promoted => {}
         }
-        Stage::Recorded(replica) => return reversal.finish(replica, out).await,
-        Stage::Promoted => {}
-    }
 
-    reversal.check_shards(OldRows::Replaced).await?;
-    let question =
-        format!("Lock the application out of {old}, and replace its rows with those of {new}?");
-    reversal.user.confirm_for(&reversal.before.config, &question)?;
+        reversal.check_shards(OldRows::Replaced).await?;
+        let question =
+            format!("Lock the application out of {old}, and replace its rows with those of {new}?");
+        reversal.user.confirm_for(&reversal.before.config, &question)?;
 
-    let demoted = Box::pin(demote_after_failover(&mut reversal, options, out)).await;
-    let replica = demoted.map_err(SetupError::unfinished)?;
-    reversal.finish(replica, out).await
+        let demoted = Box::pin(demote_after_failover(&mut reversal, options, out)).await;
+        let replica = demoted.map_err(SetupError::unfinished)?;
+        reversal.finish(replica, out).await
+    })
 }
 
 /// Makes the old primary the replica. The two sides may have diverged, so its rows are always
@@ -183,7 +188,7 @@ pub async fn rejoin(
 async fn demote_after_failover(
     reversal: &mut Reversal<'_>,
     options: &RejoinOptions,
-    out: &mut impl Write,
+    out: &mut dyn Write,
 ) -> Result<NewReplica, SetupError> {
     reversal.lock_out().await?;
     writeln!(out, "locked the application out of {}", reversal.old_name())?;

@@ -21,6 +21,7 @@ use crate::limits::{
 };
 use crate::user::User;
 use configured::Configured;
+use futures::future::LocalBoxFuture;
 use plan::Plan;
 use server::{Server, Side};
 use std::io::Write;
@@ -46,57 +47,62 @@ pub struct UninstallOptions {
 }
 
 /// Prints the SQL that removes untorn, and runs it once the user has confirmed.
-pub async fn uninstall(
-    options: &UninstallOptions,
-    user: &dyn User,
-    out: &mut impl Write,
-) -> Result<(), SetupError> {
-    let mut servers = connect(options).await?;
-    let configured = Configured::read(&options.config, &mut servers)?;
-    way_back::add(&mut servers, &configured).await?;
-    if !options.dry_run {
-        wait_for_daemons(&servers, &configured, options.timeout).await?;
-    }
+pub fn uninstall<'a>(
+    options: &'a UninstallOptions,
+    user: &'a dyn User,
+    out: &'a mut dyn Write,
+) -> LocalBoxFuture<'a, Result<(), SetupError>> {
+    Box::pin(async move {
+        let mut servers = connect(options).await?;
+        let configured = Configured::read(&options.config, &mut servers)?;
+        way_back::add(&mut servers, &configured).await?;
+        if !options.dry_run {
+            wait_for_daemons(&servers, &configured, options.timeout).await?;
+        }
 
-    // These plans are only shown. `clean` plans again before it changes a database.
-    let mut plans = Vec::new();
-    for (index, server) in servers.iter().enumerate() {
-        plans.push(plan(server, &servers[..index]).await?);
-    }
-    let steps_shown = if options.dry_run { usize::MAX } else { UNINSTALL_SHOWN_MAX };
-    for (server, plan) in servers.iter().zip(&plans) {
-        plan.show(server, steps_shown, out)?;
-    }
-    for warning in &configured.warnings {
-        writeln!(out, "-- warning: {warning}")?;
-    }
-    if plans.iter().all(Plan::is_empty) {
-        return Ok(writeln!(out, "nothing to remove")?);
-    }
-    if options.dry_run {
-        return Ok(());
-    }
-    out.flush()?;
-    if user.is_asked() {
-        user.confirm("Make these changes? Replicating again then needs a new copy.")?;
-        // A daemon may have started while the question was open.
-        wait_for_daemons(&servers, &configured, options.timeout).await?;
-    }
-
-    for (index, server) in servers.iter().enumerate() {
-        clean(server, &servers[..index], user).await.map_err(|error| {
-            SetupError::other(format!("{error}\nrun the command again to finish"))
-        })?;
-        // With a way back, each database is cleaned twice, and reported after the second time.
-        if servers[index + 1..].iter().all(|later| later.target.label() != server.target.label()) {
-            writeln!(out, "{}: done", server.target.label())?;
+        // These plans are only shown. `clean` plans again before it changes a database.
+        let mut plans = Vec::new();
+        for (index, server) in servers.iter().enumerate() {
+            plans.push(plan(server, &servers[..index]).await?);
+        }
+        let steps_shown = if options.dry_run { usize::MAX } else { UNINSTALL_SHOWN_MAX };
+        for (server, plan) in servers.iter().zip(&plans) {
+            plan.show(server, steps_shown, out)?;
+        }
+        for warning in &configured.warnings {
+            writeln!(out, "-- warning: {warning}")?;
+        }
+        if plans.iter().all(Plan::is_empty) {
+            return Ok(writeln!(out, "nothing to remove")?);
+        }
+        if options.dry_run {
+            return Ok(());
         }
         out.flush()?;
-    }
-    if let Some(files) = configured.files() {
-        writeln!(out, "{files}")?;
-    }
-    Ok(())
+        if user.is_asked() {
+            user.confirm("Make these changes? Replicating again then needs a new copy.")?;
+            // A daemon may have started while the question was open.
+            wait_for_daemons(&servers, &configured, options.timeout).await?;
+        }
+
+        for (index, server) in servers.iter().enumerate() {
+            clean(server, &servers[..index], user).await.map_err(|error| {
+                SetupError::other(format!("{error}\nrun the command again to finish"))
+            })?;
+            // With a way back, each database is cleaned twice, and reported after the second time.
+            if servers[index + 1..]
+                .iter()
+                .all(|later| later.target.label() != server.target.label())
+            {
+                writeln!(out, "{}: done", server.target.label())?;
+            }
+            out.flush()?;
+        }
+        if let Some(files) = configured.files() {
+            writeln!(out, "{files}")?;
+        }
+        Ok(())
+    })
 }
 
 async fn connect(options: &UninstallOptions) -> Result<Vec<Server>, SetupError> {

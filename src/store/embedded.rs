@@ -14,6 +14,7 @@
 use super::engine::{Engine, TabletOptions, Worker, start};
 use super::fragments::{FragmentSizes, FragmentedStore};
 use super::journal::Journaled;
+use super::staging::Staging;
 use super::store::{Read, Scanned, Space, Store, StoreBatch, StoreFailed};
 use crate::limits::{
     RECLAIM_BUSY_BYTES, RECLAIM_BYTES, STORE_CACHE_BYTES, STORE_JOURNAL_BYTES,
@@ -32,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use untorn_api::limits::OWNER_WAIT_MS;
-use untorn_api::tablet::TabletError;
+use untorn_api::tablet::{TabletError, TabletLeader};
 use untorn_api::txn_log::TransactionLog;
 
 /// How often a write that waits for table files polls. Short compared to the time it takes to write
@@ -418,6 +419,22 @@ pub type Storage = Journaled<LsmStore>;
 /// The tablets of one directory.
 pub type Engines = Vec<Engine<FragmentedStore<Storage>>>;
 
+// A conversion to a trait object generates all of the engine's code in the crate that makes it.
+// These functions keep that code here, so that it is compiled only once.
+impl Engine<FragmentedStore<Storage>> {
+    #[must_use]
+    #[inline(never)]
+    pub fn into_leader(self) -> Arc<dyn TabletLeader> {
+        Arc::new(self)
+    }
+
+    #[must_use]
+    #[inline(never)]
+    pub fn into_staging(self) -> Arc<dyn Staging> {
+        Arc::new(self)
+    }
+}
+
 /// Opens the named tablets in a directory, creating whatever is missing. Also returns the workers,
 /// which the caller runs on dedicated threads. The directory is unlocked once the engines are
 /// dropped and the workers have exited.
@@ -429,12 +446,12 @@ pub fn open(
     names: &[&str],
     options: TabletOptions,
 ) -> Result<(Engines, Vec<Worker>), TabletError> {
-    start_on(names.iter().copied().zip(open_storage(directory, names)?), options)
+    start_on(names.iter().copied().zip(open_storage(directory, names)?).collect(), options)
 }
 
 /// Starts named tablets, as [`open`] does.
-pub fn start_on<'a>(
-    tablets: impl IntoIterator<Item = (&'a str, Storage)>,
+pub fn start_on(
+    tablets: Vec<(&str, Storage)>,
     options: TabletOptions,
 ) -> Result<(Engines, Vec<Worker>), TabletError> {
     let mut stores = Vec::new();

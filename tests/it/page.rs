@@ -164,11 +164,11 @@ async fn serve(ready: bool) -> String {
     let address = listener.local_addr().unwrap();
     let daemon = Arc::new(FakeDaemon { polls: AtomicU64::new(0), ready });
     tokio::spawn(server::admin(
-        listener,
+        listener.into(),
         daemon,
         Health::default(),
         Default::default(),
-        std::future::pending(),
+        Box::pin(std::future::pending()),
     ));
     format!("http://{address}/")
 }

@@ -134,7 +134,7 @@ pub async fn init(args: &InitArgs, out: &mut impl Write) -> Result<(), CommandEr
     }
 
     let terminal = if args.yes { Terminal::NeverAsks } else { Terminal::RequiresAnswer };
-    Box::pin(untorn_setup::init::init(&args.options(), &terminal, out)).await?;
+    untorn_setup::init::init(&args.options(), &terminal, out).await?;
     if args.dry_run {
         return Ok(());
     }

@@ -15,6 +15,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use std::future::Future;
@@ -39,31 +40,33 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// The listener failed.
-pub async fn admin(
-    listener: impl Into<Listener>,
+pub fn admin(
+    listener: Listener,
     inspect: Arc<dyn Inspect>,
     health: Health,
     installation: proto::Installation,
-    stop: impl Future<Output = ()>,
-) -> io::Result<()> {
-    let history = Arc::new(Mutex::new(History::default()));
-    let registry = Arc::new(Registry::default());
-    let routes = routes(
-        Arc::clone(&inspect),
-        health,
-        installation,
-        Arc::clone(&history),
-        Arc::clone(&registry),
-    );
-    let server = serve(listener.into(), routes, stop);
+    stop: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, io::Result<()>> {
+    Box::pin(async move {
+        let history = Arc::new(Mutex::new(History::default()));
+        let registry = Arc::new(Registry::default());
+        let routes = routes(
+            Arc::clone(&inspect),
+            health,
+            installation,
+            Arc::clone(&history),
+            Arc::clone(&registry),
+        );
+        let server = serve(listener, routes, stop);
 
-    // The two background loops never finish. They are polled here so that they stop with the
-    // server.
-    tokio::select! {
-        served = server => served.map_err(io::Error::other),
-        () = record_history(&history, &*inspect) => Ok(()),
-        () = registry.run_cleanup() => Ok(()),
-    }
+        // The two background loops never finish. They are polled here so that they stop with the
+        // server.
+        tokio::select! {
+            served = server => served.map_err(io::Error::other),
+            () = record_history(&history, &*inspect) => Ok(()),
+            () = registry.run_cleanup() => Ok(()),
+        }
+    })
 }
 
 /// Takes a sample every few seconds.

@@ -319,8 +319,7 @@ impl<'a> Blueprint<'a> {
         }
 
         let inputs = (&self.sources, Extent::Named(names));
-        let outcome =
-            Box::pin(migrate(sql, describer, inputs, self.role, &Stage::CaughtUp)).await?;
+        let outcome = migrate(sql, describer, inputs, self.role, &Stage::CaughtUp).await?;
         if let Some(refusal) = outcome.refusal {
             return Err(Failure::connection(refusal));
         }

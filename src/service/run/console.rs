@@ -39,14 +39,14 @@ impl BoundConsole {
     pub(super) async fn serve(
         self,
         inspect: Arc<dyn Inspect>,
-        stop: impl Future<Output = ()>,
+        stop: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<()> {
         let Self { config, authenticator, listeners } = self;
         let console = Console::new(&config, authenticator, inspect).map_err(io::Error::other)?;
         for (key, address) in config.addresses() {
             tracing::info!(key, %address, "the console is listening");
         }
-        Box::pin(console.serve(listeners, stop)).await;
+        console.serve(listeners, Box::pin(stop)).await;
         Ok(())
     }
 }

@@ -277,7 +277,7 @@ impl Plan {
     }
 
     /// Prints all statements and warnings, as a script with comments.
-    pub(super) fn print_sql(&self, context: &Context<'_>, out: &mut impl Write) -> io::Result<()> {
+    pub(super) fn print_sql(&self, context: &Context<'_>, out: &mut dyn Write) -> io::Result<()> {
         report::print_sql(&self.reports(), out)?;
         for line in &self.distribution {
             writeln!(out, "-- {}", line.replace('\n', "\n-- "))?;
@@ -294,7 +294,7 @@ impl Plan {
         Ok(())
     }
 
-    pub(super) fn print_summary(&self, out: &mut impl Write) -> io::Result<()> {
+    pub(super) fn print_summary(&self, out: &mut dyn Write) -> io::Result<()> {
         report::print_summary(&self.reports(), out)?;
         for line in self.distribution.iter().chain(&self.file_changes) {
             writeln!(out, "{line}")?;

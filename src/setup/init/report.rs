@@ -61,7 +61,7 @@ fn grouped<'a, T: PartialEq>(items: impl Iterator<Item = (&'a Server, T)>) -> Ve
     groups.into_iter().map(|(servers, item)| (label(&servers), item)).collect()
 }
 
-pub(super) fn print_sql(reports: &[(&Server, &Report)], out: &mut impl Write) -> io::Result<()> {
+pub(super) fn print_sql(reports: &[(&Server, &Report)], out: &mut dyn Write) -> io::Result<()> {
     for (server, report) in reports.iter().filter(|(_, report)| report.has_changes()) {
         writeln!(out, "-- On {server}:\n{}\n", report.statements.join("\n"))?;
     }
@@ -69,10 +69,7 @@ pub(super) fn print_sql(reports: &[(&Server, &Report)], out: &mut impl Write) ->
 }
 
 /// Prints a line for each change. Shards that need the same changes share their lines.
-pub(super) fn print_summary(
-    reports: &[(&Server, &Report)],
-    out: &mut impl Write,
-) -> io::Result<()> {
+pub(super) fn print_summary(reports: &[(&Server, &Report)], out: &mut dyn Write) -> io::Result<()> {
     let changed = reports.iter().filter(|(_, report)| report.has_changes());
     for (servers, changes) in grouped(changed.map(|(server, report)| (*server, &report.changes))) {
         writeln!(out, "{servers}:")?;
@@ -98,7 +95,7 @@ pub(super) fn collect(
 pub(super) fn print_first_warnings(
     warnings: &[String],
     command: &str,
-    out: &mut impl Write,
+    out: &mut dyn Write,
 ) -> io::Result<()> {
     for warning in warnings.iter().take(INIT_WARNINGS_PRINTED) {
         writeln!(out, "warning: {warning}")?;

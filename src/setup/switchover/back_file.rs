@@ -34,7 +34,7 @@ pub(super) async fn switchover(
     back_file: &Path,
     options: &SwitchoverOptions,
     user: &dyn User,
-    out: &mut impl Write,
+    out: &mut dyn Write,
 ) -> Result<(), SetupError> {
     let client = &options.common.client;
     let timeout = options.common.timeout;
@@ -121,7 +121,7 @@ async fn load_directions(
 async fn preflight(
     forward: &Direction,
     back: &Direction,
-    out: &mut impl Write,
+    out: &mut dyn Write,
 ) -> Result<(), SetupError> {
     back.check_way_back(forward).await?;
     writeln!(out, "{} can replicate back without a copy", back.file)?;
@@ -155,7 +155,7 @@ fn needs_rebuild(back: &Direction, cause: impl std::fmt::Display) -> SetupError 
 async fn until_lossless(
     daemon: &mut AdminClient,
     timeout: Duration,
-    out: &mut impl Write,
+    out: &mut dyn Write,
 ) -> Result<(), SetupError> {
     let started_at = Instant::now();
     let mut printed = Vec::new();
@@ -185,7 +185,7 @@ async fn until_lossless(
 }
 
 /// Prints the report, and returns the error for a promotion that this command has not made.
-fn not_promoted(report: &Report, out: &mut impl Write) -> SetupError {
+fn not_promoted(report: &Report, out: &mut dyn Write) -> SetupError {
     match write_report(report, out).and_then(|()| out.flush()) {
         Ok(()) if !report.promoted_at.is_empty() => {
             SetupError::other("somebody else has promoted the replica; run this command again")
@@ -201,7 +201,7 @@ async fn reverse(
     back: &Direction,
     daemon: &mut AdminClient,
     timeout: Duration,
-    out: &mut impl Write,
+    out: &mut dyn Write,
 ) -> Result<(), SetupError> {
     // A lack of scratch space must be noticed before the promotion.
     back.flow.scratch_dir()?;

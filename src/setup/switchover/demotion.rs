@@ -47,7 +47,7 @@ impl Reversal<'_> {
         mut plan: Plan,
         starts: Option<Vec<StartingPoint>>,
         clients: Clients,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<(), SetupError> {
         let demote = async {
             // A migration may have run between the preflight and the pause.
@@ -77,7 +77,7 @@ impl Reversal<'_> {
     pub(super) async fn finish_primary(
         &mut self,
         steps: &[Vec<Step>],
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<(), SetupError> {
         for (side, steps) in self.new.iter_mut().zip(steps) {
             let remaining = self.administrators.run(side, steps).await?;
@@ -90,7 +90,7 @@ impl Reversal<'_> {
 
     /// Sets aside the old primary's tables that never reached the new one. They would be in the way
     /// when the lost migrations are run again.
-    async fn set_lost_tables_aside(&mut self, out: &mut impl Write) -> Result<(), SetupError> {
+    async fn set_lost_tables_aside(&mut self, out: &mut dyn Write) -> Result<(), SetupError> {
         for side in &mut self.old {
             let catalog = side.describe().await?;
             for table in self.new[0].never_received(&catalog, &self.before.replica.schemas).await? {
@@ -110,7 +110,7 @@ impl Reversal<'_> {
     pub(super) async fn demote(
         &mut self,
         demotion: Demotion,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<Outcome, SetupError> {
         let Demotion { catalogs, starts, clients, accepts_loss } = demotion;
         let tables = self.before.table_names().await?;
@@ -158,7 +158,7 @@ impl Reversal<'_> {
         &self,
         catalogs: &SourceCatalogs,
         history: History,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<(), SetupError> {
         if !self.after.replica.follow_schema {
             writeln!(
@@ -179,7 +179,7 @@ impl Reversal<'_> {
         &mut self,
         starts: Vec<StartingPoint>,
         tables: &BTreeSet<String>,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<NewReplica, SetupError> {
         match Box::pin(self.after.adopt_rows(starts, tables, self.options.timeout)).await {
             Ok(()) => Ok(NewReplica::InSync),
@@ -219,7 +219,7 @@ impl Reversal<'_> {
     async fn save_missing(
         &mut self,
         accepts_loss: bool,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<u64, SetupError> {
         let old = self.old_name();
         let new = self.new_name();

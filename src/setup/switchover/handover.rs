@@ -25,7 +25,7 @@ use untorn_source::postgres::StartingPoint;
 /// Lets the application connect to a server again, and returns whether it was locked out.
 pub(super) async fn lift_lock_out(
     side: &mut Side,
-    out: &mut impl Write,
+    out: &mut dyn Write,
 ) -> Result<bool, SetupError> {
     let was_locked_out = side.is_locked_out().await?;
     for warning in side.lift_lock_out().await? {
@@ -55,7 +55,7 @@ impl Reversal<'_> {
     /// Undoes the lock-out of a switchover that has not reached the promotion.
     pub(super) async fn let_application_back(
         &mut self,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<(), SetupError> {
         for side in &mut self.new {
             // Once a promotion has fenced the replica, the old primary must stay locked. A replica
@@ -95,7 +95,7 @@ impl Reversal<'_> {
         &mut self,
         clients: Clients,
         signals: &mut Signals,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<Instant, SetupError> {
         let error = match self.until_promoted(clients, signals, out).await {
             Ok(paused_at) => return Ok(paused_at),
@@ -119,7 +119,7 @@ impl Reversal<'_> {
         &mut self,
         clients: Clients,
         signals: &mut Signals,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<Instant, SetupError> {
         let locks_out = clients == Clients::LockOut;
         // The first call opens sessions, which should not prolong the pause.
@@ -192,7 +192,7 @@ impl Reversal<'_> {
         Ok(())
     }
 
-    pub(super) async fn accept_writes(&mut self, out: &mut impl Write) -> Result<(), SetupError> {
+    pub(super) async fn accept_writes(&mut self, out: &mut dyn Write) -> Result<(), SetupError> {
         let warnings = try_join_all(self.new.iter_mut().map(Side::open)).await?;
         Ok(write_warnings(&warnings.concat(), out)?)
     }
@@ -237,7 +237,7 @@ impl Reversal<'_> {
         &mut self,
         plan: &Plan,
         paused_at: Instant,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<Option<Vec<StartingPoint>>, SetupError> {
         // An error is returned only at the end, so that the application can write in any case.
         let starts = self.prepare_way_back(plan).await;

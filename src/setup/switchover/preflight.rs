@@ -92,7 +92,7 @@ impl Reversal<'_> {
     pub(super) async fn preflight(
         &mut self,
         options: &SwitchoverOptions,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<Plan, SetupError> {
         self.check_way_back().await?;
         // This call sets the baseline with which the handover compares the catalog.
@@ -194,7 +194,7 @@ impl Reversal<'_> {
     }
 
     /// Warns about objects that only the new primary has.
-    fn warn_of_own_objects(&self, plan: &Plan, out: &mut impl Write) -> std::io::Result<()> {
+    fn warn_of_own_objects(&self, plan: &Plan, out: &mut dyn Write) -> std::io::Result<()> {
         let old = self.old_name();
         let new = self.new_name();
         let others = borrowed(&plan.old_catalogs);

@@ -301,7 +301,7 @@ impl<'a> Reversal<'a> {
     pub(super) async fn finish(
         &mut self,
         replica: NewReplica,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> Result<(), SetupError> {
         let old = self.old_name();
         let new = self.new_name();

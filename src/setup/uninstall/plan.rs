@@ -76,7 +76,7 @@ impl Plan {
         &self,
         server: &Server,
         limit: usize,
-        out: &mut impl Write,
+        out: &mut dyn Write,
     ) -> io::Result<()> {
         if self.is_empty() && self.notes.is_empty() {
             return Ok(());

@@ -19,6 +19,7 @@ pub mod console;
 pub mod contest;
 pub mod copy;
 pub mod daemon;
+mod dispatch;
 pub mod embedded;
 pub mod failover;
 pub mod impact;
@@ -40,6 +41,8 @@ pub mod torn;
 mod transfers;
 mod wait;
 pub mod workload;
+
+pub use dispatch::run;
 
 use clap::{Args, Subcommand, ValueEnum};
 use scale::Dimension;

@@ -19,6 +19,6 @@ pub(super) async fn serve(
     let console = Console::new(&ConsoleConfig::default(), Authenticator::default(), inspect)
         .map_err(io::Error::other)?;
     let listeners = Listeners { postgres: Some(listener), http: None };
-    let server = Box::pin(console.serve(listeners, std::future::pending()));
+    let server = console.serve(listeners, Box::pin(std::future::pending()));
     Ok((psql, server))
 }

@@ -30,9 +30,14 @@ pub(super) async fn serve_admin(
             let health = Health::default();
             health.set_running(Some(Arc::clone(&inspect)));
             let shutdown = std::future::pending();
-            let result =
-                admin::server::admin(listener, inspect, health, Installation::default(), shutdown)
-                    .await;
+            let result = admin::server::admin(
+                listener.into(),
+                inspect,
+                health,
+                Installation::default(),
+                Box::pin(shutdown),
+            )
+            .await;
             if let Err(error) = result {
                 return error;
             }

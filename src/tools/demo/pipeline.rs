@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 use untorn_api::access::BadAddress;
-use untorn_api::tablet::{ReadPage, ReadRequest, TabletError, TabletLeader};
+use untorn_api::tablet::{ReadPage, ReadRequest, TabletError};
 use untorn_applier::{
     Applier, Components, CopyOptions, ExitReason, Inspector, Leadership, NamedTablet, Reader,
     StartError, Tablets,
@@ -97,7 +97,7 @@ impl Pipeline {
         }
         drop(running);
         let tablets = names.iter().zip(engines).map(|(name, engine)| {
-            let leader: Arc<dyn TabletLeader> = Arc::new(engine);
+            let leader = engine.into_leader();
             NamedTablet { name: (*name).to_owned(), from_key: None, leader }
         });
 

@@ -1,0 +1,1 @@
+//! This crate has no code. Its manifest makes all builds for tests use the same dependencies.
