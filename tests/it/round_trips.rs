@@ -166,7 +166,7 @@ async fn unchanged_tables_are_not_described_again() {
     site.daemon.until_green();
     site.daemon.until_green();
     assert!(site.daemon.terminate().success());
-    let descriptions = "pg_get_viewdef|^SELECT entry::text";
+    let descriptions = "pg_get_viewdef|AS exact_types";
     let at_source = Statements::at(&site.sources[0]).await;
     let at_replica = Statements::at(&site.replica).await;
     site.start();

@@ -1,6 +1,6 @@
 -- One row for each table of the publication $1 that `members` lists. The subqueries look up one table
 -- each, so the time grows with the number of tables, whatever the planner assumes about the catalog.
-SELECT pg_catalog.row_to_json(entry) AS entry
+SELECT pg_catalog.row_to_json(entry)::text AS entry
 FROM (:members) m (relation, row_filter, sent), LATERAL (
 SELECT c.oid::int8, n.nspname AS namespace, c.relname AS name, c.reltuples AS estimate,
     m.row_filter, r.prattrs::text AS column_list, b.oid::text AS publication,

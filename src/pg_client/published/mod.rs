@@ -43,26 +43,25 @@ const ALL_MEMBERS: &str = "SELECT c.oid, p.rowfilter::text, coalesce(p.attnames,
     JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = p.tablename
     WHERE p.pubname = $1";
 
-/// The entries of the publication `$1`, as text.
-pub static ALL_ENTRIES: LazyLock<String> = LazyLock::new(|| as_text(ALL_MEMBERS));
+/// The entries of the publication `$1`.
+pub static ALL_ENTRIES: LazyLock<String> = LazyLock::new(|| complete_entries(ALL_MEMBERS));
 
 /// Like [`ALL_ENTRIES`], but only those of the tables `$2`.
 pub static SOME_ENTRIES: LazyLock<String> = LazyLock::new(|| {
-    as_text(&format!(
+    complete_entries(&format!(
         "{PLAIN_MEMBERS} AND {IS_PLAIN} UNION ALL {ALL_MEMBERS} AND c.oid = ANY ($2) AND NOT {IS_PLAIN}"
     ))
 });
 
-/// Like [`SOME_ENTRIES`], as JSON, for a publication that [is plain](IS_PLAIN). `types` is an
+/// Like [`SOME_ENTRIES`], for a publication that [is plain](IS_PLAIN). `types` is an
 /// expression with the result of [`types`].
 pub(crate) fn plain_entries(types: &str) -> String {
     // Such a publication sends no partitioned table, and the server does not plan a false branch.
     entries(PLAIN_MEMBERS, types).replace("c.relkind = 'p'", "false")
 }
 
-fn as_text(members: &str) -> String {
-    let entries = entries(members, &types("a.types", "made.xmin"));
-    format!("SELECT entry::text FROM (\n{entries}) entries")
+fn complete_entries(members: &str) -> String {
+    entries(members, &types("a.types", "made.xmin"))
 }
 
 /// Returns the query for a table's types. The arguments are expressions for the types' OIDs, and

@@ -9,9 +9,16 @@ BEGIN RETURN (
 -- its own statement, and the rarer ones are in functions that are not even compiled until they are needed. Those
 -- functions have their callers' settings. They are STABLE, so that all statements have the same snapshot.
 CREATE FUNCTION :schema.describe_kind(oid[], text) RETURNS json[] LANGUAGE plpgsql STABLE AS $$
-BEGIN CASE $2
+DECLARE
+    found_object record;
+    found_objects json[];
+BEGIN
+    CASE $2
 :other_kinds
-ELSE RETURN NULL; END CASE; END $$;
+    ELSE NULL;
+    END CASE;
+    RETURN found_objects;
+END $$;
 CREATE FUNCTION :schema.types(oid[], xid) RETURNS json LANGUAGE plpgsql STABLE AS $$
 BEGIN RETURN (
 :types_query
@@ -23,13 +30,14 @@ CREATE FUNCTION :schema.describe(oid[]) RETURNS json LANGUAGE plpgsql STABLE
     SET extra_float_digits = 3 SET bytea_output = hex SET transform_null_equals = off AS $$
 DECLARE
     found_kind text;
+    found_object record;
     found_objects json[] := '{}';
 BEGIN
     FOR found_kind IN
 :present_query
     LOOP
         IF found_kind = ':usual_kind' THEN
-            found_objects := found_objects || :usual_query;
+:usual_query
         ELSE
             found_objects := found_objects || :schema.describe_kind($1, found_kind);
         END IF;
@@ -44,14 +52,17 @@ CREATE FUNCTION :schema.published(name, oid[]) RETURNS json LANGUAGE plpgsql
     SET extra_float_digits = 3 SET bytea_output = hex SET transform_null_equals = off AS $$
 DECLARE
     existing_tables int8[] := ARRAY(SELECT oid FROM pg_class WHERE oid = ANY ($2) AND relkind IN ('r', 'f'));
-    found_entries json := '[]';
+    found_entry json;
+    found_entries json[] := '{}';
 BEGIN
     IF NOT :is_plain THEN
         RETURN NULL;
     ELSIF existing_tables <> '{}' THEN
-        found_entries := (SELECT coalesce(json_agg(entry), '[]') FROM (
+        FOR found_entry IN
 :entries_query
-        ) entries);
+        LOOP
+            found_entries := found_entries || found_entry;
+        END LOOP;
     END IF;
     RETURN json_build_object('format', ':entries_format', 'publication', $1,
         'entries', found_entries, 'existing', existing_tables);

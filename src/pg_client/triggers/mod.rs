@@ -38,9 +38,11 @@ pub const ADMINISTRATORS: &str = "SELECT r.oid FROM pg_catalog.pg_roles r WHERE 
 /// A statement that affects more objects is not described, because that would delay it noticeably.
 /// A table counts with its indexes, constraints, defaults and types.
 const UNITS_MAX: usize = 300;
-/// The settings with which a catalog query uses indexes, whatever the user has set.
+/// The settings with which a catalog query uses indexes, whatever the user has set. Considering
+/// fewer kinds of plan also shortens the planning.
 const PLAN_SETTINGS: &str = "\n    SET enable_seqscan = off SET enable_indexscan = on SET enable_nestloop = on \
-    SET jit = off SET max_parallel_workers_per_gather = 0";
+    SET jit = off SET max_parallel_workers_per_gather = 0\n    \
+    SET enable_mergejoin = off SET enable_memoize = off SET constraint_exclusion = off";
 
 /// Identifies the meaning of a note's definitions. Notes and stored definitions of another format
 /// are ignored, so change it only if an object's description changes, and not with the queries.
@@ -72,11 +74,15 @@ impl Template {
         let mut other_kinds = String::new();
         for (kind, query) in &describe.kinds {
             let query = query.replace("current_user", "':role'");
-            let rows = format!("ARRAY(SELECT row_to_json(described) FROM (\n{query}) described)");
+            // As a subquery of an aggregate, the planner would copy the whole query twice more.
+            let rows = format!(
+                "FOR found_object IN\n{query}LOOP\n\
+                 found_objects := found_objects || to_json(found_object);\nEND LOOP;"
+            );
             if *kind == USUAL_KIND {
                 usual_query = rows;
             } else {
-                other_kinds += &format!("WHEN '{kind}' THEN RETURN {rows};\n");
+                other_kinds += &format!("WHEN '{kind}' THEN\n{rows}\n");
             }
         }
         let entries = published::plain_entries(":schema.types(a.types, made.xmin)");

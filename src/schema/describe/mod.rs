@@ -39,7 +39,7 @@ const FOR_ALL_UNITS: &str =
     SET LOCAL plan_cache_mode = force_custom_plan";
 /// The planner settings for looking up a few units through indexes.
 const FOR_SOME_UNITS: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_nestloop = on;
-    SET LOCAL plan_cache_mode = force_generic_plan";
+    SET LOCAL enable_mergejoin = off; SET LOCAL plan_cache_mode = force_generic_plan";
 
 /// How many times a reading is tried under READ COMMITTED, where each try has a new snapshot.
 const READ_ATTEMPTS: usize = 5;

@@ -32,7 +32,7 @@ pub(super) async fn imitate_sources(
     mode: Mode,
 ) -> Result<(), Failure> {
     let role = script.role;
-    let Survey { described, named_roles, settings } = &model.survey;
+    let Survey { described, named_roles, settings, .. } = &model.survey;
     let roles =
         Setup::plan(script.sql, &described.roles, named_roles, role, state == State::New).await?;
     script.report.warnings.extend(roles.locale_warnings());
