@@ -80,6 +80,9 @@ async fn replicate(args: &DemoArgs, pg_bin: &Path, dir: &Path) -> io::Result<Out
     let mut daemon = Some(installation.start_daemon()?);
     installation.catch_up().await?;
     contest.subscribe().await?;
+    // Subscriptions replicate no DDL. During the transfers, this would wait for a prepared
+    // transaction, and block the worker that has to commit it.
+    contest.replica.connect(NATIVE).await?.run(MIGRATION).await?;
 
     announce(&format!(
         "Moving money between the shards, while readers check that the total is {}",
@@ -88,8 +91,9 @@ async fn replicate(args: &DemoArgs, pg_bin: &Path, dir: &Path) -> io::Result<Out
     let phase = Duration::from_secs(args.seconds.unwrap_or(SECONDS)) / 3;
     let events = async {
         sleep(phase).await;
-        announce("Adding a column on one shard after the other; subscriptions need it by hand")?;
-        contest.replica.connect(NATIVE).await?.run(MIGRATION).await?;
+        announce(
+            "Adding a column on one shard after the other (the subscriptions got it by hand)",
+        )?;
         for shard in &contest.sources {
             shard.connect("postgres").await?.run(MIGRATION).await?;
             installation.catch_up().await?;
