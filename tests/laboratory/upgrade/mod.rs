@@ -2,11 +2,13 @@
 //! its directories and is killed too. For each kind of replica and log, no read may be torn or go
 //! back in time, and in the end the replica must equal the source.
 
+mod rolling;
+
 use super::oracle::Oracle;
 use super::trial::{self, Counts, count};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -26,25 +28,45 @@ const KILLS: u64 = 3;
 /// The maximum time between two kills.
 const RUNNING_MS: u64 = 1_500;
 
+/// A released build of untorn, and what it could do.
+struct OldProgram {
+    path: PathBuf,
+    has_init: bool,
+    notes_have_definitions: bool,
+}
+
+impl OldProgram {
+    fn from_environment() -> Self {
+        let path = std::env::var_os(OLD).expect("run this campaign with tests/upgrade OLD_PROGRAM");
+        let printed = untorn_harness::process::run(Command::new(&path).arg("--version")).unwrap();
+        let has_init = !printed.contains(" 0.1.");
+        let notes_have_definitions = has_init && !printed.contains(" 0.2.");
+        Self { path: path.into(), has_init, notes_have_definitions }
+    }
+}
+
 /// Runs the campaign. `--n` is the number of upgrades, by default one of each variant.
 pub fn run(options: &Options) -> Report {
-    let old = std::env::var(OLD).expect("run this campaign with tests/upgrade OLD_PROGRAM");
+    let old = OldProgram::from_environment();
     let mut variants = vec![Variant::Embedded, Variant::Sqlite, Variant::Tablets, Variant::Manual];
-    // Version 0.1.0 has no `init`.
-    if Command::new(&old).args(["init", "--help"]).output().unwrap().status.success() {
+    if old.has_init {
         variants.insert(0, Variant::Init);
     }
     let n = options.n.unwrap_or(variants.len() as u64);
     trial::run_all(options, &variants, n, 1, async |seed, variant, _, counts| {
-        run_seed(seed, variant, Path::new(&old), counts).await;
+        run_seed(seed, variant, &old, counts).await;
+        if variant == Variant::Init {
+            rolling::run(&old).await;
+            count(counts, "rolling_migrations");
+        }
     })
 }
 
-async fn run_seed(seed: u64, variant: Variant, old: &Path, counts: &mut Counts) {
+async fn run_seed(seed: u64, variant: Variant, old: &OldProgram, counts: &mut Counts) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let bank = bank(2, FILLER).await;
     let Installation { mut daemon, replica, mut tablets } =
-        Installation::of_program(old, variant, &bank).await;
+        Installation::of_program(&old.path, variant, &bank).await;
     if variant == Variant::Manual {
         daemon.add_keys("log", "kind = 'sqlite'");
     }
@@ -96,19 +118,31 @@ async fn run_seed(seed: u64, variant: Variant, old: &Path, counts: &mut Counts) 
         assert_schema_follows(&daemon, &bank, replica, "with_older_triggers").await;
         let is_outdated =
             |status: &serde_json::Value| status["warnings"].to_string().contains("event triggers");
-        daemon.until_status("a warning of outdated triggers", is_outdated).await;
-        assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
-        let sections = daemon.sections();
-        assert_eq!(run_init(&daemon, init_of(&daemon, &bank, replica)).errors, None);
-        daemon.reconfigure(&sections);
-        daemon.start();
-        daemon.until_green();
+        if old.notes_have_definitions {
+            assert!(!is_outdated(&daemon.status().unwrap()), "these triggers are still complete");
+        } else {
+            daemon.until_status("a warning of outdated triggers", is_outdated).await;
+        }
+        let function = "SELECT 'untorn_notes_untorn_reader.write_note'::regproc::oid";
+        let older_function = bank[0].execute(function).await;
+        run_init_again(&mut daemon, &bank, replica);
+        assert_ne!(bank[0].execute(function).await, older_function, "the triggers were kept");
         assert_eq!(daemon.copied_rows(), 0, "running init again has copied rows");
         assert!(!is_outdated(&daemon.status().unwrap()));
         assert_schema_follows(&daemon, &bank, replica, "after_another_init").await;
         bank[0].execute("CREATE TABLE keyless (n int); DELETE FROM keyless").await;
     }
     assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
+}
+
+/// Runs this version's `untorn init`, and restarts the daemon with its former configuration.
+fn run_init_again(daemon: &mut Daemon, sources: &[Postgres], replica: &Postgres) {
+    assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
+    let sections = daemon.sections();
+    assert_eq!(run_init(daemon, init_of(daemon, sources, replica)).errors, None);
+    daemon.reconfigure(&sections);
+    daemon.start();
+    daemon.until_green();
 }
 
 /// Adds a column and an index, which the event triggers must announce.
