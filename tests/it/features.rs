@@ -2,8 +2,9 @@
 //! `tests/features/`, with statements for the source (`source:`), a PostgreSQL replica (`replica:`)
 //! or both (`both:`). Those before `---` run before the copy starts, and the others after it.
 //! `=> embedded | PostgreSQL` gives the expected outcome at each kind of replica; a leading `~`
-//! means that it is not achieved yet. Cases share a database, each in its own schema; `in:` moves
-//! cases that would interfere to another database.
+//! means that it is not achieved yet. The outcome after `untorn init` is that at PostgreSQL, unless
+//! `init:` follows. Cases share a database, each in its own schema; `in:` moves cases that would
+//! interfere to another database.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,8 +26,21 @@ struct Feature {
     database: String,
     before: Vec<Step>,
     after: Vec<Step>,
-    /// The expected outcome and a note, for each kind of replica.
-    expected: [(String, String); 2],
+    /// The expected outcome and a note, for each of [`KINDS`].
+    expected: [(String, String); 3],
+}
+
+const KINDS: [Kind; 3] = [Kind::Init, Kind::Postgres, Kind::Embedded];
+
+impl Feature {
+    fn expected_at(&self, kind: Kind) -> &str {
+        &self.expected[KINDS.iter().position(|known| *known == kind).unwrap()].0
+    }
+}
+
+fn outcome_and_note(text: &str) -> (String, String) {
+    let (outcome, note) = text.split_once(": ").unwrap_or((text, ""));
+    (outcome.trim().to_owned(), note.trim().to_owned())
 }
 
 #[derive(Clone, Debug)]
@@ -58,12 +72,10 @@ fn parse(text: &str) -> Vec<Entry> {
         } else if line == "---" {
             started = true;
         } else if let Some(expected) = line.strip_prefix("=> ") {
-            let outcome = |text: &str| {
-                let (outcome, note) = text.split_once(": ").unwrap_or((text, ""));
-                (outcome.trim().to_owned(), note.trim().to_owned())
-            };
             let (embedded, postgres) = expected.split_once(" | ").unwrap_or((expected, expected));
-            feature.expected = [outcome(embedded), outcome(postgres)];
+            feature.expected = [postgres, postgres, embedded].map(outcome_and_note);
+        } else if let Some(expected) = line.strip_prefix("init: ") {
+            feature.expected[0] = outcome_and_note(expected);
         } else {
             let (key, value) = line.split_once(": ").unwrap_or_else(|| panic!("no key: {line}"));
             let side = match key {
@@ -97,7 +109,7 @@ fn entries() -> Vec<Entry> {
 
 /// Builds the script for `features`, each in its own schema. Also returns the feature that each
 /// action belongs to.
-fn script(features: &[(usize, &Feature)], name: &str) -> (Script, Vec<usize>) {
+fn script(features: &[(usize, &Feature)], name: &str, kind: Kind) -> (Script, Vec<usize>) {
     let mut acts = Vec::new();
     let mut owners = Vec::new();
     let mut push = |number: usize, step: &Step| {
@@ -140,17 +152,18 @@ fn script(features: &[(usize, &Feature)], name: &str) -> (Script, Vec<usize>) {
             owners.insert(at, usize::MAX);
         }
     }
-    let is_excluded =
-        |feature: &Feature| feature.expected.iter().any(|(outcome, _)| outcome == "left out");
-    let excluded = features
-        .iter()
-        .filter(|(_, feature)| is_excluded(feature))
-        .map(|(number, _)| format!("f{number}.t"));
     let database = features[0].1.database.clone();
-    (
-        Script { source: database.clone(), replica: database, acts, apart: excluded.collect() },
-        owners,
-    )
+    let mut script =
+        Script { source: database.clone(), replica: database, acts, ..Script::default() };
+    // A feature that some replica leaves out shows that in its relation `t`.
+    for (number, feature) in features {
+        if feature.expected_at(kind) == "left out" {
+            script.apart.push(format!("f{number}.t"));
+        } else if KINDS.iter().any(|other| feature.expected_at(*other) == "left out") {
+            script.unpublished.push(format!("f{number}.t"));
+        }
+    }
+    (script, owners)
 }
 
 /// Returns the outcomes of features that share a database, at one kind of replica. If a feature
@@ -166,7 +179,7 @@ async fn outcomes(
     let unfinished = features[0].1.expected.iter().any(|(expected, _)| expected.starts_with('~'));
     let timeout = if unfinished { SHORT_CONVERGENCE_TIMEOUT } else { CONVERGENCE_TIMEOUT };
     loop {
-        let (script, owners) = script(&remaining, name);
+        let (script, owners) = script(&remaining, name, kind);
         let outcome = ends.run_script(name, &script, &[kind], timeout).await;
         let result =
             outcome.results.into_iter().map(|(_, verdict)| verdict).next().expect("a verdict");
@@ -231,55 +244,53 @@ fn numbered(entries: &[Entry]) -> Vec<(usize, &Feature)> {
         .collect()
 }
 
-/// Covers the cases that share the first database. Nobody runs their statements for the replica.
+/// Nobody runs the cases' statements for this replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-#[ignore = "another variant: tests/prove long"]
-async fn what_arrives_at_a_manual_replica_arrives_after_init() {
-    let entries = entries();
-    let mut features = numbered(&entries);
-    features.retain(|(_, feature)| feature.group.is_empty() && feature.expected[1].0 == "arrives");
-    let found = outcomes(&ServerPair::start(&[]).await, "features", &features, Kind::Init).await;
-    let failed = features.iter().filter(|(number, _)| found[number] != "arrives");
-    let failures: Vec<_> =
-        failed.map(|(number, feature)| (&feature.title, &found[number])).collect();
-    assert!(features.len() > 20 && failures.is_empty(), "{failures:#?}");
+async fn the_table_of_features_holds_after_init() {
+    assert_outcomes(Kind::Init).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_table_of_features_is_what_becomes_of_them() {
+#[ignore = "another variant: tests/prove long"]
+async fn the_table_of_features_holds_at_a_manual_replica() {
+    assert_outcomes(Kind::Postgres).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "another variant: tests/prove long"]
+async fn the_table_of_features_holds_at_embedded_tablets() {
+    assert_outcomes(Kind::Embedded).await;
+}
+
+async fn assert_outcomes(kind: Kind) {
     let entries = entries();
     let features = numbered(&entries);
     let ends = ServerPair::start(&[]).await;
-    let mut groups: BTreeMap<(Kind, String), Vec<(usize, &Feature)>> = BTreeMap::new();
-    for (index, kind) in [Kind::Embedded, Kind::Postgres].into_iter().enumerate() {
-        for (number, feature) in &features {
-            // A feature that stops a stream runs alone, as does one that is not replicated yet and
-            // so might stop it.
-            let is_alone =
-                feature.expected[index].0 == "named" || feature.expected[index].0.starts_with('~');
-            let suffix = if is_alone { number.to_string() } else { String::new() };
-            groups
-                .entry((kind, format!("{}{suffix}", feature.group)))
-                .or_default()
-                .push((*number, feature));
-        }
+    let mut groups: BTreeMap<String, Vec<(usize, &Feature)>> = BTreeMap::new();
+    for (number, feature) in &features {
+        // A feature that stops a stream runs alone, as does one that is not replicated yet and so
+        // might stop it.
+        let expected = feature.expected_at(kind);
+        let is_alone = expected == "named" || expected.starts_with('~');
+        let suffix = if is_alone { number.to_string() } else { String::new() };
+        groups.entry(format!("{}{suffix}", feature.group)).or_default().push((*number, feature));
     }
     let mut failures = Vec::new();
     let mut tried = 0;
-    let runs = groups.iter().enumerate().map(|(number, ((kind, _), group))| {
+    let runs = groups.values().enumerate().map(|(number, group)| {
         let ends = &ends;
         let name = format!("features_{number}");
-        async move { (*kind, outcomes(ends, &name, group, *kind).await) }
+        async move { outcomes(ends, &name, group, kind).await }
     });
     let found: Vec<_> = futures::StreamExt::collect(futures::StreamExt::buffer_unordered(
         futures::stream::iter(runs),
         3,
     ))
     .await;
-    for (kind, outcomes) in found {
+    for outcomes in found {
         for (number, outcome) in outcomes {
             let feature = features[number].1;
-            let (expected, _) = &feature.expected[usize::from(kind == Kind::Postgres)];
+            let expected = feature.expected_at(kind);
             tried += 1;
             if let Some(expected) = expected.strip_prefix('~') {
                 if expected == outcome {
@@ -288,7 +299,7 @@ async fn the_table_of_features_is_what_becomes_of_them() {
                         feature.title
                     ));
                 }
-            } else if *expected != outcome {
+            } else if expected != outcome {
                 failures.push(format!(
                     "{kind:?}, {}: expected {expected}, found {outcome}",
                     feature.title
@@ -296,7 +307,7 @@ async fn the_table_of_features_is_what_becomes_of_them() {
             }
         }
     }
-    assert_eq!(tried, features.len() * 2);
+    assert_eq!(tried, features.len());
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
@@ -314,16 +325,15 @@ fn page(entries: &[Entry]) -> String {
             }
             Entry::Feature(feature) => {
                 if !in_table {
-                    page += "| feature | embedded replica | PostgreSQL replica |\n|---|---|---|\n";
+                    page += "| feature | after `init` | manual replica | embedded replica |\n|---|---|---|---|\n";
                 }
                 in_table = true;
                 let cell = |(outcome, note): &(String, String)| {
                     let outcome = if outcome.starts_with('~') { "**not yet**" } else { outcome };
                     if note.is_empty() { outcome.to_owned() } else { format!("{outcome}: {note}") }
                 };
-                let [embedded, postgres] = &feature.expected;
-                page +=
-                    &format!("| {} | {} | {} |\n", feature.title, cell(embedded), cell(postgres));
+                let cells = feature.expected.each_ref().map(cell).join(" | ");
+                page += &format!("| {} | {cells} |\n", feature.title);
             }
         }
     }
@@ -339,7 +349,7 @@ fn the_page_of_features_has_every_case() {
     }
     assert!(
         std::env::var_os("UNTORN_BLESS").is_some(),
-        "{PAGE} is out of date: regenerate it with UNTORN_BLESS=1 cargo test --test it features"
+        "{PAGE} is out of date: regenerate it with UNTORN_BLESS=1 tests/quick the_page_of_features"
     );
     std::fs::write(&path, generated).unwrap();
 }

@@ -2,10 +2,10 @@
 
 use crate::cdc_source::output_text;
 use serde_json::Value;
-use untorn_harness::init::Init;
 use untorn_support::daemon::{Daemon, binary};
 use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::Postgres;
+use untorn_support::prepared::Prepared;
 use untorn_support::remedy;
 use untorn_support::schema::definitions;
 
@@ -24,10 +24,15 @@ fn verify(daemon: &Daemon) -> Option<Value> {
     serde_json::from_slice(&verify.output().unwrap().stdout).ok()
 }
 
+/// Waits with `status --wait`, and then compares the schemas.
 pub async fn until_followed(daemon: &Daemon) {
     daemon.until_green();
-    daemon.until("equal schemas", || verify(daemon).filter(|report| report["equal"] == true)).await;
-    daemon.until_green();
+    let equal_report = || verify(daemon).filter(|report| report["equal"] == true);
+    if equal_report().is_none() {
+        // Polled changes and concurrent index builds arrive after the rows.
+        daemon.until("equal schemas", equal_report).await;
+        daemon.until_green();
+    }
 }
 
 impl Site {
@@ -36,14 +41,8 @@ impl Site {
     }
 
     pub async fn start_with(count: usize, tables: &str, options: &[&str]) -> Self {
-        let sources = futures::future::join_all((0..count).map(|_| Postgres::start())).await;
-        let replica = Postgres::start_replica_with(&["track_commit_timestamp=on"]).await;
-        let mut daemon = Daemon::new("");
-        for source in &sources {
-            source.execute(tables).await;
-        }
-        let init = Init { options, ..init_of(&daemon, &sources, &replica) };
-        assert_eq!(run_init(&daemon, init).errors, None);
+        let Prepared { mut daemon, sources, replica } =
+            Prepared::with_schema(count, tables, options).await;
         daemon.start();
         until_followed(&daemon).await;
         Self { daemon, sources, replica }

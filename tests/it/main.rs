@@ -52,6 +52,7 @@ mod dashboards;
 mod definitions_in_stream;
 mod definitions_stored;
 mod demo;
+mod descriptions;
 mod diskless;
 mod distributed;
 mod docs;

@@ -48,7 +48,7 @@ fn open(store: &MemoryStore, server: &Postgres, missing: MissingPolicy) -> Postg
         sharded: Vec::new(),
     };
     PostgresReplica::new(
-        staging,
+        std::sync::Arc::new(staging),
         Servers::new(vec![target], placement),
         ReplicaOptions { missing, ..ReplicaOptions::default() },
     )

@@ -1,6 +1,6 @@
 //! `replica.follow_schema` for the objects other than tables: each changes as it did at the source.
 
-use crate::follow_schema::until_followed;
+use crate::follow_schema::{self, until_followed};
 use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::{Postgres, replica_programs, source_programs};
@@ -14,7 +14,9 @@ struct Site {
 
 impl Site {
     async fn start(schema: &str) -> Self {
-        Self::start_with(vec![Postgres::start().await], schema).await
+        let follow_schema::Site { daemon, sources, replica } =
+            follow_schema::Site::start(1, schema).await;
+        Self { daemon, sources, replica }
     }
 
     async fn start_with(sources: Vec<Postgres>, schema: &str) -> Self {

@@ -369,6 +369,7 @@ impl<'a> ScriptRun<'a> {
         let sentinel = self.write_sentinel().await;
         let mut tables = published(&self.source).await;
         tables.retain(|table| !script.apart.contains(&table.sql));
+        tables.extend(unfiltered(&self.source, &script.unpublished).await);
         let mut results = self.not_started.clone();
         for (kind, daemon) in &self.daemons {
             results.push((*kind, self.result(*kind, daemon, sentinel, &tables, timeout).await));

@@ -23,6 +23,7 @@ pub mod loop_disk;
 pub mod pace;
 pub mod postgres;
 pub mod power_cut;
+pub mod prepared;
 pub mod process;
 pub mod prometheus;
 pub mod python;

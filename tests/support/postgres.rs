@@ -74,20 +74,25 @@ impl Postgres {
 
     /// Like [`Self::start_with`], with the programs in `pg_bin`.
     pub async fn start_from(pg_bin: PathBuf, settings: &[&str]) -> Self {
+        Self::start_copy(template(&pg_bin), pg_bin, settings).await
+    }
+
+    /// Like [`Self::start_from`], with a copy of the data directory `data`.
+    pub(crate) async fn start_copy(data: PathBuf, pg_bin: PathBuf, settings: &[&str]) -> Self {
         let usual = [
             "wal_level=logical",
             "max_prepared_transactions=20",
             "fsync=off",
             "max_connections=40",
         ];
-        Self::start_in(new_cluster(&pg_bin), pg_bin, &[&usual, settings].concat()).await
+        Self::start_in(copy_cluster(&data), pg_bin, &[&usual, settings].concat()).await
     }
 
     /// Starts a server with only these settings. They are passed on the command line, which
     /// `ALTER SYSTEM` does not override.
     pub async fn start_plain(settings: &[&str]) -> Self {
         let pg_bin = source_programs();
-        Self::start_in(new_cluster(&pg_bin), pg_bin, settings).await
+        Self::start_in(copy_cluster(&template(&pg_bin)), pg_bin, settings).await
     }
 
     async fn start_in(dir: TempDir, pg_bin: PathBuf, settings: &[&str]) -> Self {
@@ -284,6 +289,12 @@ impl Postgres {
         self.server.take().expect("the server should be running").stop().unwrap();
     }
 
+    /// Shuts the server down, and copies its data directory for [`Self::start_copy`].
+    pub(crate) fn save(mut self, to: &Path) {
+        self.stop();
+        copy_directory(&self.dir.path().join("data"), to);
+    }
+
     /// Suspends all of the server's processes, as if its machine hung but still acknowledged
     /// packets.
     pub fn freeze(&self) -> Frozen {
@@ -450,26 +461,36 @@ pub async fn execute(client: &Client, sql: &str) -> Vec<String> {
     rows
 }
 
-/// Returns a temporary directory with a new database cluster in `data`.
-fn new_cluster(pg_bin: &Path) -> TempDir {
+/// Returns a temporary directory with a copy of a database cluster in `data`.
+fn copy_cluster(data: &Path) -> TempDir {
     let dir = tempfile::tempdir().expect("could not create a temporary directory");
-    run(Command::new("cp").arg("-a").arg(template(pg_bin)).arg(dir.path().join("data")));
+    copy_directory(data, &dir.path().join("data"));
     chown_to_server(dir.path());
     dir
 }
 
-/// Returns a cluster to copy from, because `initdb` takes seconds.
-fn template(pg_bin: &Path) -> PathBuf {
+/// Much of a cluster is the unused end of its WAL, which a sparse copy does not write.
+fn copy_directory(from: &Path, to: &Path) {
+    run(Command::new("cp").args(["-a", "--sparse=always"]).arg(from).arg(to));
+}
+
+/// Returns a text that changes whenever the cached clusters of these programs become unusable.
+pub(crate) fn programs_version(pg_bin: &Path) -> String {
     let server = pg_bin.join("postgres");
     let installed_at = server.metadata().and_then(|file| file.modified()).unwrap();
-    let version = format!("{server:?} {installed_at:?} {:?}", server::server_user().unwrap());
+    format!("{server:?} {installed_at:?} {:?}", server::server_user().unwrap())
+}
+
+/// Returns a cluster to copy from, because `initdb` takes seconds.
+fn template(pg_bin: &Path) -> PathBuf {
+    let version = programs_version(pg_bin);
     let name = format!("initdb{}", pg_bin.to_string_lossy().replace('/', "-"));
     crate::cache::cached(&name, &version, |template| {
         // The server's user may have no access to the repository.
         let dir = tempfile::tempdir().expect("could not create a temporary directory");
         chown_to_server(dir.path());
         server::initdb(pg_bin, &dir.path().join("data")).unwrap();
-        run(Command::new("cp").arg("-a").arg(dir.path().join("data")).arg(template));
+        copy_directory(&dir.path().join("data"), template);
     })
 }
 
@@ -482,7 +503,7 @@ pub fn source_programs() -> PathBuf {
     let debian = PathBuf::from("/usr/lib/postgresql/15/bin");
     let mut dirs = std::iter::once(debian).chain(std::env::split_paths(&path));
     dirs.find(|dir| dir.join("initdb").exists())
-        .expect("PostgreSQL 15 is not installed; run: apt-get install postgresql-15")
+        .expect("this test needs PostgreSQL 15; install it with tests/install")
 }
 
 pub fn replica_programs() -> PathBuf {

@@ -32,6 +32,8 @@ pub struct Script {
     pub acts: Vec<Action>,
     /// The SQL names of the relations that are compared separately from the others.
     pub apart: Vec<String>,
+    /// The SQL names of relations that must become equal although they are not published.
+    pub unpublished: Vec<String>,
 }
 
 /// Formats the script for psql, with the URLs of the two databases in `:source` and `:replica`.

@@ -27,7 +27,7 @@ async fn site(source_keys: &'static str) -> Site {
         replica_keys: "direct_copy_from = '32kB'",
         ..Setup::default()
     };
-    let site = Site::new(setup).await;
+    let site = Site::uncached(setup).await;
     site.everywhere(TABLES).await;
     site.at_sources(
         "CREATE ROLE reader LOGIN REPLICATION; GRANT SELECT ON docs, tagged TO reader;
@@ -150,7 +150,8 @@ async fn rejected_rows_and_overlapping_keys_are_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_table_is_read_in_ranges() {
-    let mut site = Site::new(Setup { source_keys: "copy_parallel = 3", ..Setup::default() }).await;
+    let mut site =
+        Site::uncached(Setup { source_keys: "copy_parallel = 3", ..Setup::default() }).await;
     site.everywhere("CREATE TABLE sparse (id int PRIMARY KEY, pad char(500))").await;
     // The low fill factor spreads few rows over many pages. The server's log shows each COPY.
     site.at_source("ALTER ROLE ALL SET log_statement = 'all'; ALTER TABLE sparse SET (fillfactor = 10);
@@ -191,9 +192,11 @@ async fn a_second_attempt_wins_over_older_staged_changes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_narrower_domain_truncates_nothing() {
-    let mut site =
-        Site::new(Setup { replica_keys: "direct_copy_from = '0'", ..Setup::new(Variant::Manual) })
-            .await;
+    let mut site = Site::uncached(Setup {
+        replica_keys: "direct_copy_from = '0'",
+        ..Setup::new(Variant::Manual)
+    })
+    .await;
     site.at_replica("CREATE DOMAIN code AS varchar(3)").await;
     site.at_source("CREATE DOMAIN code AS varchar(9); CREATE PUBLICATION untorn FOR ALL TABLES")
         .await;

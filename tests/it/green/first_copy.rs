@@ -30,7 +30,7 @@ async fn site(more: &str) -> Site {
         replica_keys: "direct_copy_from = '100kB'",
         ..Setup::default()
     };
-    let mut site = Site::new(setup).await;
+    let mut site = Site::uncached(setup).await;
     site.at_sources(&format!(
         "{TABLES}; {more}; CREATE ROLE reader LOGIN REPLICATION;
          GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader; GRANT SELECT ON ALL SEQUENCES IN SCHEMA public TO reader;

@@ -10,6 +10,7 @@ use untorn_harness::init::Init;
 use untorn_support::daemon::Daemon;
 use untorn_support::installation::{REPLICA_NAME, init_of, run_init};
 use untorn_support::postgres::{Postgres, execute};
+use untorn_support::prepared::{Prepared, needs_init};
 use untorn_support::remedy;
 
 /// Only limits how long a failing test runs.
@@ -23,14 +24,38 @@ pub struct Site {
     pub setup: Setup,
     /// The ports of the sources that `init` was last run for, and the sections that it wrote.
     initialized: Option<(Vec<u16>, String)>,
+    /// Whether that was a cached run, which has not seen the test's schema.
+    is_cached: bool,
 }
 
 impl Site {
-    /// Starts the servers, but not the daemon.
+    /// Starts the servers, but not the daemon. If `untorn init` sets this variant up, they are copies
+    /// of a cached installation.
     pub async fn new(setup: Setup) -> Self {
+        let Some(options) = setup.variant.init_options() else {
+            return Self::uncached(setup).await;
+        };
+        let Prepared { daemon, sources, replica } = Prepared::new(setup.sources, options).await;
+        let initialized = Some((sources.iter().map(Postgres::port).collect(), daemon.sections()));
+        let site =
+            Self { daemon, sources, replica: Some(replica), setup, initialized, is_cached: true };
+        // Each test creates the publication that it needs, in every variant.
+        site.at_sources("DROP PUBLICATION untorn").await;
+        site
+    }
+
+    /// Like [`Self::new`], with servers that `untorn init` has never seen.
+    pub async fn uncached(setup: Setup) -> Self {
         let sources = futures::future::join_all((0..setup.sources).map(|_| Postgres::start()));
         let (sources, replica) = tokio::join!(sources, setup.variant.start_replica());
-        Self { daemon: Daemon::new(""), sources, replica, setup, initialized: None }
+        Self {
+            daemon: Daemon::new(""),
+            sources,
+            replica,
+            setup,
+            initialized: None,
+            is_cached: false,
+        }
     }
 
     pub fn replica(&self) -> &Postgres {
@@ -81,6 +106,9 @@ impl Site {
 
     /// Writes the configuration for the site's current servers. Afterward, the replica has its tables.
     pub fn configure(&mut self) {
+        if std::mem::take(&mut self.is_cached) {
+            self.initialized = None;
+        }
         let sections = match self.setup.variant.init_options() {
             Some(options) => self.init(options),
             None => self.setup.sections(&self.sources, self.replica.as_ref()),
@@ -116,8 +144,24 @@ impl Site {
 
     /// Starts the daemon, configured for the site's current servers.
     pub fn start(&mut self) {
+        let runtime = tokio::runtime::Handle::current();
+        if self.is_cached && block_in_place(|| runtime.block_on(self.can_start_without_init())) {
+            self.is_cached = false;
+        }
         self.configure();
         self.daemon.start();
+    }
+
+    /// Whether the daemon can set up by itself whatever the test has added to the cached servers.
+    async fn can_start_without_init(&self) -> bool {
+        for source in &self.sources {
+            if needs_init(source).await {
+                return false;
+            }
+        }
+        // The replica's existing objects must be handed over to untorn's role.
+        let objects = "SELECT 1 FROM pg_depend WHERE refobjid = 'public'::regnamespace";
+        self.replica().execute(objects).await.is_empty()
     }
 
     pub fn stop(&mut self) {

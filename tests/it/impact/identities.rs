@@ -58,7 +58,7 @@ const IDENTITY: &str = "UPDATE t SET a = 2; DELETE FROM t; SELECT relreplident F
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_table_keeps_an_identity() {
-    let mut site = Site::new(Setup::default()).await;
+    let mut site = Site::uncached(Setup::default()).await;
     site.configure();
     site.at_source(
         "CREATE ROLE app; ALTER DATABASE postgres OWNER TO app;
@@ -172,7 +172,7 @@ async fn a_work_table_that_comes_and_goes_during_a_catalog_read_is_forgotten() {
 
 on_both_replicas!(rows_need_not_fit_what_became_of_their_table);
 async fn rows_need_not_fit_what_became_of_their_table(variant: Variant) {
-    let mut site = Site::new(Setup::new(variant)).await;
+    let mut site = Site::uncached(Setup::new(variant)).await;
     site.at_source("CREATE TABLE t (a int, b int); INSERT INTO t VALUES (1, 1)").await;
     if variant == Variant::Embedded {
         let mut init = init_of(&site.daemon, &site.sources, &site.sources[0]);
@@ -206,7 +206,7 @@ async fn rows_need_not_fit_what_became_of_their_table(variant: Variant) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn init_publishes_nothing_before_every_table_has_an_identity() {
-    let site = Site::new(Setup::default()).await;
+    let site = Site::uncached(Setup::default()).await;
     let source = &site.sources[0];
     source.execute("CREATE TABLE t (a int)").await;
 

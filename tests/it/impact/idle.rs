@@ -18,7 +18,7 @@ async fn until_recorded(site: &Site, sequence: &str, value: i64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reading_of_the_sequences_takes_few_statements() {
-    let mut site = Site::new(Setup::default()).await;
+    let mut site = Site::uncached(Setup::default()).await;
     site.sources[0] = Postgres::start_with(&["shared_preload_libraries=pg_stat_statements"]).await;
     site.at_source("CREATE DATABASE statistics").await;
     let statistics = site.sources[0].connect_to("statistics").await;

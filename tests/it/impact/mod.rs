@@ -16,7 +16,7 @@ use untorn_support::postgres::{Postgres, execute};
 
 /// Returns a site that replicates these tables.
 async fn replicating(setup: Setup, tables: &str) -> Site {
-    let mut site = Site::new(setup).await;
+    let mut site = Site::uncached(setup).await;
     site.everywhere(tables).await;
     site.start();
     site.green("the first copy").await;

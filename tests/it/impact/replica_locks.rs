@@ -118,7 +118,7 @@ async fn untorn_loses_a_deadlock_whoever_closes_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_autovacuum_gives_way_even_without_the_privilege_for_deadlock_timeout() {
-    let mut site = Site::new(Setup::default()).await;
+    let mut site = Site::uncached(Setup::default()).await;
     // These settings make the table's autovacuum so slow that it outlasts the test.
     site.at_source(
         "CREATE TABLE t (id int PRIMARY KEY) WITH (fillfactor = 10, autovacuum_vacuum_cost_delay = 100,

@@ -23,7 +23,7 @@ async fn migrate(source: &Postgres, statement: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_yields_and_starts_again() {
     let mut site =
-        Site::new(Setup { source_keys: "copy_rate = '128KiB'", ..Setup::default() }).await;
+        Site::uncached(Setup { source_keys: "copy_rate = '128KiB'", ..Setup::default() }).await;
     site.at_source(
         "CREATE TABLE t (id int PRIMARY KEY, body text); CREATE TABLE other (n int);
          INSERT INTO t SELECT n, repeat('x', 100000) FROM generate_series(1, 300) n",
@@ -64,7 +64,8 @@ async fn a_copy_yields_and_starts_again() {
 /// Migrates a table of 40 MB during its copy, each time after more of its rows have arrived.
 async fn resumes(columns: &str, is_first: bool, migrations: &[&str]) {
     const ROWS: u64 = 40_000;
-    let mut site = Site::new(Setup { source_keys: "copy_rate = '4MiB'", ..Setup::default() }).await;
+    let mut site =
+        Site::uncached(Setup { source_keys: "copy_rate = '4MiB'", ..Setup::default() }).await;
     site.at_source(&format!(
         "CREATE TABLE t ({columns}, n int NOT NULL, body text);
          INSERT INTO t SELECT n, n, repeat('x', 999) || chr(9) FROM generate_series(1, {ROWS}) n"

@@ -5,12 +5,15 @@ use crate::follow_schema::{POLLING, Site, until_followed};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Few names, so that they are often used again.
 const COLUMNS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 const TABLES: [&str; 4] = ["t", "u", "v", "w"];
 const MIGRATIONS: usize = 14;
+/// By how many migrations a server may be ahead of the others.
+const LEAD_MAX: usize = 3;
 
 #[derive(Clone)]
 struct Table {
@@ -67,10 +70,26 @@ fn draw_writes(random: &mut SmallRng, tables: &[Table], server: usize) -> String
     }
 }
 
+/// Returns the last state that a server may reach while another is in the state `slowest`. It
+/// stops before a table gets a name that may still mean another table on the other server.
+fn furthest_state(states: &[Vec<Table>], slowest: usize) -> usize {
+    let mut meanings = BTreeMap::new();
+    let last = MIGRATIONS.min(slowest + LEAD_MAX);
+    for (state, tables) in (slowest..).zip(&states[slowest..=last]) {
+        for (index, table) in tables.iter().enumerate() {
+            if *meanings.entry(table.name).or_insert(index) != index {
+                return state - 1;
+            }
+        }
+    }
+    last
+}
+
+/// Six consecutive seeds cover one to three servers, with event triggers and with polling.
 async fn run_history(seed: u64) {
     let mut random = SmallRng::seed_from_u64(seed);
-    let servers = 1 + seed as usize % 2;
-    let options = if seed % 4 < 2 { &[][..] } else { POLLING };
+    let servers = 1 + seed as usize % 3;
+    let options = if seed % 6 < 3 { &[][..] } else { POLLING };
     let schema =
         "CREATE TABLE t (id int PRIMARY KEY, a int, b int); CREATE TABLE u (LIKE t INCLUDING ALL)";
     let mut site = Site::start_with(servers, schema, options).await;
@@ -92,9 +111,12 @@ async fn run_history(seed: u64) {
     while done.iter().any(|count| *count < MIGRATIONS) {
         let server = random.random_range(0..servers);
         let mut transaction = draw_writes(&mut random, &states[done[server]], server);
-        // The servers stay within one migration of each other. Otherwise, one name could mean
-        // different tables on different servers.
-        let limit = MIGRATIONS.min(done.iter().min().unwrap() + if servers > 1 { 1 } else { 3 });
+        let slowest = *done.iter().min().unwrap();
+        let limit = if servers > 1 {
+            furthest_state(&states, slowest)
+        } else {
+            MIGRATIONS.min(slowest + LEAD_MAX)
+        };
         while done[server] < limit && random.random_bool(0.6) {
             transaction += &statements[done[server]];
             done[server] += 1;
@@ -132,9 +154,16 @@ async fn run_history(seed: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_history_ends_with_the_sources_rows() {
-    let seeds = std::env::var("UNTORN_TEST_SEEDS").unwrap_or_else(|_| "0..2".into());
+    let seeds = std::env::var("UNTORN_TEST_SEEDS").unwrap_or_else(|_| "0..3".into());
     let (from, to) = seeds.split_once("..").unwrap();
     for seed in from.parse().unwrap()..to.parse().unwrap() {
+        run_history(seed).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_polled_history_ends_with_the_sources_rows() {
+    for seed in 3..6 {
         run_history(seed).await;
     }
 }

@@ -63,8 +63,10 @@ pub fn run(options: &Options) -> Report {
             continue;
         };
         options.log(&format!("{name}: {findings}"));
-        // Only the event triggers give a new table without a key a replica identity.
-        let applies = |check| check != Check::Statements || mode.variant != Variant::Polling;
+        // Only the event triggers give a new table without a key a replica identity, and make a
+        // migration visible together with its rows.
+        let needs_triggers = |check| matches!(check, Check::Statements | Check::Reads);
+        let applies = |check| !needs_triggers(check) || mode.variant != Variant::Polling;
         let failed = required.iter().filter(|&&check| applies(check) && findings.count(check) > 0);
         let failed: Vec<&str> = failed.map(|check| check.name()).collect();
         if !failed.is_empty() {
