@@ -125,6 +125,6 @@ certify() {
 # Compiles the program as tests/all does, and prints its path.
 test_program() {
     . tests/environment
-    cargo test --locked --workspace --features full --no-run --test it >&2 &&
+    cargo test --locked "${all_packages[@]}" --no-run --test it >&2 &&
         echo "${CARGO_TARGET_DIR:-target}/debug/untorn"
 }

@@ -86,7 +86,8 @@ fn on_postgres_it_prints_what_the_readme_shows() {
     // Only the zero stays, so untorn must have no torn read, and the subscriptions must have some.
     let counts = regex::Regex::new(" *[1-9][0-9]* *").unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
-    let readme = counts.replace_all(include_str!("../../README.md"), "N");
+    let readme = std::fs::read_to_string(untorn_support::repository().join("README.md")).unwrap();
+    let readme = counts.replace_all(&readme, "N");
     let block = format!("```text\n{}```", counts.replace_all(&printed, "N"));
     assert!(readme.contains(&block), "{printed}");
 }

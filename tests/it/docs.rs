@@ -20,8 +20,8 @@ fn assert_up_to_date(file: &str, name: &str, generated: &str) {
     }
     assert!(
         std::env::var_os("UNTORN_BLESS").is_some(),
-        "the table {name} in {file} is out of date: regenerate it with UNTORN_BLESS=1 cargo test \
-         --test it docs"
+        "the table {name} in {file} is out of date: regenerate it with UNTORN_BLESS=1 tests/quick \
+         docs"
     );
     std::fs::write(&path, format!("{}{generated}{}", &text[..start], &text[end..])).unwrap();
 }
@@ -138,7 +138,7 @@ fn links_between_the_pages_lead_somewhere() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let mut pages = pages_below(&root.join("docs"));
     pages.extend(
-        ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "helm/README.md"]
+        ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "helm/README.md"]
             .map(|page| root.join(page)),
     );
     let mut followed = 0;

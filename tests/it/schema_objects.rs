@@ -412,6 +412,7 @@ async fn a_view_that_lacks_one_servers_values_is_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tables_of_an_extension_wait_for_it() {
     let site = Site::start("CREATE TABLE first (id int PRIMARY KEY)").await;
+    site.replica.require_extension("postgis").await;
     let migration = "CREATE EXTENSION postgis; INSERT INTO spatial_ref_sys (srid) VALUES (990000);
         CREATE TABLE places (id int PRIMARY KEY, at geometry); INSERT INTO places VALUES (1, 'POINT(1 2)')";
     site.sources[0].execute(migration).await;

@@ -349,6 +349,13 @@ impl Postgres {
         execute(&self.connect().await, sql).await
     }
 
+    /// Fails with advice unless this extension is installed.
+    pub async fn require_extension(&self, name: &str) {
+        let query = format!("SELECT 1 FROM pg_available_extensions WHERE name = '{name}'");
+        let is_installed = !self.execute(&query).await.is_empty();
+        assert!(is_installed, "this test needs {name}; install it with: tests/install all");
+    }
+
     /// Requires a password from every user except the superuser.
     pub async fn require_passwords(&self) {
         let rules = "local all postgres trust\nhost all postgres all trust\nlocal all all scram-sha-256\n\

@@ -8,6 +8,7 @@ use untorn_support::postgres::{Postgres, execute, program};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pg_repack_works_and_leaves_nothing_at_the_replica() {
+    Postgres::start().await.require_extension("pg_repack").await;
     let tables = "CREATE EXTENSION pg_repack; CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t VALUES (1, 0), (2, 0)";
     let site = replicating(Setup::default(), tables).await;
     let source = &site.sources[0];
@@ -41,6 +42,7 @@ async fn pg_repack_works_and_leaves_nothing_at_the_replica() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scheduled_jobs_wait_for_the_promotion() {
+    Postgres::start().await.require_extension("pg_cron").await;
     let settings = ["shared_preload_libraries=pg_cron"];
     let (source, replica) =
         tokio::join!(Postgres::start_with(&settings), Postgres::start_replica_with(&settings));

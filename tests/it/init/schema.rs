@@ -58,6 +58,7 @@ async fn the_administrator_creates_what_untorns_role_may_not() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_created_is_named_and_stops_no_rows() {
     let (source, replica) = start_pair().await;
+    source.require_extension("postgis").await;
     // The renamed extension imitates one that only a hosted service has.
     let schema = "CREATE EXTENSION postgis; CREATE EXTENSION adminpack;
         UPDATE pg_extension SET extname = 'of_a_service' WHERE extname = 'adminpack';

@@ -63,7 +63,7 @@ async fn a_repeated_switchover_finishes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "18 more moments: tests/prove long"]
+#[ignore = "another variant: tests/prove long"]
 async fn a_repeated_switchover_finishes_after_a_kill_at_any_moment() {
     let moments = PARTS
         .into_iter()
