@@ -170,6 +170,28 @@ async fn copies_replace_the_rows_while_tablets_split() {
     }
 }
 
+/// The source is quiet afterward, so that no later write of the same row can hide a lost one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tablets_last_writes_are_kept_if_its_successor_copies_their_rows() {
+    let mut site = Site::start("", "a", "").await;
+    for split in ["split b,c m", "split a a1,a2", "split a1,m n1,n2"] {
+        site.world.store("pause");
+        site.world.store("slow_copies 1");
+        site.replica.execute("INSERT INTO accounts VALUES (100, 0, 0)").await;
+        site.world.untorn("recopy --table public.accounts");
+
+        // About half of these writes leave a column unchanged.
+        for _ in 0..60 {
+            site.world.store("step");
+        }
+        site.world.store(split);
+        site.world.store("slow_copies 0");
+        site.replica.until_rows("SELECT 1 FROM accounts HAVING count(*) = 60").await;
+        assert_eq!(site.replica.execute("SELECT sum(balance) FROM accounts").await, ["60000"]);
+        site.world.until_rows_match(split).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn schema_records_create_tables_and_columns() {
     let mut site = Site::start("", "a", "").await;

@@ -122,6 +122,13 @@ impl Coordinator {
         }
         self.log.add_together(now, items);
         self.read_points.establish(ReadPoint { position: self.state().position, time });
+
+        // A replica that is read directly applies an entry's commits to the staged copy, before it
+        // shows that. A write with unchanged columns cannot find its row there if another stream
+        // has copied it after a split, so the commits that have waited get a later entry.
+        if self.decides_in_time_order() {
+            self.log.close_entry();
+        }
     }
 
     /// Notifies the replica tablets of a table's copy before anything else from the stream, so that
