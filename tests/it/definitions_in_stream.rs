@@ -219,7 +219,7 @@ async fn definitions_count_only_with_a_signature_that_no_other_role_can_make() {
                     body := convert_to(json_build_object('began', pg_current_wal_insert_lsn(),
                         'format', (SELECT substring(prosrc, 'format [0-9a-f]{{16}}') FROM pg_proc WHERE proname = 'definitions'),
                         'snapshot', pg_current_snapshot(), 'units', ARRAY['forged'::regclass::oid::int8],
-                        'objects', {PREFIX}.describe(false, ARRAY['forged'::regclass::oid]))::text, 'UTF8');
+                        'objects', {PREFIX}.describe(ARRAY['forged'::regclass::oid]))::text, 'UTF8');
                     RAISE division_by_zero;
                 EXCEPTION WHEN division_by_zero THEN NULL; END;
                 PERFORM pg_logical_emit_message(true, '{PREFIX}', substring(prosrc, '[-0-9a-f]{{36}}'))

@@ -64,3 +64,12 @@ async fn a_description_that_follows_the_changes_equals_a_new_one() {
         assert_eq!(following.read().await.unwrap(), new_watch().read().await.unwrap(), "{change}");
     }
 }
+
+/// A function that a user has compiled with another path could later run that user's code.
+#[tokio::test(flavor = "multi_thread")]
+async fn every_function_of_the_triggers_has_a_safe_search_path() {
+    let prepared = Prepared::new(1, &[]).await;
+    let query = "SELECT DISTINCT 'search_path=pg_catalog, pg_temp' = ANY (proconfig) FROM pg_proc
+        WHERE pronamespace = 'untorn_notes_untorn_reader'::regnamespace";
+    assert_eq!(prepared.sources[0].execute(query).await, ["t"]);
+}

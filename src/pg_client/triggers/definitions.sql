@@ -7,8 +7,10 @@ BEGIN RETURN (
 ); END $$;
 -- A session plans each statement when it first runs it, while the migration has its locks. So each kind of object has
 -- its own statement, and the rarer ones are in functions that are not even compiled until they are needed. Those
--- functions have their callers' settings. They are STABLE, so that all statements have the same snapshot.
-CREATE FUNCTION :schema.describe_kind(oid[], text) RETURNS json[] LANGUAGE plpgsql STABLE AS $$
+-- functions have their callers' other settings, but need their own search_path: any user can make a session compile
+-- them, which resolves their variables' types for good. They are STABLE, so that all statements have the same snapshot.
+CREATE FUNCTION :schema.describe_kind(oid[], text) RETURNS json[] LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     found_object record;
     found_objects json[];
@@ -19,7 +21,8 @@ BEGIN
     END CASE;
     RETURN found_objects;
 END $$;
-CREATE FUNCTION :schema.types(oid[], xid) RETURNS json LANGUAGE plpgsql STABLE AS $$
+CREATE FUNCTION :schema.types(oid[], xid) RETURNS json LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp AS $$
 BEGIN RETURN (
 :types_query
 ); END $$;
