@@ -113,8 +113,22 @@ fn on_postgres_it_cleans_up_after_a_signal() {
 }
 
 #[test]
+fn a_directory_without_the_programs_is_refused() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_untorn"));
+    let output = command.args(["demo", "--prefer-postgres", "--pg-bin=/tpyo"]).output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("/tpyo lacks initdb"), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs root: tests/prove long"]
 fn without_postgres_it_runs_the_embedded_demo_and_says_why() {
-    let (output, report) = demo(&["--prefer-postgres", "--pg-bin=/nonexistent", "--seconds=1"]);
-    assert_eq!(report["replica_equals_source"], true, "{report}");
+    // The mount hides the programs from only this process.
+    let script = r#"mount -t tmpfs none /usr/lib/postgresql &&
+        PATH= "$0" demo --prefer-postgres --seconds=1 --format=json"#;
+    let arguments = ["--mount", "sh", "-c", script, env!("CARGO_BIN_EXE_untorn")];
+    let output = Command::new("unshare").args(arguments).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains(r#""replica_equals_source":true"#));
     assert!(String::from_utf8_lossy(&output.stderr).contains("apt-get install postgresql"));
 }

@@ -7,7 +7,7 @@
 
 use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use super::transfers::{ACCOUNTS, BALANCE, TELLERS, start_sources, transfers};
-use super::wait::until;
+use super::wait::{TIMEOUT, within};
 use futures::future::{try_join, try_join_all, try_join3};
 use serde::Serialize;
 use std::cell::Cell;
@@ -49,6 +49,8 @@ pub(crate) struct Pauses {
 pub(crate) struct Contest {
     pub sources: Vec<BenchServer>,
     pub replica: BenchServer,
+    /// How long a competitor may take to copy or to catch up.
+    pub timeout: Duration,
 }
 
 impl Contest {
@@ -64,7 +66,7 @@ impl Contest {
         ];
         let settings = [&PUBLISHER_SETTINGS[..], &workers[..]].concat();
         let replica = BenchServer::start(pg_bin, &dir.join("replica"), &settings).await?;
-        Ok(Self { sources, replica })
+        Ok(Self { sources, replica, timeout: TIMEOUT })
     }
 
     /// The sum of all balances.
@@ -89,7 +91,7 @@ impl Contest {
         // A subscription enables two-phase decoding only after its copy.
         let enabled = "SELECT count(*) FROM pg_subscription WHERE subtwophasestate = 'e'";
         let untorn = self.replica.connect(UNTORN).await?;
-        until(async || {
+        within(self.timeout, async || {
             Ok(native.run(enabled).await? == Some(self.sources.len().to_string())
                 && sum(&native).await? == self.total()
                 && sum(&untorn).await? == self.total())
@@ -141,7 +143,7 @@ impl Contest {
             expected += hash(&source.connect("postgres").await?).await?;
         }
         let session = self.replica.connect(database).await?;
-        Ok(until(async || Ok(hash(&session).await? == expected)).await.is_ok())
+        Ok(within(self.timeout, async || Ok(hash(&session).await? == expected)).await.is_ok())
     }
 
     /// Sums the balances until `is_reading` is cleared.

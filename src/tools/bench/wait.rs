@@ -10,8 +10,16 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(1_200);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Polls `done` until it returns true. Fails if it fails, or after [`TIMEOUT`].
-pub(super) async fn until(mut done: impl AsyncFnMut() -> io::Result<bool>) -> io::Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
+pub(super) async fn until(done: impl AsyncFnMut() -> io::Result<bool>) -> io::Result<()> {
+    within(TIMEOUT, done).await
+}
+
+/// Like [`until`], with another timeout.
+pub(super) async fn within(
+    timeout: Duration,
+    mut done: impl AsyncFnMut() -> io::Result<bool>,
+) -> io::Result<()> {
+    let deadline = Instant::now() + timeout;
     while !done().await? {
         if Instant::now() > deadline {
             return Err(io::Error::other("timed out waiting for the system under test"));

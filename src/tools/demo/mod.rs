@@ -101,6 +101,8 @@ pub struct Plan {
 pub enum DemoError {
     #[error(transparent)]
     Directory(#[from] DemoDirError),
+    #[error("{0} lacks initdb and postgres of PostgreSQL 15 or newer; correct --pg-bin")]
+    Programs(PathBuf),
     /// An I/O error on a listener, the terminal or the output.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -151,6 +153,9 @@ async fn run_chosen(args: &DemoArgs, spawn: SpawnWorker) -> Result<bool, DemoErr
     if args.wants_postgres() {
         if let Some(pg_bin) = postgres::programs::find(args.pg_bin.as_deref()) {
             return postgres::run(args, &pg_bin).await;
+        }
+        if let Some(named) = &args.pg_bin {
+            return Err(DemoError::Programs(named.clone()));
         }
         writeln!(io::stderr(), "{WITHOUT_POSTGRES}")?;
     }

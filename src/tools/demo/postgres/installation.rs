@@ -34,7 +34,7 @@ impl<'a> Installation<'a> {
 
     /// Waits until the replica has everything that the shards have committed so far.
     pub(super) async fn catch_up(&self) -> io::Result<()> {
-        self.run(&["status", "--wait", "--timeout=120s"]).await
+        self.run(&["status", "--wait", &format!("--timeout={}s", super::TIMEOUT.as_secs())]).await
     }
 
     pub(super) async fn verify(&self) -> io::Result<()> {

@@ -25,6 +25,8 @@ const SECONDS: u64 = 9;
 /// An unoptimized build keeps up with this load on two cores.
 const PAUSES: Pauses =
     Pauses { transfer: Duration::from_millis(20), read: Duration::from_millis(2) };
+/// How long a replica may take to catch up.
+const TIMEOUT: Duration = Duration::from_secs(120);
 const MIGRATION: &str = "ALTER TABLE accounts ADD currency text NOT NULL DEFAULT 'EUR'";
 /// How long a signal may take to be noticed, after it has already ended a child process.
 const SIGNAL_DELAY: Duration = Duration::from_millis(200);
@@ -73,7 +75,7 @@ async fn replicate(args: &DemoArgs, pg_bin: &Path, dir: &Path) -> io::Result<Out
     };
 
     announce("Starting two shards and a replica, as temporary PostgreSQL servers")?;
-    let contest = Contest::start(pg_bin, SHARDS, dir).await?;
+    let contest = Contest { timeout: TIMEOUT, ..Contest::start(pg_bin, SHARDS, dir).await? };
     announce("Setting them up: untorn init SHARD_1 SHARD_2 --to REPLICA")?;
     let installation = Installation::init(&contest, pg_bin, dir)?;
     announce("Copying the accounts: untorn run, and plain subscriptions for comparison")?;
