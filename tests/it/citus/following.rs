@@ -39,7 +39,7 @@ const MIGRATIONS: [&str; 9] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs UNTORN_CITUS"]
+#[ignore = "another variant: tests/prove long, with UNTORN_CITUS"]
 async fn tables_are_distributed_and_follow_their_migrations() {
     let cluster = Cluster::start().await;
     assert!(cluster.is_real, "set UNTORN_CITUS: the imitation cannot distribute tables");

@@ -29,7 +29,7 @@ async fn publish_and_update(site: &mut Site, table: &str) {
 
 on_both_replicas!(the_key_is_not_sent);
 async fn the_key_is_not_sent(variant: Variant) {
-    let mut site = Site::new(Setup::new(variant)).await;
+    let mut site = Site::uncached(Setup::new(variant)).await;
     site.everywhere(
         "CREATE TABLE first (id int PRIMARY KEY);
          CREATE TABLE paths (name text, size int, level int GENERATED ALWAYS AS (length(name)) STORED,

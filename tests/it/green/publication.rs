@@ -7,7 +7,7 @@ use untorn_support::installation::Variant;
 
 on_both_replicas!(a_table_leaves_the_publication);
 async fn a_table_leaves_the_publication(variant: Variant) {
-    let mut site = Site::new(Setup::new(variant)).await;
+    let mut site = Site::uncached(Setup::new(variant)).await;
     site.everywhere(
         "CREATE TABLE bills (id int PRIMARY KEY, total int); CREATE TABLE drafts (id int PRIMARY KEY);
          CREATE TABLE kept (id int PRIMARY KEY)",
@@ -45,7 +45,7 @@ async fn a_table_leaves_the_publication(variant: Variant) {
 
 on_both_replicas!(a_table_leaves_the_publication_before_it_is_visible);
 async fn a_table_leaves_the_publication_before_it_is_visible(variant: Variant) {
-    let mut site = Site::new(Setup::new(variant)).await;
+    let mut site = Site::uncached(Setup::new(variant)).await;
     site.everywhere(
         "CREATE TABLE bills (id int PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)",
     )
@@ -70,7 +70,7 @@ async fn a_table_leaves_the_publication_before_it_is_visible(variant: Variant) {
 /// The publication is read before the stream reaches the table's last change.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_leaves_the_publication_after_a_backlog() {
-    let mut site = Site::new(Setup::new(Variant::Embedded)).await;
+    let mut site = Site::uncached(Setup::new(Variant::Embedded)).await;
     site.at_source(
         "CREATE TABLE bills (id int PRIMARY KEY); CREATE TABLE bulk (id int PRIMARY KEY)",
     )
@@ -92,7 +92,7 @@ async fn a_table_leaves_the_publication_after_a_backlog() {
 
 on_both_replicas!(the_publication_is_restricted_to_inserts);
 async fn the_publication_is_restricted_to_inserts(variant: Variant) {
-    let mut site = Site::new(Setup::new(variant)).await;
+    let mut site = Site::uncached(Setup::new(variant)).await;
     site.everywhere("CREATE TABLE stock (id int PRIMARY KEY, n int)").await;
     site.at_source(
         "INSERT INTO stock VALUES (1, 0), (2, 0); CREATE PUBLICATION untorn FOR ALL TABLES",
@@ -112,7 +112,7 @@ async fn the_publication_is_restricted_to_inserts(variant: Variant) {
 }
 
 async fn two_sources(variant: Variant) -> Site {
-    let mut site = Site::new(Setup { sources: 2, ..Setup::new(variant) }).await;
+    let mut site = Site::uncached(Setup { sources: 2, ..Setup::new(variant) }).await;
     site.everywhere(
         "CREATE TABLE totals (id int PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)",
     )

@@ -27,7 +27,7 @@ const ABSENCES: [(&str, &str, &str); 5] = [
 ];
 
 async fn running_site(variant: Variant) -> Site {
-    let mut site = Site::new(Setup::new(variant)).await;
+    let mut site = Site::uncached(Setup::new(variant)).await;
     site.everywhere("CREATE SCHEMA shop; CREATE TABLE shop.stock (id int PRIMARY KEY, n int)")
         .await;
     site.at_source(
@@ -73,7 +73,7 @@ async fn while_untorn_is_stopped(variant: Variant) {
 
 on_both_replicas!(partitions_come_and_go_under_a_published_root);
 async fn partitions_come_and_go_under_a_published_root(variant: Variant) {
-    let mut site = Site::new(Setup::new(variant)).await;
+    let mut site = Site::uncached(Setup::new(variant)).await;
     site.by_hand("CREATE TABLE events (id int PRIMARY KEY)").await;
     site.at_source(
         "CREATE TABLE events (id int PRIMARY KEY) PARTITION BY LIST (id);
