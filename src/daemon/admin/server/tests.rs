@@ -102,11 +102,11 @@ async fn serve() -> String {
     let health = Health::default();
     health.set_running(Some(Arc::new(Fake)));
     tokio::spawn(admin(
-        listener,
+        listener.into(),
         Arc::new(Fake),
         health,
         proto::Installation::default(),
-        std::future::pending(),
+        Box::pin(std::future::pending()),
     ));
     address.to_string()
 }
