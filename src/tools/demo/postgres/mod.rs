@@ -109,7 +109,7 @@ async fn replicate(args: &DemoArgs, pg_bin: &Path, dir: &Path) -> io::Result<Out
         sleep(phase).await;
         Ok(())
     };
-    let outcome = contest.run(PAUSES, events).await?;
+    let outcome = Box::pin(contest.run(PAUSES, events)).await?;
 
     announce("Comparing the replica's rows and schema with the shards': untorn verify")?;
     installation.verify().await?;
