@@ -62,6 +62,8 @@ pub struct Findings {
     pub reads: u64,
     /// States of the replica that match none of the source, while some of those are unknown.
     pub unjudged_states: u64,
+    /// The periods between two comparisons in which a migration was not atomic by design.
+    pub exempt_periods: u64,
     /// How often `untorn init` had to be run again, to trust a new owner.
     pub init_runs: u64,
     pub rows_copied: u64,
@@ -91,6 +93,7 @@ impl Findings {
         self.comparisons += other.comparisons;
         self.reads += other.reads;
         self.unjudged_states += other.unjudged_states;
+        self.exempt_periods += other.exempt_periods;
         self.init_runs += other.init_runs;
         self.rows_copied += other.rows_copied;
         self.longest_hold = self.longest_hold.max(other.longest_hold);
@@ -106,6 +109,7 @@ impl Findings {
             ("comparisons", json!(self.comparisons)),
             ("reads", json!(self.reads)),
             ("unjudged_states", json!(self.unjudged_states)),
+            ("exempt_periods", json!(self.exempt_periods)),
             ("init_runs", json!(self.init_runs)),
             ("rows_copied", json!(self.rows_copied)),
             ("longest_hold_ms", json!(self.longest_hold.as_millis())),

@@ -25,6 +25,12 @@ const SCHEMA_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval at which holds are sampled. Shorter ones may be missed.
 const HOLD_POLL: Duration = Duration::from_millis(50);
 
+/// After a hold of ten seconds, untorn stops waiting for a migration's definitions. The last sample
+/// of such a hold is a little shorter.
+const HOLD_GIVEN_UP: Duration = Duration::from_secs(9);
+/// What the daemon logs, with the cause, if it could not migrate.
+const LATE_MIGRATION: &str = "the schema will be migrated after its rows";
+
 const OWNERS: &str = "SELECT DISTINCT rolname FROM pg_shdepend JOIN pg_roles r ON r.oid = refobjid
     WHERE deptype = 'o' AND dbid <> 0 AND NOT rolsuper";
 
@@ -66,6 +72,8 @@ pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings
         replica: &replica,
         findings: Findings::default(),
         reported: BTreeSet::new(),
+        longest_hold,
+        log_start: 0,
     };
 
     let observer = observe(&source).await;
@@ -108,11 +116,13 @@ pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings
             && !activity.has_prepared
         {
             site.compare(*line).await;
+            site.end_period(&history);
             uncompared = 0;
         }
     }
     at_source.close().await;
     site.compare(statements.last().map_or(0, |last| last.line)).await;
+    site.end_period(&history);
     site.stop();
     holds.abort();
     let log = site.daemon.log();
@@ -123,7 +133,6 @@ pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings
     assert!(!log.contains("panicked at"), "the daemon panicked\n{log}");
 
     let mut findings = site.findings;
-    findings.longest_hold = *longest_hold.lock().unwrap();
     history.finish(&mut findings);
     findings
 }
@@ -151,9 +160,28 @@ struct Site<'a> {
     findings: Findings,
     /// The tables and objects that are known to differ. Each is reported once.
     reported: BTreeSet<String>,
+    /// The longest hold since the last comparison.
+    longest_hold: Arc<Mutex<Duration>>,
+    /// The length of the daemon's log at the last comparison.
+    log_start: usize,
 }
 
 impl Site<'_> {
+    /// Exempts the reads since the last comparison if that period has one of the cases in "When a
+    /// migration is not atomic" in docs/reference/schema.md.
+    fn end_period(&mut self, history: &History) {
+        let hold = std::mem::take(&mut *self.longest_hold.lock().unwrap());
+        self.findings.longest_hold = self.findings.longest_hold.max(hold);
+        let log = self.daemon.log();
+        let is_blocked = |line: &str| line.contains(LATE_MIGRATION) && line.contains("lock");
+        if hold >= HOLD_GIVEN_UP || log[self.log_start..].lines().any(is_blocked) {
+            history.exempt_period();
+            self.findings.exempt_periods += 1;
+        }
+        history.end_period();
+        self.log_start = log.len();
+    }
+
     fn stop(&mut self) {
         if std::mem::take(&mut self.is_running) {
             self.findings.rows_copied += self.daemon.copied_rows();

@@ -71,6 +71,8 @@ struct Records {
     committed: Vec<(usize, Option<State>)>,
     /// The states that the reader saw, each with the last line that had begun by then.
     seen: Vec<(usize, State)>,
+    /// How many of `seen` belong to the periods that have ended.
+    period_start: usize,
     line: usize,
     reads: u64,
 }
@@ -119,6 +121,18 @@ impl History {
         if records.committed.last().is_none_or(|(_, last)| *last != state) {
             records.committed.push((records.line, state));
         }
+    }
+
+    /// Ends the period since the last comparison, and keeps its reads for [`Self::finish`].
+    pub fn end_period(&self) {
+        let mut records = self.records.lock().unwrap();
+        records.period_start = records.seen.len();
+    }
+
+    /// Forgets the reads of the current period.
+    pub fn exempt_period(&self) {
+        let records = &mut *self.records.lock().unwrap();
+        records.seen.truncate(records.period_start);
     }
 
     /// Compares what the reader saw with the source's states.
