@@ -34,7 +34,7 @@ pub fn main(campaigns: &[Campaign]) -> ExitCode {
 pub struct Options {
     /// The campaign's name.
     pub campaign: String,
-    /// The size of the campaign. Defaults to the size used in CI.
+    /// The size of the campaign. Each has its own default.
     pub n: Option<u64>,
     /// The first seed.
     pub seed: u64,
