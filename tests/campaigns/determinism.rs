@@ -9,7 +9,7 @@ use serde_json::json;
 use std::sync::Mutex;
 use untorn_report::{Options, Report, on_all_cores};
 
-/// Seeds in CI.
+/// The default number of seeds.
 const SEEDS: u64 = 100;
 
 /// Runs the campaign.

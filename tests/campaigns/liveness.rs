@@ -6,7 +6,7 @@ use super::sim;
 use super::universe::{Mode, RunConfig};
 use untorn_report::{Options, Report};
 
-/// Seeds in CI.
+/// The default number of seeds.
 const SEEDS: u64 = 200;
 
 /// Runs the campaign.

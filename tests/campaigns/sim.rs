@@ -12,7 +12,7 @@ use super::universe::{self, Mode, RunConfig};
 use untorn_core::planted::Bug;
 use untorn_report::{Options, Report, on_all_cores};
 
-/// Seeds in CI.
+/// The default number of seeds.
 const SEEDS: u64 = 500;
 
 /// Returns the configuration that `sim` uses for a seed.

@@ -52,7 +52,7 @@ struct Step {
 /// An item of the page: a heading or text that is copied verbatim, or a feature.
 enum Entry {
     Text(String),
-    Feature(Feature),
+    Feature(Box<Feature>),
 }
 
 fn parse(text: &str) -> Vec<Entry> {
@@ -60,7 +60,8 @@ fn parse(text: &str) -> Vec<Entry> {
     let mut started = false;
     for line in text.lines() {
         if let Some(title) = line.strip_prefix("### ") {
-            entries.push(Entry::Feature(Feature { title: title.to_owned(), ..Feature::default() }));
+            let feature = Feature { title: title.to_owned(), ..Feature::default() };
+            entries.push(Entry::Feature(Box::new(feature)));
             started = false;
             continue;
         }
@@ -239,7 +240,9 @@ async fn outcomes(
 fn numbered(entries: &[Entry]) -> Vec<(usize, &Feature)> {
     entries
         .iter()
-        .filter_map(|entry| if let Entry::Feature(feature) = entry { Some(feature) } else { None })
+        .filter_map(
+            |entry| if let Entry::Feature(feature) = entry { Some(&**feature) } else { None },
+        )
         .enumerate()
         .collect()
 }

@@ -19,7 +19,7 @@ use untorn_support::daemon::Daemon;
 use untorn_support::installation::{Installation, Variant};
 use untorn_support::tables::{has_visible_rows, source_rows, until_equal};
 
-/// The number of damaged directories in CI.
+/// The default number of damaged directories.
 const TRIALS: u64 = 300;
 /// The number of trials per seed, each on a copy of the same directory.
 const PER_SEED: u64 = 20;

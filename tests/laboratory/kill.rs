@@ -22,7 +22,7 @@ const VARIANTS: [Variant; 6] = [
     Variant::Sqlite,
     Variant::LocalLog,
 ];
-/// Kills in CI.
+/// The default number of kills.
 const KILLS: u64 = 42;
 /// The most kills per seed. Then everything is compared, and the next daemon starts with a new
 /// copy.

@@ -25,7 +25,7 @@ const KINDS: [&str; 8] = [
     "walsender_stopped",
     "half_open",
 ];
-/// In CI, each variant meets each kind of fault once.
+/// By default, each variant meets each kind of fault once.
 const VARIANTS: [Variant; 2] = [Variant::Init, Variant::Tablets];
 
 /// Runs the campaign. `--n` is the number of faults.

@@ -16,7 +16,7 @@ use untorn_support::loop_disk::{Cut, LoopDisk};
 use untorn_support::power_cut;
 use untorn_support::tables::until_equal;
 
-/// The number of power cuts in CI.
+/// The default number of power cuts.
 const CUTS: u64 = 40;
 /// The number of power cuts per seed, all on one disk.
 const PER_SEED: u64 = 10;

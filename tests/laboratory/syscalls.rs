@@ -20,9 +20,9 @@ use untorn_support::daemon::{Daemon, WAIT_TIMEOUT};
 use untorn_support::installation::{Installation, Variant};
 use untorn_support::postgres::Postgres;
 
-/// The number of crash points in CI.
+/// The default number of crash points.
 const CRASHES: u64 = 32;
-/// The number of failing calls in CI.
+/// The default number of failing calls.
 const FAILURES: u64 = 60;
 /// The number of fault points per seed. A thread makes about a hundred calls for the load, so five
 /// seeds of one variant crash it at every call, and twenty make each call fail in each way.

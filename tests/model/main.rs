@@ -21,7 +21,7 @@ use untorn_core::planted::Bug;
 use untorn_report::{Options, Report};
 use world::Protocol;
 
-/// The number of leader crashes per history in CI.
+/// The default number of leader crashes per history.
 const CRASHES: u64 = 1;
 
 /// Planted bugs in the rules that the model covers.

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use untorn_report::{Options, Report};
 use untorn_support::ends::{Kind, Outcome, ReplicaResult, ServerPair};
 
-/// Cases in CI.
+/// The default number of cases.
 const CASES: u64 = 30;
 /// The number of cases that run concurrently. A case spends most of its time waiting.
 const CONCURRENCY: usize = 3;
