@@ -25,8 +25,6 @@ use untorn_pg_client::login::Session;
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::{Catalog, ViewVersions, Watch};
 
-const CREATE: &str = "CREATE TABLE IF NOT EXISTS untorn.refreshed_views
-    (relation oid PRIMARY KEY, version bigint[] NOT NULL)";
 
 /// Records the version $2 of view $1, and forgets the views that no longer exist.
 const RECORD: &str = "
@@ -227,7 +225,7 @@ impl FollowedServer {
         // A view's rows may depend on these settings, so restore the values that the database's
         // users get.
         let defaults = "RESET timezone; RESET datestyle; RESET intervalstyle; RESET lc_monetary";
-        sql.text(&format!("{DETECT_DEADLOCKS_FIRST}; {defaults}; {CREATE}")).await?;
+        sql.text(&format!("{DETECT_DEADLOCKS_FIRST}; {defaults}")).await?;
         let mut pending = outdated_views(&mut sql, wanted, occasion).await?;
 
         // A view that has just failed is left alone until its source refreshes it again, or the

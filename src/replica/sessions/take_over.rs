@@ -22,7 +22,8 @@ use untorn_pg_client::{Failure, Sql, literal};
 /// The SQL that creates the function with which readers wait for their own writes, and its table.
 const WAIT_FOR: &str = include_str!("wait_for.sql");
 
-/// The tables that untorn maintains on the server.
+/// The tables that untorn maintains on the server. They are all created at once, because a table
+/// that appears later makes an owner's `pg_dump` fail until `dump_roles` has noticed it.
 const SETUP: &str = "CREATE TABLE IF NOT EXISTS untorn.progress (
     one boolean PRIMARY KEY DEFAULT true CHECK (one),
     format integer NOT NULL,
@@ -79,6 +80,14 @@ CREATE TABLE IF NOT EXISTS untorn.sequences (
 );
 CREATE UNLOGGED TABLE IF NOT EXISTS untorn.unlogged (
     table_id bigint PRIMARY KEY
+);
+CREATE TABLE IF NOT EXISTS untorn.refreshed_views (
+    relation oid PRIMARY KEY,
+    version bigint[] NOT NULL
+);
+CREATE TABLE IF NOT EXISTS untorn.role_ledger (
+    fact text PRIMARY KEY,
+    revoked_at timestamptz
 );
 CREATE TABLE IF NOT EXISTS untorn.skipped (
     position bigint NOT NULL,
@@ -225,6 +234,8 @@ pub(crate) async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
                          OR pg_catalog.to_regclass('untorn.shared_keys') IS NULL
         OR pg_catalog.to_regclass('untorn.sequences') IS NULL
         OR pg_catalog.to_regclass('untorn.unlogged') IS NULL
+        OR pg_catalog.to_regclass('untorn.refreshed_views') IS NULL
+        OR pg_catalog.to_regclass('untorn.role_ledger') IS NULL
                          OR pg_catalog.to_regclass('untorn.skipped') IS NULL";
     if sql.text(no_tables).await?.as_deref() == Some("t") {
         sql.text(&format!("{SETUP}\n{}", shared_keys::CREATE_TABLE)).await?;
