@@ -57,8 +57,8 @@ impl PositionSessions {
         let epoch = to_bigint(owner.epoch.0);
         let applied = to_bigint(applied.0);
         let ownership_query = format!(
-            "SELECT true FROM untorn.progress WHERE log_id = {log_id} AND epoch = {epoch} AND \
-             position >= {applied}"
+            "SELECT true FROM (TABLE untorn.progress ORDER BY position DESC LIMIT 1) AS latest
+             WHERE log_id = {log_id} AND epoch = {epoch} AND position >= {applied}"
         );
         Ok(Self { sessions, ownership_query, visible })
     }

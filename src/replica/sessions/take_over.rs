@@ -197,7 +197,8 @@ pub(crate) async fn take_over(
         WHERE log_id = $2 AND epoch <= $1 RETURNING started, position";
     let taken = sql.query(taken, &[&to_bigint(owner.epoch.0), &owner.log_id]).await?;
     let row = taken.first().ok_or(ReplicaError::ProgressMoved)?;
-    crate::promotion::jobs::suspend_replicated(sql).await?;
+    sql.text(include_str!("index_progress.sql")).await?;
+crate::promotion::jobs::suspend_replicated(sql).await?;
     match create_wait_for(sql).await {
         // Replication works without the function. A lost connection, which has no SQLSTATE, is
         // still an error.
