@@ -137,5 +137,7 @@ BEGIN
     EXCEPTION WHEN SQLSTATE 'UT001' THEN
         NULL;
     END;
-    RETURN CASE WHEN length(body) <= :bytes_max THEN ':define'::bytea || sha256(key || sha256(body)) || body END;
+    -- Other consumers of the WAL print messages as text, and only ASCII is valid in every encoding.
+    RETURN CASE WHEN length(body) <= :bytes_max
+        THEN textsend(':define' || replace(encode(sha256(key || sha256(body)) || body, 'base64'), chr(10), '')) END;
 END $$;

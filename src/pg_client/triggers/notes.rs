@@ -8,6 +8,8 @@
 //! these definitions, so they are signed. The key is derived from the password verifier of untorn's
 //! role. Storing a secret in a table or a sequence instead would make other roles' dumps fail.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,8 +21,10 @@ pub const REWRITE_NOTE: &str = "rewrite ";
 /// Begins the note that a statement has dropped a column: see
 /// [`untorn_core::coordinator::DropNote`].
 pub const DROP_NOTE: &str = "dropped ";
-/// Begins a note with definitions. A signature and JSON follow.
-pub(super) const DEFINITIONS_NOTE: &str = "define ";
+/// Begins a note with definitions. A signature and JSON follow, together in Base64.
+pub(super) const DEFINITIONS_NOTE: &str = "definitions ";
+/// Begins the same note as the triggers of version 0.3.0 write it, without any encoding.
+const BINARY_DEFINITIONS_NOTE: &str = "define ";
 /// The size above which the triggers omit a statement's definitions.
 pub(super) const DEFINITIONS_BYTES_MAX: usize = 1 << 20;
 
@@ -70,12 +74,12 @@ impl Notes {
     /// Adds a message without verifying it. If its definitions exceed `room` bytes, all of the
     /// transaction's definitions are discarded.
     pub fn add(&mut self, content: &[u8], room: usize) {
-        if let Some(signed) = content.strip_prefix(DEFINITIONS_NOTE.as_bytes()) {
+        if let Some(signed) = signed_definitions(content) {
             if self.is_unreliable || signed.len() > room {
                 return self.discard_definitions();
             }
             self.bytes += signed.len() + size_of::<Bytes>();
-            self.definitions.push(Bytes::copy_from_slice(signed));
+            self.definitions.push(signed.into());
         } else if let Some(count) = self.marks.get_mut(content) {
             *count += 1;
         } else if self.marks.len() == TOKENS_MAX {
@@ -154,6 +158,14 @@ impl Signer {
     }
 }
 
+/// Returns the signature and the body of a note with definitions.
+fn signed_definitions(content: &[u8]) -> Option<Vec<u8>> {
+    match content.strip_prefix(DEFINITIONS_NOTE.as_bytes()) {
+        Some(encoded) => STANDARD.decode(encoded).ok(),
+        None => content.strip_prefix(BINARY_DEFINITIONS_NOTE.as_bytes()).map(<[u8]>::to_vec),
+    }
+}
+
 /// Computes `SHA-256(key || SHA-256(body))`. Both inputs of the outer hash have a fixed length,
 /// which prevents length extension attacks.
 fn sign(key: &[u8], body: &[u8]) -> [u8; SIGNATURE_BYTES] {
@@ -171,7 +183,15 @@ mod tests {
     }
 
     fn signed(key: &[u8], body: &str) -> Vec<u8> {
-        [DEFINITIONS_NOTE.as_bytes(), &sign(key, body.as_bytes()), body.as_bytes()].concat()
+        let signed = [&sign(key, body.as_bytes()), body.as_bytes()].concat();
+        format!("{DEFINITIONS_NOTE}{}", STANDARD.encode(signed)).into_bytes()
+    }
+
+    #[test]
+    fn released_notes_are_read() {
+        let note = [&b"define "[..], &sign(b"key", b"a"), b"a"].concat();
+        let definitions = notes(&[TOKEN.as_bytes(), &note], 100).definitions(&signer());
+        assert_eq!(definitions, Some(vec![Bytes::from("a")]));
     }
 
     fn notes(messages: &[&[u8]], room: usize) -> Notes {
