@@ -23,6 +23,7 @@ mod replica;
 mod report;
 mod schema;
 mod script;
+mod secret;
 mod selection;
 mod servers;
 mod shards;

@@ -57,6 +57,9 @@ pub struct InitArgs {
     /// Let the sources' users log in at the replica, with their passwords if those can be read
     #[arg(long, requires = "to")]
     with_logins: bool,
+    /// Replace the key with which the sources sign their migrations. No password changes
+    #[arg(long)]
+    new_signing_key: bool,
     /// Also prepare the opposite direction, for `untorn switchover` and `untorn rejoin`. untorn's
     /// writing role then exists at the sources too. It implies --with-logins
     #[arg(long, requires = "to", conflicts_with = "local_log")]
@@ -100,6 +103,7 @@ impl InitArgs {
             shared: self.shared.clone(),
             data_dir: self.data_dir.clone(),
             with_logins: self.with_logins,
+            new_signing_key: self.new_signing_key,
             way_back: self.way_back,
             take_over: self.take_over,
             local_log: self.local_log,

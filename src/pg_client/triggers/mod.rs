@@ -180,6 +180,13 @@ impl Triggers {
         self.revision.as_ref() == Some(&template.revision)
     }
 
+    /// Whether the signing key may be in the server's log or statistics. Versions up to 0.3.0 have
+    /// sent the role's verifier as a part of a statement.
+    #[must_use]
+    pub fn has_exposed_key(&self) -> bool {
+        self.state != State::Missing && self.revision.is_none()
+    }
+
     fn schema(&self) -> String {
         format!("{PREFIX}{}", self.role)
     }

@@ -26,16 +26,18 @@ pub struct PrivilegedOwner {
 pub struct SetupStep {
     /// Names what is changed.
     pub subject: String,
-    /// Alternatives, beginning with the one that changes the least. They may contain a secret.
+    /// Alternatives, beginning with the one that changes the least.
     pub attempts: Vec<String>,
     /// The statement without secrets.
     pub shown: String,
+    /// Whether `attempts` contain a password or its verifier.
+    pub has_secret: bool,
 }
 
 impl SetupStep {
     #[must_use]
     pub fn new(subject: String, statement: String) -> Self {
-        Self { subject, attempts: vec![statement.clone()], shown: statement }
+        Self { subject, attempts: vec![statement.clone()], shown: statement, has_secret: false }
     }
 }
 

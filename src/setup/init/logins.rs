@@ -28,6 +28,7 @@ impl Login {
         if let Some(verifier) = &self.verifier {
             step.attempts = vec![format!("{alter} PASSWORD {};", literal(verifier))];
             step.shown = format!("{alter} PASSWORD <the source's>;");
+            step.has_secret = true;
         }
         step
     }

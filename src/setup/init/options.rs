@@ -26,6 +26,8 @@ pub struct InitOptions {
     pub shared: Vec<Choice>,
     /// Whether the sources' users can log in at the replica.
     pub with_logins: bool,
+    /// Whether to replace the key with which the sources sign their notes.
+    pub new_signing_key: bool,
     /// Whether to prepare the opposite direction too.
     pub way_back: bool,
     /// Whether to accept a replica that has rows in the sources' tables.

@@ -8,10 +8,15 @@
 
 use super::context::Context;
 use super::report::Report;
+use super::secret;
 use crate::limits::INIT_STEPS_AT_ONCE;
 use untorn_pg_client::{Failure, Sql, literal, quote};
 use untorn_schema::roles::SetupStep;
 use untorn_source::postgres::ManagedService;
+
+const SECRETS_ARE_TRACKED: &str = "pg_stat_statements.track is \"all\", and this user may not \
+    change that, so the statistics contain password verifiers; remove them with SELECT \
+    pg_stat_statements_reset()";
 
 /// Whether a script's transaction is rolled back or committed.
 #[derive(Clone, Copy, PartialEq)]
@@ -81,11 +86,23 @@ impl<'a> Script<'a> {
 
     /// Runs all of the statements or none, without recording them.
     async fn run(&mut self, statements: &str) -> Result<Result<(), Refusal>, Failure> {
-        match self.sql.attempt(statements).await? {
-            // A lock conflict says nothing about this user's privileges.
-            Err(failure) if failure.is_lock_conflict() => Err(failure),
-            result => Ok(result.map_err(|failure| Refusal { reason: failure.message })),
+        refusal(self.sql.attempt(statements).await?)
+    }
+
+    /// Like [`Self::run`], for statements of these steps.
+    async fn run_for(
+        &mut self,
+        steps: &[SetupStep],
+        statements: &str,
+    ) -> Result<Result<(), Refusal>, Failure> {
+        if !steps.iter().any(|step| step.has_secret) {
+            return self.run(statements).await;
         }
+        let is_reported = self.report.warnings.iter().any(|warning| warning == SECRETS_ARE_TRACKED);
+        if !is_reported && secret::is_tracked(self.sql).await? {
+            self.report.warnings.push(SECRETS_ARE_TRACKED.to_owned());
+        }
+        refusal(secret::attempt(self.sql, statements).await?)
     }
 
     /// Runs statements that the server may refuse, and records them if it does not.
@@ -138,7 +155,7 @@ impl<'a> Script<'a> {
     async fn step(&mut self, step: &SetupStep) -> Result<Result<(), Refusal>, Failure> {
         let mut result = Ok(());
         for statements in &step.attempts {
-            result = self.run(statements).await?;
+            result = self.run_for(std::slice::from_ref(step), statements).await?;
             if result.is_ok() {
                 self.report.statements.push(step.shown.clone());
                 break;
@@ -159,7 +176,7 @@ impl<'a> Script<'a> {
                     .filter_map(|step| step.attempts.first())
                     .map(String::as_str)
                     .collect();
-                if self.run(&first_attempts.join("\n")).await?.is_ok() {
+                if self.run_for(batch, &first_attempts.join("\n")).await?.is_ok() {
                     self.report.statements.extend(batch.iter().map(|step| step.shown.clone()));
                     continue;
                 }
@@ -209,8 +226,38 @@ impl<'a> Script<'a> {
         Ok(true)
     }
 
-    /// Sets the role's password. A verifier is tried first, because it keeps the password out of
-    /// the server's log. A server with a password policy must see the password itself.
+    /// Replaces the key that signs the notes, by storing the same password with a new salt.
+    pub(super) async fn replace_signing_key(
+        &mut self,
+        context: &Context<'_>,
+    ) -> Result<(), Failure> {
+        let role = self.role;
+        // Triggers whose owner cannot read the verifier sign nothing.
+        if !self.holds("has_table_privilege('pg_authid', 'SELECT')").await? {
+            if context.options.new_signing_key {
+                self.report.obstacles.push("only a superuser can replace the signing key".into());
+            }
+            return Ok(());
+        }
+        let query = format!("SELECT rolpassword FROM pg_authid WHERE rolname = {}", literal(role));
+        let Some(verifier) = self.sql.text(&query).await? else { return Ok(()) };
+
+        let file = &context.reader;
+        let password = context.passwords.of(file);
+        if secret::is_verifier_of(&verifier, password) {
+            self.set_password(password, file).await?;
+            self.describe("replace the key that signs the notes; the password stays the same");
+        } else {
+            self.report.warnings.push(format!(
+                "the key that signs the notes stays, because {file}.password does not match the \
+                 SCRAM verifier of {role}; setting that role's password replaces the key"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Sets the role's password. A verifier is tried first, so that the server need not see the
+    /// password. A server with a password policy insists on that.
     async fn set_password(&mut self, password: &str, file: &str) -> Result<(), Failure> {
         let set = |text: &str| format!("ALTER ROLE {} PASSWORD {text};", self.role);
         let verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
@@ -221,7 +268,7 @@ impl<'a> Script<'a> {
         attempts.push(set(&literal(password)));
 
         let shown = set(&format!("<that in {file}.password>"));
-        let step = SetupStep { subject: String::new(), attempts, shown };
+        let step = SetupStep { subject: String::new(), attempts, shown, has_secret: true };
         if let Err(reason) = self.step(&step).await? {
             self.report.obstacles.push(format!(
                 "the password of {0} is rejected: {reason}; put one that the server accepts in \
@@ -230,5 +277,13 @@ impl<'a> Script<'a> {
             ));
         }
         Ok(())
+    }
+}
+
+/// Separates a refused statement from a lock conflict, which says nothing about privileges.
+fn refusal(result: Result<(), Failure>) -> Result<Result<(), Refusal>, Failure> {
+    match result {
+        Err(failure) if failure.is_lock_conflict() => Err(failure),
+        result => Ok(result.map_err(|failure| Refusal { reason: failure.message })),
     }
 }

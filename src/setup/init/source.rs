@@ -10,6 +10,7 @@ use super::script::{Mode, Script};
 use crate::administrator::Administrator;
 use crate::error::SetupError;
 use untorn_pg_client::Failure;
+use untorn_pg_client::triggers::Triggers;
 use untorn_schema::Selection;
 use untorn_schema::roles::SetupStep;
 use untorn_source::postgres::how_to_set;
@@ -40,6 +41,11 @@ pub(super) async fn set_up(
             script.describe(format!(
                 "set up role {role}, which can read all tables and their changes"
             ));
+            if context.options.new_signing_key
+                || Triggers::read(script.sql, role).await?.has_exposed_key()
+            {
+                script.replace_signing_key(context).await?;
+            }
             publication.prepare(&mut script).await?;
         }
         Ok::<_, Failure>((script.end(mode).await?, publication))
