@@ -158,6 +158,28 @@ impl Parameters {
         Ok(parameters)
     }
 
+    /// Returns the values that a URL takes from its service or from the environment.
+    pub fn inherited(
+        url: &str,
+        env: EnvLookup<'_>,
+    ) -> Result<Vec<(&'static str, String)>, UrlError> {
+        let mut own = Self::default();
+        own.read_url(url)?;
+        let mut all = own.clone();
+        all.add_service(env)?;
+        all.add_environment(env);
+
+        let mut inherited = Vec::new();
+        for (name, _) in SUPPORTED {
+            if !own.has(name)
+                && let Some(value) = all.text(name)
+            {
+                inherited.push((name, value.to_owned()));
+            }
+        }
+        Ok(inherited)
+    }
+
     fn set_default(&mut self, name: &'static str, value: String) {
         self.values.entry(name).or_insert(value.into_bytes());
     }

@@ -6,6 +6,7 @@
 use crate::error::SetupError;
 use std::fmt::Display;
 use std::{env, fs};
+use untorn_pg_client::parameters::Parameters;
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// The URL parameters that identify the administrator. They are left out of other users' URLs.
@@ -71,7 +72,8 @@ impl Address {
     }
 
     /// Returns a URL of the server with this user and database, and without the administrator's
-    /// credentials.
+    /// credentials. It spells out what this process takes from its environment or from a service
+    /// file, because the daemon may run with neither.
     pub(crate) fn url_as(&self, user: &str, database: &str) -> String {
         let after_scheme = self.url.split_once("://").map_or(&*self.url, |(_, rest)| rest);
         // The login is removed first, because a password may contain a question mark.
@@ -84,10 +86,17 @@ impl Address {
 
         let mut url =
             format!("postgres://{}@{hosts}/{}", percent_encode(user), percent_encode(database));
+        let mut parameters: Vec<String> = query.split('&').map(str::to_owned).collect();
+        // An invalid URL has been reported when it was first used.
+        let inherited = Parameters::inherited(&self.url, &|name| env::var(name).ok());
+        for (name, value) in inherited.unwrap_or_default() {
+            parameters.push(format!("{name}={}", percent_encode(&value)));
+        }
+
         let mut separator = '?';
-        for parameter in query.split('&') {
+        for parameter in &parameters {
             let name = parameter.split('=').next().unwrap_or_default();
-            if name.is_empty() || name == "dbname" || CREDENTIALS.contains(&name) {
+            if ["", "dbname", "service"].contains(&name) || CREDENTIALS.contains(&name) {
                 continue;
             }
             url.push(separator);
