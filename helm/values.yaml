@@ -57,6 +57,7 @@ serviceAccount:
   create: false
   # Default: the namespace's default account or, with `create`, the release's full name.
   name: ""
+  # The account of the `init` job, FULLNAME-init, gets these too.
   annotations: {}
 
 # The keys of untorn.toml (docs/reference/configuration.md), which override those of the chart and `init`. `tablet`

@@ -16,7 +16,9 @@ that, and its `uninstall` finds only the sources.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  {{- include "untorn.metadata" $names | nindent 2 }}
+  {{- /* A database proxy among the init containers may need the cloud identity that these give. */}}
+  {{- $annotations := merge (dict) $hook ((.Values.serviceAccount).annotations | default dict) }}
+  {{- include "untorn.metadata" (set (omit $names "annotations") "annotations" $annotations) | nindent 2 }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
