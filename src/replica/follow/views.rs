@@ -25,7 +25,6 @@ use untorn_pg_client::login::Session;
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::{Catalog, ViewVersions, Watch};
 
-
 /// Records the version $2 of view $1, and forgets the views that no longer exist.
 const RECORD: &str = "
     WITH dropped AS (

@@ -2,8 +2,11 @@
 //! writing before the promotion. It does not fire for untorn, whose sessions set
 //! `session_replication_role` to `replica`.
 //!
-//! All triggers call `untorn.guard()`. Writes are allowed again by replacing that function's body,
+//! All triggers call one function. Writes are allowed again by replacing that function's body,
 //! because dropping the triggers would have to wait for every reader.
+//!
+//! A dump without the schema `untorn` contains the triggers. So the function has a schema of its
+//! own, and accepts writes wherever such a dump is restored.
 
 use super::begin_before_promotion;
 use crate::error::sql_state;
@@ -14,11 +17,17 @@ use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_pg_client::{Failure, Sql, literal, quote};
 
-/// The body of `untorn.guard()` while writes are rejected.
-const REJECT: &str = "BEGIN RAISE read_only_sql_transaction USING
+/// The function's schema. No version of untorn replicates a schema with this prefix. A role that
+/// may not create it keeps the function in the schema `untorn`, as version 0.3.0 did.
+const SCHEMA: &str = "untorn_notes_guard";
+
+/// The function's body while writes are rejected.
+const REJECT: &str = "BEGIN
+    IF pg_catalog.to_regnamespace('untorn') IS NULL THEN RETURN NULL; END IF;
+    RAISE read_only_sql_transaction USING
     MESSAGE = pg_catalog.format('table %I is a replica', TG_TABLE_NAME),
     HINT = 'Write to its source, or run untorn promote.'; END";
-/// The body of `untorn.guard()` while writes are accepted.
+/// The function's body while writes are accepted.
 const ACCEPT: &str = "BEGIN RETURN NULL; END";
 
 /// Selects the tables that lack the trigger, among the tables $1 and their partition trees. It
@@ -32,6 +41,35 @@ pub(super) enum Writes {
     Accepted,
 }
 
+/// The triggers' function, as the catalog shows it.
+struct Function {
+    /// `None` if the function does not exist. There are no triggers then, and writes are accepted.
+    schema: Option<String>,
+    body: String,
+    may_create_schema: bool,
+}
+
+impl Function {
+    async fn read(sql: &Sql) -> Result<Self, Failure> {
+        let rows = sql.query_cached(include_str!("guard_function.sql"), &[&SCHEMA]).await?;
+        let row = rows.first().ok_or_else(|| Failure::connection("the server returned no row"))?;
+        let body: Option<&str> = row.try_get("body")?;
+        Ok(Self {
+            schema: row.try_get("schema")?,
+            body: body.unwrap_or(ACCEPT).to_owned(),
+            may_create_schema: row.try_get("may_create_schema")?,
+        })
+    }
+
+    fn schema(&self) -> &str {
+        self.schema.as_deref().unwrap_or("untorn")
+    }
+}
+
+pub(super) async fn rejects_writes(sql: &Sql) -> Result<bool, Failure> {
+    Ok(Function::read(sql).await?.body != ACCEPT)
+}
+
 /// Returns the statement that makes the triggers reject or accept writes, or `None` if they already
 /// do.
 pub(super) async fn switch_sql(sql: &mut Sql, writes: Writes) -> Result<Option<String>, Failure> {
@@ -39,13 +77,21 @@ pub(super) async fn switch_sql(sql: &mut Sql, writes: Writes) -> Result<Option<S
         Writes::Rejected => REJECT,
         Writes::Accepted => ACCEPT,
     };
-    let query =
-        "SELECT prosrc FROM pg_catalog.pg_proc WHERE oid = pg_catalog.to_regproc('untorn.guard')";
-
-    // If the function does not exist, there are no triggers, and writes are accepted.
-    let differs = sql.text(query).await?.as_deref().unwrap_or(ACCEPT) != body;
-    let create = "CREATE OR REPLACE FUNCTION untorn.guard() RETURNS trigger LANGUAGE plpgsql";
-    Ok(differs.then(|| format!("{create} AS {}", literal(body))))
+    let function = Function::read(sql).await?;
+    if function.body == body {
+        return Ok(None);
+    }
+    let schema = function.schema();
+    let mut statements = format!(
+        "CREATE OR REPLACE FUNCTION {schema}.guard() RETURNS trigger LANGUAGE plpgsql AS {}",
+        literal(body)
+    );
+    if function.may_create_schema {
+        statements += &format!(
+            "; CREATE SCHEMA {SCHEMA}; ALTER FUNCTION {schema}.guard() SET SCHEMA {SCHEMA}"
+        );
+    }
+    Ok(Some(statements))
 }
 
 impl CatalogWatch {
@@ -95,15 +141,18 @@ pub(super) async fn create_triggers(sql: &mut Sql, tables: &[u32]) -> Result<Vec
     let mut denied = Vec::new();
     let tables: Vec<String> =
         sql.query(UNGUARDED, &[&tables]).await?.iter().map(|row| row.get("name")).collect();
-    if !tables.is_empty() {
-        sql.adapt_to_citus().await?;
+    if tables.is_empty() {
+        return Ok(denied);
     }
+    sql.adapt_to_citus().await?;
+    let function = Function::read(sql).await?;
+    let schema = function.schema();
 
     for chunk in tables.chunks(GUARDS_PIPELINED) {
         let create = |table| {
             format!(
             "CREATE TRIGGER untorn_guard BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table}
-             EXECUTE FUNCTION untorn.guard()"
+             EXECUTE FUNCTION {schema}.guard()"
         )
         };
         let statements: Vec<String> = chunk.iter().map(create).collect();

@@ -255,8 +255,8 @@ impl Side {
 
     /// Whether the guard triggers are set to reject writes.
     pub async fn rejects_writes(&mut self) -> Result<bool, Problem> {
-        let switch = guard::switch_sql(&mut self.sql, guard::Writes::Rejected).await;
-        Ok(self.check(switch)?.is_none())
+        let rejects = guard::rejects_writes(&self.sql).await;
+        self.check(rejects)
     }
 
     /// Keeps the application's roles from connecting. See [`lock_out::begin`].

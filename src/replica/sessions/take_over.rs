@@ -198,7 +198,7 @@ pub(crate) async fn take_over(
     let taken = sql.query(taken, &[&to_bigint(owner.epoch.0), &owner.log_id]).await?;
     let row = taken.first().ok_or(ReplicaError::ProgressMoved)?;
     sql.text(include_str!("index_progress.sql")).await?;
-crate::promotion::jobs::suspend_replicated(sql).await?;
+    crate::promotion::jobs::suspend_replicated(sql).await?;
     match create_wait_for(sql).await {
         // Replication works without the function. A lost connection, which has no SQLSTATE, is
         // still an error.

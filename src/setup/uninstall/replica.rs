@@ -38,6 +38,7 @@ pub(super) async fn plan(server: &Server) -> Result<Plan, Failure> {
 
     if has_schema {
         plan.add(steps("drop")?);
+        plan.add(steps("schema")?);
         plan.add(["DROP SCHEMA untorn CASCADE;".to_owned()]);
     }
     plan.add(steps("owner")?);

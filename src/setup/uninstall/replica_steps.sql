@@ -9,7 +9,11 @@ SELECT 'drop' AS stage,
 FROM pg_trigger
 JOIN pg_proc p ON p.oid = tgfoid
 JOIN pg_namespace n ON n.oid = pronamespace
-WHERE tgname = 'untorn_guard' AND nspname = 'untorn'
+WHERE tgname = 'untorn_guard' AND nspname IN ('untorn', 'untorn_notes_guard')
+
+UNION ALL
+SELECT 'schema', format('DROP SCHEMA %I CASCADE;', nspname), NULL
+FROM pg_namespace WHERE nspname = 'untorn_notes_guard'
 
 UNION ALL
 SELECT 'drop', format('DROP INDEX %s;', indexrelid::regclass), indrelid::regclass::text

@@ -34,6 +34,8 @@ pub(super) struct Role {
     give_back: Vec<String>,
     /// The statement that removes its settings for this database.
     reset: Option<String>,
+    /// The statement that removes it from the initial privileges of extensions' objects.
+    forget_initial_privileges: Option<String>,
 }
 
 impl Role {
@@ -55,6 +57,7 @@ impl Role {
             used_by: databases,
             give_back: row.try_get("give_back")?,
             reset: row.try_get("reset")?,
+            forget_initial_privileges: row.try_get("forget_initial_privileges")?,
         }))
     }
 
@@ -66,6 +69,7 @@ impl Role {
         // Citus 13 crashes if the new owner is written as CURRENT_USER.
         let administrator = &self.administrator;
         let release = format!("REASSIGN OWNED BY {name} TO {administrator}; DROP OWNED BY {name};");
+        plan.add(self.forget_initial_privileges.clone());
         if is_dropped {
             plan.add([format!("{release} DROP ROLE {name};")]);
         } else {

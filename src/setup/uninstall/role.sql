@@ -16,6 +16,18 @@ SELECT pg_has_role(r.oid, 'USAGE')
         WHERE setrole = r.oid AND datname = current_database()
     ) AS reset,
     quote_ident(current_user) AS administrator,
+    -- An extension records the default privileges that its objects got. Before PostgreSQL 17, DROP
+    -- OWNED leaves those records, and dumps would then name a role that does not exist.
+    (
+        SELECT format('UPDATE pg_init_privs SET initprivs = ARRAY(SELECT item FROM unnest(initprivs) item '
+            'WHERE %1$s NOT IN (SELECT grantee FROM aclexplode(ARRAY[item]))) '
+            'WHERE CASE WHEN cardinality(initprivs) > 1 THEN %1$s IN (SELECT grantee FROM aclexplode(initprivs)) END;',
+            r.oid)
+        FROM pg_init_privs, unnest(initprivs) item, aclexplode(ARRAY[item])
+        WHERE me.rolsuper AND privtype = 'e' AND grantee = r.oid
+            AND current_setting('server_version_num')::int < 170000
+        LIMIT 1
+    ) AS forget_initial_privileges,
     ARRAY(
         SELECT datname::text FROM pg_database d
         WHERE EXISTS (
