@@ -123,6 +123,12 @@ pub trait Stream: Send {
     /// Waits for the next event. Cancel-safe.
     async fn next(&mut self) -> Result<StreamEvent, SourceError>;
 
+    /// Whether a canceled `next` has left work in progress. Other tasks may wait for that work, so
+    /// the caller must call `next` again, even if it wants no more events for now.
+    fn is_decoding(&self) -> bool {
+        false
+    }
+
     /// Reports that everything up to this position is durable on the replica and in the transaction
     /// log, so the source may discard it.
     fn acknowledge(&mut self, upto: OpId);

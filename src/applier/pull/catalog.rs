@@ -1,8 +1,7 @@
 //! The table catalog that a stream queries, which is the transaction leader's.
 //!
 //! A stream calls it while decoding, and so waits for each call. That is how the leader and the
-//! replica learn of a schema change before they get the rows that follow it. The calls run inside
-//! the puller's `select!`, so any of them may be canceled and repeated.
+//! replica learn of a schema change before they get the rows that follow it.
 //!
 //! A *note* is a message in which a source's event trigger describes a schema change. To *announce*
 //! a change is to tell the leader, which holds readers, and then to give the notes to the replica.
@@ -125,7 +124,7 @@ impl LeaderCatalog {
     }
 
     /// Has the publication read and reported, and returns whether the leader has received the
-    /// report in time. The caller must call `reports.end_wait` afterward.
+    /// report in time.
     async fn wait_for_report(&self) -> bool {
         // While readings fail, waiting for another would only delay the stream.
         if self.context.progress().publication_error.is_some() {
@@ -134,7 +133,7 @@ impl LeaderCatalog {
         self.context.reports.wait_for_new().await
     }
 
-    /// Announces changes to the leader and the replica, unless a canceled call has done so. Returns
+    /// Announces changes to the leader and the replica, unless an earlier call has done so. Returns
     /// what their notes describe.
     async fn announce_once(
         &self,
@@ -179,11 +178,7 @@ impl LeaderCatalog {
         let Some(noted) = noted else { return Some(DefinitionOrigin::NotFollowed) };
         match noted {
             NotedChange::Definitions => Some(DefinitionOrigin::Stream),
-            NotedChange::Tables if self.are_reported(changes) => {
-                // A canceled call may have begun to wait for a report.
-                reports.end_wait();
-                Some(DefinitionOrigin::Stream)
-            }
+            NotedChange::Tables if self.are_reported(changes) => Some(DefinitionOrigin::Stream),
             // A commit is in the WAL before other sessions see it, so a reading could miss it.
             NotedChange::Tables | NotedChange::Undescribed if !are_visible => None,
             NotedChange::Tables => {
@@ -191,7 +186,6 @@ impl LeaderCatalog {
                     // The stream continues, but the report is still owed.
                     notes.require_report(reports.require());
                 }
-                reports.end_wait();
                 Some(DefinitionOrigin::StreamAndPublication)
             }
             NotedChange::Undescribed => {
@@ -243,10 +237,6 @@ impl Catalog for LeaderCatalog {
         };
 
         let schema = self.leader.table(self.puller.stream, name, columns, relation_info).await;
-        // The wait ends only after the last await, so that a repeated call reuses its report.
-        if is_streamed {
-            reports.end_wait();
-        }
         schema.map_err(to_source_error)
     }
 
@@ -323,8 +313,6 @@ impl Catalog for LeaderCatalog {
         relations: &BTreeSet<RewriteNote>,
         is_committed: bool,
     ) -> Result<(), SourceError> {
-        let reports = &self.context.reports;
-
         // A reading of the catalog cannot show an uncommitted rewrite, so only a committed one
         // waits for a report.
         let rewrite = if !is_committed {
@@ -335,13 +323,11 @@ impl Catalog for LeaderCatalog {
             Rewrite::Committed
         };
         let result = self.leader.rewritten(self.puller.stream, relations.clone(), rewrite).await;
-        reports.end_wait();
         result.map_err(to_source_error)
     }
 
     async fn refresh(&self) {
         self.wait_for_report().await;
-        self.context.reports.end_wait();
     }
 
     async fn leave_out(

@@ -5,8 +5,8 @@
 //! the catalog, it describes the tables at exactly the stream's position. The source does not
 //! resend acknowledged notes, so the resulting list of tables is saved at the replica.
 //!
-//! The stream waits for this work, but cannot do it itself, because its calls may be canceled at
-//! any await. So it sends a request to the copier's task.
+//! The stream waits for this work, but cannot do it itself, because its session may end at any
+//! await. So it sends a request to the copier's task.
 
 use super::copier::Copier;
 use crate::exit::{ExitReason, SessionError};

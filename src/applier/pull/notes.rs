@@ -27,9 +27,6 @@ struct State {
     count: u64,
     /// Whether the leader may know of a change, and the replica not yet.
     is_open: bool,
-    /// The deadline of the wait in [`Announcements::open`]. It is kept here so that a canceled and
-    /// repeated call does not extend the wait.
-    waits_until: Option<Instant>,
     /// The request for a report of the publication that must be served before a change is applied.
     report: u64,
 }
@@ -40,21 +37,16 @@ impl Announcements {
     /// It first waits briefly for the previous change to become visible. Otherwise a series of
     /// changes would extend one hold, and readers would see nothing until the last of them.
     pub(super) async fn open(&self) {
-        let (count, deadline) = {
-            let state = &mut *self.state.lock();
-            if state.is_open {
-                return;
-            }
-            let deadline = *state.waits_until.get_or_insert(Instant::now() + NOTED_CHANGE_WAIT);
-            (state.count, deadline)
-        };
+        if self.is_open() {
+            return;
+        }
+        let count = self.count();
+        let deadline = Instant::now() + NOTED_CHANGE_WAIT;
         let mut examined = self.examined.subscribe();
 
         // The wait is bounded, because the previous change may need later records of this stream.
         timeout_at(deadline, examined.wait_for(|examined| *examined >= count)).await.ok();
-        let state = &mut *self.state.lock();
-        state.is_open = true;
-        state.waits_until = None;
+        self.state.lock().is_open = true;
     }
 
     /// Keeps the announcement incomplete until the publication is reported for this request.

@@ -49,22 +49,12 @@ pub(super) struct PublicationReports {
     requested: watch::Sender<u64>,
     /// The number of the newest request whose attempt has ended, successfully or not.
     served: watch::Sender<u64>,
-    /// The request that the stream waits for, and its deadline. The stream's calls are cancelled
-    /// and repeated, and must not request another report each time.
-    wait: Mutex<Option<AwaitedReport>>,
     /// The newest request for which the leader has received a report.
     reported: AtomicU64,
     /// The newest request whose reading must not be held back.
     required: AtomicU64,
     /// See [`untorn_api::leader::TransactionLeader::table_names`].
     names: Mutex<KnownNames>,
-}
-
-/// A request that the stream waits for, and when it gives up.
-#[derive(Clone, Copy)]
-struct AwaitedReport {
-    request: u64,
-    deadline: Instant,
 }
 
 /// The leader's last answer about the names of the stream's tables.
@@ -86,11 +76,8 @@ struct Reported {
 
 impl PublicationReports {
     /// Whether the last report lacks the table as the stream describes it.
-    ///
-    /// The answer stays `true` during a wait for a report, so that a canceled and repeated call
-    /// takes the same path as the first.
     pub(super) fn is_unknown(&self, name: &str, relation: u32, columns: &[Column]) -> bool {
-        self.wait.lock().is_some() || !self.last.lock().has(name, relation, columns)
+        !self.last.lock().has(name, relation, columns)
     }
 
     /// Returns the tables that had another name in the last report than in the transaction log.
@@ -123,13 +110,10 @@ impl PublicationReports {
     }
 
     /// Requests a report and waits for it, with a timeout. Returns whether the leader has received
-    /// it. Until [`Self::end_wait`], further calls wait for the same report.
+    /// it.
     pub(super) async fn wait_for_new(&self) -> bool {
-        let begin_wait = || AwaitedReport {
-            request: self.require(),
-            deadline: Instant::now() + PUBLICATION_WAIT,
-        };
-        let AwaitedReport { request, deadline } = *self.wait.lock().get_or_insert_with(begin_wait);
+        let request = self.require();
+        let deadline = Instant::now() + PUBLICATION_WAIT;
 
         let mut served = self.served.subscribe();
         timeout_at(deadline, served.wait_for(|served| *served >= request)).await.ok();
@@ -139,11 +123,6 @@ impl PublicationReports {
     /// Returns the newest request for which the leader has received a report.
     pub(super) fn reported(&self) -> u64 {
         self.reported.load(Ordering::Acquire)
-    }
-
-    /// Ends the stream's wait, so that the next `wait_for_new` requests a new report.
-    pub(super) fn end_wait(&self) {
-        *self.wait.lock() = None;
     }
 }
 

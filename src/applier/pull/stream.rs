@@ -116,6 +116,9 @@ impl<'a> Pull<'a> {
             let may_pull = !is_held_back && self.can_accept_event() && budget.may_pull(*index);
             let is_idle = self.window.is_empty() && (may_pull || paused);
 
+            // There was room for the event when its decoding began, and only events take room.
+            let awaits_event = may_pull || self.stream.is_decoding();
+
             // Work in flight comes before new records, so that a busy source cannot starve it.
             tokio::select! {
                 biased;
@@ -131,7 +134,7 @@ impl<'a> Pull<'a> {
                         self.router.force_report();
                     }
                 }
-                event = self.stream.next(), if may_pull => match self.on_event(event) {
+                event = self.stream.next(), if awaits_event => match self.on_event(event) {
                     Ok(None) => {}
                     Ok(Some(notice)) => self.notify(notice).await?,
                     Err(error) => {

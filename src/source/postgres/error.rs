@@ -21,6 +21,11 @@ pub(super) fn transient(server: &Server, message: impl Into<String>) -> SourceEr
     SourceError::Retry(server.problem(Kind::SourceUnavailable, message))
 }
 
+/// Returns an error that only makes the stream reconnect, although nothing is wrong.
+pub(super) fn reconnect(server: &Server, reason: impl Into<String>) -> SourceError {
+    SourceError::Retry(server.problem(Kind::Starting, reason))
+}
+
 /// Returns an error that stops the stream and has no more specific kind.
 pub(super) fn fatal(server: &Server, message: impl Into<String>) -> SourceError {
     SourceError::Stop(server.problem(Kind::SourceError, message))

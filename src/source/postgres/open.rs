@@ -13,7 +13,8 @@ use super::server::tracker::Continuation;
 use super::server::wire::ReplicationSession;
 use super::source::{PostgresSource, SourceOptions};
 use super::stream::connection::{Connection, Positions};
-use super::stream::decoded::{DecodeState, PostgresStream};
+use super::stream::decoded::{DecodeState, StreamDecoder};
+use super::stream::delivery::{Opening, PostgresStream};
 use super::stream::schema_changes::read_signer;
 use super::tables::publication_watch::are_notes_reliable;
 use crate::limits::FRAME_GROUPS;
@@ -144,7 +145,7 @@ impl PostgresSource {
 
         // The ID must differ from those of all earlier connections, including other processes'.
         let connection_id = rand::rngs::SmallRng::from_os_rng().next_u64();
-        let stream = PostgresStream {
+        let decoder = StreamDecoder {
             target: self.target.clone(),
             groups,
             positions,
@@ -170,13 +171,11 @@ impl PostgresSource {
                 signer,
             ),
             commits: CommitWatch::new(resumed_at, resume.last_commit),
-            identity: encoded_identity,
-            start,
-            backlog_end: OpId::end_of_term(server.flushed),
-            has_notes,
             may_send_generated: server.version >= 180_000,
         };
-        Ok((Box::new(stream), task))
+        let backlog_end = OpId::end_of_term(server.flushed);
+        let opening = Opening { identity: encoded_identity, start, backlog_end, has_notes };
+        Ok((Box::new(PostgresStream::new(decoder, opening)), task))
     }
 
     /// Opens an SQL session and a replication session, and checks that the server can be a source.

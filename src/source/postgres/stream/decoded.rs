@@ -1,21 +1,16 @@
 //! A running stream: decodes its connection's frames, and assembles batches.
 //!
-//! The puller calls `next`, which works in two steps. `assemble_next` feeds frames to the assembler
-//! until that has an event, and pauses for any message that needs a query. Then
-//! `announce_table_changes` tells the transaction leader about schema changes, before the event is
-//! returned.
-//!
-//! The puller may cancel `next` at any await. Whatever waits for a query or for the transaction
-//! leader therefore stays in `DecodeState` until that wait has ended.
+//! `decode` works in two steps. `assemble_next` feeds frames to the assembler until that has an
+//! event, and pauses for any message that needs a query. Then `announce_table_changes` tells the
+//! transaction leader about schema changes, before the event is returned. `delivery` ensures that
+//! neither step is canceled.
 
 use super::citus::{CitusStream, MessageAction, SHARDS_CHANGE};
 use super::connection::{FrameGroup, Positions};
-use super::layouts::LoadedRelation;
 use super::schema_changes::SchemaChanges;
 use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::postgres::decoding::charset::Charset;
 use crate::postgres::decoding::commit_watch::CommitWatch;
-use crate::postgres::decoding::confirm::ConfirmTracker;
 use crate::postgres::decoding::ddl_watch::DdlWatch;
 use crate::postgres::decoding::error::ProtocolError;
 use crate::postgres::decoding::frame::{Decoder, Frame};
@@ -24,14 +19,13 @@ use crate::postgres::decoding::gid_watch::GidWatch;
 use crate::postgres::decoding::ignored::{IgnoredColumns, tuples_of};
 use crate::postgres::decoding::long_values::TextConverter;
 use crate::postgres::decoding::transaction::UnreplicableChange;
-use crate::postgres::error::{SourceFailure, fatal, transient};
+use crate::postgres::error::{SourceFailure, fatal, reconnect};
 use crate::postgres::server::stream_session::StreamSessions;
 use crate::postgres::tables::relation::Relation;
 use crate::postgres::tables::reports::Reports;
 use crate::postgres::tables::rules::TableRules;
 use untorn_pg_client::triggers::notes::Signer;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -39,13 +33,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
 use untorn_api::metrics::{CAUSE, MARKER_FAULTS};
-use untorn_api::source::{Catalog, SourceError, Stream, StreamEvent};
+use untorn_api::source::{Catalog, SourceError, StreamEvent};
 use untorn_core::coordinator::MarkerError;
 use untorn_core::record::{HybridTime, OpId};
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// The consumer of one replication connection, which turns its frames into the puller's events.
-pub struct PostgresStream {
+pub struct StreamDecoder {
     pub target: Target,
     /// Receives the frames from the connection task.
     pub groups: mpsc::Receiver<FrameGroup>,
@@ -71,14 +65,6 @@ pub struct PostgresStream {
     pub commits: CommitWatch,
     /// The decoding state, which is empty when the connection starts.
     pub state: DecodeState,
-    /// The connected server's identity, as stored in the transaction log.
-    pub identity: String,
-    /// Where the slot starts, if that differs from the transaction log's position.
-    pub start: Option<OpId>,
-    /// Where the server's WAL ended when the connection was opened.
-    pub backlog_end: OpId,
-    /// Whether the event triggers' notes could be trusted when the stream was opened.
-    pub(crate) has_notes: bool,
     /// Whether the server can publish generated columns.
     pub may_send_generated: bool,
 }
@@ -101,9 +87,6 @@ pub struct DecodeState {
     pub(super) frames: VecDeque<Bytes>,
     /// A RELATION message whose layout must be resolved before the next frame is processed.
     pub(super) relation: Option<Box<Message>>,
-    /// The table of that message, completed from the catalog or the last report. It outlives a
-    /// canceled wait for the transaction leader.
-    pub(super) loaded: Option<LoadedRelation>,
     /// The XID of the last transaction that may have waited for a reading of the publication. It is
     /// cleared when `has_passed_reading` ends the batch.
     pub(super) waited_in: Option<u32>,
@@ -123,8 +106,6 @@ pub struct DecodeState {
     needs_refresh: bool,
     pub(super) ddl: DdlWatch,
     pub(super) schema: SchemaChanges,
-    /// The next event, which waits until the leader knows of the changes in `ddl` and `schema`.
-    held_event: Option<StreamEvent>,
     /// The source's flag that requests binary values. It is present only on a connection that
     /// receives them, which clears it after passing the oversized value.
     in_binary: Option<Arc<AtomicBool>>,
@@ -134,7 +115,6 @@ pub struct DecodeState {
     pub(super) lost: Option<SourceError>,
     /// Why no more frames are processed. It is returned after the events that are assembled.
     failed: Option<SourceError>,
-    confirm_tracker: ConfirmTracker,
     /// Whether ignored markers have been logged, which happens once per connection.
     has_logged_markers: bool,
 }
@@ -152,7 +132,6 @@ impl DecodeState {
             decoder: Decoder::with_charset(charset),
             frames: VecDeque::new(),
             relation: None,
-            loaded: None,
             waited_in: None,
             types: HashMap::new(),
             missing: None,
@@ -163,12 +142,10 @@ impl DecodeState {
             needs_refresh: false,
             ddl: DdlWatch::after(resumed_at),
             schema: SchemaChanges::new(signer),
-            held_event: None,
             in_binary,
             text_from: None,
             lost: None,
             failed: None,
-            confirm_tracker: ConfirmTracker::default(),
             has_logged_markers: false,
         }
     }
@@ -190,7 +167,7 @@ impl DecodeState {
     }
 }
 
-impl PostgresStream {
+impl StreamDecoder {
     fn process_frame(&mut self, frame: Bytes) -> Result<(), ProtocolError> {
         match self.state.decoder.decode(frame)? {
             Frame::Keepalive { end, sent_at } => self.assembler.keepalive(end, sent_at),
@@ -221,7 +198,7 @@ impl PostgresStream {
             MessageAction::Forward => self.observe(&message)?,
             MessageAction::Consume => return Ok(()),
             MessageAction::Reconnect => {
-                self.state.failed = Some(transient(&self.target.label(), SHARDS_CHANGE));
+                self.state.failed = Some(reconnect(&self.target.label(), SHARDS_CHANGE));
                 return Ok(());
             }
         }
@@ -349,18 +326,40 @@ impl PostgresStream {
         }
     }
 
-    /// Records the positions of an event that is about to be returned to the puller.
-    fn deliver(&mut self, mut event: StreamEvent) -> StreamEvent {
+    /// Waits for more frames, unless an error is due. Cancel-safe.
+    pub(super) async fn receive(&mut self) {
+        if self.state.failed.is_none() {
+            let group = self.groups.recv().await;
+            self.on_received(group);
+        }
+    }
+
+    /// Returns the next event, or `None` if that needs more frames.
+    pub(super) async fn decode(&mut self) -> Result<Option<StreamEvent>, SourceError> {
+        let Some(mut event) = self.assemble_next().await? else { return Ok(None) };
+        self.announce_table_changes().await?;
         if let StreamEvent::Batch(batch) = &mut event {
             batch.last_commit = self.commits.take_upto(batch.upto.term);
-            self.positions.set_reached(batch.upto.max(batch.head).term);
-            self.state.confirm_tracker.on_delivered(batch);
-
-            // A batch of mere keepalives can advance the logged position without an acknowledgment.
-            self.confirm();
             self.count_ignored_markers();
         }
-        event
+        Ok(Some(event))
+    }
+
+    /// Releases an idle session, and ends a binary connection that has passed its oversized value.
+    pub(super) fn between_events(&mut self, acknowledged: OpId) {
+        if !self.state.has_pending() {
+            self.sessions.release(&mut self.sql);
+        }
+        if let Some(in_binary) = &self.state.in_binary
+            && self.state.text_from.is_some_and(|from| from <= acknowledged)
+        {
+            // The format is an option of START_REPLICATION, so changing it takes a new connection.
+            self.state.text_from = None;
+            in_binary.store(false, Ordering::Relaxed);
+            let cause =
+                "the stream has passed the oversized value; switching back to the text format";
+            self.state.failed.get_or_insert(reconnect(&self.target.label(), cause));
+        }
     }
 
     fn count_ignored_markers(&mut self) {
@@ -383,16 +382,6 @@ impl PostgresStream {
         }
     }
 
-    /// Shares the acknowledged positions with the connection task and the source.
-    fn confirm(&self) {
-        if let Some(position) = self.state.confirm_tracker.confirmable() {
-            self.positions.confirm(position);
-        }
-        if let Some(processed) = self.state.confirm_tracker.processed() {
-            self.positions.set_logged(processed.term);
-        }
-    }
-
     /// Whether the batch should end, because the stream has passed the transactions for which it
     /// awaited a reading of the publication. More frames arrive during each reading, so a series of
     /// migrations would otherwise never end its batch.
@@ -406,8 +395,7 @@ impl PostgresStream {
         true
     }
 
-    /// Tells the transaction leader what it must know about tables before it gets the held event.
-    /// Each item is cleared only after its call has returned, so that a canceled call is repeated.
+    /// Tells the transaction leader what it must know about tables before it gets the next event.
     async fn announce_table_changes(&mut self) -> Result<(), SourceError> {
         let DecodeState { ddl, schema, needs_refresh, .. } = &mut self.state;
         if !ddl.drops.ended.is_empty() {
@@ -435,11 +423,11 @@ impl PostgresStream {
 
     /// Processes frames until the assembler has an event. An error that ends the stream is returned
     /// only after everything that was assembled before it.
-    async fn assemble_next(&mut self) -> Result<StreamEvent, SourceError> {
+    async fn assemble_next(&mut self) -> Result<Option<StreamEvent>, SourceError> {
         loop {
             let ends_batch = self.has_passed_reading();
             if let Some(event) = self.assembler.poll(ends_batch) {
-                return Ok(event);
+                return Ok(Some(event));
             }
 
             // A pending message must be finished before the next frame, to keep their order.
@@ -476,72 +464,9 @@ impl PostgresStream {
 
             // No more frames are available, so emit the partial batch.
             if let Some(event) = self.assembler.poll(true) {
-                return Ok(event);
+                return Ok(Some(event));
             }
-            if let Some(error) = &self.state.failed {
-                return Err(error.clone());
-            }
-            let group = self.groups.recv().await;
-            self.on_received(group);
+            return self.state.failed.clone().map_or(Ok(None), Err);
         }
-    }
-}
-
-#[async_trait]
-impl Stream for PostgresStream {
-    async fn next(&mut self) -> Result<StreamEvent, SourceError> {
-        // The session may be released only if no canceled call has left work that needs it.
-        if !self.state.has_pending() && self.state.held_event.is_none() {
-            self.sessions.release(&mut self.sql);
-        }
-
-        // The event is held in the state, so that it survives a cancellation during the
-        // announcement.
-        loop {
-            if self.state.held_event.is_some() {
-                self.announce_table_changes().await?;
-            }
-            match self.state.held_event.take() {
-                Some(event) => return Ok(self.deliver(event)),
-                None => self.state.held_event = Some(self.assemble_next().await?),
-            }
-        }
-    }
-
-    fn acknowledge(&mut self, upto: OpId) {
-        self.state.confirm_tracker.acknowledge(upto);
-        self.confirm();
-        if let Some(in_binary) = &self.state.in_binary
-            && self.state.text_from.is_some_and(|from| from <= upto)
-        {
-            // The format is an option of START_REPLICATION, so changing it takes a new connection.
-            self.state.text_from = None;
-            in_binary.store(false, Ordering::Relaxed);
-            let cause =
-                "the stream has passed the oversized value; switching back to the text format";
-            self.state.failed.get_or_insert(transient(&self.target.label(), cause));
-        }
-    }
-
-    fn acknowledged(&self) -> OpId {
-        // The connection task confirms asynchronously, so it may be behind the puller.
-        let confirmed = OpId::end_of_term(self.positions.confirmed());
-        confirmed.min(self.state.confirm_tracker.acknowledged())
-    }
-
-    fn identity(&self) -> Option<&str> {
-        Some(&self.identity)
-    }
-
-    fn start(&self) -> Option<OpId> {
-        self.start
-    }
-
-    fn has_notes(&self) -> bool {
-        self.has_notes
-    }
-
-    fn backlog_end(&self) -> OpId {
-        self.backlog_end
     }
 }

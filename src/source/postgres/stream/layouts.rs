@@ -8,7 +8,7 @@
 //! of tables that the transaction leader last received, if the event triggers' notes show that it
 //! is current. Otherwise the server's catalog is queried.
 
-use super::decoded::PostgresStream;
+use super::decoded::StreamDecoder;
 use super::schema_changes::read_signer;
 use crate::postgres::decoding::ddl_watch::Phase;
 use crate::postgres::error::SourceFailure;
@@ -21,8 +21,7 @@ use untorn_api::source::SourceError;
 use untorn_core::record::split_table_name;
 
 /// The table of a RELATION message, completed with its key and the names of its types.
-#[derive(Clone)]
-pub(super) struct LoadedRelation {
+struct LoadedRelation {
     relation: Relation,
     /// The OID in the stream's messages, which is a shard's with Citus.
     id: u32,
@@ -34,7 +33,6 @@ pub(super) struct LoadedRelation {
 }
 
 /// What the stream needs to know about the types of a table's columns.
-#[derive(Clone)]
 struct Types {
     /// The names of the columns' user-defined types, by OID.
     names: HashMap<u32, String>,
@@ -56,18 +54,13 @@ impl Types {
     }
 }
 
-impl PostgresStream {
-    /// Resolves the layout of the pending relation. May be canceled and repeated.
+impl StreamDecoder {
+    /// Resolves the layout of the pending relation.
     pub(super) async fn resolve_layout(&mut self) -> Result<(), SourceError> {
-        if self.state.loaded.is_none() {
-            // The session may be unusable after an error.
-            self.state.loaded = self.load_relation().await.inspect_err(|_| self.sql = None)?;
-        }
-        // The original stays in the state, so that a canceled call need not query the server again.
-        if let Some(loaded) = self.state.loaded.clone() {
+        // The session may be unusable after an error.
+        if let Some(loaded) = self.load_relation().await.inspect_err(|_| self.sql = None)? {
             self.register_layout(loaded).await?;
         }
-        self.state.loaded = None;
         self.state.relation = None;
         Ok(())
     }
@@ -103,9 +96,6 @@ impl PostgresStream {
     }
 
     /// Completes the pending RELATION message. Returns `None` if its table is not replicated.
-    ///
-    /// A canceled call restarts but keeps its session. Otherwise a server whose latency exceeds the
-    /// caller's timeout would be reconnected to forever.
     async fn load_relation(&mut self) -> Result<Option<LoadedRelation>, SourceError> {
         let Some(mut relation) = self.state.relation.as_deref().and_then(Relation::from_message)
         else {

@@ -5,11 +5,8 @@
 //! to the publication's timeline (`tables::timeline`) in commit order. If the timeline can use
 //! them, no query is needed. There are two entry points: `follow_notes` updates the tables for the
 //! transaction that is arriving, and `announce_ddl` handles the transactions that have ended.
-//!
-//! All calls may be canceled and repeated. Progress is therefore kept in the stream's state instead
-//! of in local variables, and an item leaves its queue only after the last `await` for it.
 
-use super::decoded::{DecodeState, PostgresStream};
+use super::decoded::{DecodeState, StreamDecoder};
 use crate::limits::READ_AHEAD_BYTES;
 use crate::postgres::decoding::ddl_watch::{NotedTransaction, Phase, SentTransaction};
 use crate::postgres::decoding::read_ahead::ReadAhead;
@@ -60,8 +57,6 @@ pub(super) struct SchemaChanges {
     pub(super) unannounced: Vec<SchemaChange>,
     /// The XIDs in `unannounced` that the catalog may not show yet.
     invisible: Vec<u32>,
-    /// The search for the rest of the arriving transaction's notes.
-    ahead: Option<ReadAhead>,
     /// The last transaction that was read ahead. Each is searched only once.
     searched: Option<SearchedTransaction>,
     /// The last transaction for which the leader has been told that the schema is changing.
@@ -81,7 +76,7 @@ impl SchemaChanges {
     }
 }
 
-impl PostgresStream {
+impl StreamDecoder {
     /// Whether the transaction that is arriving has committed, and changes the schema.
     pub(super) fn is_changing_schema(&self) -> bool {
         let DecodeState { ddl, schema, .. } = &self.state;
@@ -114,7 +109,6 @@ impl PostgresStream {
             let is_included = self.add_arriving(xid).await?;
             self.state.schema.searched = Some(SearchedTransaction { xid, is_included });
         }
-        self.state.schema.ahead = None;
 
         if self.reports.timeline().has_unreported() {
             self.catalog.tables_noted().await;
@@ -136,10 +130,9 @@ impl PostgresStream {
     /// Returns the end of the arriving transaction and all its notes. Returns `None` if the
     /// transaction is too large to buffer, or the connection is lost.
     async fn read_ahead(&mut self) -> Option<(u64, Notes)> {
+        let mut ahead = ReadAhead::new(self.state.ddl.current_notes().cloned().unwrap_or_default());
         loop {
-            let state = &mut self.state;
-            let notes = || state.ddl.current_notes().cloned().unwrap_or_default();
-            let ahead = state.schema.ahead.get_or_insert_with(|| ReadAhead::new(notes()));
+            let state = &self.state;
             if let Some(found) = ahead.search(&state.frames, self.target.user()) {
                 return Some(found);
             }
@@ -254,18 +247,15 @@ impl PostgresStream {
     /// Announces the tables and columns that ended transactions have sent, and that the publication
     /// did not list. This queries the catalog, so it first waits until that shows the transactions.
     async fn announce_streamed_tables(&mut self) -> Result<(), SourceError> {
-        // Each item is removed only after its wait, because the call may be canceled.
-        while let Some(&transaction) = self.state.ddl.ended.last() {
+        while let Some(transaction) = self.state.ddl.ended.pop() {
             self.wait_until_visible(transaction).await?;
-            self.state.ddl.ended.pop();
         }
-        while let Some(relation) = self.state.ddl.relations.last().cloned() {
+        while let Some(relation) = self.state.ddl.relations.pop() {
             self.reports.new_tables.note_described(&relation);
             let id = Some(relation.id);
             let server = self.target.label();
             let catalog = self.catalog.clone();
             relation.layout(self.session().await?, &server, catalog.as_ref(), id).await?;
-            self.state.ddl.relations.pop();
         }
         if self.state.ddl.has_altered {
             self.catalog.refresh().await;
@@ -284,9 +274,8 @@ impl PostgresStream {
                 self.state.schema.unannounced.clear();
                 self.state.schema.invisible.clear();
             }
-            while let Some(&xid) = self.state.schema.invisible.last() {
+            while let Some(xid) = self.state.schema.invisible.pop() {
                 self.wait_until_visible(SentTransaction { xid, phase: Phase::Committed }).await?;
-                self.state.schema.invisible.pop();
             }
         }
         Ok(())
@@ -305,7 +294,6 @@ impl PostgresStream {
             self.catalog.rewritten(&notes, true).await?;
         }
 
-        // The notes are removed only now, so that a canceled call announces them again.
         for (xid, note) in std::mem::take(&mut ddl.rewritten) {
             schema.widened.remove(&Widening { xid, table: note.relation });
         }

@@ -41,11 +41,8 @@ pub(crate) struct VisibilityWait {
 
 #[derive(Default)]
 struct State {
-    /// The last awaited transaction, and when its wait began. The time is kept here because the
-    /// stream's calls are canceled and repeated.
-    awaited: Option<(SentTransaction, Instant)>,
-    /// Whether the current wait has lasted long enough to be reported.
-    is_overdue: bool,
+    /// The awaited transaction, once the wait has lasted long enough to be reported.
+    overdue: Option<u32>,
     /// The last transaction that was found to have ended.
     ended: Option<u32>,
     /// Whether a wait has ended since the publication was last read.
@@ -54,8 +51,7 @@ struct State {
     read: XidSnapshot,
     /// The transactions seen by the last reading that the transaction leader has received.
     reported: XidSnapshot,
-    /// Until when the stream yields to another standby. This expires, because a canceled wait may
-    /// never be repeated.
+    /// Until when the stream yields to another standby. This expires, because the wait may fail.
     yields_until: Option<Instant>,
 }
 
@@ -67,7 +63,7 @@ impl VisibilityWait {
         transaction: SentTransaction,
     ) -> Result<bool, Failure> {
         let xid = transaction.xid.to_string();
-        let started_at = self.started_at(transaction);
+        let started_at = Instant::now();
         let has_ended = loop {
             if self.has_ended(transaction.xid) {
                 break true;
@@ -102,12 +98,12 @@ impl VisibilityWait {
             }
 
             let is_overdue = waited >= VISIBILITY_WAIT;
-            self.state.lock().is_overdue = is_overdue;
+            self.state.lock().overdue = is_overdue.then_some(transaction.xid);
             sleep(if is_overdue { VISIBILITY_WAIT / 4 } else { VISIBILITY_POLL }).await;
         };
 
         let mut state = self.state.lock();
-        state.is_overdue = false;
+        state.overdue = None;
         state.yields_until = None;
         if has_ended {
             state.ended = Some(transaction.xid);
@@ -149,26 +145,9 @@ impl VisibilityWait {
         self.state.lock().yields_until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// Returns when the wait for a transaction began, which may have been in a canceled call.
-    fn started_at(&self, transaction: SentTransaction) -> Instant {
-        let mut state = self.state.lock();
-        if let Some((awaited, since)) = state.awaited
-            && awaited == transaction
-        {
-            return since;
-        }
-        let now = Instant::now();
-        state.awaited = Some((transaction, now));
-        now
-    }
-
     /// Reports a wait that takes too long.
     pub(crate) fn problem(&self, target: &Target) -> Option<Problem> {
-        let state = self.state.lock();
-        if !state.is_overdue {
-            return None;
-        }
-        let (SentTransaction { xid, .. }, _) = state.awaited?;
+        let xid = self.state.lock().overdue?;
         let message = format!("transaction {xid} may change the schema, and is not visible yet");
         let problem = target.label().problem(Kind::SourceWaitsForStandby, message);
         Some(problem.with_remedy("start the standbys in synchronous_standby_names"))
