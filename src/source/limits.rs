@@ -175,3 +175,7 @@ pub const STANDBY_WAIT_MAX: Duration = Duration::from_secs(600);
 /// The maximum text size of the small tables that are read together. Compressed values can far
 /// exceed their size on disk.
 pub const SMALL_TABLES_TEXT_BYTES_MAX: u64 = 8 << 20;
+
+/// How long a connection waits for its stream before it checks whether its server is shutting down,
+/// and between two checks. A stalled stream delays a shutdown by about this long.
+pub const SHUTDOWN_CHECK_INTERVAL: Duration = Duration::from_secs(2);

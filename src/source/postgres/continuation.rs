@@ -12,7 +12,7 @@ use super::server::upgrade::{self, Evidence, UpgradeHistory};
 use super::server::wire::ReplicationSession;
 use super::server::{citus, history};
 use super::source::PostgresSource;
-use crate::postgres::error::SourceFailure;
+use crate::postgres::error::{SourceFailure, held_for_standby};
 use crate::postgres::server::session::SourceSessions;
 use std::ops::Range;
 use untorn_api::source::{Resume, SourceError};
@@ -33,6 +33,12 @@ impl PostgresSource {
         let mut sql = self.target.session().await?;
         let server = self.target.label();
         citus::use_plain_decoder(&mut sql).await.map_err(|failure| self.source_error(&failure))?;
+        let absent = history::absent_standby(&mut sql, slot, overlap.end).await;
+        if let Some(name) = absent.map_err(|failure| self.source_error(&failure))? {
+            let cause = format!("the standby of slot {name:?} is not connected");
+            return Err(SourceError::Retry(held_for_standby(&server, &cause)));
+        }
+
         let found = history::last_commit(&mut sql, slot, overlap.end).await;
         let found = found.map_err(|failure| failure.while_decoding(&server))?;
         let Some(difference) = history::difference(logged, found, overlap.start) else {

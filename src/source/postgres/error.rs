@@ -7,6 +7,7 @@ use crate::postgres::decoding::charset::{ENCODING_REMEDY, is_unencodable};
 use crate::postgres::server::consistency::STREAM_GAP;
 use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
+use untorn_core::problem::Problem;
 use untorn_core::problem::{Kind, Server};
 use untorn_pg_client::Failure;
 
@@ -29,6 +30,14 @@ pub(super) fn reconnect(server: &Server, reason: impl Into<String>) -> SourceErr
 /// Returns an error that stops the stream and has no more specific kind.
 pub(super) fn fatal(server: &Server, message: impl Into<String>) -> SourceError {
     SourceError::Stop(server.problem(Kind::SourceError, message))
+}
+
+/// Returns the problem of a server that sends no changes until a standby has them.
+pub(super) fn held_for_standby(server: &Server, cause: &str) -> Problem {
+    let message = format!("the server is holding back changes: {cause}");
+    server.problem(Kind::SourceWaitsForStandby, message).with_remedy(
+        "start that standby, or remove its slot from synchronized_standby_slots and reload",
+    )
 }
 
 /// How a source interprets a [`Failure`].

@@ -1,6 +1,7 @@
 //! Answers questions about a PostgreSQL server that its stream cannot: how far it has written,
 //! which transactions are open or prepared, and why its changes are delayed.
 
+use super::error::held_for_standby;
 use super::source::PostgresSource;
 use super::wal::EMIT_MESSAGE;
 use async_trait::async_trait;
@@ -59,13 +60,7 @@ impl Probe for PostgresSource {
             return None;
         }
         let warning = self.positions().standby_warning()?;
-        let problem = self.target.label().problem(
-            Kind::SourceWaitsForStandby,
-            format!("the server is holding back changes: {warning}"),
-        );
-        Some(problem.with_remedy(
-            "start that standby, or remove its slot from synchronized_standby_slots and reload",
-        ))
+        Some(held_for_standby(&self.target.label(), &warning))
     }
 
     async fn flushed(&self) -> Result<Option<OpId>, SourceError> {

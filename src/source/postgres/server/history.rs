@@ -20,6 +20,17 @@ use untorn_core::pg_text::timestamp;
 use untorn_core::record::LastCommit;
 use untorn_pg_client::{Failure, Sql};
 
+/// Returns the slot of a disconnected standby for which [`last_commit`] would wait indefinitely.
+pub async fn absent_standby(
+    sql: &mut Sql,
+    slot: &SlotReadOptions,
+    checkpoint: u64,
+) -> Result<Option<String>, Failure> {
+    let query = include_str!("absent_standby.sql");
+    let rows = sql.query(query, &[&slot.slot, &lsn(checkpoint)]).await?;
+    Ok(rows.first().map(|row| row.get("name")))
+}
+
 /// Returns the last transaction that ends between the slot's position and the checkpoint.
 pub async fn last_commit(
     sql: &mut Sql,

@@ -34,6 +34,7 @@ use crate::limits::{
     BLOCK_TIMEOUT, BLOCKS_CONFIRM_INTERVAL, BLOCKS_RELEASE_BYTES, SLOT_LOCK_TIMEOUT,
 };
 use crate::postgres::decoding::frame::keepalive;
+use crate::postgres::error::reconnect;
 use crate::postgres::error::transient;
 use crate::postgres::server::failover::ServerIdentity;
 use crate::postgres::server::session::SourceSessions;
@@ -364,10 +365,8 @@ impl BlockReader<'_> {
             let deadline = (Instant::now() + BLOCK_STALL_TIMEOUT).min(started_at + BLOCK_TIMEOUT);
             let Ok(sent) = timeout_at(deadline, self.connection.groups.send(Ok(frames))).await
             else {
-                let stalled = Failure::connection(
-                    "a query for changes was abandoned because the applier stalled",
-                );
-                return Err(self.connection.source_error(&stalled));
+                let reason = "a query for changes was abandoned because the applier stalled";
+                return Err(reconnect(&self.connection.target.label(), reason));
             };
             if ended || sent.is_err() {
                 let wal = block.upto - block.after;

@@ -9,14 +9,16 @@
 //! decoded, even if that WAL had no changes for this stream.
 
 use super::visibility::VisibilityWait;
+use crate::limits::SHUTDOWN_CHECK_INTERVAL;
 use crate::limits::{BLOCK_BYTES, FRAME_GROUP_BYTES_LARGE, PING_INTERVAL, STREAMS_BEFORE_BLOCKS};
 use crate::postgres::decoding::frame;
-use crate::postgres::error::{SourceFailure, transient};
+use crate::postgres::error::{SourceFailure, reconnect};
 use crate::postgres::server::failover::ServerIdentity;
 use crate::postgres::server::growing_timeout::GrowingTimeout;
 use crate::postgres::server::slot::SlotReadOptions;
 use crate::postgres::server::wire::ReplicationSession;
 use bytes::Bytes;
+use futures::future::{BoxFuture, OptionFuture};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
@@ -231,6 +233,9 @@ impl Connection {
         let mut feed = Feed::new(self);
         let Err(error) = feed.run().await else { return };
 
+        // The server must not have to wait until the stream has room for the error.
+        feed.connection.session.close();
+
         // The frames that were already read are delivered before the error.
         let groups = &feed.connection.groups;
         if let Some(group) = feed.waiting.take() {
@@ -285,11 +290,19 @@ impl Feed {
 
     /// Runs until the stream is dropped or the connection fails.
     async fn run(&mut self) -> Result<(), SourceError> {
+        let mut shutdown: Option<BoxFuture<'static, Failure>> = None;
         loop {
             // The socket is read only while the stream has room. Otherwise no pings are sent
             // either, because their replies would not be read.
             let reads = self.waiting.is_none() && !self.is_large;
             let is_behind = reads && self.ping_if_behind().await?;
+            if reads {
+                shutdown = None;
+            } else if shutdown.is_none()
+                && self.last_received_at.elapsed() > SHUTDOWN_CHECK_INTERVAL
+            {
+                shutdown = Some(Box::pin(until_shutdown(self.connection.target.clone())));
+            }
 
             // Status updates are sent sooner while a caller or the server is waiting for one.
             let is_status_urgent = (is_behind && self.got_response)
@@ -329,6 +342,7 @@ impl Feed {
                     continue;
                 }
                 read = session.read(), if reads => Some(read),
+                Some(failure) = OptionFuture::from(shutdown.as_mut()) => Some(Err(failure)),
                 () = positions.changed.notified() => continue,
                 () = positions.visibility.yielded.notified() => continue,
                 () = tokio::time::sleep_until(due) => None,
@@ -378,7 +392,7 @@ impl Feed {
             && !positions.in_large_transaction.load(Ordering::Relaxed);
         if far_behind && self.time.is_too_long() {
             let mib = (requested - received) >> 20;
-            return Err(transient(
+            return Err(reconnect(
                 &target.label(),
                 format!("{mib} MiB behind; reconnecting to read in blocks"),
             ));
@@ -423,6 +437,25 @@ impl Feed {
             self.got_response = false;
         }
         Ok(())
+    }
+}
+
+/// Completes when the server stops serving queries.
+///
+/// A server that shuts down first ends its ordinary sessions. It then waits until its streams have
+/// read everything, and refuses logins meanwhile. A stalled stream cannot read that request, so it
+/// watches through a session of its own. Disconnecting after a fixed time instead would make the
+/// server send a large transaction again and again.
+async fn until_shutdown(target: Target) -> Failure {
+    let mut sql = match target.sql().await {
+        Ok(sql) => sql,
+        Err(failure) => return failure,
+    };
+    loop {
+        tokio::time::sleep(SHUTDOWN_CHECK_INTERVAL).await;
+        if let Err(failure) = sql.text("SELECT").await {
+            return failure;
+        }
     }
 }
 
