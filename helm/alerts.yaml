@@ -42,6 +42,26 @@ groups:
           description: >-
             Nothing becomes visible until it responds again. `untorn status` prints the cause.
 
+      - alert: UntornLogUnavailable
+        expr: >-
+          untorn_server_problems{kind="log-unavailable"} > 0
+          unless ignoring (kind, server) untorn_server_problems{kind="replica-unavailable"}
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: The transaction log accepts no writes
+          description: >-
+            Nothing becomes visible until it does. `untorn status` prints the cause.
+
+      - alert: UntornStreamStalled
+        expr: untorn_server_problems{kind=~"stalled|source-waits-for-standby"} > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Stream {{ $labels.server }} makes no progress
+          description: >-
+            Its server has changes that do not arrive. `untorn status` says what to check.
+
       - alert: UntornSourceRejectsWrites
         expr: untorn_source_tables_without_identity > 0
         for: 0m

@@ -5,7 +5,8 @@
 //! Label values are bounded: streams and tablets come from the configuration, and the rest are a
 //! few fixed words. A transaction ID is never a label value.
 
-use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+pub use metrics_exporter_prometheus::PrometheusHandle;
+use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
 use std::fmt::Write;
 
 /// The label of a stream, by its name in the configuration.
@@ -160,6 +161,10 @@ metrics! {
     PROBLEMS = "untorn_problems", Gauge, [KIND], "Problems reported by `untorn status`.";
     SERVER_PROBLEMS = "untorn_server_problems", Gauge, [KIND, SERVER],
         "The same by server; absent if none.";
+    SERVER_STATE = "untorn_server_state_info", Gauge, [SERVER, ROLE, STATE],
+        "1 for the current state of each PostgreSQL server, else 0.";
+    DATA_AGE = "untorn_data_age_seconds", Gauge, [],
+        "How old the data is that readers see: they have everything that was committed before.";
     READY = "untorn_ready_info", Gauge, [], "1 when reads at safe time are served, else 0.";
     ROLE_INFO = "untorn_role_info", Gauge, [ROLE], "1 for this process's role, else 0.";
     EPOCH = "untorn_owner_epoch", Gauge, [], "Last known epoch of the transaction log's owner.";

@@ -45,7 +45,7 @@ pub use leader::LeaderHandle;
 pub use leader_task::{MovedEntry, recover};
 pub use leader_task::{RecoveryError, ReplayedLog, StartError, Succession};
 pub use positions::WaitError;
-pub use pull::{CopyOptions, CopyProgress, StreamProgress};
+pub use pull::{CopyOptions, CopyProgress, RetentionGauges, StreamProgress};
 pub use read_state::{ReadState, SchemaVersions};
 pub use reader::{NotReady, Reader, TableScan};
 pub use refusals::{Retried, SkipError, Skipped, TransactionName};

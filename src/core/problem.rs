@@ -2,6 +2,10 @@
 //! it is detected to `untorn status`, and is formatted only for output. Code branches on its
 //! [`Kind`], never on its message.
 
+mod server_state;
+
+pub use server_state::ServerState;
+
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::Deref;
@@ -34,7 +38,7 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// The stream is not open yet.
+    /// The stream is not open yet, or is being opened again.
     Starting = "starting",
     SourceUnavailable = "source-unavailable",
     /// The source's certificate is not accepted.
@@ -70,6 +74,10 @@ kinds! {
     ReadYielded = "read-yielded",
     /// The stream pauses until the replica or another stream has caught up.
     BackPressure = "back-pressure",
+    /// The stream has input and makes no progress, for no known reason.
+    Stalled = "stalled",
+    /// Queries at the replica have briefly kept untorn from getting a lock.
+    LockWait = "lock-wait",
     LogUnavailable = "log-unavailable",
     ReplicaUnavailable = "replica-unavailable",
     ReplicaPrivilege = "replica-privilege",
@@ -111,6 +119,31 @@ impl Kind {
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self::ALL.iter().copied().find(|kind| kind.name() == name).unwrap_or_default()
+    }
+
+    /// Whether untorn ends such a problem by itself. If it has to wait for an operator after all,
+    /// another problem says so.
+    #[must_use]
+    pub const fn is_handled(self) -> bool {
+        matches!(
+            self,
+            Self::Starting
+                | Self::CopyWaits
+                | Self::ReadYielded
+                | Self::BackPressure
+                | Self::LockWait
+        )
+    }
+
+    /// What to do about a problem that has no more specific remedy.
+    const fn remedy(self) -> &'static str {
+        match self {
+            _ if self.is_handled() => "untorn continues by itself",
+            Self::SourceUnavailable | Self::ReplicaUnavailable | Self::LogUnavailable => {
+                "untorn keeps trying; if this lasts, check that server and its log"
+            }
+            _ => "fix the cause; untorn then continues by itself, or at once after `untorn retry`",
+        }
     }
 
     /// Whether the replica's table cannot take the rows as it is.
@@ -252,6 +285,13 @@ impl Problem {
     pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
         self.0.remedy = Some(remedy.into());
         self
+    }
+
+    /// Adds the kind's general remedy, unless the problem already says what to do.
+    #[must_use]
+    pub fn or_general_remedy(self) -> Self {
+        let remedy = self.kind.remedy();
+        if self.instructions().is_empty() { self.with_remedy(remedy) } else { self }
     }
 
     /// Sets the SQL. An empty string means no SQL.

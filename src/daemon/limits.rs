@@ -149,3 +149,16 @@ pub const LOCAL_MEMORY_DIVISOR: u64 = 4;
 
 /// Maximum attempts to verify a table whose reads keep giving way to a source's users.
 pub const VERIFY_ATTEMPTS: u32 = 3;
+
+/// How often each server's health record is examined, for a probe that is due or a change to log.
+pub const HEALTH_TICK: Duration = Duration::from_millis(500);
+
+/// How long a stream with input may make no progress before that is reported as a problem. It
+/// exceeds every bounded wait on a record's path.
+pub const STALLED_AFTER: Duration = Duration::from_secs(30);
+
+/// The first and the longest interval at which the repetitions of a warning are summarized.
+pub const REPEATS_SUMMARIZED_FIRST: Duration = Duration::from_secs(30);
+pub const REPEATS_SUMMARIZED_LAST: Duration = Duration::from_secs(600);
+/// How many different warnings are counted at once. Further ones are always logged.
+pub const REPEATS_TRACKED_MAX: usize = 1000;

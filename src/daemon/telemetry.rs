@@ -4,6 +4,10 @@
 //! Events carry the fields that operators search for, under the same names everywhere: `stream`,
 //! `tablet` and `transaction`. No event, at any level, contains row values or secrets.
 
+mod repeats;
+
+pub use repeats::summarize_repeats;
+
 use parking_lot::RwLock;
 use std::io::IsTerminal;
 use std::sync::OnceLock;
@@ -53,12 +57,22 @@ pub fn start(filter: &str, json: bool) -> Result<(), TelemetryError> {
     let reload: Reload = if json {
         let builder = builder.json().with_filter_reloading();
         let handle = builder.reload_handle();
-        builder.finish().with(filter_fn(has_no_row_values)).try_init().map_err(start_error)?;
+        builder
+            .finish()
+            .with(filter_fn(has_no_row_values))
+            .with(repeats::WithoutRepeats)
+            .try_init()
+            .map_err(start_error)?;
         Box::new(move |filter| handle.reload(filter))
     } else {
         let builder = builder.with_ansi(std::io::stderr().is_terminal()).with_filter_reloading();
         let handle = builder.reload_handle();
-        builder.finish().with(filter_fn(has_no_row_values)).try_init().map_err(start_error)?;
+        builder
+            .finish()
+            .with(filter_fn(has_no_row_values))
+            .with(repeats::WithoutRepeats)
+            .try_init()
+            .map_err(start_error)?;
         Box::new(move |filter| handle.reload(filter))
     };
     FILTER.set(CurrentFilter { text: RwLock::new(filter.to_owned()), reload }).ok();

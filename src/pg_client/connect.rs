@@ -34,6 +34,10 @@ pub struct Target {
     /// If set, new SQL sessions must be on the same WAL timeline as the first one.
     pub(super) timeline: Option<crate::timeline::PinnedTimeline>,
     watcher: Watcher,
+    /// Equal for all targets with the same hosts, database and user.
+    pub(super) login_key: Arc<str>,
+    /// Whether [`Self::each_host`] has selected one of several hosts.
+    pub(super) is_one_of_several: bool,
 }
 
 /// Why a URL does not give a usable [`Target`].
@@ -76,8 +80,11 @@ impl Target {
             .and_then(|text| text.parse().ok())
             .filter(|seconds| *seconds > 0);
         let connect_timeout = seconds.map_or(CONNECT_TIMEOUT, Duration::from_secs);
+        let login = (&hosts, parameters.text("dbname"), parameters.text("user"));
         Ok(Self {
             name: name.to_owned(),
+            login_key: format!("{login:?}").into(),
+            is_one_of_several: false,
             require_primary: wants_primary || hosts.len() > 1,
             parameters,
             hosts,
@@ -130,7 +137,11 @@ impl Target {
     pub fn each_host(&self) -> impl Iterator<Item = (String, Self)> {
         self.hosts.iter().map(|host| {
             let hosts = vec![host.clone()];
-            (host.to_string(), Self { hosts, last_host: Arc::default(), ..self.clone() })
+            let is_one_of_several = self.hosts.len() > 1;
+            (
+                host.to_string(),
+                Self { hosts, is_one_of_several, last_host: Arc::default(), ..self.clone() },
+            )
         })
     }
 

@@ -22,3 +22,18 @@ pub const UNGUARDED_READ: Duration = Duration::from_millis(200);
 /// How long a user's statement may be blocked by a catalog read before the read is terminated.
 /// Without this delay, frequent DDL would keep the read from ever finishing.
 pub const CATALOG_READ_GRACE: Duration = Duration::from_millis(400);
+
+/// How long a session waits for a silent server before it looks for its own backend, and between two
+/// such checks. Each check takes a login, so this exceeds nearly every statement.
+pub const BACKEND_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How many checks in a row must find that a backend waits for the session that waits for it.
+pub const BACKEND_CHECKS_UNTIL_LOST: u32 = 3;
+
+/// How long a server's state may be in doubt before a login is made only to find it out.
+pub const PROBE_AFTER: Duration = Duration::from_secs(1);
+/// The pause after a failed login. It doubles up to the maximum.
+pub const LOGIN_PAUSE_FIRST: Duration = Duration::from_millis(250);
+pub const LOGIN_PAUSE_MAX: Duration = Duration::from_secs(4);
+/// How long a server counts as full or read-only after a write has failed. This exceeds the longest
+/// pause before such a write is repeated.
+pub const WRITE_FAULT_EXPIRES: Duration = Duration::from_secs(7);

@@ -8,9 +8,9 @@
 //! A blocked concurrent index build is only reported. No query queues behind it, and it waits for
 //! all older snapshots, so giving way would end the copies of all tables.
 
-use crate::failover::IDLE;
 use crate::limits::{CATALOG_READ_GRACE, UNGUARDED_READ};
 use crate::login::Session;
+use crate::silence::IDLE;
 use crate::sql::REPORT_CODE;
 use crate::{Failure, Sql, Target};
 use futures::FutureExt;

@@ -5,14 +5,17 @@
 
 use super::connect::Target;
 use super::error::{Failure, Rejection};
-use super::failover::{Place, TIMELINE};
+use super::health::Reporter;
 use super::hosts::Search;
 use super::limits::NEXT_HOST_AFTER;
 use super::parameters::{HostAddress, Parameters};
 use super::password::{self, PasswordFileError};
 use super::require_auth::RequireAuth;
+use super::silence::Place;
 use super::socket::{AttemptError, Socket, Wire};
+use super::timeline::TIMELINE;
 use super::tls::{Tls, Transport};
+use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::Ordering;
@@ -31,6 +34,7 @@ pub struct Login {
     pub options: Option<String>,
     /// Whether the login is bound to the server's certificate.
     pub binding: BindingMode,
+    pub(crate) health: Reporter,
 }
 
 /// Why there is no password. This becomes an error only if the server asks for one.
@@ -73,6 +77,9 @@ impl Login {
 
 /// A kind of session that can log in over a connection.
 pub trait Session: Sized + Send {
+    /// Whether this is a plain SQL session, as opposed to one for replication.
+    const IS_ORDINARY: bool = false;
+
     /// Wraps a TCP connection in the socket that this kind of session reads from.
     fn wrap_tcp(tcp: TcpStream) -> Box<dyn Socket> {
         Box::new(tcp)
@@ -95,6 +102,9 @@ pub trait Session: Sized + Send {
 const IDENTIFY_BACKEND: &str = "SELECT pg_catalog.pg_backend_pid() || CASE WHEN \
      pg_catalog.pg_is_in_recovery() THEN ' standby' ELSE '' END";
 
+/// The message of a login that has timed out.
+pub(crate) const NO_RESPONSE: &str = "the server is not responding";
+
 /// Whether a login failed only because the server is a standby or is starting.
 #[must_use]
 pub fn is_not_ready(failure: &Failure) -> bool {
@@ -104,12 +114,12 @@ pub fn is_not_ready(failure: &Failure) -> bool {
 
 /// A session that has logged in.
 pub(crate) struct Opened<S> {
-    session: S,
+    pub(crate) session: S,
     /// The result of `pg_backend_pid()`. Behind a pooler, it differs from the ID reported at login.
     backend_pid: i32,
     /// Read only if there are several hosts.
     pub(crate) timeline: Option<String>,
-    /// Shared with the connection's failover watch, which is inactive until this is set.
+    /// Shared with the connection's silence watch, which is inactive until this is set.
     place: Arc<OnceLock<Place>>,
 }
 
@@ -118,16 +128,33 @@ impl Target {
     /// time. If there are several hosts, it must be the primary.
     /// Returns the session and its backend process ID.
     pub async fn open<S: Session>(&self) -> Result<(S, i32), Failure> {
-        let found = self.search(self.last_host.load(Ordering::Relaxed)).await;
         let (host, Opened { session, backend_pid, timeline, place }) =
-            found.map_err(|failures| self.combine_failures(failures))?;
+            self.log_in(self.last_host.load(Ordering::Relaxed)).await?;
         self.last_host.store(host, Ordering::Relaxed);
 
-        // Activate the failover watch. With only one host, there is no successor to look for.
-        if self.hosts.len() > 1 {
-            place.get_or_init(|| Place { target: self.clone(), host, timeline });
-        }
+        // This activates the silence watch.
+        let opened_at = tokio::time::Instant::now();
+        place.get_or_init(|| Place {
+            target: self.clone(),
+            host,
+            timeline,
+            backend_pid,
+            opened_at,
+        });
         Ok((session, backend_pid))
+    }
+
+    /// Like [`Self::search`], and reports the result to the server's health record.
+    pub(crate) async fn log_in<S: Session>(
+        &self,
+        first: usize,
+    ) -> Result<(usize, Opened<S>), Failure> {
+        let password = async {
+            Sha256::digest(self.password(&self.hosts[first]).await.unwrap_or_default()).into()
+        };
+        let login =
+            async { self.search(first).await.map_err(|failures| self.combine_failures(failures)) };
+        Reporter::of::<S>(self).log_in(Box::pin(password), Box::pin(login)).await
     }
 
     /// Returns a session with the index of its host, or the failure of each host.
@@ -148,7 +175,7 @@ impl Target {
         host: &HostAddress,
         tls: &Tls,
     ) -> Result<Opened<S>, Failure> {
-        let login = self.login(host).await;
+        let login = self.login::<S>(host).await;
         let mut first: Option<Failure> = None;
         for transport in tls.transports.iter() {
             let connecting = self.attempt(host, *transport, tls, &login);
@@ -156,7 +183,7 @@ impl Target {
             let AttemptError { failure, try_next_transport } = match result {
                 Ok(Ok(opened)) => return Ok(opened),
                 Ok(Err(error)) => error,
-                Err(_) => Failure::connection("the server is not responding").into(),
+                Err(_) => Failure::connection(NO_RESPONSE).into(),
             };
             // Keep the first failure's SQLSTATE, and append the later messages.
             match &mut first {
@@ -189,7 +216,7 @@ impl Target {
         // If the server has declined TLS, this attempt is already in plaintext, and is not
         // repeated.
         let is_requested_transport = wire.encrypted == (transport != Transport::Plain);
-        let place = Arc::clone(&wire.failover.place);
+        let place = Arc::clone(&wire.silence.place);
         let mut session = S::log_in(wire, login).await.map_err(|failure| {
             // `pg_hba.conf` may allow the login only with the other transport.
             let is_rejected = failure.code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION.code();
@@ -234,8 +261,9 @@ impl Target {
         )
     }
 
-    async fn login(&self, host: &HostAddress) -> Login {
+    async fn login<S: Session>(&self, host: &HostAddress) -> Login {
         Login {
+            health: Reporter::of::<S>(self),
             user: self.user().to_owned(),
             database: self.database().to_owned(),
             password: self.password(host).await,

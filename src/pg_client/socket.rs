@@ -1,13 +1,13 @@
 //! The connection to a server: a socket, optionally with TLS.
 //!
 //! `login` opens a `Wire` and hands it to a session. All of the session's bytes pass through the
-//! wire, so it also enforces `require_auth`, and ends a wait for a server that has been replaced.
+//! wire, so it also enforces `require_auth`, and ends a wait that would never end.
 
 use super::chain;
 use super::error::Failure;
-use super::failover::FailoverWatch;
 use super::parameters::HostAddress;
 use super::require_auth::RequireAuth;
+use super::silence::SilenceWatch;
 use super::tls::{Tls, Transport};
 use crate::limits::CONNECTION_DEAD_AFTER;
 use postgres_protocol::message::frontend;
@@ -46,7 +46,9 @@ pub struct Wire {
     pub server_end_point: Option<Vec<u8>>,
     /// The authentication methods that the server may request, if they are restricted.
     pub require_auth: Option<RequireAuth>,
-    pub(crate) failover: FailoverWatch,
+    pub(crate) silence: SilenceWatch,
+    /// Whether the last write found the socket's buffer full.
+    is_blocked: bool,
 }
 
 impl Wire {
@@ -85,8 +87,15 @@ impl Wire {
     }
 
     fn plain(socket: Box<dyn Socket>) -> Self {
-        let failover = FailoverWatch::default();
-        Self { socket, encrypted: false, server_end_point: None, require_auth: None, failover }
+        let silence = SilenceWatch::default();
+        Self {
+            socket,
+            encrypted: false,
+            server_end_point: None,
+            require_auth: None,
+            silence,
+            is_blocked: false,
+        }
     }
 
     /// Negotiates TLS. Returns a plain connection if the server declines and `transport` allows
@@ -130,8 +139,8 @@ impl Wire {
         self.socket = Box::new(tokio::io::empty());
     }
 
-    /// Turns a wait for the socket into an error once the server has been replaced.
-    fn unless_replaced<T>(
+    /// Turns a wait for the socket into an error once the session is known to be lost.
+    fn unless_lost<T>(
         &mut self,
         polled: Poll<io::Result<T>>,
         cx: &mut Context<'_>,
@@ -139,7 +148,7 @@ impl Wire {
         if polled.is_ready() {
             return polled;
         }
-        let error = std::task::ready!(self.failover.poll(cx));
+        let error = std::task::ready!(self.silence.poll(cx));
         self.close();
         Poll::Ready(Err(error))
     }
@@ -183,13 +192,13 @@ impl AsyncRead for Wire {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.socket).poll_read(cx, buf);
         if read.is_ready() {
-            self.failover.on_received();
+            self.silence.on_received();
         }
 
         // Fail the read if the authentication method is not allowed, so that no password is sent.
         match self.require_auth.as_mut().map(|methods| methods.inspect(&buf.filled()[before..])) {
             Some(Err(refused)) => Poll::Ready(Err(refused)),
-            _ => self.unless_replaced(read, cx),
+            _ => self.unless_lost(read, cx),
         }
     }
 }
@@ -200,18 +209,24 @@ impl AsyncWrite for Wire {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.failover.on_sending();
-        // Poll the failover watch now, to start its timer. The caller may not poll again until a
+        self.silence.on_sending();
+        let written = Pin::new(&mut self.socket).poll_write(cx, buf);
+        if self.is_blocked && written.is_ready() {
+            self.silence.on_unblocked();
+        }
+        self.is_blocked = written.is_pending();
+
+        // Poll the silence watch now, to start its timer. The caller may not poll again until a
         // response arrives.
-        match self.unless_replaced(Poll::Pending, cx) {
-            Poll::Pending => Pin::new(&mut self.socket).poll_write(cx, buf),
-            replaced => replaced,
+        match self.unless_lost(Poll::Pending, cx) {
+            Poll::Pending => written,
+            lost => lost,
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.socket).poll_flush(cx);
-        self.unless_replaced(flushed, cx)
+        self.unless_lost(flushed, cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -6,8 +6,9 @@
 //! first be prepared can be overtaken by later ones.
 
 use super::error::Failure;
-use super::failover::IDLE;
+use super::health::Reporter;
 use super::login::{BindingMode, Login, Session};
+use super::silence::IDLE;
 use super::socket::Wire;
 use futures::future::{join_all, try_join, try_join_all};
 use futures::{FutureExt, TryFutureExt};
@@ -40,8 +41,11 @@ pub(crate) const REPORT_CODE: &str = "UN100";
 /// can raise such notices.
 const REPORTS_MAX: usize = 1024;
 
-/// Performs a connection's I/O whenever it is polled.
-type Driver = Mutex<Pin<Box<dyn Future<Output = Result<(), tokio_postgres::Error>> + Send>>>;
+/// Performs a connection's I/O whenever it is polled, and reports its errors.
+struct Driver {
+    io: Mutex<futures::future::BoxFuture<'static, Result<(), tokio_postgres::Error>>>,
+    health: Reporter,
+}
 
 /// A session at a server, opened by [`crate::Target::sql`].
 pub struct Sql {
@@ -58,6 +62,8 @@ pub struct Sql {
 }
 
 impl Session for Sql {
+    const IS_ORDINARY: bool = true;
+
     async fn log_in(wire: Wire, login: &Login) -> Result<Self, Failure> {
         let mut config = Config::new();
         config.user(&login.user).dbname(&login.database).application_name("untorn");
@@ -99,10 +105,13 @@ impl Session for Sql {
             statements: Mutex::default(),
             variants: Mutex::default(),
             backend_pid,
-            // Fused, so that a request on a closed session fails instead of panicking.
-            connection: Mutex::new(Box::pin(
-                run_connection(connection, Arc::clone(&warnings), reporter).fuse(),
-            )),
+            connection: Driver {
+                // Fused, so that a request on a closed session fails instead of panicking.
+                io: Mutex::new(
+                    run_connection(connection, Arc::clone(&warnings), reporter).fuse().boxed(),
+                ),
+                health: login.health.clone(),
+            },
             reports,
             warnings,
             has_citus: false,
@@ -171,7 +180,7 @@ impl Sql {
     /// Whether the session is still open, as far as is known without a query.
     pub fn is_alive(&mut self) -> bool {
         // One poll processes whatever the server has sent, including the end of the connection.
-        self.connection.get_mut().poll_unpin(&mut Context::from_waker(IDLE)).is_pending()
+        self.connection.io.get_mut().poll_unpin(&mut Context::from_waker(IDLE)).is_pending()
             && !self.client.is_closed()
     }
 
@@ -297,7 +306,8 @@ impl Sql {
             .iter()
             .map(|(statement, parameters)| self.client.execute(statement, parameters));
         let results = drive(&self.connection, join_all(results).map(Ok)).await?;
-        Ok(results.into_iter().map(|result| result.map_err(Failure::from)).collect())
+        let failed = |error| self.connection.health.failed(Failure::from(error));
+        Ok(results.into_iter().map(|result| result.map_err(failed)).collect())
     }
 
     /// Sends `first`, prepared statements and `last` in one round trip, and returns the first
@@ -481,12 +491,13 @@ async fn drive<T>(
     response: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T, Failure> {
     // The response is polled first, which queues its request before the connection is polled.
-    tokio::select! {
+    let result = tokio::select! {
         biased;
         result = response => result.map_err(Failure::from),
-        closed = poll_fn(|context| connection.lock().poll_unpin(context)) => Err(match closed {
+        closed = poll_fn(|context| connection.io.lock().poll_unpin(context)) => Err(match closed {
             Ok(()) => Failure::connection("the server closed the connection"),
             Err(error) => error.into(),
         }),
-    }
+    };
+    result.map_err(|failure| connection.health.failed(failure))
 }

@@ -4,10 +4,14 @@
 //! An asynchronous standby may lack the last commits. A process that keeps its state on that server
 //! then knows more than is stored, and must write nothing until it has read that state again.
 
-use crate::failover::TIMELINE;
 use crate::{Failure, Sql};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+
+/// A query for the server's WAL timeline, which every promotion increases. The result has eight
+/// hexadecimal digits, so timelines can be compared as strings.
+pub const TIMELINE: &str =
+    "SELECT pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8)";
 
 /// The timeline of the first session at a server, shared among clones. All values compare as equal,
 /// so that they do not affect the comparison of configurations.

@@ -9,7 +9,7 @@ use crate::tables::types::TypedValues;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
-use untorn_core::problem::{Details, Kind, Problem, Server};
+use untorn_core::problem::{Details, Kind, Problem, Server, ServerState};
 use untorn_pg_client::{Failure, quote};
 
 /// untorn's own SQLSTATE for a TRUNCATE of a table that several sources write to.
@@ -58,11 +58,12 @@ pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem
     let Failure { code, message, .. } = failure;
     let unavailable =
         |what: &str| server.problem(Kind::ReplicaUnavailable, format!("{what}{message}"));
+    let outage = |state: ServerState| state.problem(Kind::ReplicaUnavailable, server, message);
     let with_sqlstate = format!("{message} (SQLSTATE {code})");
     match sql_state(failure) {
         _ if code.is_empty() => unavailable("no connection: "),
-        SqlState::READ_ONLY_SQL_TRANSACTION => unavailable("the server is read-only: "),
-        SqlState::DISK_FULL => unavailable("the server's disk is full: "),
+        SqlState::READ_ONLY_SQL_TRANSACTION => outage(ServerState::ReadOnly),
+        SqlState::DISK_FULL => outage(ServerState::DiskFull),
         _ if failure.is_lock_conflict() => {
             let problem = unavailable("another session holds a required lock: ")
                 .with_remedy("wait for its transaction, or end it");
@@ -72,9 +73,7 @@ pub(crate) fn problem(failure: &Failure, server: &Server, role: &str) -> Problem
             unavailable("the server is restarting: ")
         }
         SqlState::INVALID_PASSWORD | SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
-            let remedy = "check the user, the password in the URL, password_file or PGPASSFILE, \
-                          and pg_hba.conf";
-            unavailable("the server rejected the login: ").with_remedy(remedy)
+            outage(ServerState::LoginRejected)
         }
         SqlState::QUERY_CANCELED
         | SqlState::T_R_SERIALIZATION_FAILURE

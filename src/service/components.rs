@@ -28,6 +28,7 @@ use untorn_daemon::config::{
 use untorn_daemon::limits::COPY_PARALLEL;
 use untorn_daemon::slots::RemovedServers;
 use untorn_daemon::standby::{CandidateConfig, OpenReplica, Profile};
+use untorn_daemon::status::servers as health;
 use untorn_pg_client::Target;
 use untorn_replica::servers::Servers;
 use untorn_replica::{self as replica, PostgresReplica};
@@ -38,7 +39,7 @@ use untorn_source::postgres::{
 use untorn_store::embedded::{self, Storage};
 use untorn_store::engine::TabletOptions;
 use untorn_store::grpc::GrpcTablet;
-use untorn_txn_log::EngineConfig;
+use untorn_txn_log::{EngineConfig, ServerConfig};
 
 /// Builds the components of an applier.
 pub fn components(config: &DaemonConfig, keys: &mut Keyring) -> Result<Components, ServiceError> {
@@ -54,6 +55,7 @@ pub(crate) fn candidacy(
     config: &DaemonConfig,
     log: &EngineConfig,
     removed: Arc<RemovedServers>,
+    servers: health::Servers,
     keys: &mut Keyring,
 ) -> Result<CandidateConfig, ServiceError> {
     let open_replica = replica_for_each_term(config)?;
@@ -100,6 +102,7 @@ pub(crate) fn candidacy(
         sources: pinged_sources,
         removed,
         components: Box::new(components),
+        servers,
     })
 }
 
@@ -372,6 +375,18 @@ pub fn source_targets(config: &DaemonConfig) -> Result<Vec<Target>, ServiceError
             .map(|target| target.watched_by(server.watcher.clone()))
     });
     targets.collect::<Result<_, _>>().map_err(ServiceError::other)
+}
+
+/// Begins to record the health of the configuration's PostgreSQL servers.
+pub(crate) fn watch_servers(config: &DaemonConfig) -> Result<health::Servers, ServiceError> {
+    let mut log = None;
+    if let LeaderConfig::InProcess { log: EngineConfig::Shared(shared), .. } = &config.leader
+        && let ServerConfig::Postgres(server) = &shared.server
+    {
+        // An invalid URL is reported when the log is opened.
+        log = Target::parse("log", server.url.expose(), server.password_file.clone()).ok();
+    }
+    Ok(health::Servers::watch(source_targets(config)?, crate::direction::writers(config)?, log))
 }
 
 /// Returns the tracker of the replica's standby, which all sources share, or `None` if no standby

@@ -10,8 +10,10 @@ mod console;
 mod progress;
 mod replicator;
 mod restart;
+mod waiting;
 
 use crate::certificates;
+use crate::components::watch_servers;
 use crate::data_dir::DataDir;
 use crate::error::{REINITIALIZE_REMEDY, ServiceError};
 use crate::listeners::Listeners;
@@ -34,8 +36,7 @@ use untorn_api::metrics;
 use untorn_applier::leader::grpc::{CurrentLeader, current_leader_service};
 use untorn_applier::{ExitReason, StartError};
 use untorn_daemon::admin::health::Health;
-use untorn_daemon::admin::installation;
-use untorn_daemon::admin::server;
+use untorn_daemon::admin::{installation, server};
 use untorn_daemon::config::{ConfigErrors, DaemonConfig, LeaderConfig, SourceConfig};
 use untorn_daemon::kubernetes::{self, LeaderService};
 use untorn_daemon::slots::{RemovedServers, SlotList};
@@ -68,13 +69,16 @@ pub fn run(
     Box::pin(async move {
         let mut signals = Signals::new()?;
         let mut restart = Restart::new(&config)?;
+        let recorder =
+            metrics::install().map_err(|error| ServiceError::other(format!("metrics: {error}")))?;
+        tokio::spawn(untorn_daemon::telemetry::summarize_repeats());
         let current = tokio::select! {
-            current = restart.current_config() => current?,
+            current = Box::pin(waiting::current_config(&config, &recorder)) => current?,
             () = signals.terminated() => return Ok(()),
         };
 
         let result = tokio::select! {
-            result = Box::pin(serve(&current, options, signals)) => result,
+            result = Box::pin(serve(&current, options, recorder, signals)) => result,
             error = restart.when_outdated(&current) => return Err(error),
         };
 
@@ -87,11 +91,9 @@ pub fn run(
 async fn serve(
     config: &DaemonConfig,
     options: RunOptions,
+    recorder: metrics::PrometheusHandle,
     mut signals: Signals,
 ) -> Result<(), ServiceError> {
-    let recorder =
-        metrics::install().map_err(|error| ServiceError::other(format!("metrics: {error}")))?;
-
     // Bind the ports before opening directories, so that a second daemon with the same
     // configuration fails before it touches anything.
     let mut keys = Keyring::default();
@@ -105,7 +107,9 @@ async fn serve(
     tasks.spawn(data_dir.report_space());
     certificates::watch(config, &mut keys);
     let removed = open_removed_servers(config, &options, &data_dir)?;
-    let starting = Replicator::start(config, &removed, &mut keys)?;
+    let servers = watch_servers(config)?;
+    tasks.spawn(servers.clone().monitor());
+    let starting = Replicator::start(config, &removed, &servers, &mut keys)?;
     let starting = async {
         if let Some(url) = &options.after_tablets {
             kubernetes::wait_for_tablet_servers(url).await;
@@ -139,7 +143,7 @@ async fn serve(
 
     // Start the background tasks and the listeners that need a running replicator.
     let uses_lsn = matches!(config.source, SourceConfig::Postgres(_));
-    let notices = Notices::default();
+    let notices = Notices::new(servers);
     let inspect = replicator.inspect(uses_lsn, notices.clone());
     tasks.spawn(removed.drop_slots(Arc::clone(&inspect), notices.clone()));
     if let Some(service) = options.leader_service {

@@ -35,7 +35,7 @@ pub use config::{
 pub use engine::{KINDS, engine, hazards, watch};
 pub use hazard::Hazard;
 pub use memory::MemoryLog;
-pub use observed::{Observed, WARNING_PREFIX};
+pub use observed::{Observed, WARNING_PREFIX, is_unreachable};
 pub use owner::lock;
 pub use sled::SledLog;
 #[cfg(feature = "sqlite")]

@@ -145,3 +145,13 @@ impl Observed {
         recent.map(|failure| failure.message.clone()).collect()
     }
 }
+
+/// Ends the message of every request that did not reach the log's server.
+pub(crate) const CHECK_ADDRESS: &str = "check its address in [log], and that the server is running";
+
+/// Whether an error's text says that the log's server was not reached. A heartbeat passes its
+/// errors on only as text.
+#[must_use]
+pub fn is_unreachable(error: &str) -> bool {
+    error.contains(CHECK_ADDRESS)
+}

@@ -90,6 +90,8 @@ impl Inspect for FakeDaemon {
             hold: None,
             warnings: Vec::new(),
             log_warnings: Vec::new(),
+            servers: Vec::new(),
+            data_age_seconds: None,
             failover: None,
             ready: self.ready,
             role: DaemonRole::Leader,

@@ -203,7 +203,10 @@ impl StreamContext {
 
     /// Records the state of this process's puller.
     pub(crate) fn set_state(&self, state: StreamState) {
-        self.update_progress(|progress| progress.state = state);
+        self.update_progress(|progress| {
+            progress.state = state;
+            progress.active_at = Some(tokio::time::Instant::now());
+        });
     }
 
     /// Records that this process's puller no longer owns the stream.

@@ -37,5 +37,6 @@ pub(crate) use copier::Copier;
 pub use copier::CopyOptions;
 pub use progress::{CopyProgress, StreamProgress};
 pub(crate) use puller::{Puller, drain_requested};
+pub use retention::RetentionGauges;
 pub(crate) use source_queries::{probe_source, with_probe_timeout};
 pub(crate) use streams::Streams;

@@ -8,7 +8,9 @@ use crate::limits::COPY_PROGRESS_LOG_MS;
 use parking_lot::MutexGuard;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tokio::time::Instant;
 use untorn_api::leader::StreamState;
+use untorn_api::source::StreamEvent;
 use untorn_core::problem::Problem;
 use untorn_core::record::{Epoch, HybridTime, OpId, SourceBatch};
 
@@ -17,6 +19,10 @@ use untorn_core::record::{Epoch, HybridTime, OpId, SourceBatch};
 pub struct StreamProgress {
     /// The state of its puller.
     pub state: StreamState,
+    /// When the puller last set its state, or received records or a new position.
+    pub active_at: Option<Instant>,
+    /// How far the source has read its own log, including what it had no reason to send.
+    head: OpId,
     /// The last position received from the source.
     pub received: OpId,
     /// The last position that is durable at the replica tablets and in the transaction log.
@@ -49,6 +55,18 @@ pub struct StreamProgress {
 }
 
 impl StreamProgress {
+    /// Counts an event as activity, unless it only repeats the source's position.
+    pub(super) fn note_activity(&mut self, event: &StreamEvent) {
+        if let StreamEvent::Batch(batch) = event {
+            let head = batch.upto.max(batch.head);
+            if batch.records.is_empty() && head == self.head {
+                return;
+            }
+            self.head = head;
+        }
+        self.active_at = Some(Instant::now());
+    }
+
     /// Updates the lateness from a batch. Within the backlog, a batch without commits does not mean
     /// that the stream has caught up.
     pub(super) fn update_lateness(&mut self, batch: &SourceBatch) {

@@ -14,14 +14,26 @@ use untorn_api::metrics::{
     SOURCE_PREPARED_OLDEST, SOURCE_WAL_RETAINED, SOURCE_WAL_SAFE, SOURCE_WITHOUT_IDENTITY, STREAM,
     WITHDRAWN,
 };
-use untorn_core::flow::{Forecast, Warning};
+use untorn_core::flow::{Forecast, Retention, Warning};
 
 /// A stream's gauges, which are withdrawn when its server does not respond or its puller exits.
-struct RetentionGauges<'a> {
+pub struct RetentionGauges<'a> {
     stream: &'a str,
 }
 
-impl RetentionGauges<'_> {
+impl<'a> RetentionGauges<'a> {
+    #[must_use]
+    pub fn new(stream: &'a str) -> Self {
+        Self { stream }
+    }
+
+    pub fn record(&self, retention: &Retention) {
+        self.set(SOURCE_WAL_RETAINED, retention.retained as f64);
+        // Without a limit, the room is infinite, so that one alerting rule fits all servers.
+        self.set(SOURCE_WAL_SAFE, retention.safe.map_or(f64::INFINITY, |safe| safe as f64));
+        self.set(SOURCE_PREPARED_OLDEST, retention.prepared_oldest_seconds);
+    }
+
     fn set(&self, name: &'static str, value: f64) {
         gauge!(name, STREAM => self.stream.to_owned()).set(value);
     }
@@ -46,15 +58,10 @@ pub(crate) async fn watch(context: &StreamContext) {
         if let Ok(Some(retention)) = context.source.retention().await {
             context.update_progress(|progress| progress.wal_retained = Some(retention.retained));
 
-            // `safe` is how much more WAL the server can write before the slot is lost. Without a
-            // limit it is infinite, so that one alerting rule fits all servers.
-            let safe = retention.safe.map_or(f64::INFINITY, |safe| safe as f64);
             let without_identity =
                 context.source.tables().map_or(0, |tables| tables.without_identity());
-            let gauges = gauges.get_or_insert_with(|| RetentionGauges { stream: &context.name });
-            gauges.set(SOURCE_WAL_RETAINED, retention.retained as f64);
-            gauges.set(SOURCE_WAL_SAFE, safe);
-            gauges.set(SOURCE_PREPARED_OLDEST, retention.prepared_oldest_seconds);
+            let gauges = gauges.get_or_insert_with(|| RetentionGauges::new(&context.name));
+            gauges.record(&retention);
             gauges.set(SOURCE_WITHOUT_IDENTITY, without_identity as f64);
 
             let now = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);

@@ -32,7 +32,7 @@ use untorn_api::source::{Resume, SlotCreationGuard, SourceError, Stream};
 use untorn_core::coordinator::{CommitOrder, StreamLifecycle};
 use untorn_core::flow::{Backoff, BatchRouter, Opening};
 use untorn_core::pg_text::lsn::lsn;
-use untorn_core::problem::Kind;
+use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Epoch, OpId, ReplicaTabletId};
 
 impl Puller {
@@ -101,7 +101,7 @@ impl Puller {
                 // The reply may say that a new stream has replaced this one. Open that at once.
                 if self.context.terms.borrow().phase == StreamLifecycle::Replaced {
                     self.context.set_state(StreamState::Waiting {
-                        cause: "it is rejoining with a new copy".into(),
+                        cause: Problem::new(Kind::Starting, "it is rejoining with a new copy"),
                     });
                     continue;
                 }
@@ -165,8 +165,14 @@ impl Puller {
             return;
         }
         match state {
+            StreamState::Stopped { cause } if cause.kind == Kind::ReplicaPromoted => {
+                info!(parent: None, stream = %self.context.name, "the stream ended with the promotion")
+            }
             StreamState::Stopped { cause } => {
                 warn!(parent: None, stream = %self.context.name, %cause, "the stream stopped")
+            }
+            StreamState::Waiting { cause } if cause.kind.is_handled() => {
+                info!(parent: None, stream = %self.context.name, %cause, "reopening the stream")
             }
             StreamState::Waiting { cause } => {
                 warn!(parent: None, stream = %self.context.name, %cause, "reopening the stream")

@@ -66,6 +66,8 @@ pub(crate) struct Executor {
     awaited: Vec<AwaitedCopy>,
     /// How far the log was durable at the last announcement.
     announced_at: LogPosition,
+    /// Whether the last session failed before it could send anything.
+    has_announcement_failed: bool,
 }
 
 /// A table part that lacks rows until a copy arrives.
@@ -131,6 +133,7 @@ impl Executor {
             refused_write: None,
             awaited: Vec::new(),
             announced_at: LogPosition(0),
+            has_announcement_failed: false,
         }
     }
 
@@ -180,7 +183,12 @@ impl Executor {
             stopped,
             refused: self.refused_write.take(),
         };
-        if self.queue.set_failure(Some(failure)) {
+        if !self.queue.set_failure(Some(failure)) {
+            return Ok(());
+        }
+        if cause.kind.is_handled() || cause.kind == Kind::ReplicaPromoted {
+            info!(parent: None, tablet = %self.tablet.name, cause = cause.message, "not applying");
+        } else {
             warn!(
                 parent: None,
                 tablet = %self.tablet.name,
@@ -193,7 +201,13 @@ impl Executor {
 
     /// Sends decisions until the queue is closed and empty, or the tablet fails.
     async fn session(&mut self, backoff: &mut Backoff) -> Result<(), SessionError> {
+        let was_unreachable = std::mem::replace(&mut self.has_announcement_failed, true);
         self.announce().await?;
+        self.has_announcement_failed = false;
+        if was_unreachable {
+            // That cause is gone, although the first batch after an outage may take long.
+            self.clear_failure();
+        }
         self.search_through = LogPosition(0);
         let mut synced_at = Instant::now();
 
@@ -389,7 +403,10 @@ impl Executor {
         if rebuild.is_some_and(|at| at > durable) {
             // `sources` already reflects the rebuild, on which the tablet must not act before the
             // entry is durable.
-            return Err(SessionError::Retry("a rebuild is beginning".into()));
+            return Err(SessionError::Retry(untorn_core::problem::Problem::new(
+                Kind::Starting,
+                "a rebuild is beginning",
+            )));
         }
 
         self.tablet.leader.set_sources(sources);

@@ -11,7 +11,8 @@ use super::scan::{Scan, ScanAt, ScanError};
 use crate::standby::CandidateView;
 use crate::status::explain::Explanation;
 use crate::status::notices::Notices;
-use crate::status::{Status, gauges};
+use crate::status::servers::LOG;
+use crate::status::{DaemonRole, Status, gauges};
 use crate::verify::{Event, VerifyError};
 use async_trait::async_trait;
 use futures::stream;
@@ -19,6 +20,7 @@ use futures::stream::{BoxStream, StreamExt};
 use untorn_applier::local::LocalTables;
 use untorn_applier::{Inspector, Retried, Skipped};
 use untorn_core::local::{LocalError, Reason};
+use untorn_core::problem::{Kind, Server};
 
 /// The admin view of a daemon that is either the leader or a standby.
 pub struct ElectedDaemon {
@@ -33,6 +35,16 @@ impl ElectedDaemon {
     #[must_use]
     pub fn new(view: CandidateView, uses_lsn: bool, notices: Notices) -> Self {
         Self { view, uses_lsn, notices, gauges: gauges::Gauges::default() }
+    }
+
+    fn standby_status(&self) -> Status {
+        let mut status =
+            Status { problems: self.notices.all(), ..Status::standby(self.view.epoch()) };
+        if let Some(cause) = self.view.log_outage() {
+            status.problems.push(Server::named(LOG).problem(Kind::LogUnavailable, cause));
+        }
+        self.notices.servers().add_to(&mut status);
+        status
     }
 
     /// Returns this daemon's applier, or a message that names the leader.
@@ -56,15 +68,17 @@ impl ElectedDaemon {
 #[async_trait]
 impl Inspect for ElectedDaemon {
     async fn status(&self) -> Status {
-        let leadership = Some(self.view.roster());
-        let log_warnings = self.view.log_warnings();
-        match self.leading() {
-            Ok(applier) => Status { leadership, log_warnings, ..applier.status().await },
-            Err(_) => {
-                let standby = Status::standby(self.view.epoch());
-                Status { leadership, log_warnings, problems: self.notices.all(), ..standby }
-            }
+        let roster = self.view.roster();
+        let mut status = match self.leading() {
+            Ok(applier) => applier.status().await,
+            Err(_) => self.standby_status(),
+        };
+        if roster.other_leads() || status.role == DaemonRole::Leader {
+            self.notices.note_leader();
+        } else {
+            status.data_age_seconds = Some(self.notices.leaderless_seconds());
         }
+        Status { leadership: Some(roster), log_warnings: self.view.log_warnings(), ..status }
     }
 
     /// A standby is ready when it is able to take over. A rolling upgrade waits for that before it

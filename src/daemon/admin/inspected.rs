@@ -24,7 +24,6 @@ pub struct InspectedApplier {
     inspector: Inspector,
     view: ApplierView,
     gauges: gauges::Gauges,
-    notices: Notices,
 }
 
 impl InspectedApplier {
@@ -35,14 +34,14 @@ impl InspectedApplier {
             view: ApplierView::new(inspector.clone(), uses_lsn),
             inspector,
             gauges: gauges::Gauges::default(),
-            notices: Notices::default(),
         }
     }
 
     /// Adds these problems to the status.
     #[must_use]
-    pub fn with_notices(self, notices: Notices) -> Self {
-        Self { notices, ..self }
+    pub fn with_notices(mut self, notices: Notices) -> Self {
+        self.view.notices = notices;
+        self
     }
 }
 
@@ -54,7 +53,7 @@ impl Inspect for InspectedApplier {
     }
 
     async fn status(&self) -> Status {
-        self.view.status(&self.notices).await
+        self.view.status().await
     }
 
     async fn readiness(&self) -> Readiness {

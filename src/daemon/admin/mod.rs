@@ -18,8 +18,10 @@ mod scan_rows;
 pub mod server;
 mod service;
 pub mod summary;
+mod waiting;
 mod wal;
 mod wire;
 
 pub use inspect::{Inspect, NoApplier, Readiness, RecopyError};
 pub use untorn_api::tablet::Trimmed;
+pub use waiting::WaitingDaemon;

@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use untorn_api::source::Source;
+use untorn_applier::RetentionGauges;
 use untorn_core::flow::Retention;
 
 /// Publishes a warning for each source server during every outage of the transaction log.
@@ -26,11 +27,16 @@ pub(super) async fn report(
         until(&election, |election| election.round_error().map(drop)).await;
         // Growth is measured from each server's first response in this outage.
         let mut baselines = BTreeMap::new();
+        let mut gauges = BTreeMap::new();
         while election.borrow().round_error().is_some() {
             let found = join_all(sources.iter().map(|source| source.retention())).await;
             let mut lines = Vec::new();
             for (source, retention) in sources.iter().zip(found) {
                 let Ok(Some(now)) = retention else { continue };
+                gauges
+                    .entry(source.name())
+                    .or_insert_with(|| RetentionGauges::new(source.name()))
+                    .record(&now);
                 let (since, before) =
                     *baselines.entry(source.name()).or_insert((Instant::now(), now.retained));
                 let growth = now.retained.saturating_sub(before);

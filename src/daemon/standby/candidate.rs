@@ -16,6 +16,7 @@ use super::rounds::{start_rounds, until};
 use super::view::CandidateView;
 use super::{backlog, rounds};
 use crate::limits::{TAKEOVER_ROUNDS_MIN, TAKEOVER_TABLET_TIMEOUT};
+use crate::status::servers::Servers;
 use ::metrics::counter;
 use futures::future::{BoxFuture, try_join_all};
 use std::sync::Arc;
@@ -65,6 +66,22 @@ pub struct CandidateConfig {
     pub removed: Arc<dyn Removals>,
     /// Builds an applier's components. Each term starts with new sources, as a new process would.
     pub components: BuildComponents,
+    pub servers: Servers,
+}
+
+impl CandidateConfig {
+    /// Returns the cause if an outage explains why the log cannot be used. Otherwise the
+    /// configuration is at fault, and the error is returned as it is.
+    async fn outage(&self, error: StartError) -> Result<String, StartError> {
+        let is_unreachable = txn_log::is_unreachable(&error.to_string());
+        if !is_unreachable && !self.servers.is_log_unavailable().await {
+            return Err(error);
+        }
+        match retry_on_outage(error) {
+            StartError::NotYet(cause) => Ok(cause),
+            error => Err(error),
+        }
+    }
 }
 
 /// What a standby reads when it follows the log.
@@ -127,13 +144,16 @@ impl Candidate {
     /// Reads the log and joins its daemons as a standby. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// The log is unreachable, unreadable, or belongs to another replica. Nothing has been changed
-    /// in that case.
+    /// The log is unreadable, or belongs to another replica. Nothing has been changed in that case.
+    /// An outage of its server is no error: [`Self::run`] waits for that, and then checks the log.
     pub async fn start(config: CandidateConfig) -> Result<Self, StartError> {
         // Check the log before publishing a heartbeat, so that a misconfigured daemon leaves no
         // trace on it.
         let mut follower = Follower::new(config.log.clone(), config.settings.clone());
-        follower.compare(&config.tablets, PEER_WAIT).await?;
+        let outage = match follower.compare(&config.tablets, PEER_WAIT).await {
+            Ok(_) => None,
+            Err(error) => Some(config.outage(error.into()).await?),
+        };
         check_map(&follower, &config)?;
 
         let shared = rounds::shared(&config.log).map_err(RecoveryError::from)?.clone();
@@ -163,14 +183,19 @@ impl Candidate {
             rounds,
             checks,
         };
-        // A daemon that cannot store its first heartbeat does not start.
+        if outage.is_some() {
+            candidate.set_error(outage);
+            return Ok(candidate);
+        }
+
+        // A daemon that may not store its first heartbeat does not start.
         let first_round = |election: &Election| {
             (election.heartbeat().round > 0).then(|| election.round_error().map(str::to_owned))
         };
-        match until(&candidate.election, first_round).await {
-            Some(cause) => Err(StartError::Heartbeat(cause)),
-            None => Ok(candidate),
+        if let Some(cause) = until(&candidate.election, first_round).await {
+            candidate.config.outage(StartError::Heartbeat(cause)).await?;
         }
+        Ok(candidate)
     }
 
     /// Returns a read-only view of this candidate, for the admin API.
@@ -258,7 +283,9 @@ impl Candidate {
             TermEnd::Exited(exit) => return Ok(Some(exit)),
             // If the log cannot be taken over and no daemon has ever been seen to lead, treat it as
             // misconfigured.
-            TermEnd::Failed(error) if self.known_leader.is_none() => return Err(error),
+            TermEnd::Failed(error) if self.known_leader.is_none() => {
+                return Err(StartError::NotYet(self.config.outage(error).await?));
+            }
             TermEnd::Failed(error) => return Err(retry_on_outage(error)),
         }
         Ok(None)

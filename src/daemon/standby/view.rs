@@ -42,12 +42,18 @@ impl CandidateView {
         self.election.borrow().is_up_to_date(self.started.elapsed())
     }
 
+    /// Returns why the last heartbeat could not be stored.
+    #[must_use]
+    pub fn log_outage(&self) -> Option<String> {
+        self.election.borrow().round_error().map(str::to_owned)
+    }
+
     /// Returns what is wrong with the log's server: failing heartbeats, unsafe settings, and failed
     /// background requests.
     #[must_use]
     pub fn log_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let outage = self.election.borrow().round_error().map(str::to_owned);
+        let outage = self.log_outage();
         // Only the leader warns about an outage. A standby's roster already shows the cause.
         if let Some(outage) = outage
             && self.inspector.borrow().is_some()

@@ -4,19 +4,21 @@
 //! A gauge keeps its last value until it is set again. So a gauge that no longer applies is
 //! *withdrawn*: it is set to `WITHDRAWN`, which omits it from the scrape.
 
+use super::ServerStatus;
 use super::model::{DaemonRole, Status, StreamHealth, TableState};
 use super::replication::{Replication, ReplicationState};
 use ::metrics::gauge;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::metrics::{
-    BUDGET, BUDGET_FREE, BUDGET_USED, EPOCH, HOLD, INCOMPLETE, KIND, LEADER_KNOWN, LEADER_SINCE,
-    NO_STREAM, OLDEST_WAITING, PROBLEMS, PROMOTION_GAPS, PROVISIONAL_OLDEST, READY,
+    BUDGET, BUDGET_FREE, BUDGET_USED, DATA_AGE, EPOCH, HOLD, INCOMPLETE, KIND, LEADER_KNOWN,
+    LEADER_SINCE, NO_STREAM, OLDEST_WAITING, PROBLEMS, PROMOTION_GAPS, PROVISIONAL_OLDEST, READY,
     REPLICATION_STATE, ROLE, ROLE_INFO, SAFE_TIME, SAFE_TIME_HELD, SAFE_TIME_LAG, SERVER,
-    SERVER_PROBLEMS, STANDBYS, STATE, STATUS, STREAM, STREAM_CHECKPOINTED, STREAM_COPY_FAILING,
-    STREAM_DURABLE, STREAM_LAG, STREAM_RECEIVED, STREAM_STATE, TABLES, TRANSACTIONS, WITHDRAWN,
+    SERVER_PROBLEMS, SERVER_STATE, STANDBYS, STATE, STATUS, STREAM, STREAM_CHECKPOINTED,
+    STREAM_COPY_FAILING, STREAM_DURABLE, STREAM_LAG, STREAM_RECEIVED, STREAM_STATE, TABLES,
+    TRANSACTIONS, WITHDRAWN,
 };
-use untorn_core::problem::Kind;
+use untorn_core::problem::{Kind, ServerState};
 
 /// The gauges whose labels can change. Remembers which were last reported, in order to clear those
 /// that no longer apply.
@@ -24,6 +26,7 @@ use untorn_core::problem::Kind;
 pub struct Gauges {
     /// The names of the streams at the last scrape.
     streams: Mutex<BTreeSet<String>>,
+    servers: Mutex<Vec<ServerStatus>>,
     /// The number of problems, by kind and server.
     problems: Mutex<BTreeMap<(&'static str, String), f64>>,
 }
@@ -34,6 +37,19 @@ impl Gauges {
         set(status);
         self.clear_removed_streams(status);
         self.set_server_problems(status);
+        self.set_servers(status);
+    }
+
+    fn set_servers(&self, status: &Status) {
+        let mut reported = self.servers.lock();
+        let is_gone = |server: &&ServerStatus| !status.servers.contains(server);
+        for server in reported.iter().filter(is_gone) {
+            set_server(server, |_| WITHDRAWN);
+        }
+        for server in &status.servers {
+            set_server(server, |state| one_if(state == server.state));
+        }
+        reported.clone_from(&status.servers);
     }
 
     fn clear_removed_streams(&self, status: &Status) {
@@ -84,6 +100,14 @@ fn set_replication(status: &Status) {
     }
 }
 
+fn set_server(server: &ServerStatus, value: impl Fn(ServerState) -> f64) {
+    let role = server.role.as_str();
+    for state in ServerState::ALL {
+        gauge!(SERVER_STATE, SERVER => server.name.clone(), ROLE => role, STATE => state.name())
+            .set(value(state));
+    }
+}
+
 fn set_streams(status: &Status) {
     for stream in &status.streams {
         set_tables(&stream.name, |state| {
@@ -128,6 +152,7 @@ fn set_promotion_gaps(status: &Status) {
 }
 
 fn set_safe_time(status: &Status) {
+    gauge!(DATA_AGE).set(status.data_age_seconds.unwrap_or(WITHDRAWN));
     gauge!(SAFE_TIME).set(status.safe_time.map_or(0.0, |time| time.micros() as f64 / 1e6));
     gauge!(SAFE_TIME_LAG).set(leader_only(status, status.safe_time_lag_seconds));
 

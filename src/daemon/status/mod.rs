@@ -17,11 +17,12 @@ pub mod replication;
 mod roster;
 #[cfg(any(test, feature = "testing"))]
 pub mod sample;
+pub mod servers;
 
 pub(crate) use applier::ApplierView;
 pub use model::{
-    CopyPhase, CopyStatus, DaemonRole, FailoverStatus, HoldStatus, Status, StreamHealth,
-    StreamStatus, TableState, TableStatus, TransactionCounts,
+    CopyPhase, CopyStatus, DaemonRole, FailoverStatus, HoldStatus, ServerRole, ServerStatus,
+    Status, StreamHealth, StreamStatus, TableState, TableStatus, TransactionCounts,
 };
 pub use position::{BadPosition, Position};
 pub use roster::{Member, Roster};

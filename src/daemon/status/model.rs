@@ -7,7 +7,7 @@ use super::position::Position;
 use super::roster::Roster;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use untorn_core::problem::Problem;
+use untorn_core::problem::{Problem, ServerState};
 use untorn_core::record::{Epoch, HybridTime};
 
 /// Serializes a 64-bit number as a decimal string.
@@ -271,6 +271,37 @@ impl FailoverStatus {
     }
 }
 
+/// What untorn uses a server for.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServerRole {
+    Source,
+    /// The server may store the transaction log too.
+    Replica,
+    Log,
+}
+
+impl ServerRole {
+    /// Returns the role's name as printed.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Source => "source",
+            Self::Replica => "replica",
+            Self::Log => "log",
+        }
+    }
+}
+
+/// The health of a PostgreSQL server.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ServerStatus {
+    /// The server's name in the configuration.
+    pub name: String,
+    pub role: ServerRole,
+    pub state: ServerState,
+}
+
 /// A daemon's current status. Its JSON also contains `replication`, which is derived from the other
 /// fields ([`super::replication::Replication::of`]).
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -289,6 +320,13 @@ pub struct Status {
     pub safe_time: Option<HybridTime>,
     /// How far safe time lags behind the wall clock. About 0 when idle.
     pub safe_time_lag_seconds: f64,
+    /// Readers see everything that all sources had committed this long ago. `None` before the first
+    /// copy is visible, and if another process leads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_age_seconds: Option<f64>,
+    /// The PostgreSQL servers: the sources, the replica's, and that of the transaction log.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub servers: Vec<ServerStatus>,
     /// The stream that holds safe time back.
     pub held_by: Option<String>,
     /// The streams, in configuration order.
@@ -300,8 +338,7 @@ pub struct Status {
     /// What is wrong with a shared transaction log's server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log_warnings: Vec<String>,
-    /// Problems that make the replica incorrect without stopping any stream. In JSON they appear in
-    /// `replication.troubles`.
+    /// Problems beyond the streams' causes. In JSON they appear in `replication.troubles`.
     #[serde(skip)]
     pub problems: Vec<Problem>,
     /// Set while the replica is inconsistent without a copy that is not visible yet.
@@ -329,6 +366,8 @@ impl Status {
             transactions: TransactionCounts::default(),
             warnings: Vec::new(),
             log_warnings: Vec::new(),
+            servers: Vec::new(),
+            data_age_seconds: None,
             problems: Vec::new(),
             hold: None,
             leadership: None,

@@ -1,17 +1,40 @@
-//! The problems that a daemon's tasks outside the applier add to its status.
+//! What a daemon adds to its applier's status: its other tasks' problems, and its servers' health.
 
+use super::servers::Servers;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 use untorn_core::problem::Problem;
 
 /// Each task's current problems. Clones share them.
 #[derive(Clone, Default)]
 pub struct Notices {
     by_task: Arc<Mutex<BTreeMap<&'static str, Vec<Problem>>>>,
+    servers: Servers,
+    /// Since when no leader has been known.
+    leaderless_since: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Notices {
+    #[must_use]
+    pub fn new(servers: Servers) -> Self {
+        Self { servers, ..Self::default() }
+    }
+
+    pub(crate) fn servers(&self) -> &Servers {
+        &self.servers
+    }
+
+    /// Returns for how long no leader has been known. The replica's data is at least that old.
+    pub(crate) fn leaderless_seconds(&self) -> f64 {
+        self.leaderless_since.lock().get_or_insert_with(Instant::now).elapsed().as_secs_f64()
+    }
+
+    pub(crate) fn note_leader(&self) {
+        *self.leaderless_since.lock() = None;
+    }
+
     /// Replaces a task's problems, and logs the new ones.
     pub fn set(&self, task: &'static str, problems: Vec<Problem>) {
         let old = self.by_task.lock().insert(task, problems.clone()).unwrap_or_default();

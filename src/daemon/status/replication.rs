@@ -9,7 +9,7 @@ use super::model::{DaemonRole, Status, StreamHealth, StreamStatus, TableState, T
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
-use untorn_core::problem::{Kind, Problem};
+use untorn_core::problem::{Kind, Problem, ServerState};
 use untorn_core::record::HybridTime;
 
 /// The lag at which replication counts as degraded.
@@ -58,11 +58,14 @@ pub struct ProblemSummary {
     pub commands: Vec<String>,
     /// Whether the daemon must be stopped before `commands` are run.
     pub offline: bool,
+    /// Whether somebody has to act. Otherwise untorn is handling the problem.
+    pub needs_operator: bool,
 }
 
 impl ProblemSummary {
     /// `prefix` names the affected streams at the start of the text.
     fn new(prefix: &str, problem: &Problem, streams: Vec<String>) -> Self {
+        let problem = &problem.clone().or_general_remedy();
         let only_stream = match streams.as_slice() {
             [only] => Some(only.clone()),
             _ => None,
@@ -78,6 +81,7 @@ impl ProblemSummary {
             sql_server: problem.runs_sql_at().map(str::to_owned),
             commands: problem.commands.clone(),
             offline: problem.offline,
+            needs_operator: !problem.kind.is_handled(),
             streams,
         }
     }
@@ -180,11 +184,32 @@ fn standby_headline(status: &Status) -> Option<Headline> {
     if status.role != DaemonRole::Standby {
         return None;
     }
+    let is_alone = match &status.leadership {
+        Some(roster) => !roster.other_leads(),
+        None => status.streams.is_empty() && status.data_age_seconds.is_some(),
+    };
+    if is_alone {
+        let text = match unavailable_servers(status) {
+            Some(servers) => format!("replication waits: {servers}"),
+            None => "starting: taking over the transaction log".to_owned(),
+        };
+        return Some(Headline::new(ReplicationState::Standby, text));
+    }
     let leader = match &status.leadership {
         Some(roster) => roster.who_leads(),
         None => "another process is the leader and reports the state of replication".to_owned(),
     };
     Some(Headline::new(ReplicationState::Standby, format!("standby: {leader}")))
+}
+
+/// Names the servers that are not healthy, as in `a is unavailable (disk-full)`.
+fn unavailable_servers(status: &Status) -> Option<String> {
+    let mut servers = status.servers.iter().filter(|server| server.state != ServerState::Ok);
+    let first = servers.next()?;
+    Some(match servers.count() {
+        0 => format!("{} is unavailable ({})", first.name, first.state.name()),
+        others => format!("{} servers are unavailable", others + 1),
+    })
 }
 
 /// Describes the streams that wait, or whose initial copy keeps failing.
@@ -196,11 +221,12 @@ fn waiting_headline(status: &Status) -> Option<Headline> {
         .filter(|stream| stream.state == StreamHealth::Copying && stream.copy.is_interrupted())
         .count();
     let what = if waiting > 0 {
-        format!("{} waiting", of_all_streams(waiting, status))
+        let servers = unavailable_servers(status).map(|servers| format!("; {servers}"));
+        format!("{} waiting{}", of_all_streams(waiting, status), servers.unwrap_or_default())
     } else if failing > 0 {
         format!("{} cannot copy a table", of_all_streams(failing, status))
     } else {
-        return None;
+        unavailable_servers(status)?
     };
 
     // Until reads are served, a waiting stream counts as part of the startup.
@@ -238,9 +264,14 @@ fn copying_headline(status: &Status) -> Option<Headline> {
         return None;
     }
 
-    let done: u64 = status.streams.iter().map(|stream| stream.copy.tables_done).sum();
-    let total: u64 = status.streams.iter().map(|stream| stream.copy.tables).sum();
+    // A table counts once, however many servers it is copied from.
+    let all: BTreeSet<_> = tables(status).map(|table| &table.name).collect();
+    let parts_done: u64 = status.streams.iter().map(|stream| stream.copy.tables_done).sum();
+    let parts: u64 = status.streams.iter().map(|stream| stream.copy.tables).sum();
+    let total = if all.is_empty() { parts } else { parts.min(all.len() as u64) };
+    let done = (parts_done * total).checked_div(parts).unwrap_or_default();
     let text = match total {
+        1.. if done == total => "copying: making the tables visible".to_owned(),
         // The tables are unknown until a slot exists.
         0 => "copying the tables".to_owned(),
         1 => format!("copying: {done} of 1 table"),

@@ -11,6 +11,8 @@ pub fn sample() -> Status {
     Status {
         warnings: vec!["two gids are alike".into()],
         log_warnings: Vec::new(),
+        servers: Vec::new(),
+        data_age_seconds: None,
         failover: None,
         problems: Vec::new(),
         leadership: None,

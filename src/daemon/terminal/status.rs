@@ -2,7 +2,7 @@
 
 use super::table::TextTable;
 use crate::limits::PROBLEMS_PRINTED;
-use crate::status::replication::Replication;
+use crate::status::replication::{ProblemSummary, Replication};
 use crate::status::{
     CopyPhase, CopyStatus, DaemonRole, HoldStatus, Status, StreamHealth, StreamStatus,
 };
@@ -71,7 +71,8 @@ impl fmt::Display for Status {
             && self.role == DaemonRole::Standby
         {
             write!(f, "{headline}\nstandby, epoch {}\n\n{roster}", self.epoch.0)?;
-            return self.write_warnings(f);
+            self.write_warnings(f)?;
+            return write_problems(&troubles, f);
         }
 
         writeln!(f, "{headline}\n{}\n", self.process_line())?;
@@ -86,18 +87,23 @@ impl fmt::Display for Status {
         }
         self.write_warnings(f)?;
         // Problems come last, so that any SQL to run is next to the prompt.
-        if troubles.len() > PROBLEMS_PRINTED {
-            writeln!(
-                f,
-                "\nthe first {PROBLEMS_PRINTED} of {} problems; --format json lists all of them",
-                troubles.len()
-            )?;
-        }
-        for problem in troubles.iter().take(PROBLEMS_PRINTED) {
-            writeln!(f, "\n{problem}")?;
-        }
-        Ok(())
+        write_problems(&troubles, f)
     }
+}
+
+fn write_problems(troubles: &[ProblemSummary], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    if troubles.len() > PROBLEMS_PRINTED {
+        writeln!(
+            f,
+            "\nthe first {PROBLEMS_PRINTED} of {} problems; --format json lists all of them",
+            troubles.len()
+        )?;
+    }
+    for problem in troubles.iter().take(PROBLEMS_PRINTED) {
+        let verdict = if problem.needs_operator { "action needed" } else { "no action needed" };
+        writeln!(f, "\n{verdict}:\n{problem}")?;
+    }
+    Ok(())
 }
 
 fn write_streams(streams: &[StreamStatus], f: &mut fmt::Formatter<'_>) -> fmt::Result {

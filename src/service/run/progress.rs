@@ -26,7 +26,11 @@ pub(super) async fn report(inspect: Arc<dyn Inspect>, on_progress: fn(&str)) {
             last_line = line;
         }
 
-        if !matches!(replication.state, ReplicationState::Starting | ReplicationState::Copying) {
+        let is_taking_over = replication.state == ReplicationState::Standby
+            && status.leadership.is_some_and(|roster| !roster.other_leads());
+        if !is_taking_over
+            && !matches!(replication.state, ReplicationState::Starting | ReplicationState::Copying)
+        {
             return;
         }
     }

@@ -17,6 +17,7 @@ use untorn_daemon::config::{DaemonConfig, LeaderConfig};
 use untorn_daemon::slots::RemovedServers;
 use untorn_daemon::standby::Candidate;
 use untorn_daemon::status::notices::Notices;
+use untorn_daemon::status::servers::Servers;
 
 /// Gives `run` one interface for both kinds of daemon.
 pub(super) enum Replicator {
@@ -32,15 +33,20 @@ impl Replicator {
     pub(super) fn start(
         config: &DaemonConfig,
         removed: &Arc<RemovedServers>,
+        servers: &Servers,
         keys: &mut Keyring,
     ) -> Result<LocalBoxFuture<'static, Result<Self, StartError>>, ServiceError> {
         Ok(match &config.leader {
-            LeaderConfig::InProcess { log, .. } if log.is_shared() => {
-                Candidate::start(candidacy(config, log, Arc::clone(removed), keys)?)
-                    .map_ok(Box::new)
-                    .map_ok(Self::SharedLog)
-                    .boxed_local()
-            }
+            LeaderConfig::InProcess { log, .. } if log.is_shared() => Candidate::start(candidacy(
+                config,
+                log,
+                Arc::clone(removed),
+                servers.clone(),
+                keys,
+            )?)
+            .map_ok(Box::new)
+            .map_ok(Self::SharedLog)
+            .boxed_local(),
             _ => Applier::start(components(config, keys)?)
                 .map_ok(Box::new)
                 .map_ok(Self::Standalone)

@@ -33,17 +33,6 @@ impl<'a> Restart<'a> {
         Ok(Self { configured, signals: Some(Signals::new()?) })
     }
 
-    /// Waits until a server says in which direction the rows flow.
-    pub(super) async fn current_config(&self) -> Result<DaemonConfig, ServiceError> {
-        loop {
-            match direction::reversals(self.configured).await {
-                Ok(reversals) => return direction::after(self.configured, reversals),
-                Err(error) => tracing::warn!(%error, "waiting for a server"),
-            }
-            sleep(DIRECTION_READ_TIMEOUT).await;
-        }
-    }
-
     /// Restarts the daemon as soon as `current` is outdated, unless a signal has asked it to stop.
     /// Returns only if the restart fails.
     pub(super) async fn when_outdated(&mut self, current: &DaemonConfig) -> ServiceError {

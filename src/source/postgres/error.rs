@@ -7,8 +7,7 @@ use crate::postgres::decoding::charset::{ENCODING_REMEDY, is_unencodable};
 use crate::postgres::server::consistency::STREAM_GAP;
 use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
-use untorn_core::problem::Problem;
-use untorn_core::problem::{Kind, Server};
+use untorn_core::problem::{Kind, Problem, Server, ServerState};
 use untorn_pg_client::Failure;
 
 /// The SQLSTATE of `transaction_timeout` (PostgreSQL 17), for which [`SqlState`] has no constant.
@@ -78,10 +77,8 @@ impl SourceFailure for Failure {
             _ if code.is_empty() => transient(server, format!("no connection: {message}")),
             // A rejected login is retried, because the password may be in the middle of a change.
             SqlState::INVALID_PASSWORD | SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
-                let remedy = "check the user, the password in the URL, password_file or \
-                              PGPASSFILE, and pg_hba.conf";
-                let message = format!("the server rejected the login: {message}");
-                SourceError::Retry(unavailable(&message).with_remedy(remedy))
+                let state = ServerState::LoginRejected;
+                SourceError::Retry(state.problem(Kind::SourceUnavailable, server, message))
             }
             SqlState::UNDEFINED_DATABASE => {
                 let remedy = "correct the URL (if the database was renamed, specify its new name)";

@@ -11,7 +11,7 @@ use untorn_api::source::wal::Wal;
 use untorn_api::source::{CopyReader, Prepared, Probe, SourceError};
 use untorn_core::flow::Retention;
 use untorn_core::pg_text::lsn::parse_lsn;
-use untorn_core::problem::{Kind, Problem};
+use untorn_core::problem::Problem;
 use untorn_core::record::{HybridTime, Key, OpId, SourceTransactionId};
 
 #[async_trait]

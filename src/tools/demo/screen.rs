@@ -317,6 +317,8 @@ mod tests {
             hold: None,
             warnings: Vec::new(),
             log_warnings: Vec::new(),
+            servers: Vec::new(),
+            data_age_seconds: None,
             failover: None,
             ready: true,
             role: DaemonRole::Leader,

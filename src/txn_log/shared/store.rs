@@ -6,6 +6,7 @@
 use super::format::Manifest;
 use crate::Hazard;
 use crate::limits::{LOG_ENTRY_OVERHEAD_BYTES, LOG_PART_BYTES};
+pub(super) use crate::observed::CHECK_ADDRESS;
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::fmt::Display;
@@ -77,7 +78,6 @@ pub(super) trait LogStore: LogWatch {
 }
 
 /// The remedy for an unreachable server.
-pub(super) const CHECK_ADDRESS: &str = "check its address in [log], and that the server is running";
 
 /// Returns the error itself, or the first of its causes, that has type `T`.
 #[cfg(any(feature = "etcd", feature = "object-store", feature = "kafka"))]

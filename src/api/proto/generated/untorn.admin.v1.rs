@@ -246,6 +246,23 @@ pub struct StatusResponse {
     /// Set once a replica that follows the schema has been compared with its sources.
     #[prost(message, optional, tag = "14")]
     pub failover: ::core::option::Option<Failover>,
+    #[prost(message, repeated, tag = "15")]
+    pub servers: ::prost::alloc::vec::Vec<ServerStatus>,
+    /// How old the data is that readers see. Absent if only another process knows that.
+    #[prost(double, optional, tag = "16")]
+    pub data_age_seconds: ::core::option::Option<f64>,
+}
+/// The health of a PostgreSQL server.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ServerStatus {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// `source`, `replica` or `log`.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// For example, `ok` or `disk-full`. Later versions may add values.
+    #[prost(string, tag = "3")]
+    pub state: ::prost::alloc::string::String,
 }
 /// Whether an application would work on the replica after a promotion.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

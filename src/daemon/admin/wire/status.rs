@@ -7,11 +7,13 @@
 use super::error::BadMessage;
 use crate::status::{
     CopyPhase, CopyStatus, DaemonRole, FailoverStatus, HoldStatus, Member, Position, Roster,
-    Status, StreamHealth, StreamStatus, TableState, TableStatus, TransactionCounts,
+    ServerRole, ServerStatus, Status, StreamHealth, StreamStatus, TableState, TableStatus,
+    TransactionCounts,
 };
 use untorn_api::admin_enum_conversions;
 use untorn_api::proto::admin as proto;
 use untorn_api::proto::convert::problem::received;
+use untorn_core::problem::ServerState;
 use untorn_core::record::{Epoch, HybridTime};
 
 admin_enum_conversions!(DaemonRole, Role, "role": Leader, Standby);
@@ -32,6 +34,8 @@ impl From<Status> for proto::StatusResponse {
             held_by: status.held_by,
             warnings: status.warnings,
             log_warnings: status.log_warnings,
+            servers: status.servers.into_iter().map(Into::into).collect(),
+            data_age_seconds: status.data_age_seconds,
             problems: status.problems.into_iter().map(Into::into).collect(),
             failover: status
                 .failover
@@ -69,6 +73,8 @@ impl TryFrom<proto::StatusResponse> for Status {
             held_by: status.held_by,
             warnings: status.warnings,
             log_warnings: status.log_warnings,
+            servers: status.servers.into_iter().map(Into::into).collect(),
+            data_age_seconds: status.data_age_seconds,
             problems: status.problems.into_iter().map(Into::into).collect(),
             failover: status
                 .failover
@@ -203,5 +209,22 @@ impl From<proto::TableStatus> for TableStatus {
         // A newer daemon may report a state that this build does not know.
         let known = TableState::ALL.into_iter().find(|known| known.to_string() == state);
         Self { name, state: known.unwrap_or(TableState::Unchecked), copy_reason }
+    }
+}
+
+impl From<ServerStatus> for proto::ServerStatus {
+    fn from(ServerStatus { name, role, state }: ServerStatus) -> Self {
+        Self { name, role: role.as_str().to_owned(), state: state.name().to_owned() }
+    }
+}
+
+impl From<proto::ServerStatus> for ServerStatus {
+    fn from(proto::ServerStatus { name, role, state }: proto::ServerStatus) -> Self {
+        let role = match &*role {
+            "source" => ServerRole::Source,
+            "replica" => ServerRole::Replica,
+            _ => ServerRole::Log,
+        };
+        Self { name, role, state: ServerState::named(&state) }
     }
 }

@@ -5,28 +5,49 @@
 
 use super::remedies;
 use super::snapshot::CoordinatorSnapshot;
-use super::stream::{copy_status, stream_condition};
+use super::stream::{copy_status, log_problem, stream_condition};
 use super::view::ApplierView;
 use crate::limits::SILENT_AFTER;
 use crate::status::model::{
     DaemonRole, FailoverStatus, HoldStatus, Status, StreamStatus, TransactionCounts,
 };
-use crate::status::notices::Notices;
 use untorn_applier::StreamProgress;
 use untorn_core::coordinator::{CommitOrder, ReadPoint, TableCopy};
-use untorn_core::problem::Problem;
+use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::HybridTime;
 
 impl ApplierView {
-    /// Returns the process's status, including the problems in `notices`.
-    pub(crate) async fn status(&self, notices: &Notices) -> Status {
-        let Ok(snapshot) = self.inspector.query(CoordinatorSnapshot::of).await else {
-            return self.puller_status();
+    /// Returns the process's status.
+    pub(crate) async fn status(&self) -> Status {
+        let mut status = match self.inspector.query(CoordinatorSnapshot::of).await {
+            Ok(snapshot) => self.leader_status(snapshot).await,
+            Err(_) => self.puller_status(),
         };
+        self.notices.servers().add_to(&mut status);
+
+        // The positions of a stream that cannot pass its commits on say nothing about its lag.
+        let mut stalls = Vec::new();
+        for stream in &mut status.streams {
+            let Some(cause) = &stream.cause else { continue };
+            if matches!(cause.kind, Kind::ReplicaUnavailable | Kind::LogUnavailable) {
+                stream.lag_seconds =
+                    stream.lag_seconds.max(stream.visible_as_of_seconds.unwrap_or(0.0));
+                status.safe_time_lag_seconds = status.safe_time_lag_seconds.max(stream.lag_seconds);
+            } else if cause.kind == Kind::Stalled {
+                stalls.push(cause.clone());
+            }
+        }
+        self.notices.set("stalls", stalls);
+        status.problems.retain(|problem| problem.kind != Kind::Stalled);
+        status
+    }
+
+    async fn leader_status(&self, snapshot: CoordinatorSnapshot) -> Status {
         let safe = self.inspector.reader().and_then(|reader| reader.safe().ok());
         let read_position = safe.map(|safe| safe.position);
 
-        let mut problems = notices.all();
+        let mut problems = self.notices.all();
+        problems.extend(self.inspector.log_stall().map(|(_, cause)| log_problem(cause)));
         let mut streams = Vec::new();
         for view in &snapshot.streams {
             streams.push(self.stream_status(&snapshot, view, read_position, &mut problems));
@@ -53,6 +74,7 @@ impl ApplierView {
         let transactions = self.transaction_counts(&snapshot);
         let warnings = self.warnings(&snapshot).await;
         problems.extend(self.inspector.access_problem());
+        let data_age_seconds = safe.map(|safe| self.data_age(&snapshot, safe, &streams).max(lag));
         Status {
             ready: safe.is_some(),
             role: DaemonRole::Leader,
@@ -64,6 +86,8 @@ impl ApplierView {
             transactions,
             warnings,
             log_warnings: Vec::new(),
+            servers: Vec::new(),
+            data_age_seconds,
             failover: self.inspector.promotion_gaps().as_deref().map(FailoverStatus::of),
             problems,
             leadership: None,
@@ -108,6 +132,21 @@ impl ApplierView {
             Some((stalled_for, _)) => lag.max(stalled_for.as_secs_f64()),
             None => lag,
         }
+    }
+
+    /// Returns the age of the last proof that readers see everything from every PostgreSQL source.
+    /// It grows whatever the obstacle is, whereas a lag covers only the delays that are measured.
+    fn data_age(
+        &self,
+        snapshot: &CoordinatorSnapshot,
+        safe: ReadPoint,
+        streams: &[StreamStatus],
+    ) -> f64 {
+        // Until this process has a proof, only the time of the last visible commit is known.
+        let unproved =
+            if safe.time.micros() > 0 { safe.time.seconds_behind(snapshot.now) } else { 0.0 };
+        let checked = streams.iter().filter(|stream| self.inspector.checks_tables(&stream.name));
+        checked.map(|stream| stream.visible_as_of_seconds.unwrap_or(unproved)).fold(0.0, f64::max)
     }
 
     fn transaction_counts(&self, snapshot: &CoordinatorSnapshot) -> TransactionCounts {

@@ -5,6 +5,7 @@
 //! tablet is delayed. This module adds that cause, for `untorn explain` and `untorn top`.
 
 use super::view::ApplierView;
+use crate::status::ServerRole;
 use crate::status::explain::{Cause, Explanation, InvolvedSourceTablet, WaitsFor};
 use std::sync::Arc;
 use untorn_api::leader::StreamState;
@@ -52,6 +53,11 @@ impl ApplierView {
             let waits = WaitsFor { cause: wait.cause(), tablet, text: explanation.text.clone() };
             match stream {
                 Some(stream) => self.with_puller_cause(stream, &name(stream), waits),
+                None if matches!(wait, Wait::Gate(_)) => {
+                    self.with_outages(ServerRole::Source, waits)
+                }
+                None if matches!(wait, Wait::Log) => self
+                    .with_outages(ServerRole::Log, self.with_outages(ServerRole::Replica, waits)),
                 None => self.with_tablet_cause(waits),
             }
         });
@@ -66,6 +72,15 @@ impl ApplierView {
             waits_for,
             behind_it: explanation.blocked_count,
         }
+    }
+
+    /// Adds the unavailable servers of a role, for a wait that needs all servers of that role.
+    fn with_outages(&self, role: ServerRole, mut waits: WaitsFor) -> WaitsFor {
+        for outage in self.notices.servers().outages(role) {
+            waits.text = format!("{}; {outage}", waits.text);
+            waits.tablet = waits.tablet.or(outage.into_details().server.map(|server| server.name));
+        }
+        waits
     }
 
     /// Adds the cause that the awaited replica tablet reported for not applying, if any.

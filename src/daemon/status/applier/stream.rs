@@ -8,13 +8,14 @@ use super::remedies::Installation;
 use super::snapshot::CoordinatorSnapshot;
 use super::tables::Evidence;
 use super::view::ApplierView;
-use crate::limits::TABLE_CHECK_EXPIRES;
+use crate::limits::{STALLED_AFTER, TABLE_CHECK_EXPIRES};
 use crate::status::model::{CopyPhase, CopyStatus, StreamHealth, StreamStatus};
+use crate::status::servers::LOG;
 use std::collections::BTreeMap;
 use untorn_api::leader::StreamState;
 use untorn_applier::CopyProgress;
 use untorn_core::coordinator::{CopyState, StreamView, TableCopy};
-use untorn_core::problem::{Kind, Problem};
+use untorn_core::problem::{Kind, Problem, Server};
 use untorn_core::record::LogPosition;
 
 impl ApplierView {
@@ -130,11 +131,9 @@ impl ApplierView {
             );
         }
         if !view.has_joined && cause.is_none() {
-            cause = Some(
-                "it is joining: its tables become visible when all are copied and earlier \
-                 prepared transactions have ended"
-                    .into(),
-            );
+            let message = "it is joining: its tables become visible when all are copied and earlier \
+                           prepared transactions have ended";
+            cause = Some(Problem::new(Kind::CopyWaits, message));
         }
 
         let awaits_slot = !view.has_slot && self.uses_lsn && self.inspector.has_puller(view.stream);
@@ -183,22 +182,58 @@ impl ApplierView {
             {
                 (StreamHealth::Waiting, Some(Problem::new(Kind::Starting, "it is resuming")))
             }
+            StreamState::Waiting { cause } if self.is_outdated(&cause, &view.name) => {
+                (StreamHealth::Waiting, Some(Problem::new(Kind::Starting, "it is reconnecting")))
+            }
             state => stream_condition(state),
         };
         if let Some((_, stall)) = self.inspector.log_stall()
             && state != StreamHealth::Stopped
         {
-            return (StreamHealth::Waiting, Some(Problem::new(Kind::LogUnavailable, stall)));
+            return (StreamHealth::Waiting, Some(log_problem(stall)));
         }
 
+        let is_paused = cause.as_ref().is_some_and(|cause| cause.kind == Kind::BackPressure);
         if let Some(failure) = self.inspector.apply_failures().into_iter().next()
-            && (state == StreamHealth::Running || failure.cause.kind == Kind::ReplicaPromoted)
+            && (state == StreamHealth::Running
+                || is_paused
+                || failure.cause.kind == Kind::ReplicaPromoted)
         {
             let state = if failure.stopped { StreamHealth::Stopped } else { StreamHealth::Waiting };
             return (state, Some(failure.cause));
         }
+        if state == StreamHealth::Running && self.is_stalled(&view.name) {
+            return (StreamHealth::Waiting, Some(stall_problem(&view.name)));
+        }
         (state, cause)
     }
+
+    /// Whether a puller's last error is about an outage that has ended since.
+    fn is_outdated(&self, cause: &Problem, stream: &str) -> bool {
+        let failed_at = self.inspector.progress(stream).and_then(|progress| progress.active_at);
+        cause.kind == Kind::SourceUnavailable
+            && failed_at
+                .is_some_and(|at| self.notices.servers().has_recovered_since(stream, at.into_std()))
+    }
+
+    /// Whether a stream has long had WAL to read, and has received nothing of it.
+    fn is_stalled(&self, stream: &str) -> bool {
+        let active_at = self.inspector.progress(stream).and_then(|progress| progress.active_at);
+        active_at.is_some_and(|at| at.elapsed() > STALLED_AFTER)
+            && self.inspector.source_lag(stream) > STALLED_AFTER
+    }
+}
+
+fn stall_problem(stream: &str) -> Problem {
+    let message = "the server has changes, but the stream makes no progress";
+    Server::named(stream).problem(Kind::Stalled, message).with_remedy(
+        "check that untorn and the server's WAL sender get CPU time, and what the sender waits for \
+         in pg_stat_activity; a very large transaction may only need time",
+    )
+}
+
+pub(crate) fn log_problem(cause: String) -> Problem {
+    Server::named(LOG).problem(Kind::LogUnavailable, cause)
 }
 
 /// Translates a puller's state into the state and the cause that users see.

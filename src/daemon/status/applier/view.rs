@@ -1,5 +1,6 @@
 //! The handle from which statuses and explanations are built, and the measurements that both use.
 
+use crate::status::notices::Notices;
 use crate::status::position::Position;
 use untorn_api::leader::StreamState;
 use untorn_applier::Inspector;
@@ -10,11 +11,12 @@ pub(crate) struct ApplierView {
     pub(super) inspector: Inspector,
     /// Whether stream positions are PostgreSQL LSNs.
     pub(super) uses_lsn: bool,
+    pub(crate) notices: Notices,
 }
 
 impl ApplierView {
     pub(crate) fn new(inspector: Inspector, uses_lsn: bool) -> Self {
-        Self { inspector, uses_lsn }
+        Self { inspector, uses_lsn, notices: Notices::default() }
     }
 
     /// Returns a position in its source's notation.

@@ -53,6 +53,8 @@ pub struct ReplicationSession {
     consistency: ConsistencyWatch,
     /// The server's warning that it is waiting for a standby, until the caller takes it.
     pub standby_warning: Option<String>,
+    /// When the last bytes arrived. A large frame may take minutes to become complete.
+    pub received_at: tokio::time::Instant,
 }
 
 impl Session for ReplicationSession {
@@ -70,6 +72,7 @@ impl Session for ReplicationSession {
             copy_ended: false,
             consistency,
             standby_warning: None,
+            received_at: tokio::time::Instant::now(),
         };
 
         // `replication=database` selects logical replication, and also allows SQL.
@@ -446,7 +449,9 @@ impl ReplicationSession {
     /// Reads more bytes into `input`. Cancel-safe.
     async fn fill(&mut self) -> Result<(), Failure> {
         self.input.reserve(READ_BYTES);
-        match self.socket.read_buf(&mut self.input).await? {
+        let count = self.socket.read_buf(&mut self.input).await?;
+        self.received_at = tokio::time::Instant::now();
+        match count {
             0 => Err(Failure::connection("the server closed the connection")),
             _ => Ok(()),
         }

@@ -34,8 +34,7 @@ use crate::limits::{
     BLOCK_TIMEOUT, BLOCKS_CONFIRM_INTERVAL, BLOCKS_RELEASE_BYTES, SLOT_LOCK_TIMEOUT,
 };
 use crate::postgres::decoding::frame::keepalive;
-use crate::postgres::error::reconnect;
-use crate::postgres::error::transient;
+use crate::postgres::error::{reconnect, transient};
 use crate::postgres::server::failover::ServerIdentity;
 use crate::postgres::server::session::SourceSessions;
 use crate::postgres::server::wire::ReplicationSession;
@@ -347,6 +346,10 @@ impl BlockReader<'_> {
                 rows = session.rows() => rows,
                 () = sleep_until(self.confirm_at) => continue,
                 () = sleep_until(last_received_at + CONNECTION_DEAD_AFTER) => {
+                    if session.received_at > last_received_at {
+                        last_received_at = session.received_at;
+                        continue;
+                    }
                     Err(Failure::connection("the server does not respond"))
                 }
             };

@@ -9,8 +9,10 @@
 //! decoded, even if that WAL had no changes for this stream.
 
 use super::visibility::VisibilityWait;
-use crate::limits::SHUTDOWN_CHECK_INTERVAL;
-use crate::limits::{BLOCK_BYTES, FRAME_GROUP_BYTES_LARGE, PING_INTERVAL, STREAMS_BEFORE_BLOCKS};
+use crate::limits::{
+    BLOCK_BYTES, FRAME_GROUP_BYTES_LARGE, PING_INTERVAL, SHUTDOWN_CHECK_INTERVAL,
+    STREAMS_BEFORE_BLOCKS,
+};
 use crate::postgres::decoding::frame;
 use crate::postgres::error::{SourceFailure, reconnect};
 use crate::postgres::server::failover::ServerIdentity;
@@ -373,7 +375,8 @@ impl Feed {
     /// The server does not respond, or is so far ahead that blocks are faster.
     async fn ping_if_behind(&mut self) -> Result<bool, SourceError> {
         let Connection { target, positions, received, .. } = &self.connection;
-        if !self.got_response && self.last_received_at.elapsed() > CONNECTION_DEAD_AFTER {
+        let silent_since = self.last_received_at.max(self.connection.session.received_at);
+        if !self.got_response && silent_since.elapsed() > CONNECTION_DEAD_AFTER {
             // A proxy or firewall may keep a connection open after its other end has died.
             let seconds = CONNECTION_DEAD_AFTER.as_secs();
             let silent =

@@ -14,8 +14,8 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement};
-use untorn_pg_client::failover::TIMELINE;
 use untorn_pg_client::login::is_not_ready;
+use untorn_pg_client::timeline::TIMELINE;
 use untorn_pg_client::{Failure, Sql, Target, quote};
 
 /// Terminates stalled sessions. A statement keeps its locks until the last bytes of its request
