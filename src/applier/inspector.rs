@@ -74,6 +74,8 @@ pub(super) struct LeaderView {
     pub(super) log_stall: Arc<super::leader_task::LogStall>,
     /// Locked while a backup cut is being taken.
     pub(super) cut_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Locked for reading by whoever needs the streams to continue beyond the staging limit.
+    pub(super) staging_waiver: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl Inspector {

@@ -34,6 +34,7 @@ mod recopy;
 mod refusals;
 mod scan_at;
 mod schema_pacer;
+mod staging_limit;
 mod table_check;
 mod tablets;
 
@@ -202,6 +203,10 @@ impl Applier {
                 clock: host.clock,
             };
 
+            if let Some(view) = inspector.local_leader.clone() {
+                pullers.spawn(limit_staging(view, inspector.streams.clone(), drain.clone()));
+            }
+
             // Checking tables needs the catalog of a PostgreSQL source, and the coordinator's state.
             let has_postgres_source = streams.iter().any(|stream| stream.source.tables().is_some());
             if has_postgres_source && let Some(view) = inspector.local_leader.clone() {
@@ -285,6 +290,20 @@ impl Applier {
             Ok(None) => ExitReason::Drained,
             Err(_) => timed_out("the last transaction log entry"),
         }
+    }
+}
+
+/// Enforces the staging limit until a drain is requested.
+async fn limit_staging(
+    view: inspector::LeaderView,
+    streams: Streams,
+    mut draining: watch::Receiver<bool>,
+) -> Result<(), ExitReason> {
+    tokio::select! {
+        biased;
+        () = drain_requested(&mut draining) => Ok(()),
+        // If the leader has exited, its own task reports why.
+        _ = staging_limit::enforce(&view, &streams) => Ok(()),
     }
 }
 

@@ -162,6 +162,8 @@ impl Inspector {
         differences: impl Future<Output = Vec<String>>,
         limit: Duration,
     ) -> Result<Report, Problem> {
+        // Whatever is left unread at a source would be lost.
+        let _waiver = self.leader_view()?.staging_waiver.read().await;
         let view = self.leader_view()?;
         let action = request.action();
         let is_update = action == PromoteAction::UpdateMissing;

@@ -131,3 +131,12 @@ pub const SCHEMA_HOLD_MAX: Duration = Duration::from_secs(10);
 /// The default of `source.discovery_interval` for each server. It bounds the queries to all servers
 /// at 500 a second.
 pub const DISCOVERY_INTERVAL_PER_SERVER: Duration = Duration::from_millis(2);
+
+/// For how many measurements, about 100 ms apart, decided rows may stay unapplied before the
+/// staging limit pauses streams for the replica. A busy replica reports its progress once a second.
+pub const STAGING_REPLICA_GRACE_TICKS: u32 = 25;
+/// The same for a discovery round that has neither succeeded nor failed.
+pub const STAGING_SERVERS_GRACE_TICKS: u32 = 10;
+
+/// How many partially visible transactions are remembered by name. Earlier ones are only counted.
+pub const PARTIALS_NAMED_MAX: usize = 100;

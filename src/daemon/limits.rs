@@ -162,3 +162,7 @@ pub const REPEATS_SUMMARIZED_FIRST: Duration = Duration::from_secs(30);
 pub const REPEATS_SUMMARIZED_LAST: Duration = Duration::from_secs(600);
 /// How many different warnings are counted at once. Further ones are always logged.
 pub const REPEATS_TRACKED_MAX: usize = 1000;
+
+/// The default of `replica.staging_limit` on the log's server. untorn cannot see that server's free
+/// space, so this is only what a busy replica needs at hand.
+pub const STAGING_LIMIT_BYTES: u64 = 16 << 20;

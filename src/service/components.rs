@@ -215,6 +215,7 @@ pub fn settings(config: &DaemonConfig) -> Settings {
         holds: config.hold,
         follows_schema: postgres_replica.is_some_and(|replica| replica.follow_schema),
         max_transactions: transactions_in_budget.max(APPLY_WINDOW),
+        staging_limit: postgres_replica.and_then(|replica| replica.staging_limit),
         source_column: postgres_replica.is_some_and(|replica| replica.source_column),
         read_directly: postgres_replica.is_some(),
         is_without_source,

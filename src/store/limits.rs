@@ -117,6 +117,9 @@ pub const JOURNAL_ENTRY_BYTES: usize = 512 << 10;
 pub const JOURNAL_COMPACT_BYTES: usize = 8 << 20;
 /// Bytes that one request deletes from a journal, while writes wait.
 pub const JOURNAL_TRIM_BYTES: usize = 32 << 20;
+/// Bytes of a journal that a replay reads at once. A log on a server fetches up to 32 entries in
+/// one request, and discards those that do not fit.
+pub const JOURNAL_READ_BYTES: usize = 64 * JOURNAL_ENTRY_BYTES;
 /// Bytes of a journal that a replay merges in memory.
 pub const JOURNAL_REPLAY_BYTES: usize = 16 << 20;
 

@@ -13,8 +13,7 @@ use crate::exit::ExitReason;
 use crate::host::Host;
 use crate::inspector::LeaderView;
 use crate::leader::{LeaderCommand, LeaderHandle};
-use crate::limits::DOUBTFUL_LISTED;
-use crate::limits::LEADER_INPUTS;
+use crate::limits::{DOUBTFUL_LISTED, LEADER_INPUTS};
 use crate::local::{LocalShared, LocalTables};
 use crate::positions;
 use crate::pull::StreamContext;
@@ -179,6 +178,7 @@ impl LocalLeader {
             finished,
             log_stall: stall,
             cut_lock: Arc::default(),
+            staging_waiver: Arc::default(),
         };
         Ok(Self { view, executors, task, background })
     }

@@ -27,6 +27,8 @@ use untorn_core::record::{HybridTime, OpId, SourceTransactionId};
 pub(crate) struct StreamContext {
     pub(crate) name: String,
     pub(crate) source: Arc<dyn Source>,
+    /// Makes the puller ask for the leader's directives now.
+    pub(crate) heartbeat_due: Notify,
     /// Requests to the copier to read the publication and report it to the leader.
     pub(super) reports: PublicationReports,
     /// Requests to the copier to report the tables as the stream's notes describe them.
@@ -86,6 +88,7 @@ impl StreamContext {
         Self {
             name: source.name().to_owned(),
             source,
+            heartbeat_due: Notify::new(),
             progress: Mutex::default(),
             sequence_turn: tokio::sync::Mutex::default(),
             reports: PublicationReports::default(),

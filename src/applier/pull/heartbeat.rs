@@ -23,10 +23,11 @@ pub(super) async fn send_heartbeats(
     let mut is_checking = false;
     let mut responded_at = Instant::now();
     loop {
+        let interval = Duration::from_millis(PULLER_HEARTBEAT_MS);
         tokio::select! {
             biased;
             Some(()) = &mut check, if is_checking => is_checking = false,
-            () = tokio::time::sleep(Duration::from_millis(PULLER_HEARTBEAT_MS)) => {
+            _ = tokio::time::timeout(interval, context.heartbeat_due.notified()) => {
                 send_heartbeat(&context, &*leader, &mut responded_at).await;
                 if is_checking {
                     continue;

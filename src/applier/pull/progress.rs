@@ -22,7 +22,7 @@ pub struct StreamProgress {
     /// When the puller last set its state, or received records or a new position.
     pub active_at: Option<Instant>,
     /// How far the source has read its own log, including what it had no reason to send.
-    head: OpId,
+    pub(super) head: OpId,
     /// The last position received from the source.
     pub received: OpId,
     /// The last position that is durable at the replica tablets and in the transaction log.

@@ -295,6 +295,13 @@ pub const KEYS: &[ConfigKey] = &[
          replication](../concepts/application-impact.md#locks-at-the-replica) (postgres)",
     ),
     key(
+        "replica.staging_limit",
+        Size,
+        "`16MiB` on the log's server, else `0`",
+        "Staged bytes above which [streams pause](../guides/operations.md#outages); 0 for no limit \
+         (postgres)",
+    ),
+    key(
         "replica.staging",
         Word,
         "directory",

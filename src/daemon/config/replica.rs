@@ -55,6 +55,8 @@ pub struct PostgresReplicaConfig {
     pub cancel_readers_after: Option<Duration>,
     /// The table size, in bytes, from which a copy is not staged.
     pub direct_copy_from: u64,
+    /// The staged bytes above which streams pause.
+    pub staging_limit: Option<u64>,
     /// Whether anybody reads on a physical standby during the first copy.
     pub standby_readers: bool,
     /// How many sessions write a backlog to a single server.

@@ -5,7 +5,7 @@
 //! error is permanent, and fails all later calls.
 
 use super::format::{self, Change};
-use crate::limits::{JOURNAL_ENTRY_BYTES, JOURNAL_TRIM_BYTES};
+use crate::limits::{JOURNAL_ENTRY_BYTES, JOURNAL_READ_BYTES, JOURNAL_TRIM_BYTES};
 use crate::store::{StoreBatch, StoreFailed};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -73,7 +73,7 @@ impl Journal {
 
         while journal.last < opened.last {
             let next = journal.last.next();
-            for record in journal.call(async |log| log.read(next, JOURNAL_ENTRY_BYTES).await)? {
+            for record in journal.call(async |log| log.read(next, JOURNAL_READ_BYTES).await)? {
                 let unreadable = || {
                     failed(format!("entry {} is damaged, or needs a newer untorn", record.position))
                 };

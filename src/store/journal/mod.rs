@@ -27,7 +27,8 @@ use untorn_api::txn_log::TransactionLog;
 
 /// An upper bound for all keys, whose first byte is always a [`crate::keys::KeyKind`].
 const END: &[u8] = &[u8::MAX];
-const COMPACT_INTERVAL: Duration = Duration::from_millis(500);
+/// Short, because the garbage of a backlog takes the server's space until it is noticed.
+const COMPACT_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a search for garbage, as a multiple of the time that it took.
 const PAUSE_FACTOR: u32 = 10;
 

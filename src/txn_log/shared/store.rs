@@ -77,8 +77,6 @@ pub(super) trait LogStore: LogWatch {
     }
 }
 
-/// The remedy for an unreachable server.
-
 /// Returns the error itself, or the first of its causes, that has type `T`.
 #[cfg(any(feature = "etcd", feature = "object-store", feature = "kafka"))]
 pub(super) fn find_cause<'a, T: std::error::Error + 'static>(

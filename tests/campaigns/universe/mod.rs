@@ -473,6 +473,7 @@ impl Universe {
                 commit_order: self.plan.commit_order,
                 apply_window: self.plan.windows.apply,
                 max_transactions: self.plan.windows.transactions,
+                staging_limit: self.plan.windows.staged,
                 ..Settings::default()
             };
             let leadership = Leadership::Local { log: Box::new(log), settings };

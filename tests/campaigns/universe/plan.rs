@@ -58,6 +58,8 @@ pub struct Windows {
     pub transactions: usize,
     /// The limit on decisions per batch to a replica tablet.
     pub batch: usize,
+    /// The staged bytes above which streams pause.
+    pub staged: Option<u64>,
 }
 
 impl Windows {
@@ -71,6 +73,7 @@ impl Windows {
             apply: window(APPLY_WINDOW, 1, 100),
             transactions: window(TRANSACTIONS_HELD, 1, 1_000),
             batch: window(APPLY_BATCH_DECISIONS, 1, 100),
+            staged: Some(window(0, 1, 100_000) as u64).filter(|bytes| *bytes > 0),
         }
     }
 }

@@ -15,10 +15,11 @@
 //! than a commit by those clocks belongs to another use of its gid anyway (`state/uses.rs`).
 
 use super::Coordinator;
+use super::staging_limit::Pause;
 use crate::coordinator::log::Item;
 use crate::coordinator::state::{Round, StartPhase, State, Transaction};
 use crate::limits::CLOCKS_ALONE_MARGIN_MICROS;
-use crate::record::{HybridTime, OpId, SourceTabletId};
+use crate::record::{HybridTime, OpId, SourceTabletId, TransactionId};
 use std::time::Duration;
 
 /// What the transactions in memory show about one stream.
@@ -123,7 +124,41 @@ struct Backlog<'a> {
     is_full: bool,
 }
 
-impl Backlog<'_> {
+impl<'a> Backlog<'a> {
+    /// Returns the transactions that every stream has passed, and the oldest of the others.
+    fn discover(&self) -> (Vec<TransactionId>, Option<(&'a Round, &'a Transaction)>) {
+        let state = self.state;
+        let commit_time =
+            |transaction: &Transaction| transaction.commit.as_ref().map(|commit| commit.time);
+        let mut discovered = Vec::new();
+        let mut oldest = None;
+        for round in &state.discovery.rounds {
+            for &id in &round.waiting {
+                let Some(transaction) = state.transactions.undiscovered(id) else { continue };
+                if behind(state, round).all(|stream| self.has_passed(stream, transaction)) {
+                    discovered.push(id);
+                } else if oldest
+                    .is_none_or(|(_, oldest)| commit_time(transaction) < commit_time(oldest))
+                {
+                    oldest = Some((round, transaction));
+                }
+            }
+        }
+        (discovered, oldest)
+    }
+
+    /// Pauses the streams that have passed the oldest undiscovered transaction, and are ahead of the
+    /// others. One that is not ahead may yet bring the evidence by which the others pass it.
+    fn pause_for(&self, round: &Round, oldest: &Transaction) -> Option<Pause> {
+        let undecided = |stream: &SourceTabletId| self.progress(*stream).undecided;
+        let needed: Vec<_> =
+            behind(self.state, round).filter(|stream| !self.has_passed(*stream, oldest)).collect();
+        let awaited = needed.iter().copied().max_by_key(undecided)?;
+        let streams = self.state.live_streams().map(|record| record.stream);
+        let paused = streams.filter(|stream| undecided(stream) > undecided(&awaited)).collect();
+        Some(Pause::Stream { awaited, paused })
+    }
+
     fn progress(&self, stream: SourceTabletId) -> &Progress {
         &self.progress[stream.0 as usize]
     }
@@ -173,6 +208,30 @@ impl Coordinator {
         }
     }
 
+    /// Completes discovery as far as the streams allow, and finds those that may pause for the
+    /// staging limit.
+    pub(super) fn pause_for_discovery(&mut self, now: HybridTime) -> Option<Pause> {
+        let state = self.state();
+        // While memory is full, `scan_backlog` chooses. Two choices could together pause every stream.
+        if state.discovery.rounds.is_empty() || self.backpressure.is_full(state.transactions.len())
+        {
+            return None;
+        }
+        let backlog = Backlog { state, progress: &progress(state), is_full: false };
+        let (discovered, oldest) = backlog.discover();
+        let pause = oldest.and_then(|(round, oldest)| backlog.pause_for(round, oldest));
+        for id in discovered {
+            self.log.add(now, Item::Discovered(id));
+        }
+        pause
+    }
+
+    pub(super) fn streams_with_undecided(&self) -> Vec<SourceTabletId> {
+        let progress = progress(self.state());
+        let streams = self.state().live_streams().map(|record| record.stream);
+        streams.filter(|stream| progress[stream.0 as usize].undecided > 0).collect()
+    }
+
     /// Completes discovery where later transactions allow it. Returns the streams that fill the
     /// memory, except one that the oldest remaining transaction needs.
     fn discover_in_backlog(
@@ -186,24 +245,7 @@ impl Coordinator {
             return Vec::new();
         }
         let backlog = Backlog { state, progress, is_full };
-        let commit_time =
-            |transaction: &Transaction| transaction.commit.as_ref().map(|commit| commit.time);
-
-        // Find the transactions that every stream has passed, and the oldest of the others.
-        let mut discovered = Vec::new();
-        let mut oldest = None;
-        for round in &state.discovery.rounds {
-            for &id in &round.waiting {
-                let Some(transaction) = state.transactions.undiscovered(id) else { continue };
-                if behind(state, round).all(|stream| backlog.has_passed(stream, transaction)) {
-                    discovered.push(id);
-                } else if oldest
-                    .is_none_or(|(_, oldest)| commit_time(transaction) < commit_time(oldest))
-                {
-                    oldest = Some((round, transaction));
-                }
-            }
-        }
+        let (discovered, oldest) = backlog.discover();
 
         // Backpressure ends at half the limit. Each stream gets an equal share of that half.
         let share = self.settings.max_transactions / state.live_streams().count().max(1) / 2;

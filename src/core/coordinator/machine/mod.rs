@@ -77,6 +77,7 @@ mod schema_hold;
 mod skipping;
 mod source_positions;
 mod source_queries;
+mod staging_limit;
 mod status;
 mod tables;
 mod ticking;
@@ -135,6 +136,8 @@ pub struct Settings {
     pub apply_window: usize,
     /// The number of transactions in memory above which streams that run ahead must pause.
     pub max_transactions: usize,
+    /// The staged bytes above which the streams pause that nothing waits for.
+    pub staging_limit: Option<u64>,
     /// Whether clients read the replica directly and see every row in it, as with a PostgreSQL
     /// server. In that case a stream's part of a table cannot be hidden.
     pub read_directly: bool,
@@ -166,6 +169,7 @@ impl Default for Settings {
             gate: true,
             apply_window: APPLY_WINDOW,
             max_transactions: TRANSACTIONS_HELD,
+            staging_limit: None,
             read_directly: false,
             source_column: false,
             holds: true,
@@ -207,6 +211,7 @@ pub struct Coordinator {
     blockers: Blockers,
     groups: Groups,
     backpressure: Backpressure,
+    staging: staging_limit::StagingLimit,
     schema_hold: SchemaHold,
     departures: dropping::Departures,
     /// When streams recently truncated tables that they do not share.
@@ -234,6 +239,7 @@ impl Coordinator {
         Ok(Self {
             delivery: Delivery::new(settings.apply_window),
             backpressure: Backpressure::new(settings.max_transactions),
+            staging: staging_limit::StagingLimit::default(),
             log: PendingLog::new(state, &settings),
             settings,
             outputs: VecDeque::new(),
@@ -284,7 +290,8 @@ impl Coordinator {
     pub fn must_pause(&self, stream: SourceTabletId) -> Option<&str> {
         let laggards =
             Laggards { state: self.state(), delivery: &self.delivery, queries: &self.queries };
-        self.backpressure.must_pause(laggards, stream)
+        let for_memory = self.backpressure.must_pause(laggards, stream);
+        for_memory.or_else(|| self.staging.must_pause(self.state(), stream))
     }
 
     /// Returns the position up to which the log is durable.

@@ -19,6 +19,7 @@ const POSTGRES_KEYS: &[&str] = &[
     "shared",
     "cancel_readers_after",
     "direct_copy_from",
+    "staging_limit",
     "standby_readers",
     "apply_sessions",
     "staging",

@@ -165,10 +165,19 @@ impl ConfigBuilder<'_> {
                 untorn_replica::DIRECT_COPY_FROM_BYTES,
             ),
             cancel_readers_after: self.optional_duration(section, "cancel_readers_after"),
+            staging_limit: self.staging_limit(section),
             adopts_rows: false,
             source_column: section.flag("source_column"),
             add_columns: self.one_of(section, "missing_columns", &[("stop", false), ("add", true)]),
         }
+    }
+
+    fn staging_limit(&mut self, section: &Section<'_>) -> Option<u64> {
+        // The data directory is untorn's own, and has a reserve and an alert instead.
+        let is_on_server =
+            section.text("staging").is_some_and(|text| text.eq_ignore_ascii_case("log"));
+        let default = if is_on_server { crate::limits::STAGING_LIMIT_BYTES } else { 0 };
+        Some(self.size(section, "staging_limit", default)).filter(|limit| *limit > 0)
     }
 
     /// Reads the entries of the servers into `config`, and records their tables in `listed`.
