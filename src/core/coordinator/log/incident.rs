@@ -17,4 +17,6 @@ pub enum IncidentItem {
     TableClosed { stream: SourceTabletId, table: String },
     /// The incident for partially visible transactions needs no more attention.
     PartialClosed,
+    /// One of several partially visible transactions needs no more attention.
+    PartialAccepted { transaction: String },
 }

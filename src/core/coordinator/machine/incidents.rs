@@ -86,14 +86,19 @@ impl Coordinator {
         self.log.promise(())
     }
 
-    /// Closes the incident for partially visible transactions if `name` is the latest of them, and
-    /// returns whether it is.
+    /// Accepts the partially visible transaction `name`, and returns whether there is one.
     pub fn handle_accept_partial(&mut self, now: HybridTime, name: &str) -> Promise<bool> {
-        if self.state().incidents.partial.as_ref().is_none_or(|partial| partial.latest != name) {
+        if self.state().incidents.partials().all(|(partial, _)| partial != name) {
             // Nothing was logged, so the response need not wait for entries in flight.
             return Promise { after: self.durable(), value: false };
         }
-        self.handle_incident(now, IncidentItem::PartialClosed);
+        // Older versions can read the log as long as the older item suffices.
+        let item = if self.state().incidents.earlier_partials.is_empty() {
+            IncidentItem::PartialClosed
+        } else {
+            IncidentItem::PartialAccepted { transaction: name.to_owned() }
+        };
+        self.handle_incident(now, item);
         self.log.promise(true)
     }
 

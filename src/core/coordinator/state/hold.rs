@@ -105,7 +105,7 @@ impl State {
                     self.doom(id);
                 }
                 self.removals.kept_rows.clear();
-                self.incidents.partial = None;
+                self.incidents.close_partials();
                 HoldChange::Rebuild
             }
             HoldItem::Ended => {

@@ -3,9 +3,10 @@
 
 use super::State;
 use crate::coordinator::log::{IncidentItem, Scope};
+use crate::limits::PARTIALS_NAMED_MAX;
 use crate::record::{LastCommit, LogPosition, SourceTabletId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The recorded incidents, and the evidence that is needed to detect a rewound server.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
@@ -19,6 +20,10 @@ pub struct Incidents {
     /// Set if transactions became visible without one of their parts, until an operator accepts
     /// that or the replica is rebuilt.
     pub partial: Option<PartialTransactions>,
+    /// The names and descriptions of those before the latest, oldest first. Snapshots have them
+    /// from format 14 on.
+    #[serde(skip)]
+    pub earlier_partials: VecDeque<(String, String)>,
 }
 
 /// An incident that concerns one stream's part of a table.
@@ -63,7 +68,40 @@ pub struct PartialTransactions {
 impl Incidents {
     pub(super) fn record_partial(&mut self, latest: String, message: String) {
         let count = self.partial.as_ref().map_or(0, |partial| partial.count) + 1;
-        self.partial = Some(PartialTransactions { count, latest, message });
+        let previous = self.partial.replace(PartialTransactions { count, latest, message });
+        self.earlier_partials.extend(previous.map(|partial| (partial.latest, partial.message)));
+        if self.earlier_partials.len() >= PARTIALS_NAMED_MAX {
+            self.earlier_partials.pop_front();
+        }
+    }
+
+    /// Forgets one partially visible transaction. The last named one takes the unnamed ones along.
+    fn accept_partial(&mut self, transaction: &str) {
+        let Some(PartialTransactions { count, latest, message }) = self.partial.take() else {
+            return;
+        };
+        let named = &mut self.earlier_partials;
+        named.push_back((latest, message));
+        let unnamed = count.saturating_sub(named.len() as u64);
+        named.retain(|(name, _)| name != transaction);
+        let count = unnamed + named.len() as u64;
+        self.partial = named.pop_back().map(|(latest, message)| PartialTransactions {
+            count,
+            latest,
+            message,
+        });
+    }
+
+    pub(super) fn close_partials(&mut self) {
+        self.partial = None;
+        self.earlier_partials.clear();
+    }
+
+    /// Returns the name and the description of each partially visible transaction, newest first.
+    pub fn partials(&self) -> impl Iterator<Item = (&str, &str)> {
+        let latest = self.partial.iter().map(|partial| (&*partial.latest, &*partial.message));
+        latest
+            .chain(self.earlier_partials.iter().rev().map(|(name, message)| (&**name, &**message)))
     }
 
     pub(super) fn record(
@@ -155,7 +193,10 @@ impl State {
                     incident.is_open = false;
                 }
             }
-            IncidentItem::PartialClosed => self.incidents.partial = None,
+            IncidentItem::PartialClosed => self.incidents.close_partials(),
+            IncidentItem::PartialAccepted { transaction } => {
+                self.incidents.accept_partial(transaction)
+            }
         }
     }
 

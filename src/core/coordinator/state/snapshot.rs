@@ -9,8 +9,10 @@
 
 use super::bindings::ColumnHistories;
 use super::markers::Markers;
-use super::{Absence, Disputes, Generation, Incidents, LocalState, OpenBranchName, State};
-use super::{BoundTables, Holds, Removals};
+use super::{
+    Absence, BoundTables, Disputes, Generation, Holds, Incidents, LocalState, OpenBranchName,
+    Removals, State,
+};
 use crate::coordinator::log::{Adoption, JointCommitId};
 use crate::planted::{Bug, planted};
 use crate::record::codec::{self, CodecError};
@@ -20,7 +22,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The version byte of the newest snapshot format.
-pub const SNAPSHOT_VERSION: u8 = 13;
+pub const SNAPSHOT_VERSION: u8 = 14;
 
 /// The oldest format that this build reads.
 #[derive(Serialize, Deserialize)]
@@ -73,6 +75,13 @@ struct Version13<'a> {
     base: Version12<'a>,
     bound: Cow<'a, BoundTables>,
     column_histories: Cow<'a, ColumnHistories>,
+}
+
+/// Adds the names of several partially visible transactions.
+#[derive(Serialize, Deserialize)]
+struct Version14<'a> {
+    base: Version13<'a>,
+    earlier_partials: Cow<'a, VecDeque<(String, String)>>,
 }
 
 impl<'a> Version8<'a> {
@@ -205,6 +214,25 @@ impl<'a> Version13<'a> {
     }
 }
 
+impl<'a> Version14<'a> {
+    fn is_needed_for(state: &State) -> bool {
+        !state.incidents.earlier_partials.is_empty()
+    }
+
+    fn of(state: &'a State) -> Self {
+        Self {
+            base: Version13::of(state),
+            earlier_partials: Cow::Borrowed(&state.incidents.earlier_partials),
+        }
+    }
+
+    fn into_state(self) -> State {
+        let mut state = self.base.into_state();
+        state.incidents.earlier_partials = self.earlier_partials.into_owned();
+        state
+    }
+}
+
 impl State {
     /// Restores the state from a snapshot.
     ///
@@ -219,7 +247,8 @@ impl State {
             Some(10) => codec::decode::<Version10<'_>>(10, bytes)?.into_state(),
             Some(11) => codec::decode::<Version11<'_>>(11, bytes)?.into_state(),
             Some(12) => codec::decode::<Version12<'_>>(12, bytes)?.into_state(),
-            _ => codec::decode::<Version13<'_>>(SNAPSHOT_VERSION, bytes)?.into_state(),
+            Some(13) => codec::decode::<Version13<'_>>(13, bytes)?.into_state(),
+            _ => codec::decode::<Version14<'_>>(SNAPSHOT_VERSION, bytes)?.into_state(),
         };
         if planted(Bug::SnapshotWithoutUndecided) {
             for stream in &mut state.streams {
@@ -242,8 +271,10 @@ impl State {
 
     /// Encodes the state in the oldest version that can represent it.
     pub(crate) fn snapshot(&self) -> Result<Vec<u8>, CodecError> {
-        if Version13::is_needed_for(self) {
-            codec::encode(SNAPSHOT_VERSION, &Version13::of(self))
+        if Version14::is_needed_for(self) {
+            codec::encode(SNAPSHOT_VERSION, &Version14::of(self))
+        } else if Version13::is_needed_for(self) {
+            codec::encode(13, &Version13::of(self))
         } else if Version12::is_needed_for(self) {
             codec::encode(12, &Version12::of(self))
         } else if Version11::is_needed_for(self) {
@@ -319,7 +350,7 @@ mod tests {
     type Change = fn(&mut State);
 
     /// Changes that each set one field, with the version that introduced the field.
-    const CHANGES: [(u8, Change); 16] = [
+    const CHANGES: [(u8, Change); 17] = [
         (8, |state| {
             let joint_commit = JointCommitId { epoch: Epoch(2), number: 3 };
             state.joint_commits.insert(ReplicaTabletId(1), joint_commit);
@@ -415,6 +446,10 @@ mod tests {
             };
             let item = BindingItem::History { stream: STREAM, table: "u".into(), history };
             state.apply(&Item::Binding(item));
+        }),
+        (14, |state| {
+            state.incidents.record_partial("p".into(), "first".into());
+            state.incidents.record_partial("q".into(), "second".into());
         }),
     ];
 

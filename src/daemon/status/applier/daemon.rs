@@ -210,10 +210,7 @@ impl ApplierView {
 
 /// Returns the problems that the transaction log remembers until an operator resolves them.
 fn logged_problems(snapshot: &CoordinatorSnapshot) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    if let Some(partial) = &snapshot.incidents.partial {
-        problems.push(remedies::partially_visible(partial));
-    }
+    let mut problems = remedies::partially_visible(&snapshot.incidents);
     problems.extend(snapshot.removal_problems.iter().cloned());
 
     let any_stream = snapshot.streams.first().map_or("NAME", |stream| &stream.name);

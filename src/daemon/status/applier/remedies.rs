@@ -1,7 +1,7 @@
 //! Problems whose remedies depend on the installation as a whole, and problems that are stored in
 //! the transaction log.
 
-use untorn_core::coordinator::PartialTransactions;
+use untorn_core::coordinator::Incidents;
 use untorn_core::problem::{Details, Kind, Problem, REBUILD, command, shell_word};
 
 /// The details of this installation that are needed to describe how to make a new copy.
@@ -53,23 +53,24 @@ impl Installation<'_> {
     }
 }
 
-/// Returns the problem for transactions of which readers have seen only a part.
-pub(super) fn partially_visible(partial: &PartialTransactions) -> Problem {
-    let PartialTransactions { count, latest, message } = partial;
-    let earlier = if *count > 1 {
-        format!(
-            " ({} earlier transactions were also partially visible; the daemon's log lists them)",
-            count - 1
-        )
-    } else {
-        String::new()
+/// Returns a problem for each transaction of which readers have seen only a part.
+pub(super) fn partially_visible(incidents: &Incidents) -> Vec<Problem> {
+    let count = incidents.partial.as_ref().map_or(0, |partial| partial.count);
+    let earlier = match count.saturating_sub(incidents.partials().count() as u64) {
+        0 => String::new(),
+        unnamed => format!(
+            " ({unnamed} earlier transactions were also partially visible; the daemon's log lists \
+             them)"
+        ),
     };
-    Problem::new(Kind::TransactionIncomplete, format!("{message}{earlier}"))
-        .with_transaction(latest)
-        .with_remedy(
-            "complete or undo it at the sources, if the application has not; then accept it",
-        )
-        .with_command(command("skip", latest))
+    let remedy = "complete or undo it at the sources, if the application has not; then accept it";
+    let problem = |(name, message)| {
+        Problem::new(Kind::TransactionIncomplete, format!("{message}{earlier}"))
+            .with_transaction(name)
+            .with_remedy(remedy)
+            .with_command(command("skip", name))
+    };
+    incidents.partials().map(problem).collect()
 }
 
 /// Returns the problem for a CDC service's transaction that an operator has skipped.
