@@ -28,6 +28,7 @@ use untorn_api::tablet::{RefusedWrite, TabletError};
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::problem::{Details, Kind, Problem, command};
 use untorn_core::record::{SourceTabletId, TableId, TransactionId};
+use untorn_pg_client::Failure;
 use untorn_store::staging::Cursor;
 
 /// A stream's part of a table.
@@ -44,6 +45,8 @@ struct FirstRefused {
 
 /// A run that the server refuses.
 struct RefusedRun {
+    /// How many runs precede it.
+    number: usize,
     start: Cursor,
     key_count: usize,
     refusal: StatementError,
@@ -224,7 +227,7 @@ impl RefusalFinder {
             };
             session.run_on_all("SAVEPOINT whole").await?;
             let end = work.len().min(index + count);
-            let run = match self.try_decisions(session, work, index..end).await {
+            let run = match self.try_decisions(session, work, index..end, usize::MAX).await {
                 Ok(None) => {
                     session.run_on_all("RELEASE whole").await?;
                     index = end;
@@ -249,6 +252,8 @@ impl RefusalFinder {
             };
 
             // A single transaction is refused. Narrow the cause down to one row, if possible.
+            // The earlier runs are written again, because they may have freed values that this one uses.
+            self.try_decisions(session, work, index..index + 1, run.number).await?;
             let found = self.find_key(session, work, index, &run).await?;
             let advice = session.label().problem(Kind::RowRefused, "");
             let row = found.unwrap_or(RefusedRow {
@@ -266,21 +271,25 @@ impl RefusalFinder {
         Ok(None)
     }
 
-    /// Writes decisions to the server, and returns their first refused run, if any.
+    /// Writes at most `runs` runs of these decisions, and returns the first refused one, if any.
     async fn try_decisions(
         &self,
         session: &mut Sessions,
         work: &Arc<[Decided]>,
         Range { start, end }: Range<usize>,
+        runs: usize,
     ) -> Result<Option<RefusedRun>, ReplicaError> {
         let mut at = Cursor::at(start);
         let mut writers = KeyWriters::default();
-        while at.decision < end {
+        for number in 0..runs {
+            if at.decision >= end {
+                break;
+            }
             let PreparedRun { changes, next, writers: next_writers } =
                 self.runs.prepare_run(session, work, at, end, writers, None).await?;
             let key_count = usize::try_from(changes.row_count()).unwrap_or(usize::MAX);
             if let Some(refusal) = session.try_changes(changes).await? {
-                return Ok(Some(RefusedRun { start: at, key_count, refusal }));
+                return Ok(Some(RefusedRun { number, start: at, key_count, refusal }));
             }
             at = next;
             writers = next_writers;
@@ -295,8 +304,9 @@ impl RefusalFinder {
         session: &mut Sessions,
         work: &Arc<[Decided]>,
         index: usize,
-        &RefusedRun { start: at, key_count, .. }: &RefusedRun,
+        run: &RefusedRun,
     ) -> Result<Option<RefusedRow>, ReplicaError> {
+        let RefusedRun { start: at, key_count, .. } = *run;
         let mut from = 0;
         let mut batch_size = key_count.div_ceil(2);
         while from < key_count {
@@ -314,13 +324,25 @@ impl RefusalFinder {
             };
 
             session.run_on_all("ROLLBACK TO few").await?;
-            if let Some(suspect) = suspect {
-                return suspect.explain(session, refusal).await;
+            match suspect {
+                // A row can also collide with a later one of its run, which has yet to release its value.
+                Some(_) if is_artifact(&refusal.failure, &run.refusal.failure) => {
+                    from += 1;
+                    batch_size = (key_count - from).div_ceil(2);
+                }
+                Some(suspect) => return suspect.explain(session, refusal).await,
+                None => batch_size = batch_size.div_ceil(2),
             }
-            batch_size = batch_size.div_ceil(2);
         }
         Ok(None)
     }
+}
+
+/// Whether a row has failed only because it was written without the rest of its run.
+fn is_artifact(of_row: &Failure, of_run: &Failure) -> bool {
+    let depends_on_others = [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION];
+    depends_on_others.contains(&sql_state(of_row))
+        && (of_row.code != of_run.code || of_row.origin.constraint != of_run.origin.constraint)
 }
 
 /// What is needed to explain the refusal of a single row. It is collected before the attempt,
