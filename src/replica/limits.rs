@@ -96,6 +96,17 @@ pub const LOCK_RETRY_ANYWAY: Duration = Duration::from_secs(60);
 /// retry delay.
 pub const LOCK_CONFLICT_EXPIRES: Duration = Duration::from_secs(30);
 
+/// How long a lock conflict may last before the operator is asked to look at it. Nearly all end
+/// sooner, by a retry or because untorn's own background work gives way.
+pub const LOCK_REPORTED_AFTER: Duration = Duration::from_secs(5);
+/// The same while only short queries are in the way, which untorn overcomes in a few attempts.
+pub const LOCK_CONTENTION_REPORTED_AFTER: Duration = Duration::from_secs(60);
+
+/// How many tables get a session that holds new queries back, while a migration takes its locks.
+pub const LOCK_GATES_MAX: usize = 16;
+/// How often the locks are sampled to find the busiest of those tables.
+pub const LOCK_SAMPLES_MIN: u32 = 10;
+
 /// How often a migration tries to get its locks before its rows become visible without it.
 pub const MIGRATION_LOCK_ATTEMPTS: u32 = 5;
 

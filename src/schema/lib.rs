@@ -76,7 +76,7 @@ pub use names::{LaggingColumn, OtherNames};
 pub use object::Schema;
 pub use outline::{Outline, Runner};
 pub use renaming::Renaming;
-pub use scope::{Baseline, Extent, Sources};
+pub use scope::{Baseline, Extent, Sources, affected_names};
 pub use selection::Selection;
 pub use steps::Build;
 pub use swap::Swap;

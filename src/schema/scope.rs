@@ -100,6 +100,16 @@ impl Baseline {
     }
 }
 
+/// Returns the names of the objects that a migration examines, or `None` if it examines all.
+#[must_use]
+pub fn affected_names(
+    extent: Extent<'_>,
+    sources: &Sources,
+    replica: &Catalog,
+) -> Option<BTreeSet<String>> {
+    Scope::new(extent, sources, replica, &Stage::CaughtUp).0
+}
+
 impl Scope {
     pub(crate) const ALL: Self = Self(None);
 

@@ -54,6 +54,12 @@ impl Alterations {
         is_retry: bool,
     ) -> Result<(), ReplicaError> {
         let alterations = self.history.alterations_with_steps(span);
+        if let Some(follower) = &self.follower {
+            let altered: Vec<_> =
+                alterations.iter().map(|(_, alteration)| alteration.table).collect();
+            follower.lock_if_contended(session, None, &altered).await?;
+        }
+
         let follower = match &self.follower {
             Some(follower) if is_retry => follower,
             _ => return self.take_steps(session, span, &alterations, is_retry).await,

@@ -89,6 +89,7 @@ impl Migrator {
                 is_owned.ok_or_else(|| Failure::connection("another process owns the server"))?;
                 session.at(index).set_up_workers().await?;
             }
+            follower.lock_if_contended(&mut session, Some(sources), &[]).await?;
             let outcome = follower.migrate(&mut session, sources, stage).await?;
             session.commit(&owner, server.progress.position).await?;
             follower.guard.lock().commit();

@@ -25,6 +25,7 @@ mod gaps;
 mod guard;
 mod keys;
 mod labels;
+mod locking;
 mod migrator;
 mod moved_rows;
 mod notes;

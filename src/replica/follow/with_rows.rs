@@ -11,11 +11,12 @@
 use super::notes::Noted;
 use super::{Follower, Origin, Schemas};
 use crate::error::ReplicaError;
-use crate::limits::MIGRATION_LOCK_ATTEMPTS;
+use crate::limits::{MIGRATION_LOCK_ATTEMPTS, WRITE_LOCK_TIMEOUT_MS};
 use crate::sessions::all_servers::Sessions;
 use crate::state::history::Span;
 use crate::tables::names::quoted;
 use std::sync::Arc;
+use tokio_postgres::error::SqlState;
 use tracing::info;
 use untorn_core::definition::TableDefinition;
 use untorn_core::record::LogPosition;
@@ -105,11 +106,15 @@ impl Follower {
             // anybody.
             session.run_on_all("ROLLBACK TO migrated").await?;
             attempts += 1;
+            let is_deadlock = failure.code == SqlState::T_R_DEADLOCK_DETECTED.code();
             if !failure.is_lock_conflict()
                 || attempts == MIGRATION_LOCK_ATTEMPTS
                 || session.is_blocking_others().await?
             {
-                if self.alters_rows(session, schemas).await? {
+                // After a lost deadlock, a later attempt takes all its locks first, and stays atomic.
+                let may_win_later =
+                    is_deadlock && session.first().ddl_lock_timeout_ms < WRITE_LOCK_TIMEOUT_MS;
+                if may_win_later || self.alters_rows(session, schemas).await? {
                     return Err(failure);
                 }
                 info!(
@@ -118,6 +123,9 @@ impl Follower {
                     "the schema will be migrated after its rows"
                 );
                 return Ok(false);
+            }
+            if is_deadlock {
+                self.lock_affected(session, schemas, &[], WRITE_LOCK_TIMEOUT_MS / 2).await?;
             }
         }
     }

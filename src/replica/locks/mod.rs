@@ -7,13 +7,16 @@
 //! until those transactions, the *blockers*, have ended.
 //!
 //! Short queries that always overlap would stop replication for good. So the timeout doubles
-//! whenever a somewhat longer wait would have been enough.
+//! whenever a somewhat longer wait would have been enough. From then on, a migration takes all its
+//! locks `together`.
 
 mod observer;
+pub(crate) mod together;
 
 use crate::error::tablet_error;
 use crate::limits::{
-    LOCK_CONFLICT_EXPIRES, LOCK_RECHECK_INTERVAL, LOCK_RETRY_ANYWAY, WRITE_LOCK_TIMEOUT_MS,
+    LOCK_CONFLICT_EXPIRES, LOCK_CONTENTION_REPORTED_AFTER, LOCK_RECHECK_INTERVAL,
+    LOCK_REPORTED_AFTER, LOCK_RETRY_ANYWAY, WRITE_LOCK_TIMEOUT_MS,
 };
 use futures::future::join_all;
 use observer::{Blocker, Observer};
@@ -21,7 +24,7 @@ use parking_lot::Mutex;
 use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 use untorn_api::tablet::TabletError;
-use untorn_core::problem::Problem;
+use untorn_core::problem::{Details, Kind, Problem};
 use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT_MS;
 use untorn_pg_client::login::Session;
 use untorn_pg_client::{Failure, Sql, Target};
@@ -48,6 +51,19 @@ pub(crate) fn conflict<T>(result: &Result<T, TabletError>) -> Option<&Problem> {
     match result {
         Err(TabletError::Indeterminate(problem)) if problem.is_lock_conflict => Some(problem),
         _ => None,
+    }
+}
+
+/// Marks a lock conflict as one that needs no operator yet.
+fn as_handled(error: TabletError) -> TabletError {
+    match error {
+        TabletError::Indeterminate(problem) if problem.is_lock_conflict => {
+            let message = "a table is in use, and untorn is waiting for its lock".to_owned();
+            let details =
+                Details { kind: Kind::LockWait, message, remedy: None, ..problem.into_details() };
+            TabletError::Indeterminate(details.into())
+        }
+        error => error,
     }
 }
 
@@ -130,7 +146,7 @@ impl LockWait {
         let Some(mut known) = self.current() else {
             // No conflict is known, so the work runs without an observer. If it fails on a lock,
             // the next attempt may follow at once, and finds the blockers.
-            let result = work.await;
+            let result = work.await.map_err(as_handled);
             *self.conflict.lock() = conflict(&result).map(|problem| Conflict {
                 since: Instant::now(),
                 problem: problem.clone(),
@@ -145,7 +161,13 @@ impl LockWait {
             return Err(TabletError::Indeterminate(known.problem));
         }
 
-        let result = Box::pin(self.attempt_again(&mut known, worker, work)).await;
+        let mut result = Box::pin(self.attempt_again(&mut known, worker, work)).await;
+        let has_blockers = known.blockers.iter().any(|blockers| !blockers.is_empty());
+        let patience =
+            if has_blockers { LOCK_REPORTED_AFTER } else { LOCK_CONTENTION_REPORTED_AFTER };
+        if known.since.elapsed() < patience {
+            result = result.map_err(as_handled);
+        }
         *self.conflict.lock() = conflict(&result).map(|problem| Conflict {
             problem: problem.clone(),
             check_at: Instant::now() + LOCK_RECHECK_INTERVAL,

@@ -83,7 +83,7 @@ pub struct ReplicaSession {
     /// The tables for which [`Self::may_be_new`] has guessed wrong.
     pub(crate) updated_tables: BTreeSet<TableId>,
     /// The value of [`DDL_LOCK_TIMEOUT`].
-    ddl_lock_timeout_ms: u64,
+    pub(crate) ddl_lock_timeout_ms: u64,
 }
 
 /// The maximum number of cached prepared statements. Patches need one per set of columns. When the
