@@ -232,3 +232,7 @@ pub const SMALL_TABLES_BYTES_AT_ONCE: u64 = 2 << 20;
 
 /// How long a promotion waits for a CDC service's next SafeTime, which is due every ten seconds.
 pub const PROMOTION_SAFE_TIME_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// How long a table must differ from its source before that is reported, if the schema follows. The
+/// source's catalog is polled meanwhile, which shows whether a migration is due.
+pub const SCHEMA_LAG_REPORTED_AFTER: Duration = Duration::from_millis(PUBLICATION_POLL_MS * 3 / 2);

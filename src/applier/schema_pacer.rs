@@ -178,6 +178,11 @@ impl SchemaPacer {
             .is_some_and(|since| since.seconds_behind(now) < SCHEMA_FAST_POLL.as_secs_f64())
     }
 
+    /// Whether the replica's schema has followed the sources' as far as it can.
+    pub(super) fn is_settled(&self) -> bool {
+        self.pending_since.is_none()
+    }
+
     /// Whether differences between the tables are about to disappear, and need no report.
     pub(super) fn is_migrating(&self, now: HybridTime) -> bool {
         self.pending_since
@@ -188,7 +193,8 @@ impl SchemaPacer {
     /// error is reported only if it outlasts a normal migration.
     pub(super) fn warning(&self, follower: &dyn SchemaFollower, now: HybridTime) -> Option<String> {
         let lasting = if self.is_migrating(now) { None } else { self.error.clone() };
-        let Some(error) = follower.lock_conflict().or(lasting) else { return follower.warning() };
+        let conflict = follower.lock_conflict().filter(|conflict| !conflict.kind.is_handled());
+        let Some(error) = conflict.or(lasting) else { return follower.warning() };
         Some(format!("the replica's schema may be behind: {}", error.sentence()))
     }
 

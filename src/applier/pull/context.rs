@@ -29,6 +29,8 @@ pub(crate) struct StreamContext {
     pub(crate) source: Arc<dyn Source>,
     /// Makes the puller ask for the leader's directives now.
     pub(crate) heartbeat_due: Notify,
+    /// Locked while the source's definitions are being read for the table checker.
+    pub(crate) reading_turn: Arc<tokio::sync::Mutex<()>>,
     /// Requests to the copier to read the publication and report it to the leader.
     pub(super) reports: PublicationReports,
     /// Requests to the copier to report the tables as the stream's notes describe them.
@@ -89,6 +91,7 @@ impl StreamContext {
             name: source.name().to_owned(),
             source,
             heartbeat_due: Notify::new(),
+            reading_turn: Arc::default(),
             progress: Mutex::default(),
             sequence_turn: tokio::sync::Mutex::default(),
             reports: PublicationReports::default(),

@@ -4,9 +4,12 @@
 //! the replica should have, and acts on the result. A PostgreSQL replica does the comparison
 //! itself. The built-in store has no definitions of its own that could differ.
 
-use super::{CheckResults, TableCheck, TableChecker, copies};
-use crate::limits::TABLE_CHECK_TICK;
+use super::{CheckResults, SourceDefinitions, TableCheck, TableChecker, copies};
+use crate::limits::{SCHEMA_LAG_REPORTED_AFTER, TABLE_CHECK_TICK};
+use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use tokio::time::Instant;
 use tracing::warn;
 use untorn_api::tablet::schema::{ExpectedTable, SchemaComparison};
 use untorn_core::coordinator::Coordinator;
@@ -103,17 +106,34 @@ impl TableChecker {
         Ok(results)
     }
 
+    /// Leaves the tables unchecked that a migration is about to alter, so that nobody is advised to
+    /// run its DDL by hand. A difference is reported once the schema has settled without removing it.
+    pub(super) fn omit_lagging(&mut self, results: &mut CheckResults) {
+        if self.replica().and_then(|replica| replica.follower()).is_none() {
+            return;
+        }
+        let known = std::mem::take(&mut self.lagging_since);
+        let reported = self.checks.borrow();
+        for (stream, tables) in results {
+            tables.retain(|table, check| {
+                let TableCheck::Different(problem) = &*check else { return true };
+                let is_followed = problem.kind.is_table_mismatch()
+                    || matches!(problem.kind, Kind::PartitionAttached | Kind::PartitionDetached);
+                let before = reported.streams.get(stream).and_then(|known| known.tables.get(table));
+                if !is_followed || before == Some(check) {
+                    return true;
+                }
+                let since = known.get(table).copied().unwrap_or_else(Instant::now);
+                self.lagging_since.insert(table.clone(), since);
+                self.pacer.is_settled() && since.elapsed() >= SCHEMA_LAG_REPORTED_AFTER
+            });
+        }
+    }
+
     /// Reads the definitions from every source again. Returns whether all responded in time.
     async fn reread_definitions(&mut self) -> bool {
-        let mut have_all_responded = true;
-        for definitions in self.definitions.values_mut() {
-            let Some(source) = definitions.context.source.tables() else { continue };
-            match tokio::time::timeout(4 * TABLE_CHECK_TICK, source.definitions()).await {
-                Ok(Ok(tables)) => definitions.tables = tables,
-                _ => have_all_responded = false,
-            }
-        }
-        have_all_responded
+        let readings = self.definitions.values_mut().map(SourceDefinitions::read_again);
+        join_all(Vec::from_iter(readings)).await.into_iter().all(|has_responded| has_responded)
     }
 
     /// Updates the columns that readers see to the sources' current ones.
@@ -147,6 +167,27 @@ impl TableChecker {
             updated.await.map_err(|error| error.to_string())?;
         }
         Ok(())
+    }
+}
+
+impl SourceDefinitions {
+    /// Reads the tables again, and returns whether the source has responded in time.
+    async fn read_again(&mut self) -> bool {
+        // A late reading is not canceled, which would close its session and discard its progress.
+        // The source limits its duration, and the lock keeps readings from piling up.
+        let Ok(turn) = Arc::clone(&self.context.reading_turn).try_lock_owned() else {
+            return false;
+        };
+        let source = Arc::clone(&self.context.source);
+        let reading = tokio::spawn(async move {
+            let _turn = turn;
+            source.tables()?.definitions().await.ok()
+        });
+        let Ok(Ok(Some(tables))) = tokio::time::timeout(4 * TABLE_CHECK_TICK, reading).await else {
+            return false;
+        };
+        self.tables = tables;
+        true
     }
 }
 

@@ -196,6 +196,8 @@ pub(super) struct TableChecker {
     /// Whether the last comparison produced a result for every table.
     is_complete: bool,
     pacer: SchemaPacer,
+    /// Since when each table has lacked something that the replica's schema has yet to follow.
+    lagging_since: BTreeMap<String, Instant>,
     noted: Arc<NotedActivity>,
     /// When the last check began.
     checked_at: Instant,
@@ -220,6 +222,7 @@ impl TableChecker {
             logged: LoggedTables::default(),
             is_complete: false,
             pacer: SchemaPacer::default(),
+            lagging_since: BTreeMap::new(),
             noted: Arc::default(),
             checked_at: Instant::now(),
             deletions: Vec::new(),
@@ -335,6 +338,7 @@ impl TableChecker {
         // This is read first, because the comparison may miss what becomes visible while it runs.
         let is_visible = self.view.reader.is_visible(logged.last_visible_at);
         let mut results = self.compare().await?;
+        self.omit_lagging(&mut results);
         self.is_complete = self
             .definitions
             .iter()

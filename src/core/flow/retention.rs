@@ -64,6 +64,12 @@ impl Forecast {
     /// that are due.
     pub fn observe(&mut self, now_ms: u64, retention: &Retention) -> Vec<Warning> {
         let wal_warning = match retention.safe {
+            // The WAL of a healthy slot grows in bursts too, and is then released.
+            Some(safe) if retention.retained < safe / 4 => {
+                self.last = Some(Observation { at_ms: now_ms, safe });
+                self.warned_lost_in = None;
+                None
+            }
             Some(safe) => self.check_slot_loss(now_ms, safe),
             None => self.check_growth(retention.retained),
         };
@@ -138,7 +144,15 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     fn safe(safe: u64) -> Retention {
-        Retention { safe: Some(safe), ..Retention::default() }
+        Retention { retained: 150 * GIB - safe, safe: Some(safe), ..Retention::default() }
+    }
+
+    #[test]
+    fn a_burst_is_no_danger_while_most_of_the_limit_is_free() {
+        let mut forecast = Forecast::default();
+        assert_eq!(forecast.observe(0, &safe(150 * GIB)), []);
+        assert_eq!(forecast.observe(1000, &safe(140 * GIB)), []);
+        assert_eq!(forecast.observe(2000, &safe(112 * GIB)), [Warning::LostIn { seconds: 4 }]);
     }
 
     #[test]

@@ -6,7 +6,8 @@
 //! the proof that a decision needs.
 
 use super::Coordinator;
-use crate::coordinator::state::{CopyState, StartPhase, State, StreamRecord, TableCopy};
+use crate::coordinator::CopyState;
+use crate::coordinator::state::{StartPhase, State, StreamRecord, TableCopy};
 use crate::limits::{
     BACKLOG_SCANNED_PER_TICK, STAGING_REPLICA_GRACE_TICKS, STAGING_SERVERS_GRACE_TICKS,
 };
