@@ -211,11 +211,25 @@ impl fmt::Display for Server {
     }
 }
 
+/// How much a problem matters to what was asked for, such as replication or a promotion.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Default)]
+pub enum Severity {
+    /// It does not work while the problem lasts.
+    #[default]
+    Error,
+    /// It works, but with a risk or a restriction.
+    Warning,
+    /// It works as intended, and the problem is reported only on request.
+    Advice,
+}
+
 /// The fields of a [`Problem`]. To fix it: stop untorn if `offline`, run `sql`, run `commands`, and
 /// start untorn again.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Default)]
 pub struct Details {
     pub kind: Kind,
+    /// This field is not sent to other processes.
+    pub severity: Severity,
     /// The server at which the problem occurred.
     pub server: Option<Server>,
     /// `schema.table`, as the replica calls it.
@@ -264,6 +278,20 @@ impl Problem {
     }
 
     #[must_use]
+    pub fn with_severity(mut self, severity: Severity) -> Self {
+        self.0.severity = severity;
+        self
+    }
+
+    /// Makes the problem an error if the condition holds, and a warning otherwise.
+    pub fn error_if(self, condition: bool) -> Self {
+        self.with_severity(if condition { Severity::Error } else { Severity::Warning })
+    }
+
+    pub fn is_error(&self) -> bool {
+        self.severity == Severity::Error
+    }
+
     pub fn with_table(mut self, table: impl Into<String>) -> Self {
         self.0.table = Some(table.into());
         self

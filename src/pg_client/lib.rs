@@ -20,6 +20,7 @@ pub mod copy_text;
 pub mod error;
 pub mod health;
 pub mod hosts;
+pub mod idle;
 pub mod limits;
 pub mod lock_guard;
 pub mod login;
@@ -47,18 +48,6 @@ pub use server_message::ServerMessage;
 pub use sql::Sql;
 
 use untorn_core::record::Key;
-
-/// What `untorn check --connect` found on a server.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Finding {
-    /// Whether this is an error that must be fixed before anything works. Otherwise it is only a
-    /// warning.
-    pub is_error: bool,
-    /// One line that names the server and describes the problem.
-    pub text: String,
-    /// Ready-to-run SQL that fixes the problem, one statement per line. Empty if SQL cannot fix it.
-    pub sql: String,
-}
 
 /// Returns the version of Citus in the session's database, if the extension is installed.
 pub async fn citus_version(sql: &Sql) -> Result<Option<String>, Failure> {

@@ -64,6 +64,14 @@ pub async fn add_operator_schemas(
     Ok(())
 }
 
+/// Ends the transaction of a session with [`QUALIFIED_NAMES`], and undoes
+/// [`add_operator_schemas`], so that the session can read another table.
+pub async fn finish_read(sql: &mut Sql) -> Result<(), Failure> {
+    let (name, value) = QUALIFIED_NAMES;
+    let restore = format!("SELECT pg_catalog.set_config('{name}', {}, false)", literal(value));
+    sql.text(&format!("COMMIT; {restore}")).await.map(drop)
+}
+
 /// Builds the statement that applies all these settings, and `overrides`, which take precedence.
 #[must_use]
 pub fn statement(overrides: &[(&str, &str)]) -> String {

@@ -24,6 +24,7 @@ use tokio_postgres::CopyOutStream;
 use untorn_api::tablet::{TabletError, TabletSnapshot, VersionedRow};
 use untorn_core::problem::{Kind, command};
 use untorn_core::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableSchema};
+use untorn_pg_client::idle::IdleSession;
 use untorn_pg_client::{Sql, citus_version, copy_text, key_condition, quote, settings};
 use untorn_store::limits::READ_WAIT_MS;
 
@@ -36,6 +37,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(3);
 /// A snapshot of one table on one server.
 struct ServerSnapshot {
     sql: Sql,
+    /// Receives the session after the last row.
+    idle: IdleSession<Sql>,
     label: untorn_core::problem::Server,
     role: String,
     schema: TableSchema,
@@ -53,11 +56,14 @@ struct ServerSnapshot {
 pub(crate) struct SnapshotReader {
     servers: Arc<Servers>,
     connection: Arc<Connection>,
+    /// For each server, the session of its previous snapshot.
+    idle: Vec<IdleSession<Sql>>,
 }
 
 impl SnapshotReader {
     pub(crate) fn new(shared: &Shared, connection: &Arc<Connection>) -> Self {
-        Self { servers: Arc::clone(&shared.servers), connection: Arc::clone(connection) }
+        let idle = shared.servers.targets().map(|_| IdleSession::default()).collect();
+        Self { servers: Arc::clone(&shared.servers), connection: Arc::clone(connection), idle }
     }
 
     /// Takes a snapshot of a table once the server has reached the log position `at`. If `keys` is
@@ -78,12 +84,17 @@ impl SnapshotReader {
         // The checksum query is set if every server should have all rows.
         let mut checksum = None;
         for &server in sharding.servers_to_read() {
-            let Some(target) = self.servers.targets().nth(server) else { continue };
+            let Some((target, idle)) = self.servers.targets().zip(&self.idle).nth(server) else {
+                continue;
+            };
             let label = target.label();
             let role = target.user().to_owned();
             let failed = |failure| tablet_error(&failure, &label, &role);
-            // Use the same text form as on the source.
-            let mut sql = target.sql_with(&[settings::QUALIFIED_NAMES]).await.map_err(failed)?;
+            let mut sql = match idle.take().and_then(Sql::if_alive) {
+                Some(sql) => sql,
+                // Use the same text form as on the source.
+                None => target.sql_with(&[settings::QUALIFIED_NAMES]).await.map_err(failed)?,
+            };
             let table = jobs::stored_in(&mut sql, &schema.name).await.map_err(failed)?;
             if keys.is_some() {
                 let key = schema.columns.iter().filter(|column| column.key);
@@ -106,6 +117,7 @@ impl SnapshotReader {
 
             per_server.push(ServerSnapshot {
                 sql,
+                idle: idle.clone(),
                 label,
                 role,
                 schema: schema.clone(),
@@ -129,7 +141,9 @@ impl SnapshotReader {
             && let Some(query) = checksum
         {
             require_equal(&per_server, &query).await?;
-            per_server.truncate(1);
+            for snapshot in per_server.split_off(1) {
+                snapshot.release().await;
+            }
         }
 
         // The progress row does not record the entries that change no rows.
@@ -253,7 +267,9 @@ impl TabletSnapshot for ServerSnapshots {
             if !rows.is_empty() {
                 return Ok(rows);
             }
-            self.per_server.pop_front();
+            if let Some(finished) = self.per_server.pop_front() {
+                finished.release().await;
+            }
         }
         Ok(Vec::new())
     }
@@ -273,6 +289,13 @@ impl ServerSnapshot {
     async fn end(&mut self) -> Result<(), TabletError> {
         let result = self.sql.text("ROLLBACK").await;
         result.map(|_| ()).map_err(|failure| tablet_error(&failure, &self.label, &self.role))
+    }
+
+    /// Ends the snapshot, and keeps its session for the next one.
+    async fn release(mut self) {
+        if settings::finish_read(&mut self.sql).await.is_ok() {
+            self.idle.keep(self.sql);
+        }
     }
 
     /// Returns the next rows, or none at the end. It uses COPY, because a `SQL_ASCII` database can

@@ -32,6 +32,8 @@ pub struct CheckOptions<'a> {
     pub config_file: &'a Path,
     /// Whether to connect to the configured servers, and check them too.
     pub connect: bool,
+    /// Whether the warnings include advice about a setup that works as intended.
+    pub with_advice: bool,
     /// The metrics address of a daemon on another machine. Its health is then checked instead of
     /// this machine's directory and ports.
     pub daemon: Option<&'a Uri>,
@@ -129,6 +131,9 @@ impl CheckFindings {
         let report = preflight::check_servers(&config, self.log.as_ref()).await;
         self.errors.extend(report.faults);
         self.warnings.extend(report.warnings);
+        if options.with_advice {
+            self.warnings.extend(report.advice);
+        }
         self.servers = report.servers;
     }
 

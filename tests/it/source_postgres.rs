@@ -965,7 +965,7 @@ async fn tables_are_left_out_and_renamed_as_the_rules_say() {
     };
     let source = with(rules.clone());
     let findings = source.check().await.unwrap().findings;
-    let texts: Vec<_> = findings.iter().map(|finding| finding.text.as_str()).collect();
+    let texts: Vec<_> = findings.iter().map(|finding| finding.message.as_str()).collect();
     assert!(
         texts.iter().any(|text| text.contains("`exclude` has \"public.nowhere\"")),
         "{texts:?}"
@@ -994,10 +994,8 @@ async fn tables_are_left_out_and_renamed_as_the_rules_say() {
     let clash = TableRules { rename: vec![Rename::parse("*.* -> public.one").unwrap()], ..rules };
     let findings = with(clash).check().await.unwrap().findings;
     assert!(
-        findings
-            .iter()
-            .any(|finding| finding.is_error
-                && finding.text.contains("would both be named public.one"))
+        findings.iter().any(|finding| finding.is_error()
+            && finding.message.contains("would both be named public.one"))
     );
 }
 

@@ -56,6 +56,7 @@ struct CheckReport<'a> {
 /// Prints the findings, and then fails with all errors among them.
 pub async fn check(args: &CheckArgs, out: &mut impl Write) -> Result<(), CommandError> {
     let options = CheckOptions {
+        with_advice: true,
         config_file: &args.config.config,
         connect: args.connect,
         daemon: args.daemon.as_ref(),

@@ -147,10 +147,12 @@ pub async fn init(args: &InitArgs, out: &mut impl Write) -> Result<(), CommandEr
     let options = CheckOptions {
         config_file: &args.config,
         connect: true,
+        with_advice: false,
         daemon: None,
         timeout: Duration::ZERO,
     };
-    let findings = check(&options).await;
+    let mut findings = check(&options).await;
+    findings.summary = Some("the servers are ready".to_owned());
     print_findings(&findings, INIT_WARNINGS_PRINTED, out)?;
     out.flush()?;
     findings.errors.or(())?;

@@ -7,10 +7,12 @@
 use crate::args::AdminArgs;
 use crate::error::CommandError;
 use clap::Args;
+use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 use untorn_daemon::admin::client::AdminClient;
 use untorn_daemon::terminal::Format;
 use untorn_daemon::terminal::verify::{TableReport, VerifyReport};
@@ -19,6 +21,8 @@ use untorn_service::schema_check;
 
 /// Moves the cursor to the beginning of its line, and erases the line.
 const CLEAR_LINE: &str = "\r\x1b[K";
+/// How often progress is printed if standard error is not a terminal.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// `untorn verify`.
 #[derive(Args, Debug)]
@@ -81,16 +85,20 @@ async fn verify_rows(args: &VerifyArgs, out: &mut impl Write) -> Result<bool, Co
         None => Vec::new(),
     };
 
+    let equal = earlier_reports.into_iter().filter(|report| report.equal);
+    let equal: HashMap<_, _> = equal.map(|report| (report.table.clone(), report)).collect();
+
+    let count = tables.len();
+    let mut display = ProgressDisplay { printed_at: Instant::now() };
     let mut reports = Vec::new();
     for table in tables {
-        if let Some(report) =
-            earlier_reports.iter().find(|report| report.table == table && report.equal)
-        {
+        if let Some(report) = equal.get(&table) {
             reports.push(report.clone());
             continue;
         }
 
-        let report = compare(&mut client, table).await?;
+        let label = format!("table {} of {count}, {table}", reports.len() + 1);
+        let report = compare(&mut client, table, &label, &mut display).await?;
         if let Some(file) = &args.resume {
             append_report(file, &report)?;
         }
@@ -111,12 +119,18 @@ async fn verify_rows(args: &VerifyArgs, out: &mut impl Write) -> Result<bool, Co
 }
 
 /// Has the daemon compare one table, and shows the progress meanwhile.
-async fn compare(client: &mut AdminClient, table: String) -> Result<TableReport, CommandError> {
+async fn compare(
+    client: &mut AdminClient,
+    table: String,
+    label: &str,
+    display: &mut ProgressDisplay,
+) -> Result<TableReport, CommandError> {
+    display.show(label);
     let mut events = client.verify(&table).await?;
     let mut differences = Vec::new();
     let result = loop {
         match events.next().await? {
-            Event::Progress(progress) => print_progress(&table, &progress),
+            Event::Progress(progress) => display.show(&describe(label, &progress)),
             Event::Difference(difference) => differences.push(difference),
             Event::Finished(result) => break result,
         }
@@ -128,11 +142,24 @@ async fn compare(client: &mut AdminClient, table: String) -> Result<TableReport,
     Ok(TableReport::new(table, result, differences))
 }
 
-/// Prints progress if standard error is a terminal.
-fn print_progress(table: &str, progress: &Progress) {
-    if !io::stderr().is_terminal() {
-        return;
+/// Shows progress on standard error: in one changing line on a terminal, and otherwise in a new
+/// line at intervals.
+struct ProgressDisplay {
+    printed_at: Instant,
+}
+
+impl ProgressDisplay {
+    fn show(&mut self, line: &str) {
+        if io::stderr().is_terminal() {
+            eprint!("{CLEAR_LINE}{line}");
+        } else if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
+            eprintln!("{line}");
+            self.printed_at = Instant::now();
+        }
     }
+}
+
+fn describe(table: &str, progress: &Progress) -> String {
     let Progress { phase, source_rows, replica_rows, total } = progress;
     let mut line = format!("{table}: {phase}");
     if source_rows + replica_rows > 0 {
@@ -143,7 +170,7 @@ fn print_progress(table: &str, progress: &Progress) {
             line += &format!(", {}%", (source_rows * 100 / total).min(100));
         }
     }
-    eprint!("{CLEAR_LINE}{line}");
+    line
 }
 
 /// Reads the results that an earlier run saved.

@@ -1,7 +1,7 @@
 //! The report to which every check adds its findings.
 
 use crate::config::{ConfigError, ConfigErrors};
-use untorn_pg_client::Finding;
+use untorn_core::problem::{Problem, Severity};
 
 /// The results of checking the servers.
 #[derive(Default, Debug, serde::Serialize)]
@@ -10,6 +10,8 @@ pub struct ConnectReport {
     pub faults: ConfigErrors,
     /// Findings that are worth mentioning but are not errors.
     pub warnings: ConfigErrors,
+    /// What could be improved in a setup that works as intended.
+    pub advice: ConfigErrors,
     /// One summary line for each PostgreSQL server (what it is and publishes) or CDC service tablet
     /// (what it sends).
     pub servers: Vec<String>,
@@ -22,22 +24,30 @@ impl ConnectReport {
     }
 
     /// Adds a PostgreSQL server's findings under its configuration key.
-    pub(super) fn add_findings(&mut self, key: &str, findings: &[Finding]) {
-        for Finding { is_error, text, sql } in findings {
-            let remedy = if !sql.is_empty() {
+    pub(super) fn add_findings(&mut self, key: &str, findings: &[Problem]) {
+        for problem in findings {
+            let remedy = if problem.sql.is_some() {
                 "run there:"
-            } else if *is_error {
+            } else if problem.is_error() {
                 "fix it on the server"
             } else {
                 "untorn runs anyway"
             };
-            let entry = ConfigError {
-                key: key.to_owned(),
-                what: text.clone(),
-                mend: remedy.to_owned(),
-                sql: sql.clone(),
+            let what = match &problem.remedy {
+                Some(remedy) => format!("{}; {remedy}", problem.description()),
+                None => problem.description(),
             };
-            if *is_error { self.faults.add(entry) } else { self.warnings.add(entry) }
+            let list = match problem.severity {
+                Severity::Error => &mut self.faults,
+                Severity::Warning => &mut self.warnings,
+                Severity::Advice => &mut self.advice,
+            };
+            list.add(ConfigError {
+                key: key.to_owned(),
+                what,
+                mend: remedy.to_owned(),
+                sql: problem.sql.clone().unwrap_or_default(),
+            });
         }
     }
 }

@@ -236,6 +236,9 @@ impl ComparedTable {
 
         let outcome = match evaluate(&versions, &ObservedRow { values, quiet: *quiet }) {
             RowOutcome::Different(_) if !covers_window => RowOutcome::Unsettled,
+            // The replica may show a transaction that is still open on the server. Without a
+            // history, the value that the server should then have is unknown.
+            RowOutcome::Different(_) if !quiet && snapshots.is_some() => RowOutcome::Unsettled,
             outcome => outcome,
         };
         Ok((outcome, self.difference(&key, outcome, source_row, &newest.unwrap_or_default())))

@@ -57,15 +57,26 @@ impl ComparedTable {
     /// Collects the table's columns from the servers. Returns the estimated total number of rows,
     /// or `None` if a server has no estimate.
     pub(super) async fn describe(&mut self) -> Result<Option<u64>, VerifyError> {
-        let mut total = Some(0);
-        for source in &self.servers.sources {
+        let Self { servers, name, .. } = &*self;
+        let descriptions = servers.sources.iter().map(|source| async move {
             // An empty list of keys returns the schema and the estimate without any rows.
-            let Some(rows) = self.servers.rows_of(source.as_ref(), &self.name, Some(&[])).await?
-            else {
-                continue;
+            let Some(mut rows) = servers.rows_of(source.as_ref(), name, Some(&[])).await? else {
+                return Ok(None);
             };
-            total = total.zip(rows.estimate()).map(|(total, estimate)| total + estimate);
-            for column in &rows.schema().columns {
+            let description = (rows.schema().columns.clone(), rows.estimate());
+            // Reading to the end frees the session for the next read.
+            rows.next().await?;
+            Ok::<_, VerifyError>(Some(description))
+        });
+        let descriptions = try_join_all(descriptions).await?;
+        if descriptions.iter().all(Option::is_none) {
+            return Err(VerifyError::UnknownTable(self.name.clone()));
+        }
+
+        let mut total = Some(0);
+        for (columns, estimate) in descriptions.into_iter().flatten() {
+            total = total.zip(estimate).map(|(total, estimate)| total + estimate);
+            for column in &columns {
                 if self.columns.iter().all(|known| known.name != column.name) {
                     self.columns.push(column.clone());
                 }
@@ -83,7 +94,7 @@ impl ComparedTable {
     pub(super) fn replica_columns(&self) -> Option<ReplicaColumns> {
         let newest = self.replica.clone()?;
         let schemas = self.servers.reader.schemas();
-        let of_table = schemas.iter().filter(|schema| schema.table == newest.table);
+        let of_table = schemas.of(newest.table).iter();
         let columns = |schema: &TableSchema| {
             self.secret.columns(&schema.columns).restricted_to(&self.columns)
         };
@@ -294,7 +305,7 @@ impl ComparedTable {
             }
         }
         Ok(if prepared.is_empty() {
-            "it changed during every comparison".to_owned()
+            "it changed during every comparison, or a transaction stayed open".to_owned()
         } else {
             format!("prepared transactions have not ended: {}", prepared.join(", "))
         })

@@ -109,6 +109,22 @@ impl Verifier {
         }
     }
 
+    /// Returns the exact name of a requested table. Listing the publications for each table would
+    /// take quadratic time, so that is only done for a name that the transaction log lacks.
+    async fn resolve(
+        &self,
+        servers: &ComparedServers,
+        name: String,
+    ) -> Result<String, VerifyError> {
+        if let Some(schema) = servers.reader.table(&name)
+            && !servers.has_common_clock().await?
+        {
+            return Ok(schema.name);
+        }
+        let known = self.tables().await?.into_iter().find(|known| matches_table(&name, known));
+        known.ok_or(VerifyError::UnknownTable(name))
+    }
+
     /// Makes one attempt to compare a table. `result` is filled in as the comparison proceeds, so
     /// that after an error the caller can tell whether differences were already sent.
     async fn compare(
@@ -117,12 +133,8 @@ impl Verifier {
         events: &Events,
         result: &mut TableResult,
     ) -> Result<(), VerifyError> {
-        let tables = self.tables().await?;
-        let name = match tables.iter().find(|known| matches_table(&name, known)) {
-            Some(known) => known.clone(),
-            None => return Err(VerifyError::UnknownTable(name)),
-        };
         let servers = self.servers()?;
+        let name = self.resolve(&servers, name).await?;
         if let Some(stream) = servers.copying_stream(&name).await? {
             return Err(VerifyError::NotReady(format!(
                 "{stream} is copying {name}; verify it when the copy has finished"

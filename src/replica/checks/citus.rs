@@ -2,8 +2,9 @@
 
 use crate::sessions::citus::is_distributed;
 use crate::tables::names::quoted;
+use untorn_core::problem::Problem;
 use untorn_core::record::TableSchema;
-use untorn_pg_client::{Failure, Finding, Sql, citus_version};
+use untorn_pg_client::{Failure, Sql, citus_version};
 
 /// Returns the GRANT to run if a worker lacks it. Citus 12 does not propagate this grant to its
 /// workers.
@@ -20,14 +21,14 @@ pub(super) async fn findings(
     sql: &mut Sql,
     tables: &[TableSchema],
     has_several_servers: bool,
-) -> Result<Vec<Finding>, Failure> {
+) -> Result<Vec<Problem>, Failure> {
     let mut found = Vec::new();
     if citus_version(sql).await?.is_none() {
         return Ok(found);
     }
     if let Some(grant) = sql.text(MISSING_WORKER_GRANT).await? {
         let text = "the role may not set session_replication_role on the Citus workers".to_owned();
-        found.push(Finding { is_error: true, text, sql: grant });
+        found.push(Problem::from(text).with_sql(grant));
     }
 
     for table in tables {
@@ -44,7 +45,7 @@ pub(super) async fn findings(
                 "it has no key, so its first UPDATE or DELETE stops replication"
             };
             let text = format!("table {name} is distributed: {cause}");
-            found.push(Finding { is_error: has_several_servers, text, sql: String::new() });
+            found.push(Problem::from(text).error_if(has_several_servers));
         }
     }
     Ok(found)

@@ -5,8 +5,9 @@
 
 use crate::error::sql_state;
 use tokio_postgres::error::SqlState;
+use untorn_core::problem::Problem;
 use untorn_core::record::TableSchema;
-use untorn_pg_client::{Failure, Finding, Sql};
+use untorn_pg_client::{Failure, Sql};
 
 /// The SQLSTATEs for a published table with an insufficient replica identity: it has none, or the
 /// publication's column list or row filter does not fit it.
@@ -40,7 +41,7 @@ pub(crate) async fn check(
     table: &TableSchema,
     quoted: &str,
     relation: &str,
-) -> Result<Option<Finding>, Failure> {
+) -> Result<Option<Problem>, Failure> {
     // Rows of a table without a key are only inserted and deleted.
     let has_key = table.columns.iter().any(|column| column.key);
     let column = table
@@ -68,5 +69,5 @@ pub(crate) async fn check(
         failure.message
     );
     let fix = remedy(sql, &failure, quoted).await?.unwrap_or_default();
-    Ok(Some(Finding { is_error: has_key, text, sql: fix }))
+    Ok(Some(Problem::from(text).with_sql(fix).error_if(has_key)))
 }

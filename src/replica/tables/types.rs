@@ -6,7 +6,7 @@ use crate::sessions::session::ReplicaSession;
 use std::collections::BTreeMap;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::Problem;
-use untorn_pg_client::{Failure, Finding, Sql, Target};
+use untorn_pg_client::{Failure, Sql, Target};
 
 /// An enum or composite type as one server defines it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -50,7 +50,7 @@ pub async fn types(target: &Target) -> Result<Types, TabletError> {
 
 /// Reports what the server's version of a type lacks. It is an error if all values are refused
 /// until that is fixed.
-pub(crate) fn missing_members(type_name: &str, source: &Types, server: &Types) -> Option<Finding> {
+pub(crate) fn missing_members(type_name: &str, source: &Types, server: &Types) -> Option<Problem> {
     // The name of an array type is that of its elements, with a leading underscore.
     let find = |types: &'_ Types| {
         types.get(type_name).or_else(|| types.get(type_name.strip_prefix('_')?)).cloned()
@@ -77,7 +77,7 @@ pub(crate) fn missing_members(type_name: &str, source: &Types, server: &Types) -
         actual.quoted,
         names.join(", ")
     );
-    Some(Finding { is_error: expected.composite, text, sql: sql.join("\n") })
+    Some(Problem::from(text).with_sql(sql.join("\n")).error_if(expected.composite))
 }
 
 /// Values in text form, and the type of each, as two parallel arrays.
@@ -134,12 +134,18 @@ mod tests {
         let (ok, new) = (("ok", "ADD VALUE 'ok'"), ("new", "ADD VALUE 'new' AFTER 'ok'"));
         let source = mood_type(false, &[ok, new]);
         let server = mood_type(false, &[ok]);
-        let Finding { is_error, text, sql } = missing_members("_mood", &source, &server).unwrap();
+        let problem = missing_members("_mood", &source, &server).unwrap();
+        let text = &problem.message;
         assert!(
-            text.contains("public.mood lacks labels") && text.ends_with(": new") && !is_error,
+            text.contains("public.mood lacks labels")
+                && text.ends_with(": new")
+                && !problem.is_error(),
             "{text}"
         );
-        assert_eq!(sql, "ALTER TYPE public.mood ADD VALUE 'new' AFTER 'ok';");
+        assert_eq!(
+            problem.sql.as_ref().unwrap(),
+            "ALTER TYPE public.mood ADD VALUE 'new' AFTER 'ok';"
+        );
         assert!(missing_members("mood", &server, &source).is_none());
         assert!(missing_members("text", &source, &server).is_none());
     }

@@ -7,13 +7,15 @@ use super::source::PostgresSource;
 use crate::postgres::error::{SourceFailure, fatal};
 use crate::postgres::server::session::SourceSessions;
 use crate::postgres::tables::copy::TableReader;
+use crate::postgres::tables::guard::ReadGuard;
 use crate::postgres::tables::published::{self, PublishedRelation};
 use async_trait::async_trait;
 use std::sync::Arc;
 use untorn_api::source::{Catalog, CopyReader, SourceError};
 use untorn_core::coordinator::RelationInfo;
-use untorn_core::record::{Column, Key, TableId, TableSchema};
-use untorn_pg_client::{Failure, Sql, key_condition, quote, settings};
+use untorn_core::record::{Column, Key, Row, TableId, TableSchema};
+use untorn_pg_client::idle::IdleSession;
+use untorn_pg_client::{Failure, Sql, key_condition, literal, quote, settings};
 
 /// Builds schemas without the transaction log, which a read-only comparison must not change.
 struct UnloggedCatalog;
@@ -41,6 +43,44 @@ async fn comparable(sql: &mut Sql, table: u32, columns: &[&str]) -> Result<Vec<S
         quote(name) + if text_columns.contains(name) { "::pg_catalog.text" } else { "" }
     };
     Ok(columns.iter().map(column).collect())
+}
+
+/// A session that reads one table after another, and its guard once it has needed one.
+pub(super) struct ComparingSession {
+    sql: Sql,
+    guard: Option<Arc<ReadGuard>>,
+}
+
+/// The rows of one table. After the last, the session becomes available for the next table.
+struct ComparedRows {
+    reader: Option<TableReader>,
+    schema: TableSchema,
+    guard: Option<Arc<ReadGuard>>,
+    idle: IdleSession<ComparingSession>,
+}
+
+#[async_trait]
+impl CopyReader for ComparedRows {
+    fn schema(&self) -> &TableSchema {
+        &self.schema
+    }
+
+    fn estimate(&self) -> Option<u64> {
+        self.reader.as_ref()?.estimate()
+    }
+
+    async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
+        let Some(reader) = &mut self.reader else { return Ok(None) };
+        let page = reader.next().await?;
+        if let Some(reader) = self.reader.take_if(|_| page.is_none()) {
+            let mut sql = reader.into_session();
+            // All rows have arrived, so a failure only costs the next table a login.
+            if settings::finish_read(&mut sql).await.is_ok() {
+                self.idle.keep(ComparingSession { sql, guard: self.guard.take() });
+            }
+        }
+        Ok(page)
+    }
 }
 
 impl PostgresSource {
@@ -81,9 +121,16 @@ impl PostgresSource {
     ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
         let to_error = |failure: Failure| failure.to_source_error(&self.target.label());
         // A long read must not occupy the cached session.
-        let mut sql = self.target.session().await?;
+        let idle = self.comparing.take().and_then(|idle| Some((idle.sql.if_alive()?, idle.guard)));
+        let (mut sql, mut guard) = match idle {
+            Some(idle) => idle,
+            None => (self.target.session().await?, None),
+        };
         let found = published::find(&sql, &self.options.publication, &self.options.tables, table);
-        let Some(mut found) = found.await.map_err(to_error)? else { return Ok(None) };
+        let Some(mut found) = found.await.map_err(to_error)? else {
+            self.comparing.keep(ComparingSession { sql, guard });
+            return Ok(None);
+        };
 
         // Requested keys become an addition to the publication's row filter.
         if let Some(keys) = keys {
@@ -104,14 +151,20 @@ impl PostgresSource {
 
         // The guard ends the read if a user waits for the table's lock (rule "give way"). An empty
         // list of keys reads no rows, and needs no guard.
-        let mut guard = None;
-        if keys.is_none_or(|keys| !keys.is_empty()) {
-            sql.text("BEGIN").await.map_err(to_error)?;
-            guard = Some(self.guards.start(&self.target, &mut sql, "verification").await?);
+        sql.text("BEGIN").await.map_err(to_error)?;
+        if guard.is_none() && keys.is_none_or(|keys| !keys.is_empty()) {
+            let started = self.guards.start(&self.target, &mut sql, "verification").await?;
+            // The guard runs as long as the session has this name, so it serves later tables too.
+            let keep_name = format!("SET application_name = {}", literal(started.name.as_str()));
+            sql.text(&keep_name).await.map_err(to_error)?;
+            guard = Some(started);
         }
-        Ok(Some(Box::new(
-            TableReader::begin(self.target.clone(), sql, guard, found, catalog.as_ref()).await?,
-        )))
+        let target = self.target.clone();
+        let reader =
+            TableReader::begin(target, sql, guard.clone(), found, catalog.as_ref()).await?;
+        let schema = reader.schema().clone();
+        let idle = self.comparing.clone();
+        Ok(Some(Box::new(ComparedRows { reader: Some(reader), schema, guard, idle })))
     }
 
     /// Returns the XID of the cluster's oldest open transaction, including prepared ones, and the

@@ -8,13 +8,13 @@ use super::decoding::gid::GidPattern;
 use super::decoding::gid_watch::GidWatch;
 use super::lag::FlushHistory;
 use super::replica_standby::ReplicaStandby;
+use super::rows::ComparingSession;
 use super::server::failover::ServerIdentity;
 use super::server::growing_timeout::GrowingTimeout;
 use super::server::last_response::LastResponse;
-use super::server::slot;
 use super::server::stream_session::CachedSession;
 use super::server::tracker::ServerTracker;
-use super::server::{inspect, slot_sessions};
+use super::server::{inspect, slot, slot_sessions};
 use super::stream::connection::{BlockAttempts, Positions};
 use super::tables::described::Tables;
 use super::tables::guard::ReadGuards;
@@ -42,6 +42,7 @@ use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::record::OpId;
 use untorn_pg_client::catalog_changes::Watcher;
 use untorn_pg_client::connect::TargetError;
+use untorn_pg_client::idle::IdleSession;
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// One `[[source.tablets]]` of a `postgres` source.
@@ -115,6 +116,8 @@ pub struct PostgresSource {
     pub(super) replica_standby: Option<Arc<ReplicaStandby>>,
     /// The guards that make copies and verifications give way to users.
     pub(super) guards: ReadGuards,
+    /// The session that has read the previous table of a verification.
+    pub(super) comparing: IdleSession<ComparingSession>,
 }
 
 impl PostgresSource {
@@ -146,6 +149,7 @@ impl PostgresSource {
             flushes: Mutex::default(),
             replica_standby: None,
             guards: ReadGuards::default(),
+            comparing: IdleSession::default(),
         })
     }
 

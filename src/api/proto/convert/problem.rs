@@ -3,11 +3,12 @@
 //! The kind is sent by name, so a receiver that does not know it reads it as `Kind::Other`.
 
 use crate::proto::admin as pb;
-use untorn_core::problem::{Details, Kind, Problem, Server};
+use untorn_core::problem::{Details, Kind, Problem, Server, Severity};
 
 impl From<Problem> for pb::Problem {
     fn from(problem: Problem) -> Self {
         let Details {
+            severity: _,
             kind,
             server,
             table,
@@ -68,6 +69,7 @@ impl From<pb::Problem> for Problem {
             commands,
             offline,
             is_lock_conflict: false,
+            severity: Severity::Error,
         }
         .into()
     }

@@ -11,10 +11,10 @@ use crate::tables::types::{self, Types};
 use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
-use untorn_core::problem::{Problem, Server};
+use untorn_core::problem::{Problem, Server, Severity};
 use untorn_core::record::TableSchema;
 use untorn_pg_client::settings::ACT_AS_REPLICA;
-use untorn_pg_client::{Failure, Finding, Sql, Target, quote};
+use untorn_pg_client::{Failure, Sql, Target, quote};
 
 /// The oldest supported version, as `server_version_num`. It introduced the privilege to set a
 /// parameter.
@@ -27,7 +27,7 @@ const TABLES_LOCKED_MAX: usize = 100;
 /// The result of checking a replica server.
 pub struct ReplicaFindings {
     /// The errors and warnings.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<Problem>,
     /// A one-line description of the server.
     pub summary: String,
     /// The source tablets whose transactions the server contains.
@@ -65,7 +65,7 @@ pub async fn check(
     if has_several_servers
         && sql.text("SHOW max_prepared_transactions").await.map_err(failed)?.as_deref() == Some("0")
     {
-        checker.add_problem(&no_prepared_transactions(&label));
+        checker.add(no_prepared_transactions(&label));
     }
 
     for finding in citus::findings(&mut sql, tables, has_several_servers).await.map_err(failed)? {
@@ -77,25 +77,23 @@ pub async fn check(
 
 /// Collects the findings about one server.
 struct ServerCheck<'a> {
-    server: &'a str,
+    server: &'a Server,
     role: &'a str,
-    findings: Vec<Finding>,
+    findings: Vec<Problem>,
     source_tablets: Vec<String>,
 }
 
 impl ServerCheck<'_> {
-    /// Adds a finding, prefixed with the server's label.
-    fn add(&mut self, finding: Finding) {
-        let text = format!("{}: {}", self.server, finding.text);
-        self.findings.push(Finding { text, ..finding });
+    fn add(&mut self, finding: Problem) {
+        self.findings.push(finding.at(self.server));
     }
 
     fn add_error(&mut self, text: impl Into<String>, sql: impl Into<String>) {
-        self.add(Finding { is_error: true, text: text.into(), sql: sql.into() });
+        self.add(Problem::from(text.into()).with_sql(sql));
     }
 
     fn add_warning(&mut self, text: String, sql: String) {
-        self.add(Finding { is_error: false, text, sql });
+        self.add(Problem::from(text).with_sql(sql).with_severity(Severity::Warning));
     }
 
     /// Compares the enum labels and composite attributes of the types that these tables use.
@@ -110,15 +108,6 @@ impl ServerCheck<'_> {
         {
             self.add(finding);
         }
-    }
-
-    /// Adds the problem that startup would report for a table as an error, with its SQL.
-    fn add_problem(&mut self, problem: &Problem) {
-        let text = match &problem.remedy {
-            Some(remedy) => format!("{}; {remedy}", problem.message),
-            None => problem.message.clone(),
-        };
-        self.add_error(text, problem.sql.clone().unwrap_or_default());
     }
 
     /// Checks the server's settings, untorn's progress and the tables. Returns a one-line summary.
@@ -266,7 +255,7 @@ impl ServerCheck<'_> {
 
         self.source_tablets = row.get("source_tablets");
         if format == PROMOTED_FORMAT {
-            self.add_problem(&promoted(&Server::named(self.server)));
+            self.add(promoted(self.server));
         } else if format != FORMAT {
             self.add_error(
                 format!(

@@ -126,7 +126,7 @@ impl ServerCheck<'_> {
         match find(sql, table, LookupPolicy::create_nothing(), &Lineage::default()).await {
             Ok(info) => {
                 if let Err(problem) = info.check_not_partition_of(all.iter()) {
-                    self.add_problem(&problem);
+                    self.add(problem);
                 }
                 return Ok(Some(info.relation_expr));
             }
@@ -136,7 +136,7 @@ impl ServerCheck<'_> {
             {
                 self.check_ownership(sql, quoted).await?;
             }
-            Err(TableLookupError::Mismatch(problem)) => self.add_problem(&problem),
+            Err(TableLookupError::Mismatch(problem)) => self.add(problem),
         }
         Ok(None)
     }
@@ -176,7 +176,7 @@ impl ServerCheck<'_> {
             && !sql.query(&format!("SELECT FROM {relation} LIMIT 1"), &[]).await?.is_empty()
             && !remedy::has_only_extension_rows(sql, quoted, relation).await?
         {
-            self.add_problem(&remedy::not_empty(sql, quoted, relation).await?);
+            self.add(remedy::not_empty(sql, quoted, relation).await?);
         }
         Ok(())
     }

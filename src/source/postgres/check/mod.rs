@@ -23,8 +23,9 @@ use crate::postgres::server::inspect::{self, VERSION_MIN};
 use crate::postgres::server::session::SourceSessions;
 use std::time::Duration;
 use untorn_api::source::SourceError;
+use untorn_core::problem::{Problem, Server, Severity};
 use untorn_core::record::TableSchema;
-use untorn_pg_client::{Failure, Finding, Sql, quote};
+use untorn_pg_client::{Failure, Sql, quote};
 
 /// How many times a server's prepared transactions are sampled.
 const GID_SAMPLES: usize = 20;
@@ -34,7 +35,7 @@ const GID_SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SourceCheck {
     /// The errors and warnings.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<Problem>,
     /// A one-line description of the server and what it publishes.
     pub summary: String,
     /// The cluster's system identifier, or empty if it could not be read.
@@ -64,7 +65,7 @@ impl PostgresSource {
         let label = self.target.label();
         let mut sql = self.target.session().await?;
         let mut findings =
-            Findings { server: label.to_string(), all: Vec::new(), unreadable_tables: 0 };
+            Findings { server: label.clone(), all: Vec::new(), unreadable_tables: 0 };
         let mut checked =
             SourceCheck { database: self.target.database().to_owned(), ..SourceCheck::default() };
         let has_session = self.check_replication(&mut findings, &mut checked).await;
@@ -73,7 +74,7 @@ impl PostgresSource {
 
         // A table without read privileges still has a schema, so the replica can be checked for it
         // in the same run.
-        let errors = findings.all.iter().filter(|finding| finding.is_error).count();
+        let errors = findings.all.iter().filter(|finding| finding.is_error()).count();
         if errors == findings.unreadable_tables {
             checked.tables = self.schemas(&mut sql).await?;
         }
@@ -191,10 +192,10 @@ impl PostgresSource {
     }
 }
 
-/// Collects findings, each prefixed with the server's name.
+/// Collects the problems of one server.
 struct Findings {
-    server: String,
-    all: Vec<Finding>,
+    server: Server,
+    all: Vec<Problem>,
     /// How many of the findings are only a missing privilege to read a table.
     unreadable_tables: usize,
 }
@@ -202,23 +203,23 @@ struct Findings {
 impl Findings {
     /// Adds an error. `sql` is the statement that fixes it, or empty if there is none.
     fn error(&mut self, text: impl AsRef<str>, sql: impl Into<String>) {
-        self.all.push(Finding {
-            is_error: true,
-            text: format!("{}: {}", self.server, text.as_ref()),
-            sql: sql.into(),
-        });
+        self.add(Severity::Error, text.as_ref(), sql.into());
     }
 
     fn warning(&mut self, text: impl AsRef<str>, sql: impl Into<String>) {
-        self.all.push(Finding {
-            is_error: false,
-            text: format!("{}: {}", self.server, text.as_ref()),
-            sql: sql.into(),
-        });
+        self.add(Severity::Warning, text.as_ref(), sql.into());
+    }
+
+    fn advice(&mut self, text: impl AsRef<str>, sql: impl Into<String>) {
+        self.add(Severity::Advice, text.as_ref(), sql.into());
+    }
+
+    fn add(&mut self, severity: Severity, text: &str, sql: String) {
+        self.all.push(Problem::from(text).at(&self.server).with_sql(sql).with_severity(severity));
     }
 
     /// Adds an error whose text already names the server.
     fn unlabeled_error(&mut self, text: String) {
-        self.all.push(Finding { is_error: true, text, sql: String::new() });
+        self.all.push(text.into());
     }
 }

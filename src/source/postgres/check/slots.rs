@@ -107,7 +107,7 @@ fn check_existing(name: &str, target: &Target, found: &Slot, findings: &mut Find
         _ => {}
     }
     if let Some(pid) = found.active_pid {
-        findings.warning(
+        findings.advice(
             format!(
                 "slot {name:?} is being read by process {pid}, which is normal while untorn is \
                  running"

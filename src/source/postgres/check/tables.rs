@@ -143,7 +143,7 @@ async fn check_identity(
         return Ok(());
     }
     match relation.replident {
-        b'f' if keyless => findings.warning(
+        b'f' if keyless => findings.advice(
             format!(
                 "table {name} has no primary key: its rows are matched by all columns, which is \
                  slower, and more kinds of migration copy it again"

@@ -228,7 +228,7 @@ impl TableReader {
         })
     }
 
-    pub(super) fn into_session(self) -> Sql {
+    pub fn into_session(self) -> Sql {
         self.sql
     }
 

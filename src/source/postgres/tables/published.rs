@@ -12,6 +12,7 @@ use futures::future::try_join;
 use std::collections::HashMap;
 use std::sync::Arc;
 use untorn_core::coordinator::PublishedTable;
+use untorn_core::record::split_table_name;
 use untorn_pg_client::published::{ALL_ENTRIES, SOME_ENTRIES};
 use untorn_pg_client::{Failure, Sql};
 
@@ -81,12 +82,17 @@ pub async fn find(
     rules: &TableRules,
     name: &str,
 ) -> Result<Option<PublishedRelation>, Failure> {
-    // Rename rules cannot be inverted, so they are applied to the names of all user tables, whose
-    // OIDs start at 16384. Only the matches are described in full.
+    // Rename rules cannot be inverted. If there are any, they are applied to the names of all user
+    // tables, whose OIDs start at 16384. Only the matches are described in full.
     let all = "SELECT c.oid, nspname::text, relname::text FROM pg_catalog.pg_class c
         JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
         WHERE c.oid >= 16384 AND relkind IN ('r', 'p', 'f')";
-    let mut rows = sql.query_cached(all, &[]).await?;
+    let mut rows = match split_table_name(name) {
+        Some((_, table)) if rules.rename.is_empty() => {
+            sql.query_cached(&format!("{all} AND relname = $1::text::name"), &[&table]).await?
+        }
+        _ => sql.query_cached(all, &[]).await?,
+    };
     rows.retain(|row| {
         rules.name_of(row.get("nspname"), row.get("relname")).as_deref() == Some(name)
     });
