@@ -115,7 +115,11 @@ groups:
             which copy it is.
 
       - alert: UntornReplicaDiffers
-        expr: sum without (state) (untorn_tables{state=~"different|unpublished|incomplete|unchecked"}) > 0
+        # No table can be checked during an outage or a hold, which have alerts of their own.
+        expr: >-
+          sum without (state) (untorn_tables{state=~"different|unpublished|incomplete"}) > 0
+          or sum without (state) (untorn_tables{state="unchecked"}) > 0
+          unless ignoring (stream, kind) (untorn_problems{kind=~".+-unavailable"} > 0 or untorn_hold_seconds > 0)
         for: 5m
         labels: { severity: critical }
         annotations:

@@ -17,6 +17,19 @@ use untorn_core::coordinator::Transaction;
 use untorn_core::problem::Problem;
 use untorn_core::record::LogPosition;
 
+/// A report carries an application's problems on the replica as gaps. A problem that a step of the
+/// promotion fixes is not an error.
+impl From<Problem> for Gap {
+    fn from(problem: Problem) -> Self {
+        Self {
+            description: problem.description(),
+            remedy: problem.remedy.clone().unwrap_or_default(),
+            sql: problem.sql.clone().unwrap_or_default(),
+            has_step: !problem.is_error(),
+        }
+    }
+}
+
 /// A sequence on a source server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SequenceValue {
@@ -84,7 +97,7 @@ pub trait Promotable: Send + Sync {
 
     /// Returns what the replica would lack if it were promoted. `None` if the schema does not
     /// follow, or has not been compared yet.
-    fn known_gaps(&self) -> Option<Arc<[Gap]>>;
+    fn known_gaps(&self) -> Option<Arc<[Problem]>>;
 
     /// Refreshes the materialized views that the sources have refreshed. If there are any, it first
     /// awaits `caught_up`, which must wait until the sources' commits up to then are visible.

@@ -244,8 +244,9 @@ impl Inspector {
     /// Returns the sources' warnings for the operator.
     #[must_use]
     pub fn source_warnings(&self) -> Vec<String> {
+        let active = self.streams.iter().filter(|context| !context.is_retired());
         let mut warnings: Vec<String> =
-            self.streams.iter().flat_map(|context| context.source.warnings()).collect();
+            active.flat_map(|context| context.source.warnings()).collect();
         // The streams share some warnings.
         let mut seen = BTreeSet::new();
         warnings.retain(|warning| seen.insert(warning.clone()));

@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 use untorn_api::leader::{LeaderError, StreamState};
-use untorn_api::promotion::{Gap, Promotable, PromoteAction, PromoteRequest, Report};
+use untorn_api::promotion::{Promotable, PromoteAction, PromoteRequest, Report};
 use untorn_api::source::SourceError;
 use untorn_core::coordinator::Coordinator;
 use untorn_core::problem::{Kind, Problem};
@@ -78,6 +78,11 @@ impl Inspector {
         let mut report =
             Box::pin(self.account_for_rows(replica, request, differences, limit)).await?;
         let is_promoted = !report.promoted_at.is_empty();
+        if is_promoted && request.is_switchover {
+            for context in self.streams.iter() {
+                context.retire();
+            }
+        }
 
         // The remaining work comes after the promotion itself, so that it can neither prevent nor
         // delay it.
@@ -110,7 +115,7 @@ impl Inspector {
 
     /// Returns why an application would not work on the replica, as of a few seconds ago.
     #[must_use]
-    pub fn promotion_gaps(&self) -> Option<Arc<[Gap]>> {
+    pub fn promotion_gaps(&self) -> Option<Arc<[Problem]>> {
         self.promotable()?.known_gaps()
     }
 

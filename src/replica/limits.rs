@@ -189,3 +189,7 @@ pub const ASSISTANTS_IDLE_MAX: Duration = Duration::from_secs(10);
 /// are left to the next sync, which comes within a second. A lone commit would otherwise wake the
 /// store's writer once more, and cause another entry in the transaction log.
 pub const CLEANUP_DECISIONS_MIN: usize = 16;
+
+/// How long the sources may differ from each other before the status warns. A deployment migrates
+/// them one by one, but a shard that was forgotten must be noticed.
+pub const ROLLING_MIGRATION_EXPECTED: Duration = Duration::from_secs(3600);

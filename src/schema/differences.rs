@@ -24,7 +24,7 @@ use std::sync::Arc;
 use untorn_pg_client::{Failure, Sql, Target, quote};
 
 /// An object that is not the same on all servers.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Difference {
     pub object: String,
     pub cause: String,
@@ -38,6 +38,9 @@ pub struct Difference {
     /// for the rows of a server that lacks it.
     #[serde(skip)]
     pub incomplete: Option<(String, String)>,
+    /// Whether the sources differ from each other, as they do while they migrate one by one.
+    #[serde(skip)]
+    pub is_among_sources: bool,
 }
 
 impl fmt::Display for Difference {
@@ -116,7 +119,7 @@ pub(crate) async fn compare_scope(
             cause: cause.to_owned(),
             sql: Some(format!("{statement};")),
             harmless: false,
-            incomplete: None,
+            ..Difference::default()
         });
         comparison.open.insert(id.name);
     }
@@ -158,7 +161,11 @@ fn compare(
             open.insert(id.top_name().to_owned());
         }
         let incomplete = comparer.incomplete_column(id);
-        differences.push(Difference { object: id.to_string(), cause, sql, harmless, incomplete });
+        let variants = comparer.variants.get(id);
+        let is_among_sources =
+            variants.is_some_and(|variants| disagreement(id, variants, comparer.sources).is_some());
+        let object = id.to_string();
+        differences.push(Difference { object, cause, sql, harmless, incomplete, is_among_sources });
     }
     differences.extend(inputs.roles.differences.iter().cloned());
     Comparison { differences, other_names, open }

@@ -193,12 +193,17 @@ impl<'a> Run<'a> {
         };
 
         let plan = Box::pin(create_and_rehearse).await;
-        if plan.is_err() {
-            for (index, session) in created {
-                self.servers.replicas[index].drop_again(session).await?;
-            }
+        let error = match plan {
+            Err(error) if !created.is_empty() => error,
+            plan => return plan,
+        };
+        for (index, session) in created {
+            self.servers.replicas[index].drop_again(session).await?;
         }
-        plan
+        Err(SetupError::other(format!(
+            "{error}\nthe replica's database does not exist yet; if a remedy must run in it, \
+             create it first"
+        )))
     }
 
     /// Makes the changes, and returns warnings about what the replica's schema still lacks.

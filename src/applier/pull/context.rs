@@ -41,6 +41,7 @@ pub(crate) struct StreamContext {
     /// replace newer ones.
     pub(crate) sequence_turn: tokio::sync::Mutex<()>,
     progress: Mutex<StreamProgress>,
+    is_retired: AtomicBool,
     not_running: Mutex<Vec<NotRunning>>,
     reply: Mutex<LeaderReply>,
     /// The leader's latest terms for a CDC service's stream.
@@ -91,6 +92,7 @@ impl StreamContext {
             name: source.name().to_owned(),
             source,
             heartbeat_due: Notify::new(),
+            is_retired: AtomicBool::new(false),
             reading_turn: Arc::default(),
             progress: Mutex::default(),
             sequence_turn: tokio::sync::Mutex::default(),
@@ -111,6 +113,16 @@ impl StreamContext {
             has_stored_definitions: AtomicBool::new(false),
             elsewhere: AtomicBool::new(false),
         }
+    }
+
+    /// Records that a switchover is about to make the source a replica. It will take away the
+    /// stream's slot, publication and event triggers, none of which is worth a warning then.
+    pub(crate) fn retire(&self) {
+        self.is_retired.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Relaxed)
     }
 
     /// Creates the tracing span for one of this stream's tasks.

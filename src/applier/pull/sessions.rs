@@ -161,7 +161,7 @@ impl Puller {
 
     /// Logs a cause once, not at every attempt.
     fn log_state_change(&self, logged: &mut Option<StreamState>, state: &StreamState) {
-        if logged.as_ref() == Some(state) {
+        if logged.as_ref() == Some(state) || self.context.is_retired() {
             return;
         }
         match state {

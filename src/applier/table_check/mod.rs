@@ -489,6 +489,9 @@ impl TableChecker {
 
     /// Logs each problem once.
     fn log_new_problems(&self, results: &CheckResults) {
+        if self.streams.iter().any(|context| context.is_retired()) {
+            return;
+        }
         let known = self.checks.borrow();
         let mut logged = std::collections::HashSet::new();
         for (stream, tables) in results {

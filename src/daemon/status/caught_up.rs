@@ -23,7 +23,22 @@ impl Status {
         }
         let details: String =
             troubles.iter().take(PROBLEMS_PRINTED).map(|problem| format!("\n{problem}")).collect();
-        Some(headline + &details)
+        let progress = match self.copied_percent() {
+            Some(percent) if state == ReplicationState::Copying => {
+                format!(", {percent}% of the rows")
+            }
+            _ => String::new(),
+        };
+        Some(headline + &progress + &details)
+    }
+
+    /// Returns the progress of an unfinished copy. It advances in steps, because a waiting command
+    /// prints every change.
+    fn copied_percent(&self) -> Option<u64> {
+        const STEP: u64 = 5;
+        let rows: u64 = self.streams.iter().map(|stream| stream.copy.rows).sum();
+        let total = self.streams.iter().map(|stream| stream.copy.total).sum::<Option<u64>>()?;
+        (rows < total).then(|| rows * 100 / total / STEP * STEP)
     }
 
     fn has_caught_up(&self, waited_seconds: f64) -> bool {

@@ -262,12 +262,9 @@ pub struct FailoverStatus {
 }
 
 impl FailoverStatus {
-    pub(super) fn of(gaps: &[untorn_api::promotion::Gap]) -> Self {
+    pub(super) fn of(gaps: &[Problem]) -> Self {
         let first = gaps.iter().take(crate::limits::PROBLEMS_PRINTED);
-        Self {
-            gap_count: gaps.len() as u64,
-            gaps: first.map(|gap| gap.description.clone()).collect(),
-        }
+        Self { gap_count: gaps.len() as u64, gaps: first.map(Problem::description).collect() }
     }
 }
 

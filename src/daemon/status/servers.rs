@@ -91,7 +91,7 @@ impl ServerHealth {
             let message = format!("the transaction log is on {}", self.server.name);
             *log = Server::named(LOG)
                 .problem(Kind::LogUnavailable, message)
-                .with_remedy("restore that server");
+                .with_remedy("it continues when that server works again");
         }
         // A replica that does not work cannot take over.
         if self.role == ServerRole::Replica

@@ -2,7 +2,9 @@
 
 use super::fault;
 use crate::Failure;
-use crate::limits::{LOGIN_PAUSE_FIRST, LOGIN_PAUSE_MAX, PROBE_AFTER, WRITE_FAULT_EXPIRES};
+use crate::limits::{
+    LOGIN_PAUSE_CROWDED, LOGIN_PAUSE_FIRST, LOGIN_PAUSE_MAX, PROBE_AFTER, WRITE_FAULT_EXPIRES,
+};
 use std::time::{Duration, Instant};
 use untorn_core::problem::ServerState;
 
@@ -50,14 +52,25 @@ impl Record {
         self.doubted_at.get_or_insert(now);
     }
 
-    /// Admits a login, unless the server has just rejected the same password. Many tasks retry on
+    /// Returns how long after the last failed login no other is attempted.
+    fn enforced_pause(&self, password: PasswordHash) -> Option<Duration> {
+        match self.login.as_ref()?.state {
+            ServerState::LoginRejected if password == self.last_password => Some(self.pause),
+            // A single failure may be that of an optional session, which others must not wait for.
+            ServerState::TooManyConnections if self.pause == LOGIN_PAUSE_MAX => {
+                Some(LOGIN_PAUSE_CROWDED)
+            }
+            _ => None,
+        }
+    }
+
+    /// Admits a login, unless the server has just rejected one like it. Many tasks retry on
     /// their own, and together they would flood the server's log or get the role locked.
     pub(super) fn admit(&mut self, password: PasswordHash, now: Instant) -> Result<(), Failure> {
-        if let Some(outage) = &mut self.login
-            && outage.state == ServerState::LoginRejected
-            && password == self.last_password
+        if let Some(pause) = self.enforced_pause(password)
+            && let Some(outage) = &mut self.login
         {
-            if now < outage.noticed_at + self.pause {
+            if now < outage.noticed_at + pause {
                 return Err(outage.failure.clone());
             }
             // This attempt stands for all that begin before its result is known.

@@ -11,6 +11,7 @@ use crate::promotion::jobs;
 use std::sync::Arc;
 use untorn_api::promotion::{Gap, Report};
 use untorn_api::tablet::schema::RecordKind;
+use untorn_core::problem::{Problem, Severity};
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::failover::{self, Step};
 use untorn_schema::roles::lock_out::LockOut;
@@ -23,7 +24,7 @@ const ROLES_ID: u64 = 0;
 
 /// A server's last result, and what it was computed from.
 pub(super) struct FoundGaps {
-    gaps: Vec<Gap>,
+    gaps: Vec<Problem>,
     inputs: Inputs,
 }
 
@@ -38,11 +39,11 @@ struct Inputs {
     failed_views: Vec<String>,
 }
 
-fn gap(description: String, remedy: &str, sql: Option<String>) -> Gap {
-    Gap { description, remedy: remedy.to_owned(), sql: sql.unwrap_or_default(), has_step: false }
+fn gap(description: String, remedy: &str, sql: Option<String>) -> Problem {
+    Problem::from(description).with_remedy(remedy).with_sql(sql.unwrap_or_default())
 }
 
-fn gap_for_difference(difference: &Difference) -> Gap {
+fn gap_for_difference(difference: &Difference) -> Problem {
     let remedy = match difference.sql {
         Some(_) => "unless a migration is under way, run this at the replica",
         None => "wait until a migration has ended on all servers, or see `untorn verify --schema`",
@@ -50,14 +51,14 @@ fn gap_for_difference(difference: &Difference) -> Gap {
     gap(difference.to_string(), remedy, difference.sql.clone())
 }
 
-fn gap_for_obstacle(Obstacle { description, remedy, sql }: Obstacle) -> Gap {
+fn gap_for_obstacle(Obstacle { description, remedy, sql }: Obstacle) -> Problem {
     gap(description, remedy, sql)
 }
 
 /// Returns `None` for a step that can be left out without consequence for the application.
-fn gap_for_step(step: Step) -> Option<Gap> {
+fn gap_for_step(step: Step) -> Option<Problem> {
     let remedy = "promote with --administrator, or run this afterward";
-    Some(Gap { has_step: true, ..gap(step.consequence?, remedy, Some(step.sql)) })
+    Some(gap(step.consequence?, remedy, Some(step.sql)).with_severity(Severity::Warning))
 }
 
 fn as_list(catalogs: &SourceCatalogs) -> Vec<&Catalog> {
@@ -124,7 +125,7 @@ impl Follower {
         server: &FollowedServer,
         staging: &dyn Staging,
         inputs: &Inputs,
-    ) -> Result<Vec<Gap>, Failure> {
+    ) -> Result<Vec<Problem>, Failure> {
         let writer = server.target.user();
         let sources = self.last_roles(staging).await?;
         let roles = inputs.roles.replica[server.index]
@@ -142,7 +143,7 @@ impl Follower {
             found.extend(jobs::obstacles(&mut server.session().await?).await?);
         }
 
-        let mut gaps: Vec<Gap> = found.into_iter().map(gap_for_obstacle).collect();
+        let mut gaps: Vec<Problem> = found.into_iter().map(gap_for_obstacle).collect();
         gaps.extend(
             inputs.differences.iter().filter(|found| !found.harmless).map(gap_for_difference),
         );
@@ -152,14 +153,15 @@ impl Follower {
         let steps =
             failover::essential_steps(&as_list(&self.last_catalogs()?), &inputs.replica, writer);
         gaps.extend(steps.into_iter().filter_map(gap_for_step));
-        for gap in &mut gaps {
-            gap.description = self.attribute(server, std::mem::take(&mut gap.description));
-        }
-        Ok(gaps)
+        let attribute = |gap: Problem| {
+            let message = self.attribute(server, gap.message.clone());
+            gap.with_message(message)
+        };
+        Ok(gaps.into_iter().map(attribute).collect())
     }
 
     /// Returns the last gaps of all servers, or `None` until each has been examined.
-    pub(crate) fn known_gaps(&self) -> Option<Arc<[Gap]>> {
+    pub(crate) fn known_gaps(&self) -> Option<Arc<[Problem]>> {
         let mut gaps = Vec::new();
         for server in &self.servers {
             gaps.extend_from_slice(&server.gaps.lock().as_ref()?.gaps);
@@ -238,7 +240,7 @@ impl Follower {
                 format!("the replica could not be compared with its sources: {}", failure.message);
             vec![gap(self.attribute(server, description), "see `untorn status`", None)]
         });
-        report.gaps.extend(gaps);
+        report.gaps.extend(gaps.into_iter().map(Gap::from));
     }
 
     /// Returns what remains to be done for the promoted replica.

@@ -5,11 +5,12 @@ use super::builds::Builds;
 use super::gaps::FoundGaps;
 use super::views::Views;
 use crate::error::problem;
+use crate::limits::ROLLING_MIGRATION_EXPECTED;
 use crate::locks::LockWait;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use untorn_core::problem::Problem;
 use untorn_pg_client::{Failure, Target};
 use untorn_schema::roles::RoleState;
@@ -46,6 +47,8 @@ pub(super) struct ServerSchema {
     /// Whether `roles` is the result of a comparison.
     pub(super) has_roles: bool,
     pub(super) warning: Option<String>,
+    /// Since when the warning has only said that the sources differ from each other.
+    rolling_since: Option<Instant>,
     /// The differences from the sources, except harmless ones. `None` until the first comparison.
     pub(super) differences: Option<Arc<[Difference]>>,
     /// Whether the last migration was refused, so that all changes wait for an operator.
@@ -89,7 +92,10 @@ impl FollowedServer {
     pub(super) fn warning(&self) -> Option<String> {
         let failed_view = self.views.failures().pop();
         let schema = self.schema.lock();
-        schema.warning.clone().or_else(|| schema.roles.warning().map(str::to_owned)).or(failed_view)
+        let is_expected =
+            schema.rolling_since.is_some_and(|since| since.elapsed() < ROLLING_MIGRATION_EXPECTED);
+        let warning = schema.warning.clone().filter(|_| !is_expected);
+        warning.or_else(|| schema.roles.warning().map(str::to_owned)).or(failed_view)
     }
 
     /// Stores the result of a comparison with the sources. `refusal` is the cause if the migration
@@ -112,6 +118,10 @@ impl FollowedServer {
         let summary = first.map(|first| {
             format!("schema differences: {count}, such as {first}; see `untorn verify --schema`")
         });
+        let is_rolling =
+            count > 0 && refusal.is_none() && found.iter().all(|found| found.is_among_sources);
+        schema.rolling_since =
+            is_rolling.then(|| schema.rolling_since.unwrap_or_else(Instant::now));
         schema.differences = Some(found.into());
         schema.is_refused = refusal.is_some();
         schema.warning =

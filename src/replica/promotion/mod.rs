@@ -41,7 +41,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use untorn_api::promotion::{
-    Gap, Promotable, PromoteAction, PromoteRequest, Received, Report, SequenceValue,
+    Promotable, PromoteAction, PromoteRequest, Received, Report, SequenceValue,
 };
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
 use untorn_core::problem::{Kind, Problem};
@@ -401,7 +401,7 @@ impl Promotable for Promoter {
         }
     }
 
-    fn known_gaps(&self) -> Option<Arc<[Gap]>> {
+    fn known_gaps(&self) -> Option<Arc<[Problem]>> {
         self.follower.as_ref()?.known_gaps()
     }
 

@@ -56,6 +56,7 @@ impl Promoter {
                 is_planned,
                 is_shard,
                 is_urgent,
+                is_check: action == PromoteAction::Check,
             };
             let plan = sequences::plan(&mut session.sql, session.target, readings, promotion).await;
             plans.push(session.check(plan)?);

@@ -189,6 +189,8 @@ pub(super) struct Promotion<'a> {
     pub(super) is_shard: bool,
     /// Whether an application is waiting, and an earlier check has given the warnings.
     pub(super) is_urgent: bool,
+    /// Whether nothing is promoted yet, so that the application may still write at the sources.
+    pub(super) is_check: bool,
 }
 
 /// Returns the furthest plausible value in each column that a sequence fills. `row` is a row of
@@ -283,7 +285,7 @@ pub(super) async fn plan(
     sql: &mut Sql,
     target: &Target,
     readings: &Readings,
-    Promotion { report, margin, is_planned, is_shard, is_urgent }: Promotion<'_>,
+    Promotion { report, margin, is_planned, is_shard, is_urgent, is_check }: Promotion<'_>,
 ) -> Result<Vec<Planned>, ReplicaError> {
     let mut plan = Vec::new();
     let mut unknown = Vec::new();
@@ -330,7 +332,9 @@ pub(super) async fn plan(
 
         // Comparing with the sign of the step also covers descending sequences.
         let is_ahead = |stored: &i64| stored.cmp(&planned.sequence.value) == sequence.step.cmp(&0);
-        if stored.iter().any(is_ahead) {
+        // The rows of a sequence that is in use can be newer than its last reading.
+        let is_in_use = is_check && row.get::<_, f64>("growth") > 0.0;
+        if !is_in_use && stored.iter().any(is_ahead) {
             behind.push(planned.sequence.name.clone());
         }
         if planned.is_margin_short {

@@ -27,6 +27,7 @@ use std::sync::Arc;
 use untorn_api::limits::APPLY_BATCH_DECISIONS;
 use untorn_api::tablet::{Applied, TabletError};
 use untorn_core::coordinator::{Decided, Work};
+use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Epoch, LogPosition, TableId, TransactionId};
 use untorn_store::staging::HoldState;
 
@@ -121,7 +122,7 @@ pub(crate) struct RefusedTransaction {
 }
 
 fn not_announced() -> TabletError {
-    TabletError::Indeterminate("no owner has announced itself yet".into())
+    TabletError::Indeterminate(Problem::new(Kind::Starting, "no owner has announced itself yet"))
 }
 
 impl ServerState {

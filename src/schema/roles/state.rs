@@ -201,7 +201,8 @@ impl Planner {
         // comparison.
         for (object, cause) in self.locale_differences() {
             let object = object.to_owned();
-            let note = Difference { object, cause, sql: None, harmless: true, incomplete: None };
+            let note =
+                Difference { object, cause, sql: None, harmless: true, ..Difference::default() };
             state.differences.push(note);
         }
 
@@ -232,7 +233,7 @@ impl Planner {
                 cause: "is missing at the replica, so roles do not follow".to_owned(),
                 sql: self.function_sql(),
                 harmless: true,
-                incomplete: None,
+                ..Difference::default()
             });
         }
     }
@@ -281,5 +282,5 @@ impl Planner {
 
 fn difference(change: &Change, cause: String, sql: Option<String>) -> Difference {
     let harmless = matches!(change, Change::Drop(_));
-    Difference { object: change.to_string(), cause, sql, harmless, incomplete: None }
+    Difference { object: change.to_string(), cause, sql, harmless, ..Difference::default() }
 }

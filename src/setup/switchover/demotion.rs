@@ -240,12 +240,12 @@ impl Reversal<'_> {
 
         let missing = report.missing_committed + report.missing_prepared;
         if missing == 0 {
-            writeln!(out, "{old} rejects writes, and {new} has all of its transactions")?;
+            writeln!(out, "writes are rejected at {old}, and all transactions have reached {new}")?;
         } else {
             write_warnings(&report.risks, out)?;
             writeln!(
                 out,
-                "{old} rejects writes; transactions saved in untorn.missing at {new}: {missing}"
+                "writes are rejected at {old}; transactions saved in untorn.missing at {new}: {missing}"
             )?;
         }
         Ok(missing)

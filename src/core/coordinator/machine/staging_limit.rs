@@ -60,7 +60,7 @@ impl StagingLimit {
         match self.pause.as_ref()? {
             Pause::Replica => Some("the replica"),
             Pause::Servers { paused } => {
-                paused.contains(&stream).then_some("an unresponsive source server")
+                paused.contains(&stream).then_some("an unavailable source (replica.staging_limit)")
             }
             Pause::Stream { awaited, paused } => {
                 paused.contains(&stream).then(|| state.stream_name(*awaited))

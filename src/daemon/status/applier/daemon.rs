@@ -13,7 +13,7 @@ use crate::status::model::{
 };
 use untorn_applier::StreamProgress;
 use untorn_core::coordinator::{CommitOrder, ReadPoint, TableCopy};
-use untorn_core::problem::{Kind, Problem};
+use untorn_core::problem::{Kind, Problem, ServerState};
 use untorn_core::record::HybridTime;
 
 impl ApplierView {
@@ -36,6 +36,15 @@ impl ApplierView {
             } else if cause.kind == Kind::Stalled {
                 stalls.push(cause.clone());
             }
+        }
+        // After a start, an outage or a hold may keep the safe point unknown. The replica has not
+        // advanced since then.
+        let is_blocked = status.hold.is_some()
+            || status.servers.iter().any(|server| server.state != ServerState::Ok);
+        if is_blocked && status.role == DaemonRole::Leader {
+            let at_least =
+                self.started_at.elapsed().as_secs_f64().max(status.safe_time_lag_seconds);
+            status.data_age_seconds.get_or_insert(at_least);
         }
         self.notices.set("stalls", stalls);
         status.problems.retain(|problem| problem.kind != Kind::Stalled);

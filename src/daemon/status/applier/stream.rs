@@ -54,8 +54,7 @@ impl ApplierView {
         if copied.cause.is_none()
             && let Some(awaited) = &view.copy_awaited
         {
-            let remedy = "wait, or fix what delays the other server's copy";
-            copied.cause = Some(Problem::new(Kind::CopyWaits, awaited.clone()).with_remedy(remedy));
+            copied.cause = Some(Problem::new(Kind::CopyWaits, awaited.clone()));
         }
 
         // An error in checking the tables is reported only if no recent check can stand in, or if

@@ -2,6 +2,7 @@
 
 use crate::status::notices::Notices;
 use crate::status::position::Position;
+use std::time::Instant;
 use untorn_api::leader::StreamState;
 use untorn_applier::Inspector;
 use untorn_core::record::{HybridTime, OpId, SourceTabletId};
@@ -12,11 +13,12 @@ pub(crate) struct ApplierView {
     /// Whether stream positions are PostgreSQL LSNs.
     pub(super) uses_lsn: bool,
     pub(crate) notices: Notices,
+    pub(super) started_at: Instant,
 }
 
 impl ApplierView {
     pub(crate) fn new(inspector: Inspector, uses_lsn: bool) -> Self {
-        Self { inspector, uses_lsn, notices: Notices::default() }
+        Self { inspector, uses_lsn, notices: Notices::default(), started_at: Instant::now() }
     }
 
     /// Returns a position in its source's notation.

@@ -77,7 +77,8 @@ impl Hazards {
         };
         warnings.push(format!(
             "untorn's event triggers at {server} are {state} a new table without a primary key may \
-             reject UPDATE and DELETE; run `untorn init` again to install them"
+             reject UPDATE and DELETE; if an administrator may create event triggers there, run \
+             `untorn init` again as that role; otherwise give each new table a primary key"
         ));
         warnings
     }
