@@ -2,8 +2,7 @@
 
 use super::binary;
 use super::coalesce::RunError;
-use bytes::BufMut;
-use bytes::BytesMut;
+use bytes::{BufMut, BytesMut};
 use tokio_postgres::types::{IsNull, Kind, ToSql, Type, to_sql_checked};
 use untorn_api::tablet::TabletError;
 
@@ -59,14 +58,18 @@ impl Array {
     #[must_use]
     pub fn convert_to(&self, element_type: Type) -> Option<Self> {
         let mut values = Self { element_type, ..Self::default() };
-        let mut value = Vec::new();
-        values.bytes.reserve(self.bytes.len());
+        values.bytes.reserve(self.bytes.len() + self.length as usize);
         for text in self.cells() {
-            value.clear();
-            if let Some(text) = text {
-                binary::write(&values.element_type, text, &mut value)?;
-            }
-            values.push(text.map(|_| &value[..])).ok()?;
+            let Some(text) = text else {
+                values.push(None).ok()?;
+                continue;
+            };
+            // A value may be very large, so it is written in place, and its length afterward.
+            values.push(Some(&[])).ok()?;
+            let start = values.bytes.len();
+            binary::write(&values.element_type, text, &mut values.bytes)?;
+            let length = i32::try_from(values.bytes.len() - start).ok()?;
+            values.bytes[start - 4..start].copy_from_slice(&length.to_be_bytes());
         }
         Some(values)
     }

@@ -322,6 +322,9 @@ impl ReplicaSession {
             // Another session may insert one of the keys at any time, and only an INSERT notices
             // that.
             let inserted = rows.inserted();
+            if !inserted.contains(&false) {
+                return self.insert_rows(rows, OnConflict::Fail).await;
+            }
             self.merge_rows(&rows.without(&inserted)).await?;
             return self.insert_rows(&rows.subset(&inserted), OnConflict::Fail).await;
         }
