@@ -65,6 +65,10 @@ impl SilenceWatch {
         self.search = None;
     }
 
+    pub(crate) fn is_searching(&self) -> bool {
+        self.search.is_some()
+    }
+
     /// Advances the search while the session waits for its server. Becomes ready, with the error
     /// that ends the session, once the session is known to be lost.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {

@@ -137,6 +137,7 @@ impl Wire {
     /// Drops the connection, even if the server is still sending.
     pub fn close(&mut self) {
         self.socket = Box::new(tokio::io::empty());
+        self.silence = SilenceWatch::default();
     }
 
     /// Turns a wait for the socket into an error once the session is known to be lost.
@@ -216,6 +217,11 @@ impl AsyncWrite for Wire {
         }
         self.is_blocked = written.is_pending();
 
+        // A caller that only writes would leave the search's login half done between its writes,
+        // which delays the server's shutdown.
+        if written.is_ready() && self.silence.is_searching() {
+            return written;
+        }
         // Poll the silence watch now, to start its timer. The caller may not poll again until a
         // response arrives.
         match self.unless_lost(Poll::Pending, cx) {

@@ -77,7 +77,12 @@ impl ServerHealth {
                 stream.state = StreamHealth::Waiting;
                 stream.cause = Some(problem.clone());
             }
-            if stream.copy.cause.as_ref().is_some_and(is_symptom) {
+            // No copy is retried without the replica and the log, so its last error may be outdated.
+            let is_replaced = |cause: &Problem| {
+                is_symptom(cause)
+                    || self.role != ServerRole::Source && cause.kind == Kind::SourceUnavailable
+            };
+            if stream.copy.cause.as_ref().is_some_and(is_replaced) {
                 stream.copy.cause = Some(problem.clone());
             }
         }
