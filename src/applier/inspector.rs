@@ -237,6 +237,11 @@ impl Inspector {
         self.replica_schema().map(ReplicaSchema::overlaps).unwrap_or_default()
     }
 
+    /// Describes the progress of a long transaction that makes copies visible.
+    pub fn install_progress(&self) -> Option<String> {
+        self.replica_schema()?.install_progress()
+    }
+
     fn replica_schema(&self) -> Option<&dyn ReplicaSchema> {
         self.local_leader.as_ref()?.reader.replica_schema()
     }

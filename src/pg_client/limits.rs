@@ -42,3 +42,7 @@ pub const WRITE_FAULT_EXPIRES: Duration = Duration::from_secs(7);
 
 /// How long an unused session is kept for the next request of a series.
 pub const IDLE_SESSION: Duration = Duration::from_secs(3);
+
+/// The upper bound of a timeout that grows with each failed attempt, so that a reported cause is
+/// never older than this.
+pub const GROWING_TIMEOUT_MAX: Duration = Duration::from_secs(3600);

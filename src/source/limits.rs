@@ -47,10 +47,6 @@ pub const PING_INTERVAL: Duration = Duration::from_millis(50);
 /// enough for ordinary transactions to end, and short enough that an orphaned prepared transaction
 /// is reported soon.
 pub const SLOT_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The upper bound of that timeout as it grows with each failed attempt, so that the reported cause
-/// is never older than this. Also the longest that a lagging stream keeps streaming before it tries
-/// block reads again after they failed to help.
-pub const GROWING_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// How long a transaction must have been prepared before `check` reports it. Transaction managers
 /// finish theirs within seconds.
 pub const PREPARED_OLD: Duration = Duration::from_secs(60);

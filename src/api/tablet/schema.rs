@@ -69,6 +69,9 @@ pub trait ReplicaSchema: Send + Sync {
     /// has any. The rows must record their source server.
     async fn leftover_rows(&self, table: &str, source: &str) -> Result<Option<Problem>, Problem>;
 
+    /// Describes the progress of a long transaction that makes copies visible.
+    fn install_progress(&self) -> Option<String>;
+
     /// The tables in which two source servers had the same key.
     fn overlaps(&self) -> Arc<TableProblems>;
 

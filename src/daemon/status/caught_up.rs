@@ -23,22 +23,25 @@ impl Status {
         }
         let details: String =
             troubles.iter().take(PROBLEMS_PRINTED).map(|problem| format!("\n{problem}")).collect();
-        let progress = match self.copied_percent() {
-            Some(percent) if state == ReplicationState::Copying => {
-                format!(", {percent}% of the rows")
-            }
-            _ => String::new(),
-        };
-        Some(headline + &progress + &details)
+        let progress = self.copy_progress().filter(|_| state == ReplicationState::Copying);
+        Some(headline + &progress.unwrap_or_default() + &details)
     }
 
-    /// Returns the progress of an unfinished copy. It advances in steps, because a waiting command
-    /// prints every change.
-    fn copied_percent(&self) -> Option<u64> {
+    /// Describes an unfinished copy, by its rows if their number is known. The figure advances in
+    /// steps, because a waiting command prints every change.
+    fn copy_progress(&self) -> Option<String> {
         const STEP: u64 = 5;
+        let percent = |done: u64, total: u64| done * 100 / total / STEP * STEP;
+        let tables = || self.streams.iter().flat_map(|stream| &stream.tables);
+        let parts = tables().count() as u64;
+        let begun = tables().filter(|table| table.state != TableState::CopyPending).count() as u64;
         let rows: u64 = self.streams.iter().map(|stream| stream.copy.rows).sum();
-        let total = self.streams.iter().map(|stream| stream.copy.total).sum::<Option<u64>>()?;
-        (rows < total).then(|| rows * 100 / total / STEP * STEP)
+        let total = self.streams.iter().map(|stream| stream.copy.total).sum::<Option<u64>>();
+        match total {
+            Some(total) if rows < total => Some(format!(", {}% of the rows", percent(rows, total))),
+            _ if begun < parts => Some(format!(", {}% begun", percent(begun, parts))),
+            _ => None,
+        }
     }
 
     fn has_caught_up(&self, waited_seconds: f64) -> bool {

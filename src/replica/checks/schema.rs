@@ -384,6 +384,10 @@ impl ReplicaSchema for SchemaCheck {
         Ok(None)
     }
 
+    fn install_progress(&self) -> Option<String> {
+        self.tables.installing.describe()
+    }
+
     fn overlaps(&self) -> Arc<TableProblems> {
         self.incomplete.overlaps()
     }

@@ -156,8 +156,10 @@ impl CopyInstaller {
             streams.entry(part.table).or_default().push(Some(part.stream));
         }
 
+        let progress = self.tables.installing.begin(parts.len());
         Box::pin(self.copy_migrations.migrate_for_copies(session, Copies::Parts(&streams))).await?;
-        for part in parts {
+        for (written, part) in parts.into_iter().enumerate() {
+            progress.set_written(written);
             let may_overlap = replaced.contains(&part.table)
                 || self.sources.current().has_column
                 || self.may_share_keys(session, part).await?;
@@ -238,8 +240,8 @@ impl CopyInstaller {
     /// has no rows.
     async fn version_for(&self, part: PartSwitch) -> Result<Option<u32>, TabletError> {
         let PartSwitch { position, table, stream, .. } = part;
-        let mut versions = self.staging.known_schemas().await?;
-        versions.retain(|schema| schema.table == table);
+        let mut versions =
+            self.staging.schemas_where(Box::new(move |other, _| other == table)).await?;
         let Some(newest) = versions.pop() else { return Ok(None) };
 
         // Only the versions with another key than the newest version matter.
@@ -299,12 +301,11 @@ impl CopyInstaller {
             return Ok(swapped);
         }
 
-        if !self.tables.cache().keys().any(|(known, _)| *known == table) {
+        if newest(&self.tables.cache(), table).is_none() {
             let Some(version) = self.version_for(part).await? else { return Ok(swapped) };
             self.tables.look_up(session, &[(table, version)], policy).await?;
         }
-        let cache = self.tables.cache();
-        let Some(info) = newest(&cache, table) else { return Ok(swapped) };
+        let Some(info) = &newest(&self.tables.cache(), table).cloned() else { return Ok(swapped) };
 
         // Old rows can be replaced if no others must stay, or if a source column tells them apart.
         // A table that no stream has written to must be empty.

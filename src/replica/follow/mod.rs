@@ -56,7 +56,9 @@ pub(crate) use unaltered::UnalteredTables;
 pub(crate) use views::Occasion;
 pub(crate) use with_rows::Definitions;
 
-use crate::limits::{SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_DELAY, SEQUENCES_ADVANCE_EVERY};
+use crate::limits::{
+    SCHEMA_READ_TIMEOUT, SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_DELAY, SEQUENCES_ADVANCE_EVERY,
+};
 use crate::locks::LockWait;
 use crate::promotion::sequences::{self, Readings};
 use crate::sessions::all_servers::Sessions;
@@ -83,6 +85,7 @@ use tracing::debug;
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{LogPosition, TableSchema};
+use untorn_pg_client::growing_timeout::GrowingTimeout;
 use untorn_pg_client::{Failure, Target, quote};
 use untorn_schema::roles::Roles;
 use untorn_schema::{
@@ -102,6 +105,8 @@ pub(crate) struct Follower {
     source_targets: Vec<Target>,
     /// The readers of the sources' catalogs, in the order of `source_targets`.
     sources: tokio::sync::Mutex<Vec<Watch>>,
+    /// How long a reading may take at a source that responds.
+    read_timeout: GrowingTimeout,
     state: Mutex<State>,
     notes: Mutex<Notes>,
     /// Empty until the notes of the previous process have been loaded.
@@ -276,6 +281,7 @@ impl Follower {
             description: None.into(),
             source_targets: sources.clone(),
             sources: sources.into_iter().map(Watch::new).collect::<Vec<_>>().into(),
+            read_timeout: GrowingTimeout::new(SCHEMA_READ_TIMEOUT),
             state: State {
                 role_readings: RoleReadings {
                     sources: Vec::new(),

@@ -5,7 +5,7 @@
 //! source has migrated in the meantime.
 
 use super::Follower;
-use crate::limits::{OBSERVATION_AGE_MAX, SCHEMA_READ_TIMEOUT};
+use crate::limits::OBSERVATION_AGE_MAX;
 use crate::tables::catalog_watch::{CatalogWatches, WatchedSchema};
 use futures::future::join_all;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ impl Follower {
         let may_reuse =
             freshness == Freshness::LastPoll && self.state.lock().read_generation == generation;
         let results = join_all(watches.iter_mut().map(|watch| {
-            tokio::time::timeout(SCHEMA_READ_TIMEOUT, async move {
+            tokio::time::timeout(self.read_timeout.current(), async move {
                 if may_reuse {
                     watch.read_unless_observed(OBSERVATION_AGE_MAX).await
                 } else {
@@ -82,6 +82,13 @@ impl Follower {
             })
         }))
         .await;
+        // A fixed timeout would cancel every reading of a large catalog. A silent server does not
+        // make it grow for long, because the next login fails sooner.
+        if results.iter().any(Result::is_err) {
+            self.read_timeout.grow();
+        } else {
+            self.read_timeout.reset();
+        }
 
         for (watch, result) in watches.iter().zip(&results) {
             let mut notes = self.notes.lock();

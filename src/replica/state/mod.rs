@@ -10,6 +10,7 @@ pub mod followed_schema;
 pub mod group_size;
 pub mod history;
 pub mod incomplete;
+pub mod installing;
 pub mod large_transactions;
 pub mod sources;
 pub mod table_parts;

@@ -6,7 +6,6 @@
 //! the replica's existing tables, the *adopted* tables, as copied.
 
 use super::PostgresSource;
-use super::server::growing_timeout::GrowingTimeout;
 use super::server::session::SourceSessions;
 use super::server::slot::{self, SlotWithSnapshot};
 use super::tables::published::{self, PublishedRelation};
@@ -27,6 +26,7 @@ use untorn_core::record::{
     Key, OpId, Row, SourceBatch, SourceTransactionId, TableSchema, XidSnapshot,
 };
 use untorn_pg_client::Sql;
+use untorn_pg_client::growing_timeout::GrowingTimeout;
 
 /// A new slot, and the snapshot at its start.
 pub struct StartingPoint {

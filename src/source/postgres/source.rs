@@ -10,7 +10,6 @@ use super::lag::FlushHistory;
 use super::replica_standby::ReplicaStandby;
 use super::rows::ComparingSession;
 use super::server::failover::ServerIdentity;
-use super::server::growing_timeout::GrowingTimeout;
 use super::server::last_response::LastResponse;
 use super::server::stream_session::CachedSession;
 use super::server::tracker::ServerTracker;
@@ -42,6 +41,7 @@ use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::record::OpId;
 use untorn_pg_client::catalog_changes::Watcher;
 use untorn_pg_client::connect::TargetError;
+use untorn_pg_client::growing_timeout::GrowingTimeout;
 use untorn_pg_client::idle::IdleSession;
 use untorn_pg_client::{Failure, Sql, Target};
 

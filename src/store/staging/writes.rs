@@ -72,8 +72,8 @@ impl StagedWrites<'_> {
     }
 }
 
-/// Selects the tables whose schemas are wanted.
-pub type TableFilter = Box<dyn Fn(TableId) -> bool + Send>;
+/// Selects the tables whose schemas are wanted, by their IDs and current names.
+pub type TableFilter = Box<dyn Fn(TableId, &str) -> bool + Send>;
 
 /// The writes of decided transactions, which stay staged until the server has them durably.
 #[async_trait]

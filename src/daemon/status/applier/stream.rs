@@ -57,6 +57,13 @@ impl ApplierView {
             copied.cause = Some(Problem::new(Kind::CopyWaits, awaited.clone()));
         }
 
+        if copied.state == CopyPhase::Running
+            && copied.cause.is_none()
+            && let Some(progress) = self.inspector.install_progress()
+        {
+            copied.cause = Some(Problem::new(Kind::CopyWaits, progress));
+        }
+
         // An error in checking the tables is reported only if no recent check can stand in, or if
         // the publication cannot be read during a hold.
         let checks = self.inspector.table_checks();

@@ -161,7 +161,7 @@ impl ReplacementPublisher {
     ) -> Result<Prepared, ReplicaError> {
         let table = transfer.table;
         let replacement = Replacement(table);
-        let schemas = self.staging.schemas_where(Box::new(move |other| other == table)).await?;
+        let schemas = self.staging.schemas_where(Box::new(move |other, _| other == table)).await?;
         let alterations = self.staging.alterations(LogPosition(0), transfer.position);
         let is_altered =
             alterations.iter().any(|(_, one)| one.table == table && !one.steps.is_empty());

@@ -224,7 +224,7 @@ impl ReplacementPublisher {
                     session.roll_back().await?;
                     let schema = self
                         .staging
-                        .schemas_where(Box::new(move |table| table == replacement.0))
+                        .schemas_where(Box::new(move |table, _| table == replacement.0))
                         .await?
                         .pop();
                     let table = schema.map(|schema| schema.name);

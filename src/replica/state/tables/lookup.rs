@@ -31,7 +31,7 @@ impl ReplicaTables {
         ids.sort_unstable();
         let schemas = self
             .staging
-            .schemas_where(Box::new(move |table| ids.binary_search(&table).is_ok()))
+            .schemas_where(Box::new(move |table, _| ids.binary_search(&table).is_ok()))
             .await?;
         let create_types = self.create_types.lock().clone();
 
@@ -83,7 +83,7 @@ impl ReplicaTables {
             let mut found = result?;
             if !found.ancestors.is_empty() {
                 found
-                    .check_not_partition_of(self.visible_schemas(policy).await?.iter())
+                    .check_not_partition_of(self.visible_ancestors(&found, policy).await?.iter())
                     .map_err(|problem| TabletError::Refused(problem.at(session.label())))?;
             }
 
@@ -190,8 +190,19 @@ impl ReplicaTables {
         Ok(versions)
     }
 
-    /// Returns all schema versions of the visible tables.
-    async fn visible_schemas(&self, policy: LookupPolicy) -> Result<Vec<TableSchema>, TabletError> {
+    /// Returns the schemas of the visible tables that are named like one of a partition's ancestors.
+    async fn visible_ancestors(
+        &self,
+        partition: &TableInfo,
+        policy: LookupPolicy,
+    ) -> Result<Vec<TableSchema>, TabletError> {
+        let names = partition.ancestors.clone();
+        let is_ancestor = move |_, name: &str| names.iter().any(|ancestor| ancestor == name);
+        let mut ancestors = self.staging.schemas_where(Box::new(is_ancestor)).await?;
+        // There usually are none, and listing the visible tables for each partition is expensive.
+        if ancestors.is_empty() {
+            return Ok(ancestors);
+        }
         let mut visible = visible_tables(&*self.staging);
         // After the first cut, ignore the tables that the server has not received yet. Such a table
         // may take a name that still belongs to a partitioned table.
@@ -202,7 +213,8 @@ impl ReplicaTables {
                 parts.next().is_some_and(|((table, _), _)| table == other)
             });
         }
-        self.staging.schemas_where(Box::new(move |table| visible.contains(&table))).await
+        ancestors.retain(|schema| visible.contains(&schema.table));
+        Ok(ancestors)
     }
 
     /// Returns the key that each stream uses, or an empty map if all versions have the same key. A

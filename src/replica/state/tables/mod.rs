@@ -7,6 +7,7 @@ mod position;
 use super::followed_schema::FollowedSchema;
 use super::history::TableHistory;
 use super::incomplete::IncompleteTables;
+use super::installing::InstallProgress;
 use super::large_transactions::LargeTransactions;
 use super::sources::KnownSources;
 use crate::rows::selection::{Selection, SelectionReset};
@@ -24,6 +25,7 @@ use untorn_store::staging::Staging;
 /// contain.
 pub(crate) struct ReplicaTables {
     cache: Mutex<TableCache>,
+    pub(crate) installing: InstallProgress,
     /// The statements that create the sources' types, keyed by their names in the transaction log.
     create_types: Mutex<BTreeMap<String, String>>,
     /// The definitions of the sources' partitions, keyed by table name.
@@ -55,6 +57,7 @@ impl ReplicaTables {
     ) -> Self {
         Self {
             cache: Mutex::default(),
+            installing: InstallProgress::default(),
             create_types: Mutex::default(),
             partitions: Mutex::default(),
             copied_bases: Mutex::default(),

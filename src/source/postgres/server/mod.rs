@@ -7,7 +7,6 @@ mod burst_socket;
 pub mod citus;
 pub mod consistency;
 pub mod failover;
-pub mod growing_timeout;
 pub mod history;
 pub mod inspect;
 pub mod last_response;

@@ -5,7 +5,6 @@
 //! `SlotReadOptions` builds the commands that read a slot.
 
 use super::failover::ServerIdentity;
-use super::growing_timeout::GrowingTimeout;
 use super::inspect::{Slot, copy_name, inspect};
 use crate::limits::SLOT_LOCK_TIMEOUT;
 use crate::postgres::decoding::charset::is_unencodable;
@@ -19,6 +18,7 @@ use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
 use untorn_core::problem::Kind;
+use untorn_pg_client::growing_timeout::GrowingTimeout;
 use untorn_pg_client::{Failure, Sql, Target, literal, quote};
 
 /// The oldest server version whose standbys can be configured to synchronize a two-phase slot.

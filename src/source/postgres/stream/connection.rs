@@ -16,7 +16,6 @@ use crate::limits::{
 use crate::postgres::decoding::frame;
 use crate::postgres::error::{SourceFailure, reconnect};
 use crate::postgres::server::failover::ServerIdentity;
-use crate::postgres::server::growing_timeout::GrowingTimeout;
 use crate::postgres::server::slot::SlotReadOptions;
 use crate::postgres::server::wire::ReplicationSession;
 use bytes::Bytes;
@@ -28,6 +27,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use untorn_api::source::SourceError;
 use untorn_core::record::HybridTime;
+use untorn_pg_client::growing_timeout::GrowingTimeout;
 use untorn_pg_client::limits::CONNECTION_DEAD_AFTER;
 use untorn_pg_client::{Failure, Target};
 

@@ -21,9 +21,9 @@ use super::worker::ReplyWhen;
 use crate::format::{AppliedThrough, Chunk, HeldWrites, ProvisionalRecord, decode, encode};
 use crate::keys::{self, KeyKind};
 use crate::limits::{APPLY_BYTES, INLINE_READ_BYTES};
-use crate::staging::StagedAlterations;
 use crate::staging::{
-    Cursor, StagedTransactions, StagedWrites, Staging, TableFilter, Visited, Visitor,
+    Cursor, StagedAlterations, StagedTransactions, StagedWrites, Staging, TableFilter, Visited,
+    Visitor,
 };
 use crate::store::{Read, Space, Store};
 use async_trait::async_trait;
@@ -114,19 +114,19 @@ impl<S: Store> StagedTransactions for Engine<S> {
     }
 
     async fn known_schemas(&self) -> Result<Vec<TableSchema>> {
-        self.schemas_where(Box::new(|_| true)).await
+        self.schemas_where(Box::new(|_, _| true)).await
     }
 
     async fn schemas_where(&self, is_wanted: TableFilter) -> Result<Vec<TableSchema>> {
         let bindings = self.bindings();
-        let bind = move |schema: &TableSchema| match bindings.get(&schema.table) {
-            Some(bindings) => bindings.bind(schema),
-            None => schema.clone(),
+        let select = move |schema: &TableSchema| match bindings.get(&schema.table) {
+            Some(bindings) => {
+                is_wanted(schema.table, &bindings.name).then(|| bindings.bind(schema))
+            }
+            None => is_wanted(schema.table, &schema.name).then(|| schema.clone()),
         };
-        self.call(ReplyWhen::Now, move |state| {
-            Ok(state.schemas.all().filter(|schema| is_wanted(schema.table)).map(bind).collect())
-        })
-        .await
+        self.call(ReplyWhen::Now, move |state| Ok(state.schemas.all().filter_map(select).collect()))
+            .await
     }
 }
 

@@ -3,6 +3,7 @@
 mod catalog;
 mod delay;
 mod figure;
+mod join;
 mod migrations;
 mod operations;
 mod site;
@@ -42,7 +43,7 @@ pub struct ChangesArgs {
         value_parser = clap::value_parser!(u32).range(100..)
     )]
     pub rows: u32,
-    /// Tables, each with a sequence, for the parts catalog and idle
+    /// Tables, each with a sequence, for the parts catalog and idle; partitions for the part join
     #[arg(
         long,
         value_name = "N",
@@ -104,6 +105,8 @@ pub enum Part {
     Delay,
     /// A new partition, a rebuild and a hold, with one source
     Operations,
+    /// CPU time of adding a source with many partitions, and with a tenth of them
+    Join,
 }
 
 impl ChangesArgs {
@@ -133,6 +136,10 @@ pub async fn changes(args: &ChangesArgs, out: &mut (impl Write + Send)) -> io::R
                 Box::pin(delay::run(args, servers, distance, &mut printer)).await?;
             }
         }
+    }
+    if args.has(Part::Join) {
+        let mut printer = Printer { format: args.output.format, servers: 2, out };
+        Box::pin(join::run(args, &mut printer)).await?;
     }
     if args.has(Part::Operations) {
         Box::pin(operations::run(args, out)).await?;

@@ -2,7 +2,7 @@
 //! counters for their statements, WAL, CPU time and copied rows.
 
 use super::{ChangesArgs, NAME};
-use crate::bench::daemon::{Daemon, Installation, program, write_with_metrics};
+use crate::bench::daemon::{Daemon, Installation, config_file, program, write_with_metrics};
 use crate::bench::line::Line;
 use crate::bench::process::cpu_seconds;
 use crate::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use untorn_api::metrics::STREAM_COPIED_ROWS;
+use untorn_harness::init::Init;
 use untorn_harness::ports::free_port;
 use untorn_harness::process;
 
@@ -74,6 +75,10 @@ async fn number(session: &BenchSession, query: &str) -> io::Result<f64> {
     session.run(query).await?.map_or(Ok(0.0), |text| text.parse().map_err(io::Error::other))
 }
 
+fn init_options(args: &ChangesArgs) -> &'static [&'static str] {
+    if args.no_event_triggers { &["--no-event-triggers"] } else { &[] }
+}
+
 /// A running installation. Dropping it stops its processes and removes their files.
 pub(super) struct Site {
     // Fields are dropped in order: the daemon before its servers, and those before their directory.
@@ -83,7 +88,7 @@ pub(super) struct Site {
     _lines: Vec<Line>,
     admin: String,
     metrics: String,
-    _dir: ScratchDir,
+    dir: ScratchDir,
 }
 
 impl Site {
@@ -116,7 +121,7 @@ impl Site {
         }
 
         let mut replica = Node::start(args, &dir, "replica").await?;
-        let options: &[&str] = if args.no_event_triggers { &["--no-event-triggers"] } else { &[] };
+        let options = init_options(args);
         let installation =
             Installation { options, ..Installation::new(NAME, &source_servers, &replica.server) };
         let mut sections = installation.init(&dir.path).await?;
@@ -137,9 +142,28 @@ impl Site {
             .zip(sessions)
             .map(|(server, (sql, statistics))| Node { sql, statistics, server })
             .collect();
-        let site = Self { daemon, sources, replica, _lines: lines, admin, metrics, _dir: dir };
+        let site = Self { daemon, sources, replica, _lines: lines, admin, metrics, dir };
         site.until_followed().await?;
         Ok(site)
+    }
+
+    /// Starts another source, runs `setup` and `untorn init` there, and restarts the daemon.
+    pub(super) async fn add_source(&mut self, args: &ChangesArgs, setup: &str) -> io::Result<()> {
+        let node = Node::start(args, &self.dir, &format!("source-{}", self.sources.len())).await?;
+        node.sql.run(setup).await?;
+
+        let init = Init {
+            program: program()?,
+            pg_bin: &args.pg_bin,
+            sources: vec![format!("added={}", node.server.url("postgres"))],
+            replica: Some(self.replica.server.url(NAME)),
+            options: &[&["--yes", "--prefix", NAME], init_options(args)].concat(),
+        };
+        self.daemon.stop()?;
+        run(init.command(&config_file(NAME, &self.dir.path))).await?;
+        self.sources.push(node);
+        self.daemon = Daemon::start(NAME, &self.dir.path)?;
+        Ok(())
     }
 
     /// Waits until the replica shows all that the sources have committed, including their copies.
@@ -188,6 +212,10 @@ impl Site {
     pub(super) fn cpu_seconds(&self) -> f64 {
         let servers = self.sources.iter().chain([&self.replica]).map(|node| node.server.pid());
         servers.chain([self.daemon.pid()]).map(cpu_seconds).sum()
+    }
+
+    pub(super) fn daemon_cpu_seconds(&self) -> f64 {
+        cpu_seconds(self.daemon.pid())
     }
 
     /// Returns the sum of a counter over the sources.
