@@ -6,6 +6,7 @@ use serde_json::Value;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Output};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use untorn_harness::process::{Process, without_user_settings};
@@ -24,6 +25,8 @@ pub struct Daemon {
     command: &'static str,
     program: PathBuf,
     process: Option<Process>,
+    forbids_warnings: bool,
+    expected_warnings: Mutex<Vec<String>>,
 }
 
 /// Returns a source tablet's configuration section. The slot has the tablet's name, with
@@ -111,6 +114,8 @@ impl Daemon {
             command,
             program: binary_path(),
             process: None,
+            forbids_warnings: false,
+            expected_warnings: Mutex::default(),
         };
         daemon.configure(sections);
         daemon
@@ -271,6 +276,25 @@ impl Daemon {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
+    /// Makes the test fail if the log has an unexpected warning or error when this is dropped. It
+    /// must be dropped before its servers, because it would warn of their end.
+    pub fn forbid_warnings(&mut self) {
+        self.forbids_warnings = true;
+    }
+
+    /// Allows the warnings and errors that contain this phrase, in the whole log. The empty phrase
+    /// allows all.
+    pub fn expect_warning(&self, phrase: &str) {
+        self.expected_warnings.lock().unwrap().push(phrase.to_owned());
+    }
+
+    /// Returns the warnings and errors that have been logged so far, except the expected ones.
+    pub fn unexpected_warnings(&self) -> Vec<String> {
+        let log = self.log();
+        let expected = self.expected_warnings.lock().unwrap();
+        crate::warnings::unexpected(&log, &expected).into_iter().map(str::to_owned).collect()
+    }
+
     pub fn admin_port(&self) -> u16 {
         self.admin
     }
@@ -405,6 +429,9 @@ impl Drop for Daemon {
         if std::thread::panicking() {
             // The log is deleted with the directory, so a failing test prints it now.
             eprintln!("untorn {}:\n{}", self.command, self.log());
+        } else if self.forbids_warnings {
+            let warnings = self.unexpected_warnings().join("\n");
+            assert!(warnings.is_empty(), "unexpected warnings:\n{warnings}\n\n{}", self.log());
         }
     }
 }
@@ -444,8 +471,12 @@ pub fn isolate_in(command: &mut Command, dir: &Path) {
     }
 }
 
-/// Returns the path of the `untorn` binary in the running program's target directory.
+/// Returns the path of the `untorn` binary in the running program's target directory, unless
+/// `UNTORN_TEST_PROGRAM` has the absolute path of another build. Its file name must be `untorn`.
 pub fn binary_path() -> PathBuf {
+    if let Some(program) = std::env::var_os("UNTORN_TEST_PROGRAM") {
+        return program.into();
+    }
     // Tests are in `target/PROFILE/deps`, and the laboratory is in `target/PROFILE/examples`.
     let program = std::env::current_exe().expect("could not find the test program's path");
     program.ancestors().nth(2).expect("the target directory").join("untorn")

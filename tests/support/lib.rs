@@ -36,6 +36,7 @@ pub mod small_disk;
 pub mod sql_file;
 pub mod tables;
 pub mod upstream;
+pub mod warnings;
 
 /// Returns the root directory of the repository.
 pub fn repository() -> &'static std::path::Path {

@@ -202,13 +202,23 @@ impl Postgres {
 
     /// Replaces this cluster, which must be shut down, with the result of pg_upgrade. In version 15
     /// the slots are lost.
-    pub fn upgrade(&self) {
+    pub fn upgrade(&mut self) {
+        self.upgrade_to(self.pg_bin.clone());
+    }
+
+    /// Like [`Self::upgrade`], to the version of the programs in `pg_bin`.
+    pub fn upgrade_to(&mut self, pg_bin: PathBuf) {
         assert!(self.server.is_none(), "the server must be shut down");
         let old = self.dir.path().join("data");
         let new = self.dir.path().join("new");
-        server::initdb(&self.pg_bin, &new).unwrap();
-        let mut upgrade = as_server(Command::new(self.pg_bin.join("pg_upgrade")));
-        upgrade.arg("-b").arg(&self.pg_bin).arg("-B").arg(&self.pg_bin).args([
+        server::initdb(&pg_bin, &new).unwrap();
+        // Version 18 enables checksums by default, and both clusters must have the same setting.
+        if major_version(&self.pg_bin) < 18 && major_version(&pg_bin) >= 18 {
+            let mut checksums = as_server(Command::new(pg_bin.join("pg_checksums")));
+            run(checksums.args(["--disable", "--no-sync"]).arg(&new));
+        }
+        let mut upgrade = as_server(Command::new(pg_bin.join("pg_upgrade")));
+        upgrade.arg("-b").arg(&self.pg_bin).arg("-B").arg(&pg_bin).args([
             "-U",
             "postgres",
             "--no-sync",
@@ -217,7 +227,14 @@ impl Postgres {
         let settings: Vec<String> =
             self.settings.iter().map(|setting| format!("-c {setting}")).collect();
         upgrade.arg("-o").arg(settings.join(" "));
-        run(upgrade.current_dir(self.dir.path()).stdout(Stdio::null()));
+        let output = upgrade.current_dir(self.dir.path()).output().unwrap();
+        if !output.status.success() {
+            // The cause is only in log files, which are removed with the directory.
+            let mut errors = Command::new("grep");
+            errors.args(["-rh", "-A5", "ERROR"]).arg(new.join("pg_upgrade_output.d"));
+            panic!("pg_upgrade: {output:?}\n{}", process::run(&mut errors).unwrap_or_default());
+        }
+        self.pg_bin = pg_bin;
         std::fs::remove_dir_all(&old)
             .and_then(|()| std::fs::rename(&new, &old))
             .expect("could not replace the old directory");
@@ -287,6 +304,14 @@ impl Postgres {
     /// Shuts the server down, its sessions with it.
     pub fn stop(&mut self) {
         self.server.take().expect("the server should be running").stop().unwrap();
+    }
+
+    /// Like [`Self::stop`], but fails instead of hanging if a session prevents the shutdown.
+    pub fn stop_or_fail(&mut self) {
+        let mut pg_ctl = as_server(Command::new(self.pg_bin.join("pg_ctl")));
+        pg_ctl.args(["stop", "--mode=fast", &format!("--timeout={}", WAIT_TIMEOUT.as_secs())]);
+        run(pg_ctl.arg("-D").arg(self.dir.path().join("data")));
+        self.stop();
     }
 
     /// Shuts the server down, and copies its data directory for [`Self::start_copy`].
@@ -503,9 +528,11 @@ fn template(pg_bin: &Path) -> PathBuf {
 
 /// Returns the directory of the programs that sources run, and all servers that are not replicas.
 pub fn source_programs() -> PathBuf {
-    if let Some(dir) = std::env::var_os("UNTORN_TEST_PG") {
-        return dir.into();
-    }
+    std::env::var_os("UNTORN_TEST_PG").map_or_else(default_programs, PathBuf::from)
+}
+
+/// Returns the directory of the programs of version 15, whichever versions are being tested.
+pub fn default_programs() -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let debian = PathBuf::from("/usr/lib/postgresql/15/bin");
     let mut dirs = std::iter::once(debian).chain(std::env::split_paths(&path));
