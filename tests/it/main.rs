@@ -124,5 +124,6 @@ mod sql_file;
 mod standby;
 mod switchover;
 mod tls;
+mod unattended;
 mod uninstall;
 mod way_back;

@@ -340,6 +340,11 @@ impl Postgres {
         }
     }
 
+    /// Returns the directory of the programs of this server's version.
+    pub fn programs(&self) -> &Path {
+        &self.pg_bin
+    }
+
     /// The port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
