@@ -1,6 +1,6 @@
 //! `replica.staging_limit` protects the replica's disk, but never keeps a transaction from arriving.
 
-use super::site::{Site, mentions, number};
+use super::site::{Site, number};
 use serde_json::Value;
 use untorn_support::postgres::execute;
 
@@ -39,7 +39,7 @@ async fn it_pauses_the_stream_ahead_and_lets_larger_transactions_pass() {
     for _ in 0..BACKLOG_BYTES / VALUE_BYTES {
         execute(&ahead, &format!("UPDATE t SET body = incompressible({VALUE_BYTES})")).await;
     }
-    let is_pause = |one: &Value| mentions(one, "staging_limit") && one["streams"][0] == "shard-a";
+    let is_pause = |one: &Value| one["kind"] == "back-pressure" && one["streams"][0] == "shard-a";
     let pause = site.until_problem("the stream is paused", is_pause).await;
     assert_eq!(pause["needs_operator"], false, "{pause:#}");
 
