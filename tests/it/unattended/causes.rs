@@ -12,14 +12,16 @@ async fn the_rejected_row_of_a_large_transaction_is_named() {
     site.replica.until_rows("SELECT 1 FROM pg_constraint WHERE conname = 't_mail_key'").await;
     site.replica.execute("ALTER TABLE t ADD CONSTRAINT not_negative CHECK (n >= 0)").await;
 
-    // Row 700001 is valid only after the DELETE, which is many batches before it.
+    // Row 700001 is valid only after the DELETE, which is in an earlier batch.
     let transaction = "DELETE FROM t;
-        INSERT INTO t SELECT n, n, 0, repeat('x', 1000) FROM generate_series(2, 10000) n;
+        INSERT INTO t SELECT n, n, 0, repeat('x', 100000) FROM generate_series(2, 100) n;
         INSERT INTO t VALUES (700001, 'reused', 0), (700002, 'new', -1)";
     site.sources[0].execute(transaction).await;
     let names_a_row = |one: &Value| one["kind"] == "row-refused" && mentions(one, "70000");
     let problem = site.until_problem("a row is named", names_a_row).await;
     assert!(mentions(&problem, "700002") && mentions(&problem, "not_negative"), "{problem:#}");
+    // untorn may react to a wrongly blamed row by dropping a constraint, which hides the mistake.
+    assert!(!site.daemon.log().contains("700001"), "the valid row was blamed first");
     assert_eq!(problem["needs_operator"], true, "{problem:#}");
 
     site.replica.execute("ALTER TABLE t DROP CONSTRAINT not_negative").await;
