@@ -1,5 +1,5 @@
-//! Dumps a database as "Backups" in `docs/concepts/application-impact.md` describes, and restores it
-//! on a server that untorn has never seen.
+//! Dumps a database as "Backups" in `docs/concepts/application-impact.md` describes, and restores
+//! it on a server that untorn has never seen.
 
 use super::site::application;
 use std::collections::BTreeSet;

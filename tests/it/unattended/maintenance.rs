@@ -75,7 +75,7 @@ async fn the_replica_stays_current_while_recopy_reads_a_valid_table() {
     site.launch();
     let unthrottled = site.daemon.sections();
 
-    // At this rate, the first shard's copy lasts longer than the test may. The second's ends at once.
+    // At this rate, the first shard's copy outlasts the test. The second shard's ends at once.
     site.stop();
     site.daemon.add_keys("source", "copy_rate = '4KiB'");
     site.launch();

@@ -33,7 +33,8 @@ from_keys = ['200000']
 
 /// The first changes only the catalog. The new key and the new values of the others need copies.
 const MIGRATIONS: [&str; 3] = [
-    "ALTER TABLE orders RENAME note TO remark; ALTER TABLE orders ADD state varchar(9) DEFAULT 'new'",
+    "ALTER TABLE orders RENAME note TO remark;
+     ALTER TABLE orders ADD state varchar(9) DEFAULT 'new'",
     "CREATE TABLE refunds (id int PRIMARY KEY REFERENCES orders); CREATE INDEX ON orders (state);
      INSERT INTO refunds SELECT min(id) FROM orders; ALTER TABLE visits ADD PRIMARY KEY (id);
      ALTER TABLE orders DROP remark",

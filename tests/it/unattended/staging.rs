@@ -1,6 +1,6 @@
-//! `replica.staging_limit` protects the replica's disk, but never keeps a transaction from arriving.
+//! `replica.staging_limit` protects the replica's disk, but lets every transaction arrive.
 
-use super::site::{Site, number};
+use super::site::{Site, mentions, number};
 use serde_json::Value;
 use untorn_support::postgres::execute;
 
@@ -12,7 +12,8 @@ const BACKLOG_BYTES: usize = 24 << 20;
 
 const SCHEMA: &str = "CREATE TABLE t (id int PRIMARY KEY, body bytea);
     CREATE FUNCTION incompressible(bytes int) RETURNS bytea
-    RETURN (SELECT string_agg(sha512(float8send(random())), '') FROM generate_series(1, bytes / 64))";
+    RETURN (SELECT string_agg(sha512(float8send(random())), '')
+        FROM generate_series(1, bytes / 64))";
 
 /// Returns a statement that inserts three times the limit.
 fn large_insert(first_id: usize) -> String {
@@ -39,7 +40,7 @@ async fn it_pauses_the_stream_ahead_and_lets_larger_transactions_pass() {
     for _ in 0..BACKLOG_BYTES / VALUE_BYTES {
         execute(&ahead, &format!("UPDATE t SET body = incompressible({VALUE_BYTES})")).await;
     }
-    let is_pause = |one: &Value| one["kind"] == "back-pressure" && one["streams"][0] == "shard-a";
+    let is_pause = |one: &Value| mentions(one, "staging_limit") && one["streams"][0] == "shard-a";
     let pause = site.until_problem("the stream is paused", is_pause).await;
     assert_eq!(pause["needs_operator"], false, "{pause:#}");
 
