@@ -9,6 +9,7 @@ mod kill;
 mod life;
 mod network;
 mod oracle;
+mod outages;
 mod power;
 mod schemas;
 mod syscalls;
@@ -28,6 +29,7 @@ const CAMPAIGNS: &[Campaign] = &[
     ("kill", kill::run),
     ("life", life::run),
     ("network", network::run),
+    ("outages", outages::run),
     ("power", power::run),
     ("schemas", schemas::run),
     ("twin", twin::run),
