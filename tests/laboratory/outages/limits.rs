@@ -2,15 +2,12 @@
 //!
 //! Those on retries and warnings grow with the time, so that a slow machine cannot exceed them.
 
-use super::load::FLOOD_BYTES;
+use super::load::{DOCUMENT_BYTES, LATE_DOCUMENTS};
 use super::plan::{Kind, Target};
 use super::world::World;
-use untorn_support::postgres::Postgres;
 
 /// The value of `replica.staging_limit`.
 pub const STAGING_LIMIT: &str = "2MiB";
-/// This leaves room for batches in flight, but not for all that even one source writes.
-const STAGED_BYTES_MAX: u64 = FLOOD_BYTES as u64 * 3 / 4;
 /// Each fault and each restart may cause a few different warnings.
 const WARNINGS_PER_EVENT: u64 = 15;
 const SECONDS_PER_SUMMARY: u64 = 5;
@@ -18,22 +15,40 @@ const SECONDS_PER_SUMMARY: u64 = 5;
 const FAILED_LOGINS_PER_START: u64 = 30;
 const FAILED_LOGINS_PER_SECOND: u64 = 1;
 
-/// Returns the size of the database that has the transaction log and the staged rows.
-pub async fn log_bytes(replica: &Postgres) -> u64 {
-    replica.execute("SELECT pg_database_size('untorn_log')").await[0].parse().unwrap()
+/// The bytes that are staged at one time.
+pub struct Staged {
+    reported: u64,
+    /// The size of the database that has the log and the staged rows, if its server can tell.
+    stored: Option<u64>,
 }
 
-/// Checks the staged bytes at the end of the faults, given the earlier result of [`log_bytes`].
-pub async fn check_staged_bytes(world: &mut World, log_bytes_before: u64) {
+impl Staged {
+    pub async fn measure(world: &mut World) -> Self {
+        let reported = world.observe().metric("untorn_provisional_records_bytes") as u64;
+        let mut stored = None;
+        if !world.plan.fault_of(Target::Replica).is_some_and(Kind::stops_application) {
+            let rows = world.replica.execute("SELECT pg_database_size('untorn_log')").await;
+            stored = Some(rows[0].parse().unwrap());
+        }
+        world.note(&format!("{reported} bytes are staged"));
+        Self { reported, stored }
+    }
+}
+
+/// Checks that the late documents were not staged. How many of the early ones were depends on how
+/// soon untorn has noticed the faults, and so on the machine's speed.
+pub async fn check_staging_has_leveled_off(world: &mut World, before: Staged) {
     // While rows are being applied, the streams are awaited, and the limit does not pause them.
     if !world.plan.stops_replication() {
         return;
     }
-    let staged = world.observe().metric("untorn_provisional_records_bytes");
-    require_at_most(world, "staged bytes", staged as u64, STAGED_BYTES_MAX);
-    if !world.plan.fault_of(Target::Replica).is_some_and(Kind::stops_application) {
-        let growth = log_bytes(&world.replica).await.saturating_sub(log_bytes_before);
-        require_at_most(world, "new bytes in the log's database", growth, STAGED_BYTES_MAX);
+    let allowed = (LATE_DOCUMENTS.len() * DOCUMENT_BYTES / 2) as u64;
+    let now = Staged::measure(world).await;
+    let growth = now.reported.saturating_sub(before.reported);
+    require_at_most(world, "more staged bytes", growth, allowed);
+    if let Some((now, before)) = now.stored.zip(before.stored) {
+        let growth = now.saturating_sub(before);
+        require_at_most(world, "more bytes in the log's database", growth, allowed);
     }
 }
 

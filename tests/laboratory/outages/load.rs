@@ -7,6 +7,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
@@ -17,9 +18,12 @@ use untorn_support::daemon::WAIT_TIMEOUT;
 use untorn_support::postgres::{Postgres, execute};
 
 const TRANSFER_INTERVAL: Duration = Duration::from_millis(250);
-/// What each source writes during an outage. It exceeds a stream's queues and socket buffers.
-pub const FLOOD_BYTES: usize = 16 << 20;
-const DOCUMENT_BYTES: usize = 64 << 10;
+pub const DOCUMENT_BYTES: usize = 64 << 10;
+/// The numbers of the documents that each source writes first. They far exceed the staging limit.
+pub const EARLY_DOCUMENTS: Range<usize> = 0..160;
+/// Those that it writes once untorn has noticed the faults. Together, they exceed a stream's queues
+/// and socket buffers.
+pub const LATE_DOCUMENTS: Range<usize> = 160..256;
 /// Some queues count batches instead of bytes, and the pause makes each document a batch.
 const DOCUMENT_INTERVAL: Duration = Duration::from_millis(30);
 
@@ -123,11 +127,11 @@ async fn work(
     transfers
 }
 
-/// Writes [`FLOOD_BYTES`] to the source with this index, in small transactions.
-pub async fn flood(source: usize, session: Client) {
+/// Writes documents to the source with this index, each in its own transaction.
+pub async fn flood(source: usize, session: Client, documents: Range<usize>) {
     let mut pace = interval(DOCUMENT_INTERVAL);
-    let first = source * IDS_PER_SOURCE;
-    for id in first..first + FLOOD_BYTES / DOCUMENT_BYTES {
+    for number in documents {
+        let id = source * IDS_PER_SOURCE + number;
         // Staged rows are compressed, so the text is noise. Each digest gives 86 characters.
         let insert = format!(
             "INSERT INTO documents

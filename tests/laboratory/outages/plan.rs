@@ -101,13 +101,14 @@ impl Fault {
     /// Whether no transfer can become visible for as long as the fault lasts.
     pub fn stops_replication(self) -> bool {
         match self.kind {
-            Kind::Down | Kind::Crashed | Kind::Frozen | Kind::Blackhole | Kind::WrongPassword => {
-                true
-            }
-            // untorn only reads a source, and walsenders have connection slots of their own.
-            Kind::DiskFull | Kind::ReadOnly | Kind::TooManyConnections => {
-                self.target == Target::Replica
-            }
+            Kind::Down
+            | Kind::Crashed
+            | Kind::Frozen
+            | Kind::Blackhole
+            | Kind::WrongPassword
+            | Kind::TooManyConnections => true,
+            // untorn only reads a source.
+            Kind::DiskFull | Kind::ReadOnly => self.target == Target::Replica,
             Kind::LostConnections | Kind::Starved | Kind::StarvedDaemon => false,
         }
     }

@@ -6,6 +6,7 @@ use super::plan::{Kind, Migration, Plan, Target};
 use super::world::{POLL_INTERVAL, World};
 use super::{Outcome, limits, schema, server};
 use futures::future::join_all;
+use std::ops::Range;
 use std::time::Instant;
 use tokio::task::JoinSet;
 use tokio_postgres::Client;
@@ -22,17 +23,18 @@ pub async fn play(plan: Plan, options: Options) -> Outcome {
     let load = Load::start(&world.sources, world.plan.seed).await;
     until_visible(&mut world, 1).await;
 
-    let log_bytes = limits::log_bytes(&world.replica).await;
     let began_at = Instant::now();
     begin_outage(&mut world, &load).await;
-    fill_queues(&mut world).await;
+    fill_queues(&mut world, load::EARLY_DOCUMENTS).await;
     until_diagnosed(&mut world).await;
+    let staged = limits::Staged::measure(&mut world).await;
+    fill_queues(&mut world, load::LATE_DOCUMENTS).await;
     restart_healthy_sources(&mut world, &load).await;
     if let Some(signal) = world.plan.restart_signal {
         restart_daemon(&mut world, signal).await;
         until_diagnosed(&mut world).await;
     }
-    limits::check_staged_bytes(&mut world, log_bytes).await;
+    limits::check_staging_has_leveled_off(&mut world, staged).await;
 
     end_outage(&mut world, &load).await;
     until_recovered(&mut world, load).await;
@@ -84,11 +86,11 @@ async fn continue_application(plan: &Plan, source: usize, session: &Client) {
     }
 }
 
-async fn fill_queues(world: &mut World) {
+async fn fill_queues(world: &mut World, documents: Range<usize>) {
     let mut floods = JoinSet::new();
     for (index, source) in world.sources.iter().enumerate() {
         if world.plan.is_writable(index) {
-            floods.spawn(load::flood(index, source.connect().await));
+            floods.spawn(load::flood(index, source.connect().await, documents.clone()));
         }
     }
     while !floods.is_empty() {
@@ -100,9 +102,18 @@ async fn fill_queues(world: &mut World) {
     world.note("the sources have written their documents");
 }
 
+/// Whether readers must see new transfers during faults that do not stop replication. A migration
+/// holds them until the whole backlog is applied, which takes too long for a starved process.
+fn must_advance(plan: &Plan) -> bool {
+    plan.migration.is_none() && (0..plan.sources).all(|source| plan.is_writable(source))
+}
+
 async fn until_diagnosed(world: &mut World) {
     if world.plan.stops_replication() {
         world.until("the data's age has grown", |_, seen| seen.is_older_than(STALE_SECONDS)).await;
+    } else if must_advance(&world.plan) {
+        let visible = world.readers.findings().transfers as u64;
+        until_visible(world, visible + 1).await;
     }
     world.until("the faults are named", |world, seen| seen.names_faults(&world.plan)).await;
     world.note_operator_view();

@@ -16,6 +16,8 @@ use untorn_support::postgres::Postgres;
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of log lines that are printed with a failure.
 const LOG_LINES: usize = 25;
+/// A connection that never logs in delays a shutdown until this timeout, which would hide it.
+const SOURCE_SETTINGS: [&str; 1] = ["authentication_timeout=600s"];
 
 // Fields are dropped in this order, because a suspended server could not be shut down.
 pub struct World {
@@ -38,7 +40,7 @@ impl World {
     pub async fn start(plan: Plan, options: Options) -> Self {
         let mut sources = Vec::new();
         for index in 0..plan.sources {
-            let source = Postgres::start().await;
+            let source = Postgres::start_with(&SOURCE_SETTINGS).await;
             source.execute(&schema::source(index)).await;
             sources.push(source);
         }
