@@ -11,8 +11,8 @@ pub type Verdict = Result<(), String>;
 /// The kinds of problem that blame a server.
 const UNAVAILABLE: [&str; 3] = ["source-unavailable", "replica-unavailable", "log-unavailable"];
 /// These alerts would send an operator in the wrong direction during any of the faults.
-const MISLEADING_ALERTS: [&str; 3] =
-    ["UntornAbsent", "UntornLogUnavailable", "UntornStreamStopped"];
+const MISLEADING_ALERTS: [&str; 4] =
+    ["UntornAbsent", "UntornLogUnavailable", "UntornReplicaDiffers", "UntornStreamStopped"];
 
 /// Returns the states that are right for a server during the outage.
 fn right_states(plan: &Plan, server: Target) -> &'static [&'static str] {

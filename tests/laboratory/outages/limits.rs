@@ -13,7 +13,8 @@ const WARNINGS_PER_EVENT: u64 = 15;
 const SECONDS_PER_SUMMARY: u64 = 5;
 /// Each of a daemon's sessions may retry a few times before it has backed off.
 const FAILED_LOGINS_PER_START: u64 = 30;
-const FAILED_LOGINS_PER_SECOND: u64 = 1;
+/// At a full server, untorn tries each database once a second, and a stream retries on its own.
+const FAILED_LOGINS_PER_SECOND: u64 = 3;
 
 /// The bytes that are staged at one time.
 pub struct Staged {
