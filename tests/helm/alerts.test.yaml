@@ -404,6 +404,59 @@ tests:
               description: >-
                 Nothing becomes visible until it responds again. `untorn status` prints the cause.
 
+  - name: the log's server fails, at first together with the replica
+    interval: 1m
+    input_series:
+      - series: untorn_server_problems{kind="log-unavailable", server="log"}
+        values: 1x20
+      - series: untorn_server_problems{kind="replica-unavailable", server="r"}
+        values: 1x5 stale
+    alert_rule_test:
+      - { eval_time: 5m, alertname: UntornLogUnavailable, exp_alerts: [] }
+      - eval_time: 10m
+        alertname: UntornLogUnavailable
+        exp_alerts:
+          - exp_labels: { severity: critical, kind: log-unavailable, server: log }
+            exp_annotations:
+              summary: The transaction log accepts no writes
+              description: >-
+                Nothing becomes visible until it does. `untorn status` prints the cause.
+
+  - name: a stream stalls
+    interval: 1m
+    input_series:
+      - series: untorn_server_problems{kind="stalled", server="a"}
+        values: _ _ 1x20
+    alert_rule_test:
+      - { eval_time: 3m, alertname: UntornStreamStalled, exp_alerts: [] }
+      - eval_time: 5m
+        alertname: UntornStreamStalled
+        exp_alerts:
+          - exp_labels: { severity: critical, kind: stalled, server: a }
+            exp_annotations:
+              summary: Stream a makes no progress
+              description: >-
+                Its server has changes that do not arrive. `untorn status` says what to check.
+
+  - name: tables stay unchecked during an outage, and after it
+    interval: 1m
+    input_series:
+      - series: untorn_tables{stream="shard-a",state="unchecked"}
+        values: 9x20
+      - series: untorn_problems{kind="replica-unavailable"}
+        values: 1x10 0x10
+    alert_rule_test:
+      - { eval_time: 10m, alertname: UntornReplicaDiffers, exp_alerts: [] }
+      - eval_time: 18m
+        alertname: UntornReplicaDiffers
+        exp_alerts:
+          - exp_labels: { severity: critical, stream: shard-a }
+            exp_annotations:
+              summary: Tables from shard-a may differ from their source
+              description: >-
+                Other tables are still replicated. `untorn status` lists the tables, the cause and
+                the fix.
+
   - name: a table loses its replica identity
     interval: 1m
     input_series:

@@ -244,6 +244,7 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         .until_at_most(
             when,
             &[
+                ("Data age", 30.0),
                 ("Safe time lag", 3.0),
                 ("Safe time held back by", 1.0),
                 ("Streams stopped", 0.0),
@@ -343,6 +344,7 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
         .until_above(
             when,
             &[
+                ("Data age", 4.0),
                 ("Safe time lag", 4.0),
                 ("Safe time and stream lag", 4.0),
                 ("Lag", 4.0),

@@ -214,3 +214,38 @@ impl State {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_partials(count: usize) -> Incidents {
+        let mut incidents = Incidents::default();
+        for number in 0..count {
+            incidents.record_partial(number.to_string(), String::new());
+        }
+        incidents
+    }
+
+    #[test]
+    fn partial_transactions_are_accepted_in_any_order() {
+        for order in [["0", "1", "2"], ["2", "1", "0"], ["1", "2", "0"]] {
+            let mut incidents = with_partials(3);
+            let mut left = vec!["2", "1", "0"];
+            for accepted in order {
+                incidents.accept_partial(accepted);
+                left.retain(|name| *name != accepted);
+                assert_eq!(Vec::from_iter(incidents.partials().map(|(name, _)| name)), left);
+            }
+            assert_eq!(incidents, Incidents::default());
+        }
+    }
+
+    #[test]
+    fn the_oldest_partial_transactions_are_only_counted() {
+        let mut incidents = with_partials(PARTIALS_NAMED_MAX + 5);
+        assert_eq!(incidents.partials().count(), PARTIALS_NAMED_MAX);
+        incidents.accept_partial("5");
+        assert_eq!(incidents.partial.unwrap().count, PARTIALS_NAMED_MAX as u64 + 4);
+    }
+}
