@@ -5,8 +5,9 @@
 //! All triggers call one function. Writes are allowed again by replacing that function's body,
 //! because dropping the triggers would have to wait for every reader.
 //!
-//! A dump without the schema `untorn` contains the triggers. So the function has a schema of its
-//! own, and accepts writes wherever such a dump is restored.
+//! A dump without the schema `untorn` contains the triggers. So they call an *outer* function, which
+//! has a schema of its own. It rejects writes only if the *inner* function `untorn.guard()` does too.
+//! A restored dump thus accepts writes, and so does a replica that version 0.3.0 has promoted.
 
 use super::begin_before_promotion;
 use crate::error::sql_state;
@@ -17,17 +18,15 @@ use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_pg_client::{Failure, Sql, literal, quote};
 
-/// The function's schema. No version of untorn replicates a schema with this prefix. A role that
-/// may not create it keeps the function in the schema `untorn`, as version 0.3.0 did.
+/// The outer function's schema. No version of untorn replicates a schema with this prefix. If the
+/// role may not create it, the triggers call the inner function.
 const SCHEMA: &str = "untorn_notes_guard";
 
-/// The function's body while writes are rejected.
-const REJECT: &str = "BEGIN
-    IF pg_catalog.to_regnamespace('untorn') IS NULL THEN RETURN NULL; END IF;
-    RAISE read_only_sql_transaction USING
+/// The inner function's body while writes are rejected.
+const REJECT: &str = "BEGIN RAISE read_only_sql_transaction USING
     MESSAGE = pg_catalog.format('table %I is a replica', TG_TABLE_NAME),
     HINT = 'Write to its source, or run untorn promote.'; END";
-/// The function's body while writes are accepted.
+/// The body of both functions while writes are accepted.
 const ACCEPT: &str = "BEGIN RETURN NULL; END";
 
 /// Selects the tables that lack the trigger, among the tables $1 and their partition trees. It
@@ -41,57 +40,86 @@ pub(super) enum Writes {
     Accepted,
 }
 
-/// The triggers' function, as the catalog shows it.
-struct Function {
-    /// `None` if the function does not exist. There are no triggers then, and writes are accepted.
-    schema: Option<String>,
-    body: String,
+impl Writes {
+    fn inner_body(self) -> &'static str {
+        match self {
+            Self::Rejected => REJECT,
+            Self::Accepted => ACCEPT,
+        }
+    }
+
+    fn outer_body(self) -> String {
+        // A snapshot from before the switch sees no rejecting function, and must not write either.
+        match self {
+            Self::Rejected => format!(
+                "BEGIN IF ARRAY(SELECT nspname FROM pg_catalog.pg_proc
+    JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace
+    WHERE proname = 'guard' AND nspname IN ('untorn', '{SCHEMA}') AND prosrc <> '{ACCEPT}'
+) = '{{{SCHEMA}}}' THEN RETURN NULL; END IF; {REJECT}; END"
+            ),
+            Self::Accepted => ACCEPT.to_owned(),
+        }
+    }
+}
+
+/// The functions, as the catalog shows them.
+struct Functions {
+    /// `None` if the function does not exist. Writes are accepted then.
+    inner_body: Option<String>,
+    outer_body: Option<String>,
     may_create_schema: bool,
 }
 
-impl Function {
+impl Functions {
     async fn read(sql: &Sql) -> Result<Self, Failure> {
         let rows = sql.query_cached(include_str!("guard_function.sql"), &[&SCHEMA]).await?;
         let row = rows.first().ok_or_else(|| Failure::connection("the server returned no row"))?;
-        let body: Option<&str> = row.try_get("body")?;
         Ok(Self {
-            schema: row.try_get("schema")?,
-            body: body.unwrap_or(ACCEPT).to_owned(),
+            inner_body: row.try_get("inner_body")?,
+            outer_body: row.try_get("outer_body")?,
             may_create_schema: row.try_get("may_create_schema")?,
         })
     }
 
-    fn schema(&self) -> &str {
-        self.schema.as_deref().unwrap_or("untorn")
+    /// Whether the triggers treat writes this way.
+    fn make(&self, writes: Writes) -> bool {
+        self.inner_body.as_deref().unwrap_or(ACCEPT) == writes.inner_body()
+            && self.outer_body.as_ref().is_none_or(|body| *body == writes.outer_body())
     }
 }
 
 pub(super) async fn rejects_writes(sql: &Sql) -> Result<bool, Failure> {
-    Ok(Function::read(sql).await?.body != ACCEPT)
+    Ok(Functions::read(sql).await?.inner_body.is_some_and(|body| body != ACCEPT))
 }
 
 /// Returns the statement that makes the triggers reject or accept writes, or `None` if they already
 /// do.
 pub(super) async fn switch_sql(sql: &mut Sql, writes: Writes) -> Result<Option<String>, Failure> {
-    let body = match writes {
-        Writes::Rejected => REJECT,
-        Writes::Accepted => ACCEPT,
-    };
-    let function = Function::read(sql).await?;
-    if function.body == body {
+    let functions = Functions::read(sql).await?;
+    let lacks_outer = functions.may_create_schema && functions.inner_body.is_some();
+    if functions.make(writes) && !lacks_outer {
         return Ok(None);
     }
-    let schema = function.schema();
-    let mut statements = format!(
-        "CREATE OR REPLACE FUNCTION {schema}.guard() RETURNS trigger LANGUAGE plpgsql AS {}",
-        literal(body)
-    );
-    if function.may_create_schema {
-        statements += &format!(
-            "; CREATE SCHEMA {SCHEMA}; ALTER FUNCTION {schema}.guard() SET SCHEMA {SCHEMA}"
-        );
+    let define = |schema: &str, body: &str| {
+        let body = literal(body);
+        format!(
+            "CREATE OR REPLACE FUNCTION {schema}.guard() RETURNS trigger LANGUAGE plpgsql AS {body}"
+        )
+    };
+
+    let mut statements = Vec::new();
+    if functions.may_create_schema {
+        statements.push(format!("CREATE SCHEMA {SCHEMA}"));
     }
-    Ok(Some(statements))
+    if lacks_outer {
+        // The existing triggers follow their function.
+        statements.push(format!("ALTER FUNCTION untorn.guard() SET SCHEMA {SCHEMA}"));
+    }
+    if functions.may_create_schema || functions.outer_body.is_some() {
+        statements.push(define(SCHEMA, &writes.outer_body()));
+    }
+    statements.push(define("untorn", writes.inner_body()));
+    Ok(Some(statements.join("; ")))
 }
 
 impl CatalogWatch {
@@ -145,15 +173,15 @@ pub(super) async fn create_triggers(sql: &mut Sql, tables: &[u32]) -> Result<Vec
         return Ok(denied);
     }
     sql.adapt_to_citus().await?;
-    let function = Function::read(sql).await?;
-    let schema = function.schema();
+    let schema = if Functions::read(sql).await?.outer_body.is_some() { SCHEMA } else { "untorn" };
 
     for chunk in tables.chunks(GUARDS_PIPELINED) {
         let create = |table| {
             format!(
-            "CREATE TRIGGER untorn_guard BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table}
+                "CREATE OR REPLACE TRIGGER untorn_guard
+             BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table}
              EXECUTE FUNCTION {schema}.guard()"
-        )
+            )
         };
         let statements: Vec<String> = chunk.iter().map(create).collect();
 

@@ -14,5 +14,10 @@ FROM (
     FROM pg_catalog.unnest($1::oid[]) AS t (oid), pg_catalog.pg_partition_ancestors(t.oid)
 ) AS parts
 WHERE NOT EXISTS (
-    SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = part AND tgname = 'untorn_guard'
+    SELECT FROM pg_catalog.pg_trigger
+    JOIN pg_catalog.pg_proc p ON p.oid = tgfoid
+    JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace
+    -- A trigger from a restored dump calls a function that untorn cannot switch.
+    JOIN pg_catalog.pg_namespace own ON own.nspname = 'untorn' AND own.nspowner = n.nspowner
+    WHERE tgrelid = part AND tgname = 'untorn_guard'
 )

@@ -10,6 +10,7 @@ mod maintenance;
 mod outages;
 mod quiet;
 mod readers;
+mod restored;
 mod silent_proxy;
 mod site;
 mod staging;
