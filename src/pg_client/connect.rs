@@ -36,8 +36,8 @@ pub struct Target {
     watcher: Watcher,
     /// Equal for all targets with the same hosts, database and user.
     pub(super) login_key: Arc<str>,
-    /// Whether [`Self::each_host`] has selected one of several hosts.
-    pub(super) is_one_of_several: bool,
+    /// Whether a failed login says nothing about the server, as at one of several hosts.
+    pub(super) is_optional: bool,
 }
 
 /// Why a URL does not give a usable [`Target`].
@@ -84,7 +84,7 @@ impl Target {
         Ok(Self {
             name: name.to_owned(),
             login_key: format!("{login:?}").into(),
-            is_one_of_several: false,
+            is_optional: false,
             require_primary: wants_primary || hosts.len() > 1,
             parameters,
             hosts,
@@ -102,6 +102,13 @@ impl Target {
     #[must_use]
     pub fn on_timeline(self, timeline: Option<crate::timeline::PinnedTimeline>) -> Self {
         Self { timeline, ..self }
+    }
+
+    /// Returns this target for sessions that the caller can do without. If the server refuses them,
+    /// that does not count as an outage.
+    #[must_use]
+    pub fn optional(&self) -> Self {
+        Self { is_optional: true, ..self.clone() }
     }
 
     /// Shares a watcher with another target for the same database and role.
@@ -137,10 +144,10 @@ impl Target {
     pub fn each_host(&self) -> impl Iterator<Item = (String, Self)> {
         self.hosts.iter().map(|host| {
             let hosts = vec![host.clone()];
-            let is_one_of_several = self.hosts.len() > 1;
+            let is_optional = self.hosts.len() > 1;
             (
                 host.to_string(),
-                Self { hosts, is_one_of_several, last_host: Arc::default(), ..self.clone() },
+                Self { hosts, is_optional, last_host: Arc::default(), ..self.clone() },
             )
         })
     }

@@ -34,8 +34,8 @@ pub const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// The pause after a failed login. It doubles up to the maximum.
 pub const LOGIN_PAUSE_FIRST: Duration = Duration::from_millis(250);
 pub const LOGIN_PAUSE_MAX: Duration = Duration::from_secs(4);
-/// The pause between logins at a server that has repeatedly had no free connection.
-pub const LOGIN_PAUSE_CROWDED: Duration = Duration::from_secs(1);
+/// The pause between logins at a server that has repeatedly had no free connection, or is starting.
+pub const LOGIN_PAUSE_BUSY: Duration = Duration::from_secs(1);
 /// How long a server counts as full or read-only after a write has failed. This exceeds the longest
 /// pause before such a write is repeated.
 pub const WRITE_FAULT_EXPIRES: Duration = Duration::from_secs(7);

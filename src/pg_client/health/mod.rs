@@ -17,9 +17,16 @@ use record::Record;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
+use untorn_core::problem::ServerState;
 
 /// The watched records, by `Target::login_key`.
 static RECORDS: Mutex<BTreeMap<Arc<str>, Weak<Mutex<Record>>>> = Mutex::new(BTreeMap::new());
+
+/// Whether a failed login shows that the server is stopped, stopping or starting.
+#[must_use]
+pub fn is_down(login: &Failure) -> bool {
+    fault::of_login(login) == ServerState::Down
+}
 
 /// The record of one user at one database. It is kept while a clone of this handle exists.
 #[derive(Clone)]
@@ -66,15 +73,15 @@ impl LoginHealth {
 #[derive(Clone, Default)]
 pub(crate) struct Reporter {
     record: Weak<Mutex<Record>>,
-    /// Whether a login can fail although the server is healthy: the session is for one of several
-    /// hosts, or is of a kind that has limits of its own.
+    /// Whether a login can fail although the server is healthy: the session is optional, or is of
+    /// a kind that has limits of its own.
     is_inconclusive: bool,
 }
 
 impl Reporter {
     pub(crate) fn of<S: Session>(target: &Target) -> Self {
         let record = RECORDS.lock().get(&target.login_key).cloned().unwrap_or_default();
-        Self { record, is_inconclusive: target.is_one_of_several || !S::IS_ORDINARY }
+        Self { record, is_inconclusive: target.is_optional || !S::IS_ORDINARY }
     }
 
     /// Runs a login and records its result, unless the server has just rejected this password.

@@ -3,7 +3,7 @@
 use super::fault;
 use crate::Failure;
 use crate::limits::{
-    LOGIN_PAUSE_CROWDED, LOGIN_PAUSE_FIRST, LOGIN_PAUSE_MAX, PROBE_AFTER, WRITE_FAULT_EXPIRES,
+    LOGIN_PAUSE_BUSY, LOGIN_PAUSE_FIRST, LOGIN_PAUSE_MAX, PROBE_AFTER, WRITE_FAULT_EXPIRES,
 };
 use std::time::{Duration, Instant};
 use untorn_core::problem::ServerState;
@@ -54,11 +54,14 @@ impl Record {
 
     /// Returns how long after the last failed login no other is attempted.
     fn enforced_pause(&self, password: PasswordHash) -> Option<Duration> {
-        match self.login.as_ref()?.state {
+        let Outage { state, failure, .. } = self.login.as_ref()?;
+        match state {
             ServerState::LoginRejected if password == self.last_password => Some(self.pause),
-            // A single failure may be that of an optional session, which others must not wait for.
-            ServerState::TooManyConnections if self.pause == LOGIN_PAUSE_MAX => {
-                Some(LOGIN_PAUSE_CROWDED)
+            // A server logs each login that it refuses. A single refusal must delay nothing, though.
+            ServerState::TooManyConnections | ServerState::Down
+                if self.pause == LOGIN_PAUSE_MAX && !failure.code.is_empty() =>
+            {
+                Some(LOGIN_PAUSE_BUSY)
             }
             _ => None,
         }

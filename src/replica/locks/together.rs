@@ -26,6 +26,12 @@ const HOLDERS: &str = "
         AND database = (SELECT oid FROM pg_catalog.pg_database
                         WHERE datname = pg_catalog.current_database())";
 
+const FREE_CONNECTIONS: &str = "
+    SELECT pg_catalog.current_setting('max_connections')::int
+        - pg_catalog.current_setting('superuser_reserved_connections')::int
+        - pg_catalog.sum(numbackends)
+    FROM pg_catalog.pg_stat_database";
+
 /// What a migration may change.
 pub(crate) struct Affected<'a> {
     /// The quoted names of objects, or `None` if they are unknown.
@@ -53,10 +59,12 @@ pub(crate) async fn lock_together(
     if relations.len() < 2 {
         return Ok(());
     }
-    // Without a free connection, a table simply has no gate.
+    // The gates leave half of the free connections to users. The remaining tables have no gate.
+    let free: usize = sql.text(FREE_CONNECTIONS).await?.and_then(|it| it.parse().ok()).unwrap_or(0);
+    let target = &target.optional();
     let gated = relations
         .iter()
-        .take(LOCK_GATES_MAX)
+        .take(LOCK_GATES_MAX.min(free / 2))
         .map(|relation| async move { Some((target.sql().await.ok()?, &relation.name)) });
     let gates: Vec<_> = join_all(Vec::from_iter(gated)).await.into_iter().flatten().collect();
 

@@ -29,7 +29,7 @@ use untorn_api::source::SourceError;
 use untorn_core::record::HybridTime;
 use untorn_pg_client::growing_timeout::GrowingTimeout;
 use untorn_pg_client::limits::CONNECTION_DEAD_AFTER;
-use untorn_pg_client::{Failure, Target};
+use untorn_pg_client::{Failure, Target, health};
 
 /// The state shared by a stream, its connection task and its source. All positions are end
 /// positions and only increase.
@@ -450,15 +450,19 @@ impl Feed {
 /// watches through a session of its own. Disconnecting after a fixed time instead would make the
 /// server send a large transaction again and again.
 async fn until_shutdown(target: Target) -> Failure {
-    let mut sql = match target.sql().await {
-        Ok(sql) => sql,
-        Err(failure) => return failure,
-    };
+    let target = target.optional();
     loop {
-        tokio::time::sleep(SHUTDOWN_CHECK_INTERVAL).await;
-        if let Err(failure) = sql.text("SELECT").await {
-            return failure;
+        match target.sql().await {
+            Ok(mut sql) => {
+                while sql.text("SELECT").await.is_ok() {
+                    tokio::time::sleep(SHUTDOWN_CHECK_INTERVAL).await;
+                }
+            }
+            Err(failure) if health::is_down(&failure) => return failure,
+            // A connection limit or a changed password does not affect the stream.
+            Err(_) => {}
         }
+        tokio::time::sleep(SHUTDOWN_CHECK_INTERVAL / 2).await;
     }
 }
 
