@@ -90,7 +90,13 @@ impl Address {
         // An invalid URL has been reported when it was first used.
         let inherited = Parameters::inherited(&self.url, &|name| env::var(name).ok());
         for (name, value) in inherited.unwrap_or_default() {
-            parameters.push(format!("{name}={}", percent_encode(&value)));
+            // untorn's roles authenticate in another way, and may not become another role.
+            let sets_role = ["role=", "session_authorization="].iter().any(|it| value.contains(it));
+            let is_personal =
+                ["require_auth", "sslcertmode"].contains(&name) || name == "options" && sets_role;
+            if !is_personal {
+                parameters.push(format!("{name}={}", percent_encode(&value)));
+            }
         }
 
         let mut separator = '?';

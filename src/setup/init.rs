@@ -200,9 +200,10 @@ impl<'a> Run<'a> {
         for (index, session) in created {
             self.servers.replicas[index].drop_again(session).await?;
         }
+        // Only the plan's obstacles have remedies.
+        let SetupError::Other(obstacles) = error else { return Err(error) };
         Err(SetupError::other(format!(
-            "{error}\nthe replica's database does not exist yet; if a remedy must run in it, \
-             create it first"
+            "{obstacles}\nif a remedy must run in the replica's database, create that database first"
         )))
     }
 
