@@ -242,6 +242,11 @@ impl Inspector {
         self.replica_schema()?.install_progress()
     }
 
+    /// Whether a switchover has promoted the replica, and is about to reverse the direction.
+    pub fn is_reversing(&self) -> bool {
+        self.streams.iter().any(|context| context.is_retired())
+    }
+
     fn replica_schema(&self) -> Option<&dyn ReplicaSchema> {
         self.local_leader.as_ref()?.reader.replica_schema()
     }

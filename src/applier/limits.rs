@@ -236,3 +236,6 @@ pub const PROMOTION_SAFE_TIME_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a table must differ from its source before that is reported, if the schema follows. The
 /// source's catalog is polled meanwhile, which shows whether a migration is due.
 pub const SCHEMA_LAG_REPORTED_AFTER: Duration = Duration::from_millis(PUBLICATION_POLL_MS * 3 / 2);
+
+/// How long after its promotion a switchover may take to restart the daemon in the new direction.
+pub const REVERSAL_EXPECTED: Duration = Duration::from_secs(60);

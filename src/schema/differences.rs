@@ -21,6 +21,7 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use untorn_core::definition::PROVISIONAL_PREFIX;
 use untorn_pg_client::{Failure, Sql, Target, quote};
 
 /// An object that is not the same on all servers.
@@ -162,8 +163,10 @@ fn compare(
         }
         let incomplete = comparer.incomplete_column(id);
         let variants = comparer.variants.get(id);
-        let is_among_sources =
-            variants.is_some_and(|variants| disagreement(id, variants, comparer.sources).is_some());
+        // A provisional index stands in for a key that only some sources have.
+        let is_among_sources = id.name.contains(PROVISIONAL_PREFIX)
+            || variants
+                .is_some_and(|variants| disagreement(id, variants, comparer.sources).is_some());
         let object = id.to_string();
         differences.push(Difference { object, cause, sql, harmless, incomplete, is_among_sources });
     }

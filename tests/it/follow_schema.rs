@@ -75,6 +75,12 @@ impl Site {
         self.daemon.until(phrase, || self.daemon.log().contains(phrase).then_some(())).await;
     }
 
+    /// Waits until the status lists a gap. A difference among the sources is no warning at first.
+    pub async fn until_gap(&self, phrase: &str) {
+        let has_gap = |status: &Value| status["failover"].to_string().contains(phrase);
+        self.daemon.until_status(phrase, has_gap).await;
+    }
+
     pub async fn until_warning(&self, phrase: &str) {
         self.daemon
             .until_status(phrase, |status| status["warnings"].to_string().contains(phrase))
@@ -98,7 +104,8 @@ async fn each_migration_arrives_by_polling() {
 }
 
 async fn each_migration_arrives(options: &[&str]) {
-    let site = Site::start_with(1, migrations().next().unwrap(), options).await;
+    let mut site = Site::start_with(1, migrations().next().unwrap(), options).await;
+    site.daemon.forbid_warnings();
     for migration in migrations().skip(1) {
         site.sources[0].execute(migration).await;
         until_followed(&site.daemon).await;
@@ -135,7 +142,7 @@ async fn servers_migrate_at_different_times() {
             ADD c int NOT NULL DEFAULT 7, ADD CHECK (id < 100);
         ALTER TABLE t RENAME b TO d; DROP TABLE u";
     site.sources[0].execute(migration).await;
-    site.until_warning("differs between shard-a and shard-b").await;
+    site.until_gap("differs between shard-a and shard-b").await;
     site.sources[0].execute("INSERT INTO t VALUES (3, 9, 9)").await;
     site.sources[1].execute("INSERT INTO t VALUES (100, false, 6)").await;
     site.daemon.until_green();

@@ -12,15 +12,19 @@ use super::notes::Announcements;
 use super::progress::{CopyProgress, CopyProgressGuard, StreamProgress};
 use super::publication::PublicationReports;
 use super::puller::puller_id;
+use crate::exit::SessionError;
+use crate::limits::REVERSAL_EXPECTED;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
 use tokio::sync::{Notify, watch};
 use tracing::{Span, error_span};
 use untorn_api::leader::{Directives, LeaderError, PullerId, StreamOpened, StreamState};
 use untorn_api::source::{Source, SourceSnapshot};
 use untorn_core::coordinator::{StreamLifecycle, StreamTerms};
+use untorn_core::problem::Problem;
 use untorn_core::record::{HybridTime, OpId, SourceTransactionId};
 
 /// The shared state of one stream, configured or adopted.
@@ -41,7 +45,7 @@ pub(crate) struct StreamContext {
     /// replace newer ones.
     pub(crate) sequence_turn: tokio::sync::Mutex<()>,
     progress: Mutex<StreamProgress>,
-    is_retired: AtomicBool,
+    retired_at: Mutex<Option<Instant>>,
     not_running: Mutex<Vec<NotRunning>>,
     reply: Mutex<LeaderReply>,
     /// The leader's latest terms for a CDC service's stream.
@@ -82,7 +86,7 @@ struct LeaderReply {
     /// Undecided transactions for which the source must be asked whether they are still running.
     to_check: Vec<SourceTransactionId>,
     /// Why the session must end.
-    end: Option<LeaderError>,
+    end: Option<SessionError>,
 }
 
 impl StreamContext {
@@ -92,7 +96,7 @@ impl StreamContext {
             name: source.name().to_owned(),
             source,
             heartbeat_due: Notify::new(),
-            is_retired: AtomicBool::new(false),
+            retired_at: Mutex::default(),
             reading_turn: Arc::default(),
             progress: Mutex::default(),
             sequence_turn: tokio::sync::Mutex::default(),
@@ -118,11 +122,12 @@ impl StreamContext {
     /// Records that a switchover is about to make the source a replica. It will take away the
     /// stream's slot, publication and event triggers, none of which is worth a warning then.
     pub(crate) fn retire(&self) {
-        self.is_retired.store(true, Ordering::Relaxed);
+        *self.retired_at.lock() = Some(Instant::now());
     }
 
+    /// This expires, because a switchover that was interrupted needs an operator.
     pub(crate) fn is_retired(&self) -> bool {
-        self.is_retired.load(Ordering::Relaxed)
+        self.retired_at.lock().is_some_and(|at| at.elapsed() < REVERSAL_EXPECTED)
     }
 
     /// Creates the tracing span for one of this stream's tasks.
@@ -271,7 +276,7 @@ impl StreamContext {
             Err(
                 error @ (LeaderError::Stop(_) | LeaderError::Refused(_) | LeaderError::Fenced(_)),
             ) if is_current => {
-                reply.end = Some(error);
+                reply.end = Some(error.into());
             }
             // A failed heartbeat is made up for by the next one.
             Err(_) => {}
@@ -318,18 +323,18 @@ impl StreamContext {
 
     /// Requests that the session end and the stream be reopened. An earlier reason to end the
     /// session takes precedence.
-    pub(crate) fn request_reopen(&self, cause: String) {
-        self.reply().end.get_or_insert(LeaderError::Unavailable(cause));
+    pub(crate) fn request_reopen(&self, cause: Problem) {
+        self.reply().end.get_or_insert(SessionError::Retry(cause));
         self.wake.notify_one();
     }
 
     /// Takes the reason why the session must end, if there is one.
-    pub(crate) fn take_end(&self) -> Option<LeaderError> {
+    pub(crate) fn take_end(&self) -> Option<SessionError> {
         self.reply().end.take()
     }
 
     /// Waits until the session must end, and returns the reason.
-    pub(crate) async fn wait_for_end(&self) -> LeaderError {
+    pub(crate) async fn wait_for_end(&self) -> SessionError {
         loop {
             if let Some(error) = self.take_end() {
                 return error;

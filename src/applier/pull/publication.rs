@@ -34,6 +34,7 @@ use untorn_api::source::tables::SourceTables;
 use untorn_api::tablet::CopyBatch;
 use untorn_core::coordinator::{CommitOrder, PublishedTable, TableNames};
 use untorn_core::definition::TableDefinition;
+use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Column, HybridTime, OpId, XidSnapshot};
 
 /// What a stream and its copier share about these reports.
@@ -399,8 +400,8 @@ impl Copier {
         // A source table no longer maps to the same table of the log. The stream remembers that
         // mapping, and would keep writing to the old table unless it is reopened.
         if lost_bindings > known.lost_bindings {
-            self.context
-                .request_reopen("a table or column has another name at the replica now".into());
+            let message = "a table or column has another name at the replica now";
+            self.context.request_reopen(Problem::new(Kind::Starting, message));
         }
         *known = KnownNames { tables: Arc::new(names), lost_bindings };
         Ok(())

@@ -17,7 +17,7 @@ impl Puller {
         let created = tokio::select! {
             biased;
             created = self.create_slot(opened) => created,
-            error = self.context.wait_for_end() => Err(error.into()),
+            error = self.context.wait_for_end() => Err(error),
         };
         if created.is_err() {
             self.abandon_slot().await;

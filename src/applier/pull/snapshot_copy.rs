@@ -413,7 +413,9 @@ impl<'a> SnapshotCopy<'a> {
         {
             // The copier gets the new leader's epoch only when the stream is reopened, and an idle
             // puller would not notice the takeover by itself.
-            self.copier.context.request_reopen(format!("replica tablet {}: {error}", tablet.name));
+            self.copier
+                .context
+                .request_reopen(format!("replica tablet {}: {error}", tablet.name).into());
         }
         tablet.session_error(error)
     }

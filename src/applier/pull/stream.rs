@@ -163,7 +163,7 @@ impl<'a> Pull<'a> {
     async fn follow_leader(&mut self) -> Result<(), SessionError> {
         let context = &self.puller.context;
         if let Some(error) = context.take_end() {
-            return Err(error.into());
+            return Err(error);
         }
         let pause_for = context.pause_for();
         if pause_for != self.paused_for {

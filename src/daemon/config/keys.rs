@@ -298,7 +298,7 @@ pub const KEYS: &[ConfigKey] = &[
         "replica.staging_limit",
         Size,
         "`16MiB` on the log's server, else `0`",
-        "Staged bytes above which [streams pause](../guides/operations.md#outages); 0 for no limit \
+        "Staged bytes above which [streams pause](../guides/outages.md); 0 for no limit \
          (postgres)",
     ),
     key(

@@ -54,7 +54,7 @@ async fn a_rename_is_a_rename_while_only_some_servers_have_made_it() {
         assert_eq!(site.replica.execute("SELECT to_regnamespace('app') IS NULL").await, ["t"]);
         site.assert_verified("during the roll").await;
         if migrated == 0 {
-            site.until_warning("differs between shard-a and shard-b, shard-c").await;
+            site.until_gap("differs between shard-a and shard-b, shard-c").await;
             site.daemon.kill();
             site.daemon.start();
         }

@@ -61,6 +61,12 @@ impl ApplierView {
         for view in &snapshot.streams {
             streams.push(self.stream_status(&snapshot, view, read_position, &mut problems));
         }
+        if self.inspector.is_reversing() {
+            // The tables' problems only say that the old primary has stopped publishing.
+            problems.retain(|problem| {
+                problem.table.is_none() && problem.kind != Kind::PublicationRestricted
+            });
+        }
         problems.extend(logged_problems(&snapshot));
 
         let hold = self.hold(&snapshot, safe);

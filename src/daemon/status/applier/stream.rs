@@ -175,6 +175,10 @@ impl ApplierView {
         snapshot: &CoordinatorSnapshot,
         view: &StreamView,
     ) -> (StreamHealth, Option<Problem>) {
+        if self.inspector.is_reversing() {
+            let cause = Problem::new(Kind::Starting, "a switchover is reversing the direction");
+            return (StreamHealth::Waiting, Some(cause));
+        }
         if let Some(cause) = snapshot.stopped.get(&view.stream) {
             return (StreamHealth::Stopped, Some(cause.clone()));
         }
