@@ -239,3 +239,7 @@ pub const SCHEMA_LAG_REPORTED_AFTER: Duration = Duration::from_millis(PUBLICATIO
 
 /// How long after its promotion a switchover may take to restart the daemon in the new direction.
 pub const REVERSAL_EXPECTED: Duration = Duration::from_secs(60);
+
+/// How long writing the positions may fail before that is logged. It fails briefly whenever the
+/// replica changes its owner.
+pub const POSITIONS_FAILURE_LOGGED_AFTER: Duration = Duration::from_secs(30);

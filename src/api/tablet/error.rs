@@ -117,6 +117,9 @@ impl TabletError {
             Self::Indeterminate(problem) if problem.server.is_some() => {
                 problem.clone().or_kind(Kind::ReplicaUnavailable)
             }
+            Self::Indeterminate(problem) if problem.kind.is_handled() => {
+                problem.clone().at(&tablet)
+            }
             Self::Indeterminate(_) => tablet.problem(Kind::ReplicaUnavailable, self.to_string()),
             Self::Refused(problem) => problem.clone().at(&tablet),
             _ => tablet.problem(Kind::Other, self.to_string()),

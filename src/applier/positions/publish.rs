@@ -8,8 +8,8 @@
 use super::{PositionsAt, poll_positions};
 use crate::leader::LeaderHandle;
 use crate::limits::{
-    POSITIONS_FLUSH_AFTER, POSITIONS_IDLE_EVERY, POSITIONS_POLL_INTERVAL, POSITIONS_QUEUED_MAX,
-    POSITIONS_WRITE_EVERY,
+    POSITIONS_FAILURE_LOGGED_AFTER, POSITIONS_FLUSH_AFTER, POSITIONS_IDLE_EVERY,
+    POSITIONS_POLL_INTERVAL, POSITIONS_QUEUED_MAX, POSITIONS_WRITE_EVERY,
 };
 use crate::pull::StreamContext;
 use futures::future::join_all;
@@ -63,15 +63,20 @@ async fn write_with_retries(
     awaited: &watch::Sender<bool>,
 ) {
     let mut last_logged = String::new();
+    let mut failing_since = None;
     while let Some(opened) = tablet.position_table().await {
+        let opened_at = Instant::now();
         let Err(error) = match opened {
             Ok(mut table) => keep_current(&mut *table, leader, awaited).await,
             Err(error) => Err(PublishError::replica(error)),
         };
         awaited.send_replace(false);
 
+        // A session that has worked for a while ends the previous series of failures.
+        failing_since.take_if(|_| opened_at.elapsed() > 2 * POSITIONS_WRITE_EVERY);
+        let failing_for = failing_since.get_or_insert_with(Instant::now).elapsed();
         let cause = error.to_string();
-        if cause != last_logged {
+        if cause != last_logged && failing_for >= POSITIONS_FAILURE_LOGGED_AFTER {
             warn!(cause, "could not update the positions for untorn.wait_for; retrying");
             last_logged = cause;
         }
