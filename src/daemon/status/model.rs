@@ -413,6 +413,8 @@ mod tests {
 
     #[test]
     fn golden_json() {
+        let remedy =
+            "fix the cause; untorn then continues by itself, or at once after `untorn retry`";
         let mut status = sample();
         let expected = json!({
             "ready": false, "role": "leader", "epoch": "3", "safe_time": "18446744073709551614",
@@ -446,15 +448,17 @@ mod tests {
                 "state": "stopped", "headline": "replication stopped: 1 of 2 streams stopped",
                 "troubles": [
                     {
-                        "streams": ["b"], "text": "b is stopped: the counts do not match",
+                        "streams": ["b"], "needs_operator": true,
+                        "text": format!("b is stopped: the counts do not match; {remedy}"),
                         "sql": null, "kind": "other", "server": "b", "table": null,
-                        "message": "the counts do not match", "remedy": null, "sql_server": null,
+                        "message": "the counts do not match", "remedy": remedy, "sql_server": null,
                         "commands": [], "offline": false,
                     },
                     {
-                        "streams": ["shard-a"], "text": "copies from shard-a: the server went away",
+                        "streams": ["shard-a"], "needs_operator": true,
+                        "text": format!("copies from shard-a: the server went away; {remedy}"),
                         "sql": null, "kind": "other", "server": "shard-a", "table": null,
-                        "message": "the server went away", "remedy": null, "sql_server": null,
+                        "message": "the server went away", "remedy": remedy, "sql_server": null,
                         "commands": [], "offline": false,
                     },
                 ],
@@ -482,9 +486,11 @@ transactions: 1 pending, 2 waiting to commit (oldest 4.5 s), 3 committed and not
 
 warning: two gids are alike
 
-b is stopped: the counts do not match
+action needed:
+b is stopped: the counts do not match; fix the cause; untorn then continues by itself, or at once after `untorn retry`
 
-copies from shard-a: the server went away
+action needed:
+copies from shard-a: the server went away; fix the cause; untorn then continues by itself, or at once after `untorn retry`
 ";
         assert_eq!(sample().to_string(), text);
         let held = Status { held_by: Some("b".into()), ..sample() }.to_string();

@@ -515,7 +515,8 @@ mod tests {
         let expected = [
             "s1 is stopped, s0 is waiting: duplicate key; run `untorn skip x1`",
             "s3 is stopped: table t is missing; run there:\nCREATE TABLE t (a int);",
-            "s2 is waiting: connection refused",
+            "s2 is waiting: connection refused; fix the cause; untorn then continues by itself, or \
+             at once after `untorn retry`",
         ];
         assert_eq!(printed, expected);
     }
@@ -550,9 +551,11 @@ mod tests {
     #[test]
     fn many_streams_with_one_cause_are_counted() {
         let mut status = status_with(&[StreamHealth::Stopped; 9]);
-        status.streams.iter_mut().for_each(|stream| stream.cause = Some("disk full".into()));
+        status.streams.iter_mut().for_each(|stream| {
+            stream.cause = Some(Problem::from("disk full").with_remedy("free it"))
+        });
         let troubles = Replication::of(&status).troubles;
-        assert_eq!(troubles[0].text, "s0, s1, s2, s3 and 5 more are stopped: disk full");
+        assert_eq!(troubles[0].text, "s0, s1, s2, s3 and 5 more are stopped: disk full; free it");
         assert_eq!(troubles.len(), 1);
     }
 }

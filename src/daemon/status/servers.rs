@@ -1,5 +1,5 @@
-//! The health of each PostgreSQL server, and what follows from it for the status (rule "one health
-//! record").
+//! The health of each PostgreSQL server, and what follows from it for the status
+//! (rule "one health record").
 //!
 //! One outage makes many tasks fail, each in its own words, and blocks others without any error.
 //! So the server's record takes precedence over whatever those tasks report.

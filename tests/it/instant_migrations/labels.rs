@@ -183,7 +183,7 @@ async fn a_rename_that_a_copy_overtakes_is_left_out() {
     reader.batch_execute("BEGIN; LOCK t").await.unwrap();
     site.sources[0].execute(&(rename("a", "x") + &writes(1))).await;
     site.until_logged("a transaction changed the schema").await;
-    let is_read = |status: &serde_json::Value| status.to_string().contains("holds a required lock");
+    let is_read = |status: &serde_json::Value| status.to_string().contains("needs a lock on");
     site.daemon.until_status("the attempt to rename", is_read).await;
 
     // The first of these copies has a name that the source no longer has when it is written.

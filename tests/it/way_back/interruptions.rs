@@ -8,7 +8,8 @@ use std::time::Duration;
 use untorn_support::installation::REPLICA_NAME;
 
 /// The lines after which each part of a switchover begins.
-const PARTS: [&str; 3] = ["locked the application out", "applications can write", "rejects writes"];
+const PARTS: [&str; 3] =
+    ["locked the application out", "applications can write", "writes are rejected"];
 
 /// Runs a switchover, and kills it `delay` milliseconds after it has printed `line`.
 fn kill_after(site: &Site, switchover: &str, line: &str, delay: u64) {
