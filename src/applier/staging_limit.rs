@@ -13,8 +13,9 @@ use untorn_core::record::LogPosition;
 pub(crate) async fn enforce(view: &LeaderView, streams: &Streams) -> Result<(), LeaderError> {
     let limit = view.leader.query(|coordinator, _| coordinator.staging_limit()).await?;
     let Some(limit) = limit else { return Ok(()) };
-    let mut was_exceeded = false;
-    let mut ticks = 1;
+    // The first measurement is made at once, and is always passed on.
+    let mut was_exceeded = true;
+    let mut ticks = 0;
     loop {
         tokio::time::sleep(Duration::from_millis(TICK_MS) * ticks).await;
         let is_waived = view.staging_waiver.try_write().is_err();

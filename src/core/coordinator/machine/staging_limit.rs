@@ -48,6 +48,9 @@ pub(super) struct StagingLimit {
     unapplied: Delay,
     unproved: Delay,
     pause: Option<Pause>,
+    /// The end of the log at this process's first measurement. What is older gets no time of grace,
+    /// or each restart during an outage would stage more.
+    inherited: Option<LogPosition>,
 }
 
 impl StagingLimit {
@@ -103,8 +106,8 @@ impl Coordinator {
         u32::try_from(1 + self.state().transactions.len() / BACKLOG_SCANNED_PER_TICK).unwrap_or(1)
     }
 
-    /// Takes a measurement of the staged bytes. Called periodically while they exceed the
-    /// limit, and once afterward. Returns whether other streams must pause than before.
+    /// Takes a measurement of the staged bytes. Called at the start, periodically while they exceed
+    /// the limit, and once afterward. Returns whether other streams must pause than before.
     /// `unavailable` names the streams whose servers cannot be read.
     pub fn handle_staged(
         &mut self,
@@ -113,12 +116,14 @@ impl Coordinator {
         unavailable: &[String],
     ) -> bool {
         let before = self.staging.pause.clone();
+        let inherited = self.staging.inherited.or(Some(self.state().position));
+        self.staging.inherited = inherited;
         let has_started = self.state().start == StartPhase::Complete && self.state().safe.is_some();
         if is_exceeded && has_started {
             self.staging.pause =
                 self.staging_pause(now).or_else(|| pause_for_copy(self.state(), unavailable));
         } else {
-            self.staging = StagingLimit::default();
+            self.staging = StagingLimit { inherited, ..StagingLimit::default() };
         }
         self.staging.pause != before
     }
@@ -130,16 +135,20 @@ impl Coordinator {
         let state = self.log.state();
         let limit = &mut self.staging;
         let was_paused = limit.pause.is_some();
+        let inherited = limit.inherited;
+        let is_inherited = |oldest: Option<LogPosition>| oldest.is_some() && oldest <= inherited;
 
         // Rows that are merely on their way must pause nothing, because a large open transaction
         // can keep the limit exceeded for long. A pause lasts until they are all applied, so that
         // their space is free when the streams continue.
         let unapplied = state.work.all().front().map(|(position, _)| *position);
-        let is_replica_late =
-            limit.unapplied.tick(unapplied, state.position) >= STAGING_REPLICA_GRACE_TICKS;
+        let is_replica_late = limit.unapplied.tick(unapplied, state.position)
+            >= STAGING_REPLICA_GRACE_TICKS
+            || is_inherited(unapplied);
         let unproved = state.discovery.unproved.front().map(|commit| commit.logged_at);
-        let is_round_late =
-            limit.unproved.tick(unproved, state.position) >= STAGING_SERVERS_GRACE_TICKS;
+        let is_round_late = limit.unproved.tick(unproved, state.position)
+            >= STAGING_SERVERS_GRACE_TICKS
+            || is_inherited(unproved);
 
         let needs_round = unproved.is_some() || self.queries.parts.needs_round(state);
         let is_draining = was_paused && for_stream.is_none() && !needs_round && unapplied.is_some();
