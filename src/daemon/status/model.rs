@@ -7,7 +7,7 @@ use super::position::Position;
 use super::roster::Roster;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use untorn_core::problem::{Problem, ServerState};
+use untorn_core::problem::{Kind, Problem, ServerState};
 use untorn_core::record::{Epoch, HybridTime};
 
 /// Serializes a 64-bit number as a decimal string.
@@ -375,8 +375,9 @@ impl Status {
 
 impl CopyStatus {
     /// Whether the last attempt failed and no rows are arriving.
-    pub(crate) const fn is_interrupted(&self) -> bool {
-        self.cause.is_some() && self.rows_per_second == 0
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.cause.as_ref().is_some_and(|cause| cause.kind != Kind::CopyWaits)
+            && self.rows_per_second == 0
     }
 }
 

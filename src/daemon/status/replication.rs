@@ -208,7 +208,7 @@ fn unavailable_servers(status: &Status) -> Option<String> {
     let first = servers.next()?;
     Some(match servers.count() {
         0 => format!("{} is unavailable ({})", first.name, first.state.name()),
-        others => format!("{} servers are unavailable", others + 1),
+        others => format!("{} and {others} more are unavailable", first.name),
     })
 }
 

@@ -48,8 +48,9 @@ impl ServerHealth {
         state.problem(kind, &self.server, &failure.message)
     }
 
-    /// Whether an outage of this server explains the state of a stream.
-    fn explains(&self, state: ServerState, stream: &StreamStatus) -> bool {
+    /// Whether an outage of this server explains the state of a stream. `known` includes all sources
+    /// if this is another kind of server.
+    fn explains(&self, state: ServerState, stream: &StreamStatus, known: &[ServerStatus]) -> bool {
         let is_source = self.role == ServerRole::Source;
         if stream.state == StreamHealth::Stopped || is_source && stream.name != self.server.name {
             return false;
@@ -58,7 +59,12 @@ impl ServerHealth {
             // The other faults may leave the open sessions working.
             None => matches!(state, ServerState::Down | ServerState::Silent),
             Some(Kind::Starting | Kind::BackPressure | Kind::Stalled) => true,
-            Some(Kind::SourceUnavailable) => is_source,
+            // A stream cannot reconnect without the replica and the log, so its last error may be
+            // outdated.
+            Some(Kind::SourceUnavailable) => {
+                is_source
+                    || known.iter().any(|it| it.name == stream.name && it.state == ServerState::Ok)
+            }
             Some(Kind::ReplicaUnavailable) => self.role == ServerRole::Replica,
             Some(Kind::LogUnavailable) => self.has_log || self.role == ServerRole::Log,
             Some(_) => false,
@@ -73,7 +79,7 @@ impl ServerHealth {
                 && other.server.as_ref().is_none_or(|server| server.name == self.server.name)
         };
         for stream in &mut status.streams {
-            if self.explains(outage.state, stream) {
+            if self.explains(outage.state, stream, &status.servers) {
                 stream.state = StreamHealth::Waiting;
                 stream.cause = Some(problem.clone());
             }
@@ -98,6 +104,11 @@ impl ServerHealth {
                 .problem(Kind::LogUnavailable, message)
                 .with_remedy("it continues when that server works again");
         }
+        // All streams wait for this server, so none of them holds the others back.
+        if self.role != ServerRole::Source {
+            status.held_by = None;
+        }
+
         // A replica that does not work cannot take over.
         if self.role == ServerRole::Replica
             && let Some(failover) = &mut status.failover
