@@ -65,11 +65,12 @@ impl SourceQueries {
     pub(super) fn issue_due(
         &mut self,
         state: &State,
+        awaited: Option<SourceTabletId>,
         now: HybridTime,
         outputs: &mut VecDeque<Output>,
     ) {
         if millis_since(self.nudged_at, now) >= NUDGE_AFTER_MS
-            && let Some(stream) = state.lagging_stream()
+            && let Some(stream) = awaited
         {
             self.nudged_at = now;
             outputs.push_back(Output::Nudge { stream });

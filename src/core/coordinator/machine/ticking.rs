@@ -2,7 +2,7 @@
 
 use super::Coordinator;
 use super::backpressure::Laggards;
-use crate::record::HybridTime;
+use crate::record::{HybridTime, SourceTabletId};
 
 impl Coordinator {
     /// Runs the periodic work; called about every 100 ms. Needed for nudges, orphans, missing parts
@@ -33,6 +33,15 @@ impl Coordinator {
             delivery: &self.delivery,
             queries: &self.queries,
         });
-        self.queries.issue_due(self.log.state(), now, &mut self.outputs);
+        let awaited = self.stream_to_nudge();
+        self.queries.issue_due(self.log.state(), awaited, now, &mut self.outputs);
+    }
+
+    /// Returns the stream that must advance first. A paused stream cannot, so the one that it waits
+    /// for takes its place. Otherwise that one might never reach its server's position.
+    fn stream_to_nudge(&self) -> Option<SourceTabletId> {
+        let lagging = self.state().lagging_stream()?;
+        let awaited = self.must_pause(lagging).and_then(|name| self.state().stream_named(name));
+        Some(awaited.map_or(lagging, |record| record.stream))
     }
 }
