@@ -70,6 +70,8 @@ kinds! {
     ServerRemoval = "server-removal",
     /// A copy waits for another server's part of the table.
     CopyWaits = "copy-waits",
+    /// A copy waits for open or prepared transactions that have written to its table.
+    CopyBlocked = "copy-blocked",
     /// A copy or a verification gave up its lock at a source, because a user needed it.
     ReadYielded = "read-yielded",
     /// The stream pauses until the replica or another stream has caught up.

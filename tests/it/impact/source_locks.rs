@@ -136,6 +136,7 @@ async fn a_copy_waits_only_for_the_writers_of_its_table() {
     site.run(&["recopy", "--table", "public.other"]);
     let status =
         until_reported(&site, &format!("waits for the transaction of process {process}")).await;
+    until_reported(&site, "copy-blocked").await;
     assert!(status.contains("COMMIT PREPARED 'p'"), "{status}");
     execute(&writer, "COMMIT").await;
     source.execute("COMMIT PREPARED 'p'").await;

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use untorn_api::direct_copy::RawCopy;
 use untorn_api::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
+use untorn_core::problem::Kind;
 use untorn_core::record::{OpId, XidSnapshot};
 use untorn_pg_client::{Failure, Sql, Target};
 
@@ -170,7 +171,12 @@ impl PostgresSnapshot {
         };
         match self.writers.of(found.relation.id) {
             Some(writers) => {
-                Err(transient(&label, format!("the copy of table {table} waits for {writers}")))
+                // The server itself is healthy, so this must not count as its outage.
+                let message = format!("the copy of table {table} waits for {writers}");
+                let remedy = "it continues when those transactions have ended";
+                Err(SourceError::Retry(
+                    label.problem(Kind::CopyBlocked, message).with_remedy(remedy),
+                ))
             }
             None => Ok(found),
         }
