@@ -138,5 +138,5 @@ pub const STAGING_REPLICA_GRACE_TICKS: u32 = 25;
 /// The same for a discovery round that has neither succeeded nor failed.
 pub const STAGING_SERVERS_GRACE_TICKS: u32 = 10;
 
-/// How many partially visible transactions are remembered by name. Earlier ones are only counted.
+/// How many IDs of partially visible transactions are stored. Earlier ones are only counted.
 pub const PARTIALS_NAMED_MAX: usize = 100;

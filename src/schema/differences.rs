@@ -163,7 +163,7 @@ fn compare(
         }
         let incomplete = comparer.incomplete_column(id);
         let variants = comparer.variants.get(id);
-        // A provisional index stands in for a key that only some sources have.
+        // The replica has a provisional index while only some sources have the key.
         let is_among_sources = id.name.contains(PROVISIONAL_PREFIX)
             || variants
                 .is_some_and(|variants| disagreement(id, variants, comparer.sources).is_some());

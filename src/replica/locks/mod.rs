@@ -163,9 +163,9 @@ impl LockWait {
 
         let mut result = Box::pin(self.attempt_again(&mut known, worker, work)).await;
         let has_blockers = known.blockers.iter().any(|blockers| !blockers.is_empty());
-        let patience =
+        let report_delay =
             if has_blockers { LOCK_REPORTED_AFTER } else { LOCK_CONTENTION_REPORTED_AFTER };
-        if known.since.elapsed() < patience {
+        if known.since.elapsed() < report_delay {
             result = result.map_err(as_handled);
         }
         *self.conflict.lock() = conflict(&result).map(|problem| Conflict {

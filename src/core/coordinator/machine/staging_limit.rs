@@ -48,7 +48,7 @@ pub(super) struct StagingLimit {
     unapplied: Delay,
     unproved: Delay,
     pause: Option<Pause>,
-    /// The end of the log at this process's first measurement. What is older gets no time of grace,
+    /// The end of the log at this process's first measurement. What is older gets no grace period,
     /// or each restart during an outage would stage more.
     inherited: Option<LogPosition>,
 }
