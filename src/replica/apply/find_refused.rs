@@ -425,8 +425,8 @@ fn typed_values(changes: &Changes) -> TypedValues {
     let mut values = Vec::new();
     for table in changes.tables.iter().chain(&changes.row_by_row) {
         for rows in table.puts.iter().chain(&table.patches) {
-            for (index, texts) in rows.column_indexes().zip(&rows.texts) {
-                if let Some(bytes) = texts.get(0)
+            for (index, column) in rows.column_indexes().zip(&rows.columns) {
+                if let Some(bytes) = column.text().get(0)
                     && let Ok(text) = std::str::from_utf8(bytes)
                 {
                     values.push((rows.info.columns[index].type_name.clone(), text.to_owned()));

@@ -29,6 +29,11 @@ impl Default for Array {
 }
 
 impl Array {
+    #[must_use]
+    pub fn of(element_type: Type) -> Self {
+        Self { element_type, ..Self::default() }
+    }
+
     /// Appends a value that is encoded in the element type's format, or NULL.
     ///
     /// # Errors
@@ -57,21 +62,55 @@ impl Array {
     /// converted unambiguously.
     #[must_use]
     pub fn convert_to(&self, element_type: Type) -> Option<Self> {
-        let mut values = Self { element_type, ..Self::default() };
+        let mut values = Self::of(element_type);
         values.bytes.reserve(self.bytes.len() + self.length as usize);
         for text in self.cells() {
-            let Some(text) = text else {
-                values.push(None).ok()?;
-                continue;
-            };
-            // A value may be very large, so it is written in place, and its length afterward.
-            values.push(Some(&[])).ok()?;
-            let start = values.bytes.len();
-            binary::write(&values.element_type, text, &mut values.bytes)?;
-            let length = i32::try_from(values.bytes.len() - start).ok()?;
-            values.bytes[start - 4..start].copy_from_slice(&length.to_be_bytes());
+            values.push_converted(text)?;
         }
         Some(values)
+    }
+
+    /// Appends a value that is given as text. Returns `None`, and leaves the array unchanged, if the
+    /// value cannot be converted unambiguously.
+    pub fn push_converted(&mut self, text: Option<&[u8]>) -> Option<()> {
+        let Some(text) = text else { return self.push(None).ok() };
+        // A value may be very large, so it is written in place, and its length afterward.
+        self.bytes.put_i32(0);
+        let start = self.bytes.len();
+        let written = binary::write(&self.element_type, text, &mut self.bytes);
+        let Some(length) = written.and(i32::try_from(self.bytes.len() - start).ok()) else {
+            self.bytes.truncate(start - 4);
+            return None;
+        };
+        self.bytes[start - 4..start].copy_from_slice(&length.to_be_bytes());
+        self.length += 1;
+        Some(())
+    }
+
+    /// Converts an array of `bytea` back to the text from which it was decoded.
+    #[must_use]
+    pub fn to_hex(&self) -> Self {
+        const DIGITS: &[u8; 16] = b"0123456789abcdef";
+        let digits = |byte: &u8| [byte >> 4, byte & 15].map(|half| DIGITS[usize::from(half)]);
+        let mut texts = Self::default();
+        for value in self.cells() {
+            let text: Option<Vec<u8>> =
+                value.map(|bytes| "\\x".bytes().chain(bytes.iter().flat_map(digits)).collect());
+            // The source has sent this text, so it cannot be too long.
+            let _ = texts.push(text.as_deref());
+        }
+        texts
+    }
+
+    /// Returns the values whose entry in `mask` is true.
+    #[must_use]
+    pub fn subset(&self, mask: &[bool]) -> Self {
+        let mut subset = Self::of(self.element_type.clone());
+        for (value, _) in self.cells().zip(mask).filter(|(_, is_wanted)| **is_wanted) {
+            // A value that came from an array cannot be too long.
+            let _ = subset.push(value);
+        }
+        subset
     }
 
     #[must_use]

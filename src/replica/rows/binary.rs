@@ -72,7 +72,10 @@ pub fn write(ty: &Type, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
                 return None;
             }
         }
-        Type::BYTEA => hex(text.strip_prefix("\\x")?.bytes(), out)?,
+        Type::BYTEA => {
+            out.reserve(text.len() / 2);
+            hex(text.strip_prefix("\\x")?.bytes(), out)?;
+        }
         Type::JSONB => {
             // The binary format of `jsonb` is a version number, followed by the text.
             out.put_u8(1);

@@ -92,9 +92,9 @@ impl WrittenKeys {
         }
         let mut of_table: DefaultHasher = self.state.build_hasher();
         rows.info.schema.table.hash(&mut of_table);
-        let columns = rows.column_indexes().zip(&rows.texts);
+        let columns = rows.column_indexes().zip(&rows.columns);
         let key_columns = columns.filter(|(index, _)| rows.info.key.contains(index));
-        let mut cells = Vec::from_iter(key_columns.map(|(_, texts)| texts.cells()));
+        let mut cells = Vec::from_iter(key_columns.map(|(_, column)| column.text().cells()));
         let mut is_written = Vec::new();
         for _ in 0..rows.count {
             let mut hasher = of_table.clone();

@@ -4,7 +4,7 @@
 //! Some values cause no error, because the server silently trims or rounds them. `check_values`
 //! rejects those before they are sent.
 
-use crate::rows::array::Array;
+use super::changes::ColumnValues;
 use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
 use crate::rows::digits::Digits;
 use crate::tables::info::TableInfo;
@@ -78,9 +78,13 @@ pub(crate) fn check_values(table: &TableChanges) -> Result<(), Failure> {
 }
 
 pub(crate) fn check_rows(rows: &ColumnarRows) -> Result<(), Failure> {
-    for (index, texts) in rows.column_indexes().zip(&rows.texts) {
+    for (index, column) in rows.column_indexes().zip(&rows.columns) {
         if let Some(limit) = SilentLimit::of(&rows.info, index) {
-            texts.cells().flatten().try_for_each(|text| limit.check(&rows.info, index, text))?;
+            column
+                .text()
+                .cells()
+                .flatten()
+                .try_for_each(|text| limit.check(&rows.info, index, text))?;
         }
     }
     Ok(())
@@ -88,11 +92,11 @@ pub(crate) fn check_rows(rows: &ColumnarRows) -> Result<(), Failure> {
 
 /// Returns an ALTER TABLE for each column that cannot store one of these rows' values.
 fn widening_statements(rows: &ColumnarRows) -> impl Iterator<Item = String> {
-    let widen_column = |(index, texts): (usize, &Array)| {
+    let widen_column = |(index, column): (usize, &ColumnValues)| {
         let info = &rows.info;
         let exact = rows.info.exact_types.get(index)?;
         let digits = Digits::of_column(info, index);
-        let wider = texts.cells().flatten().find_map(|text| match digits {
+        let wider = column.text().cells().flatten().find_map(|text| match digits {
             // `type_name` is the same type without its precision and scale.
             Some(digits) if !digits.preserves(text) => Some(&*info.columns[index].type_name),
             _ => wider_type(exact, std::str::from_utf8(text).ok()?),
@@ -102,7 +106,7 @@ fn widening_statements(rows: &ColumnarRows) -> impl Iterator<Item = String> {
             info.quoted, info.columns[index].name
         ))
     };
-    rows.column_indexes().zip(&rows.texts).filter_map(widen_column)
+    rows.column_indexes().zip(&rows.columns).filter_map(widen_column)
 }
 
 /// Returns a wider type if the type `exact` cannot store this value.

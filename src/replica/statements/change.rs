@@ -460,8 +460,8 @@ impl ReplicaSession {
         let mut rows = Vec::with_capacity(patch.count as usize);
         // An array can only be read from its start, so each column keeps its own iterator.
         let mut columns = Vec::new();
-        for texts in &patch.texts {
-            columns.push(texts.cells());
+        for column in &patch.columns {
+            columns.push(column.text().cells());
         }
         for key in patch.keys() {
             let from = key.columns().unwrap_or_default();

@@ -185,7 +185,7 @@ fn statement(rows: &ColumnarRows, columns: &[usize], row_index: Option<&RowIndex
 
     // `=` never matches NULL, so it is used only for columns in which all given rows have a value.
     let is_compared = |index: &usize| {
-        let has_null = rows.texts.get(*index).is_none_or(Array::has_null);
+        let has_null = rows.parameter(*index).is_none_or(Array::has_null);
         COMPARABLE_TYPES.contains(&info.columns[*index].type_name.as_str()) && !has_null
     };
     let compared: Vec<usize> = columns.iter().copied().filter(is_compared).collect();

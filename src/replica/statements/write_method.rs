@@ -113,7 +113,8 @@ impl ReplicaSession {
         let is_binary = binary.is_some();
         let options = if is_binary { " (FORMAT binary)" } else { "" };
         let mut copy = self.sql.copy_in(&format!("{text_copy}{options}")).await?;
-        let columns = binary.unwrap_or_else(|| rows.texts.iter().collect());
+        let columns =
+            binary.unwrap_or_else(|| rows.columns.iter().map(|column| column.text()).collect());
         let mut columns: Vec<_> = columns.into_iter().map(Array::cells).collect();
 
         if is_binary {

@@ -10,7 +10,9 @@
 //! ```
 
 mod build;
+mod column;
 
+pub use self::column::ColumnValues;
 use super::array::Array;
 use super::binary;
 use super::coalesce::{CellRef, Origin, RunError};
@@ -26,11 +28,8 @@ pub struct ColumnarRows {
     pub info: Arc<TableInfo>,
     /// For each column, whether it is included. The key columns always are.
     pub included: Vec<bool>,
-    /// The text values of each included column.
-    pub texts: Vec<Array>,
-    /// The same columns in the server's binary format, where conversion is possible; see
-    /// [`binary`].
-    binary_columns: Vec<Option<Array>>,
+    /// The values of each included column.
+    pub columns: Vec<ColumnValues>,
     /// The number of rows.
     pub count: u64,
     /// Where each row comes from. Empty for removes, and for rows that untorn has derived itself.
@@ -131,15 +130,14 @@ pub struct Changes {
 
 impl ColumnarRows {
     fn new(info: &Arc<TableInfo>, included: Vec<bool>) -> Self {
-        let texts = included.iter().filter(|given| **given).map(|_| Array::default()).collect();
-        Self {
-            info: Arc::clone(info),
-            included,
-            texts,
-            binary_columns: Vec::new(),
-            count: 0,
-            origins: Vec::new(),
-        }
+        let columns = info
+            .columns
+            .iter()
+            .zip(&included)
+            .filter(|(_, is_included)| **is_included)
+            .map(|(column, _)| ColumnValues::new(column.type_name == "pg_catalog.bytea"))
+            .collect();
+        Self { info: Arc::clone(info), included, columns, count: 0, origins: Vec::new() }
     }
 
     /// Appends the included cells of a row. Trailing columns that the row lacks get their values
@@ -148,7 +146,7 @@ impl ColumnarRows {
         let fills = self.info.fills_after(cells.len()).map(|fill| CellRef::Text(fill.as_bytes()));
         let cells = cells.iter().copied().chain(fills);
         let included = self.included.iter().zip(cells).filter(|(given, _)| **given);
-        for ((_, cell), column) in included.zip(&mut self.texts) {
+        for ((_, cell), column) in included.zip(&mut self.columns) {
             match cell {
                 CellRef::Text(text) => column.push(Some(text))?,
                 CellRef::Null | CellRef::Unchanged => column.push(None)?,
@@ -160,11 +158,12 @@ impl ColumnarRows {
 
     /// Adds the binary format of the columns. Call it after all rows have been pushed.
     pub(super) fn with_binary(mut self) -> Self {
-        let types = self.column_indexes().map(|index| {
-            self.info.columns.get(index).and_then(|column| binary::type_of(&column.type_name))
-        });
-        self.binary_columns =
-            self.texts.iter().zip(types).map(|(texts, ty)| texts.convert_to(ty?)).collect();
+        let included = self.info.columns.iter().zip(&self.included).filter(|(_, given)| **given);
+        for ((column, _), values) in included.zip(&mut self.columns) {
+            if let Some(element_type) = binary::type_of(&column.type_name) {
+                values.convert_to(element_type);
+            }
+        }
         self
     }
 
@@ -181,7 +180,7 @@ impl ColumnarRows {
     #[must_use]
     pub fn parameter(&self, index: usize) -> Option<&Array> {
         let nth = self.column_indexes().position(|included| included == index)?;
-        self.binary_columns.get(nth).and_then(Option::as_ref).or_else(|| self.texts.get(nth))
+        self.columns.get(nth).map(ColumnValues::parameter)
     }
 
     /// Iterates over the rows' keys. In a table without a key, all columns form the key.
@@ -191,10 +190,11 @@ impl ColumnarRows {
             self.included.iter().take(*index).filter(|is_included| **is_included).count()
         };
         let key_columns: Vec<usize> = match &self.info.key[..] {
-            [] => (0..self.texts.len()).collect(),
+            [] => (0..self.columns.len()).collect(),
             key => key.iter().map(nth).collect(),
         };
-        let mut columns: Vec<_> = key_columns.iter().map(|&nth| self.texts[nth].cells()).collect();
+        let mut columns: Vec<_> =
+            key_columns.iter().map(|&nth| self.columns[nth].text().cells()).collect();
         (0..self.count).map(move |_| {
             Key::from_columns(
                 columns.iter_mut().map(|texts| texts.next().flatten().unwrap_or_default()),
@@ -250,14 +250,7 @@ impl ColumnarRows {
     #[must_use]
     pub fn subset(&self, mask: &[bool]) -> Self {
         let mut subset = Self::new(&self.info, self.included.clone());
-        for (all, column) in self.texts.iter().zip(&mut subset.texts) {
-            for (text, &is_wanted) in all.cells().zip(mask) {
-                if is_wanted {
-                    // A value that came from an array cannot be too long.
-                    let _ = column.push(text);
-                }
-            }
-        }
+        subset.columns = self.columns.iter().map(|column| column.subset(mask)).collect();
         let origins = self.origins.iter().zip(mask).filter(|(_, wanted)| **wanted);
         subset.origins = origins.map(|(origin, _)| *origin).collect();
         subset.count = mask.iter().filter(|wanted| **wanted).count() as u64;
@@ -285,9 +278,9 @@ impl ColumnarRows {
             (0..info.columns.len()).map(|index| info.key.contains(&index)).collect(),
         );
         for rows in all {
-            for (index, texts) in info.key.iter().zip(&mut keys.texts) {
+            for (index, texts) in info.key.iter().zip(&mut keys.columns) {
                 let nth = rows.column_indexes().position(|included| included == *index)?;
-                rows.texts[nth].cells().try_for_each(|text| texts.push(text)).ok()?;
+                rows.columns[nth].text().cells().try_for_each(|text| texts.push(text)).ok()?;
             }
             keys.count += rows.count;
         }

@@ -85,10 +85,11 @@ fn key_in(info: &TableInfo, values: &[Value]) -> Key {
 fn in_all_columns<'a>(rows: &'a ColumnarRows, all: &TableInfo) -> Vec<Vec<CellRef<'a>>> {
     let mut widened = vec![vec![CellRef::Unchanged; all.columns.len()]; rows.origins.len()];
     for (index, Column { name, .. }) in all.schema.columns.iter().enumerate() {
-        let mut sent = rows.column_indexes().zip(&rows.texts);
-        if let Some((_, texts)) = sent.find(|(own, _)| rows.info.schema.columns[*own].name == *name)
+        let mut sent = rows.column_indexes().zip(&rows.columns);
+        if let Some((_, column)) =
+            sent.find(|(own, _)| rows.info.schema.columns[*own].name == *name)
         {
-            for (row, text) in widened.iter_mut().zip(texts.cells()) {
+            for (row, text) in widened.iter_mut().zip(column.text().cells()) {
                 row[index] = CellRef::of(text);
             }
         } else if rows.info.absent.contains(name) {
