@@ -58,9 +58,12 @@ fn unavailable(streams: &Streams) -> Vec<String> {
         let progress = context.progress();
         let cause = match progress.state {
             StreamState::Waiting { cause } => Some(cause),
-            _ => progress.copy.cause.filter(|_| progress.copy.rate == 0),
+            _ if progress.copy.rate == 0 => progress.copy.cause,
+            _ => None,
         };
-        if cause.is_some_and(|cause| cause.kind == Kind::SourceUnavailable) {
+        if cause
+            .is_some_and(|cause| matches!(cause.kind, Kind::SourceUnavailable | Kind::CopyBlocked))
+        {
             names.push(context.name.clone());
         }
     }

@@ -294,6 +294,7 @@ impl Problem {
         self.severity == Severity::Error
     }
 
+    #[must_use]
     pub fn with_table(mut self, table: impl Into<String>) -> Self {
         self.0.table = Some(table.into());
         self

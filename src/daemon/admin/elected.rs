@@ -11,7 +11,7 @@ use super::scan::{Scan, ScanAt, ScanError};
 use crate::standby::CandidateView;
 use crate::status::explain::Explanation;
 use crate::status::notices::Notices;
-use crate::status::servers::LOG;
+use crate::status::servers::log_problem;
 use crate::status::{DaemonRole, Status, gauges};
 use crate::verify::{Event, VerifyError};
 use async_trait::async_trait;
@@ -20,7 +20,6 @@ use futures::stream::{BoxStream, StreamExt};
 use untorn_applier::local::LocalTables;
 use untorn_applier::{Inspector, Retried, Skipped};
 use untorn_core::local::{LocalError, Reason};
-use untorn_core::problem::{Kind, Server};
 
 /// The admin view of a daemon that is either the leader or a standby.
 pub struct ElectedDaemon {
@@ -41,7 +40,7 @@ impl ElectedDaemon {
         let mut status =
             Status { problems: self.notices.all(), ..Status::standby(self.view.epoch()) };
         if let Some(cause) = self.view.log_outage() {
-            status.problems.push(Server::named(LOG).problem(Kind::LogUnavailable, cause));
+            status.problems.push(log_problem(cause));
         }
         self.notices.servers().add_to(&mut status);
         status

@@ -23,7 +23,7 @@ impl Status {
         }
         let details: String =
             troubles.iter().take(PROBLEMS_PRINTED).map(|problem| format!("\n{problem}")).collect();
-        let progress = self.copy_progress().filter(|_| state == ReplicationState::Copying);
+        let progress = if state == ReplicationState::Copying { self.copy_progress() } else { None };
         Some(headline + &progress.unwrap_or_default() + &details)
     }
 

@@ -13,8 +13,10 @@ use untorn_core::problem::{Kind, Problem, Server, ServerState};
 use untorn_pg_client::Target;
 use untorn_pg_client::health::{LoginHealth, Outage};
 
-/// The name of a transaction log's server that is neither a source nor a replica.
-pub(crate) const LOG: &str = "log";
+/// Returns the problem that the transaction log is unavailable, on whichever server it is.
+pub(crate) fn log_problem(cause: String) -> Problem {
+    Server::named("log").problem(Kind::LogUnavailable, cause)
+}
 
 /// One server's health record, which consists of those of untorn's logins there.
 struct ServerHealth {
@@ -100,9 +102,7 @@ impl ServerHealth {
             && let Some(log) = log
         {
             let message = format!("the transaction log is on {}", self.server.name);
-            *log = Server::named(LOG)
-                .problem(Kind::LogUnavailable, message)
-                .with_remedy("it continues when that server works again");
+            *log = log_problem(message).with_remedy("it continues when that server works again");
         }
         // All streams wait for this server, so none of them holds the others back.
         if self.role != ServerRole::Source {

@@ -94,7 +94,7 @@ impl FollowedServer {
         let schema = self.schema.lock();
         let is_expected =
             schema.rolling_since.is_some_and(|since| since.elapsed() < ROLLING_MIGRATION_EXPECTED);
-        let warning = schema.warning.clone().filter(|_| !is_expected);
+        let warning = if is_expected { None } else { schema.warning.clone() };
         warning.or_else(|| schema.roles.warning().map(str::to_owned)).or(failed_view)
     }
 

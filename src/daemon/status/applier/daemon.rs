@@ -5,12 +5,13 @@
 
 use super::remedies;
 use super::snapshot::CoordinatorSnapshot;
-use super::stream::{copy_status, log_problem, stream_condition};
+use super::stream::{copy_status, stream_condition};
 use super::view::ApplierView;
 use crate::limits::SILENT_AFTER;
 use crate::status::model::{
     DaemonRole, FailoverStatus, HoldStatus, Status, StreamStatus, TransactionCounts,
 };
+use crate::status::servers::log_problem;
 use untorn_applier::StreamProgress;
 use untorn_core::coordinator::{CommitOrder, ReadPoint, TableCopy};
 use untorn_core::problem::{Kind, Problem, ServerState};

@@ -10,7 +10,7 @@ use super::tables::Evidence;
 use super::view::ApplierView;
 use crate::limits::{STALLED_AFTER, TABLE_CHECK_EXPIRES};
 use crate::status::model::{CopyPhase, CopyStatus, StreamHealth, StreamStatus};
-use crate::status::servers::LOG;
+use crate::status::servers::log_problem;
 use std::collections::BTreeMap;
 use untorn_api::leader::StreamState;
 use untorn_applier::CopyProgress;
@@ -240,10 +240,6 @@ fn stall_problem(stream: &str) -> Problem {
         "check that untorn and the server's WAL sender get CPU time, and what the sender waits for \
          in pg_stat_activity; a very large transaction may only need time",
     )
-}
-
-pub(crate) fn log_problem(cause: String) -> Problem {
-    Server::named(LOG).problem(Kind::LogUnavailable, cause)
 }
 
 /// Translates a puller's state into the state and the cause that users see.
