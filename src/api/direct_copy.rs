@@ -51,7 +51,14 @@ pub trait DirectCopies: Send + Sync {
 
     /// Begins a copy. `copy` has no rows, and gives the stream, the table's schema and the base
     /// time.
-    async fn begin(&self, copy: CopyBatch, format: RawFormat) -> Result<Box<dyn RawWriter + '_>>;
+    ///
+    /// `named` is the batch's schema under the replica's names.
+    async fn begin(
+        &self,
+        copy: CopyBatch,
+        named: &TableSchema,
+        format: RawFormat,
+    ) -> Result<Box<dyn RawWriter + '_>>;
 
     /// Subscribes to the tables whose direct copies were lost. Readers stay at the last consistent
     /// point until the owner has copied these tables again.

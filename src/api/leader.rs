@@ -12,6 +12,7 @@ use crate::proto::transaction::TransactionRecord;
 use crate::source::Resume;
 use async_trait::async_trait;
 use std::collections::BTreeSet;
+use untorn_core::coordinator::CopiedRelation;
 use untorn_core::coordinator::{
     CommitOrder, DropNote, Notice, NoticeResult, PublishedTable, Refused, RelationInfo, Report,
     Rewrite, RewriteNote, StreamTerms, TableNames, TabletMap,
@@ -171,6 +172,17 @@ pub trait TransactionLeader: Send + Sync {
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, LeaderError>;
 
+    /// See [`crate::source::Catalog::copied_table`].
+    async fn copied_table(
+        &self,
+        stream: SourceTabletId,
+        name: &str,
+        columns: Vec<Column>,
+        _copied: CopiedRelation,
+    ) -> Result<TableSchema, LeaderError> {
+        self.table(stream, name, columns, None).await
+    }
+
     /// Records that the stream's slot exists and that these tables are being copied from its
     /// snapshot. Returns the base time of their rows.
     async fn slot(&self, puller: PullerId, slot: CreatedSlot) -> Result<HybridTime, LeaderError>;
@@ -249,10 +261,17 @@ pub trait TransactionLeader: Send + Sync {
     /// Returns the tables whose names at a stream's server differ from their names in the log.
     /// There are none unless the replica's schema follows the sources'.
     ///
-    /// The number is [`untorn_core::coordinator::Coordinator::lost_bindings`]. When it changes, the
-    /// stream must describe its tables again.
-    async fn table_names(&self, _stream: SourceTabletId) -> Result<(TableNames, u64), LeaderError> {
+    /// Also returns [`untorn_core::coordinator::Coordinator::must_reopen`].
+    async fn table_names(
+        &self,
+        _stream: SourceTabletId,
+    ) -> Result<(TableNames, bool), LeaderError> {
         Ok(Default::default())
+    }
+
+    /// Replaces the IDs of a version's columns with their newest names at the replica.
+    async fn with_replica_names(&self, schema: TableSchema) -> Result<TableSchema, LeaderError> {
+        Ok(schema)
     }
 
     /// Whether a copy of one of a stream's tables has been requested, and is not finished.

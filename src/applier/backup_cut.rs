@@ -3,8 +3,8 @@
 //! A *cut* is a WAL position on each source server, such that a two-phase transaction with a commit
 //! inside the cut also has every PREPARE inside it. This module *marks* every server's WAL twice,
 //! which means that it obtains the WAL's current end. Once the streams have passed the second
-//! marks, the coordinator finds a cut between the two. `src/core/coordinator/machine/backup_cut.rs`
-//! explains why such a cut exists.
+//! marks, the coordinator finds a cut between the two.
+//! `src/core/coordinator/transactions/backup_cut.rs` explains why such a cut exists.
 
 use super::leader::{LeaderCommand, LeaderHandle};
 use super::{Inspector, NotLeader};
@@ -182,7 +182,8 @@ impl Inspector {
             let stream = self.query(move |coordinator, _| {
                 let state = coordinator.state();
                 let record = state.stream_named(&name)?;
-                let has_started = state.start == StartPhase::Complete && record.joining.is_none();
+                let has_started =
+                    state.commits.start == StartPhase::Complete && record.joining.is_none();
                 (has_started && !record.left).then_some(record.stream)
             });
             let Some(stream) = stream.await? else {

@@ -28,7 +28,8 @@ use untorn_api::metrics::{
 };
 use untorn_api::source::Source;
 use untorn_api::tablet::TabletStats;
-use untorn_api::tablet::schema::{ReplicaSchema, TableProblems};
+use untorn_api::tablet::schema::ReplicaSchema;
+use untorn_api::tablet::schema::RowFindings;
 use untorn_core::coordinator::{Coordinator, ReadPoint};
 use untorn_core::local::{LocalError, Reason};
 use untorn_core::problem::Problem;
@@ -231,10 +232,10 @@ impl Inspector {
         self.replica_schema().is_some()
     }
 
-    /// Returns the tables of a PostgreSQL replica in which two source servers had the same key.
+    /// See [`ReplicaSchema::row_findings`].
     #[must_use]
-    pub fn overlaps(&self) -> Arc<TableProblems> {
-        self.replica_schema().map(ReplicaSchema::overlaps).unwrap_or_default()
+    pub fn row_findings(&self) -> Arc<RowFindings> {
+        self.replica_schema().map(ReplicaSchema::row_findings).unwrap_or_default()
     }
 
     /// Describes the progress of a long transaction that makes copies visible.

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 use untorn_api::leader::StreamState;
 use untorn_api::tablet::schema::{DecidedRows, Readiness, ReplicaSchema, SchemaFollower};
-use untorn_core::coordinator::{BoundTables, Coordinator, Promise};
+use untorn_core::coordinator::{Coordinator, Mappings, Promise};
 use untorn_core::record::SourceTabletId;
 
 /// Tells the table checker that the replica is being migrated from notes. The checker then pauses,
@@ -109,8 +109,8 @@ struct Awaiting {
     /// The number of the schema change for which readers are held.
     change: u64,
     decided: DecidedRows,
-    /// How the sources' names for tables and columns map to the replica's (rule "bindings").
-    bound: BoundTables,
+    /// How the sources' names for tables and columns map to the replica's (rule "column IDs").
+    bound: Mappings,
     streams: Vec<(String, SourceTabletId)>,
 }
 
@@ -119,7 +119,7 @@ impl Awaiting {
     fn of(coordinator: &Coordinator) -> Option<Self> {
         let change = coordinator.awaited_schema_change()?;
         let state = coordinator.state();
-        let live = || state.streams.iter().filter(|record| !record.left);
+        let live = || state.commits.streams.iter().filter(|record| !record.left);
 
         // Only a server can tell whether it has dropped a shared table, or stopped publishing it.
         if live().any(|record| record.joining.is_some()) || !coordinator.leftover_parts().is_empty()
@@ -127,14 +127,16 @@ impl Awaiting {
             return None;
         }
 
-        let copying = live().flat_map(|record| &record.copies).filter(|copy| !copy.is_complete());
+        let copying = live()
+            .flat_map(|record| state.copies(record.stream))
+            .filter(|copy| !copy.is_complete());
         let decided = DecidedRows {
-            position: state.position,
+            position: state.commits.position,
             reached: coordinator.decided_positions(),
             copying: copying.map(|copy| copy.table.clone()).collect(),
         };
         let streams = live().map(|record| (record.name.clone(), record.stream)).collect();
-        Some(Self { change, decided, bound: state.bound.clone(), streams })
+        Some(Self { change, decided, bound: state.tables.mappings.clone(), streams })
     }
 }
 
@@ -145,7 +147,7 @@ async fn query_durable<T: Send + 'static>(
     query: fn(&Coordinator) -> Option<T>,
 ) -> Option<T> {
     let promised = view.leader.update(move |coordinator, _| Promise {
-        after: coordinator.state().position,
+        after: coordinator.state().commits.position,
         value: query(coordinator),
     });
     promised.await.ok()?

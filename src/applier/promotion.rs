@@ -514,8 +514,8 @@ async fn end_schema_hold(view: &LeaderView) {
 /// cut, or during a rebuild.
 fn last_consistent_position(coordinator: &Coordinator) -> Option<LogPosition> {
     let state = coordinator.state();
-    state.safe?;
-    match state.holds.current() {
+    state.commits.safe?;
+    match state.parts.holds.current() {
         Some(hold) if hold.is_rebuild => None,
         Some(hold) => Some(hold.at),
         None => Some(coordinator.durable()),

@@ -105,14 +105,14 @@ fn check_complete(coordinator: &Coordinator, table: String, at: ReadPoint) -> Re
     }
 
     // The remaining checks are for past periods for which the replica has no complete state.
-    if let Some((from, until)) = state.holds.around(time) {
+    if let Some((from, until)) = state.parts.holds.around(time) {
         return Err(NotReady::Incomplete(format!(
             "the replica has no consistent state as of {time}: it was held for a copy from \
              {from} until {until}; specify a time outside this range"
         )));
     }
 
-    if let Some((from, until)) = state.generation.gap_around(time) {
+    if let Some((from, until)) = state.commits.generation.gap_around(time) {
         return Err(NotReady::Incomplete(format!(
             "the replica has no data as of {time}: the source was copied at {until}, and \
              nothing was read between {from} and then; specify a time outside this range"

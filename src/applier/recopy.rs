@@ -159,13 +159,14 @@ fn allow_deletions(
 
     // If a removed server is back under another name, its copy would not replace the old rows.
     let is_renamed = state
+        .commits
         .streams
         .iter()
         .any(|record| !record.left && state.may_duplicate_rows(record.stream).is_some());
-    if !state.removals.has_source_column && !is_renamed {
+    if !state.parts.removals.has_source_column && !is_renamed {
         for table in tables {
             coordinator.handle_may_delete(now, table);
         }
     }
-    Promise { after: coordinator.state().position, value: () }
+    Promise { after: coordinator.state().commits.position, value: () }
 }

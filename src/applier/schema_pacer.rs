@@ -77,9 +77,9 @@ impl Version {
         let found = view.leader.query(|coordinator, _| {
             let state = coordinator.state();
             // Nothing is due before the first cut.
-            state.safe?;
+            state.commits.safe?;
             let copied = last_copy(coordinator)?;
-            Some((state.position, coordinator.decided_positions(), copied))
+            Some((state.commits.position, coordinator.decided_positions(), copied))
         });
         let Some((position, reached, copied)) = found.await.map_err(|error| error.to_string())?
         else {
@@ -116,13 +116,15 @@ pub(super) struct SchemaPacer {
 /// Returns the position of the last copy or alteration, unless a copy is under way.
 fn last_copy(coordinator: &Coordinator) -> Option<LogPosition> {
     let state = coordinator.state();
-    let live = || state.streams.iter().filter(|record| !record.left);
+    let live = || state.commits.streams.iter().filter(|record| !record.left);
     let is_settled = state.still_awaited().all(|awaited| *awaited == Awaited::Schema)
         && live().all(|record| {
-            record.joining.is_none() && record.copies.iter().all(TableCopy::is_complete)
+            record.joining.is_none()
+                && state.copies(record.stream).iter().all(TableCopy::is_complete)
         });
-    let last_copy = live().flat_map(|record| &record.copies).map(|copy| copy.visible_at).max();
-    is_settled.then(|| last_copy.unwrap_or_default().max(state.bound.last_altered_at()))
+    let last_copy =
+        live().flat_map(|record| state.copies(record.stream)).map(|copy| copy.visible_at).max();
+    is_settled.then(|| last_copy.unwrap_or_default().max(state.tables.mappings.last_altered_at()))
 }
 
 /// Returns the number of the schema change for which readers are held, if the schema follows.

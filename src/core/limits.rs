@@ -140,3 +140,7 @@ pub const STAGING_SERVERS_GRACE_TICKS: u32 = 10;
 
 /// How many IDs of partially visible transactions are stored. Earlier ones are only counted.
 pub const PARTIALS_NAMED_MAX: usize = 100;
+
+/// How long a migration may take to reach all servers. Until then, differences between them are no
+/// reason for a warning or a copy.
+pub const ROLLING_MIGRATION_EXPECTED: Duration = Duration::from_secs(3600);

@@ -204,6 +204,20 @@ pub enum Bug {
     SnapshotCollected,
     /// A row whose version was garbage-collected is read as absent.
     CollectedIsAbsent,
+    /// A new column is taken for the earlier column of its name.
+    ReusedNameIsSameColumn,
+    /// Servers may mean different columns by one name forever.
+    DisputeNeverSettled,
+    /// A server's new column keeps the value that another server gave the old rows.
+    OtherDefaultAccepted,
+    /// A dropped column is followed although no note says when it was dropped.
+    DropWithoutNoteFollowed,
+    /// Rows from before a drop are attributed as if they came after it.
+    DropNotesIgnored,
+    /// A copy's columns are identified by the names in the last reading.
+    CopyMatchedByName,
+    /// A copy replaces rows by their keys although those may have changed.
+    ChangedKeysUpserted,
 }
 
 impl Bug {
@@ -298,6 +312,17 @@ impl Bug {
         Self::IdsFollowClock,
         Self::SnapshotCollected,
         Self::CollectedIsAbsent,
+    ];
+
+    /// The bugs that the simulation of migrations must find.
+    pub const MIGRATIONS: &[Self] = &[
+        Self::ReusedNameIsSameColumn,
+        Self::DisputeNeverSettled,
+        Self::OtherDefaultAccepted,
+        Self::DropWithoutNoteFollowed,
+        Self::DropNotesIgnored,
+        Self::CopyMatchedByName,
+        Self::ChangedKeysUpserted,
     ];
 }
 

@@ -107,6 +107,8 @@ kinds! {
     /// A table is a partition at the replica, but not at the source.
     PartitionAttached = "partition-attached",
     RowRefused = "row-refused",
+    /// A source updated or deleted a row that the replica did not have.
+    RowMissing = "row-missing",
     /// Two source servers had the same key, and the replica has only one row for it.
     KeyOverlap = "key-overlap",
     /// One of several sources truncated a table whose rows the replica cannot tell apart by source.

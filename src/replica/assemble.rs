@@ -129,7 +129,7 @@ impl PostgresReplica {
         Self {
             staging: shared.staging,
             servers: shared.servers,
-            options: shared.options,
+            options: shared.options.clone(),
             incomplete: shared.incomplete,
             large_transactions: shared.large_transactions,
             tables: shared.tables,

@@ -10,10 +10,11 @@
 use untorn_pg_client::{Failure, Sql, row_security};
 
 /// untorn's permanent tables that contain replicated values.
-const WITH_VALUES: [&str; 5] = [
+const WITH_VALUES: [&str; 6] = [
     "untorn.displaced_rows",
     "untorn.shared_keys",
     "untorn.key_overlaps",
+    "untorn.missing_rows",
     "untorn.missing",
     "untorn.cron_job",
 ];

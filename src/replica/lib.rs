@@ -142,6 +142,7 @@ pub use checks::check::check;
 pub use limits::{APPLY_SESSIONS, APPLY_SESSIONS_MAX, DIRECT_COPY_FROM_BYTES};
 pub use options::ReplicaOptions;
 pub use promotion::{side, steps, way_back};
+pub use statements::shared_keys::rules::SharedKeyRules;
 pub use tables::policy::MissingPolicy;
 pub use tables::types::{Types, types};
 pub use untorn_schema::Selection;

@@ -190,10 +190,6 @@ pub const ASSISTANTS_IDLE_MAX: Duration = Duration::from_secs(10);
 /// store's writer once more, and cause another entry in the transaction log.
 pub const CLEANUP_DECISIONS_MIN: usize = 16;
 
-/// How long the sources may differ from each other before the status warns. A deployment migrates
-/// them one by one, but a shard that was forgotten must be noticed.
-pub const ROLLING_MIGRATION_EXPECTED: Duration = Duration::from_secs(3600);
-
 /// How often a transaction that writes many copies logs its progress, and after how long the status
 /// shows that.
 pub const INSTALL_REPORT_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,11 +1,13 @@
 //! The settings of a replica.
 
+use crate::SharedKeyRules;
 use crate::limits::{APPLY_SESSIONS, DIRECT_COPY_FROM_BYTES};
 use crate::tables::policy::MissingPolicy;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Options for writing to a server.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaOptions {
     /// Whether a commit waits until the server has flushed it.
     pub synchronous_commit: bool,
@@ -24,6 +26,7 @@ pub struct ReplicaOptions {
     /// How long readers may block replication before they are canceled. With `None`, they never
     /// are.
     pub cancel_readers_after: Option<Duration>,
+    pub shared_keys: Arc<SharedKeyRules>,
 }
 
 impl Default for ReplicaOptions {
@@ -37,6 +40,7 @@ impl Default for ReplicaOptions {
             sessions: APPLY_SESSIONS,
             standby_readers: true,
             cancel_readers_after: None,
+            shared_keys: Arc::default(),
         }
     }
 }

@@ -102,7 +102,7 @@ impl RunReader {
     pub(crate) fn new(shared: &Shared) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             incomplete: Arc::clone(&shared.incomplete),
             tables: Arc::clone(&shared.tables),
         }

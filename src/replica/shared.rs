@@ -35,7 +35,7 @@ impl Shared {
         follower: Option<Arc<Follower>>,
     ) -> Self {
         let sources = Arc::new(KnownSources::default());
-        let incomplete = Arc::new(IncompleteTables::default());
+        let incomplete = Arc::new(IncompleteTables::new(&options.shared_keys));
         let large_transactions = Arc::new(LargeTransactions::default());
         let history = Arc::new(TableHistory::new(&staging, &sources));
         let tables = Arc::new(ReplicaTables::new(

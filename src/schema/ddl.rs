@@ -174,6 +174,20 @@ pub(crate) fn add_labels(name: &str, known: &Object, wanted: &Object) -> Option<
     Some(sql)
 }
 
+/// Returns the statement that changes a generated column's expression, if nothing else differs. It
+/// keeps the column's position, but needs PostgreSQL 17.
+pub(crate) fn set_expression(column: &Id, known: &Object, wanted: &Object) -> Option<String> {
+    fn split(column: &Object) -> Option<([&str; 2], &str)> {
+        let (type_name, rest) = column.definition.split_once(" GENERATED ALWAYS AS ")?;
+        let (expression, storage) = rest.rsplit_once(' ')?;
+        Some(([type_name, storage], expression))
+    }
+    let Id { parent, name, .. } = column;
+    let (properties, expression) = split(wanted)?;
+    (split(known)?.0 == properties)
+        .then(|| format!("ALTER TABLE {parent} ALTER {name} SET EXPRESSION AS {expression}"))
+}
+
 /// Returns the attempts to change a column's type, beginning with the cheapest.
 pub(crate) fn retype(column: &Id, known: &Object, wanted: &Object) -> Vec<String> {
     // The server refuses to change a column that the objects in these catalogs use. It adapts

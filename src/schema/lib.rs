@@ -72,7 +72,7 @@ pub use ledger::{
 };
 pub use migrate::{Outcome, migrate};
 pub use moved_rows::{MovedRows, moved_rows};
-pub use names::{LaggingColumn, OtherNames};
+pub use names::{BoundColumn, OtherNames};
 pub use object::Schema;
 pub use outline::{Outline, Runner};
 pub use renaming::Renaming;

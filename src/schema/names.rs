@@ -21,21 +21,30 @@ pub struct OtherNames {
     pub table: String,
     /// The table's name at the servers that use another one.
     pub at_servers: BTreeMap<String, String>,
-    /// The replica's name for each other name of a column.
-    pub columns: BTreeMap<String, String>,
-    pub lagging: Vec<LaggingColumn>,
+    pub columns: Vec<BoundColumn>,
 }
 
-/// A column that one server still calls by a name which the replica has given to another column.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct LaggingColumn {
-    pub server: String,
-    /// Its attribute number at that server.
-    pub number: i16,
-    /// The server's name for the column.
+/// A column that has had several names.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BoundColumn {
+    /// Its name at the replica.
     pub name: String,
-    /// The replica's name for it.
-    pub column: String,
+    /// Every name that a server has had for it.
+    pub source_names: BTreeSet<String>,
+    /// Its attribute number at each server. If there are none, any of its names identifies it.
+    pub numbers: BTreeMap<String, i16>,
+}
+
+impl BoundColumn {
+    /// Returns the column's name in a server's schema, which may be older or newer than the
+    /// replica's.
+    fn name_at(&self, schema: &Schema, server: &str, table: &str) -> Option<&String> {
+        let number = self.numbers.get(server).copied().map(i64::from);
+        self.source_names.iter().find(|name| {
+            let column = schema.get(&Id::new(table, Kind::Column, name));
+            column.is_some_and(|column| self.numbers.is_empty() || number == Some(column.rank))
+        })
+    }
 }
 
 impl OtherNames {
@@ -168,29 +177,40 @@ fn rename_columns<'a>(
     server: &str,
     names: &'a [OtherNames],
 ) -> Vec<RenamedColumn<'a>> {
-    let mut renamed = Vec::new();
+    let mut all = Vec::new();
     let mut finished_tables = BTreeSet::new();
-    for OtherNames { table, columns, lagging, .. } in names {
-        // A name that the replica has reused is ambiguous, so these columns are matched by number.
-        for found in rename_lagging(schema, server, table, lagging, &mut finished_tables) {
-            renamed.push(RenamedColumn {
-                table,
-                at_server: &found.name,
-                at_replica: &found.column,
-            });
-        }
-
-        for (at_server, at_replica) in columns {
-            let has_column = |name| schema.has(&Id::new(table, Kind::Column, name));
-            // At a server that has both names, they are two different columns.
-            if has_column(at_server) && !has_column(at_replica) {
-                let tables = lineage(schema, table);
-                rename_column(Arc::make_mut(schema), &tables, at_server, at_replica);
-                renamed.push(RenamedColumn { table, at_server, at_replica });
+    for OtherNames { table, columns, .. } in names {
+        let mut renamed = Vec::new();
+        for column in columns {
+            if let Some(at_server) =
+                column.name_at(schema, server, table).filter(|name| **name != column.name)
+            {
+                renamed.push(RenamedColumn { table, at_server, at_replica: &column.name });
             }
         }
+        // A schema that is ahead of the replica may use one of its names for a further column.
+        let is_free = |name| {
+            !schema.has(&Id::new(table, Kind::Column, name))
+                || renamed.iter().any(|other| other.at_server == name)
+        };
+        if renamed.is_empty() || !renamed.iter().all(|column| is_free(column.at_replica)) {
+            continue;
+        }
+
+        // An ancestor of several partitions is changed only once.
+        let mut tables = lineage(schema, table);
+        tables.retain(|table| finished_tables.insert(table.clone()));
+        // Two columns may exchange their names, so each gets a temporary name first. Real names are
+        // quoted, and cannot collide with it.
+        for (index, column) in renamed.iter().enumerate() {
+            rename_column(Arc::make_mut(schema), &tables, column.at_server, &format!("#{index}"));
+        }
+        for (index, column) in renamed.iter().enumerate() {
+            rename_column(Arc::make_mut(schema), &tables, &format!("#{index}"), column.at_replica);
+        }
+        all.extend(renamed);
     }
-    renamed
+    all
 }
 
 /// Gives every server's columns the replica's names, and records the differences.
@@ -217,7 +237,7 @@ fn bind_columns(bound: &mut Bound, names: &[OtherNames]) {
 
 /// Finds the tables and schemas that one server has yet to rename.
 fn relabeling<'a>(
-    sources: &SourceSchemas,
+    sources: &'a SourceSchemas,
     server: &str,
     names: &'a [OtherNames],
 ) -> Relabeling<'a> {
@@ -239,41 +259,19 @@ fn relabeling<'a>(
             relabeling.schemas.insert(old, new);
         }
     }
+
+    // A partitioned table is not published, so only its partitions show that it has taken a freed
+    // name.
+    for freed in Vec::from_iter(relabeling.tables.keys().copied()) {
+        for other in sources.values().filter(|other| other.is_partitioned(freed)) {
+            let links = other.ids().filter(|link| link.kind == Kind::Parent && link.name == freed);
+            let mut own_links = links.flat_map(|link| schema.of_kind(&link.parent, Kind::Parent));
+            if let Some((own, _)) = own_links.find(|(own, _)| !other.has_named(&own.name)) {
+                relabeling.tables.insert(&own.name, freed);
+            }
+        }
+    }
     relabeling
-}
-
-/// Renames the lagging columns that a server's schema still has under their old names, and returns
-/// them. `renamed` collects the tables that are done, so that an ancestor of several partitions is
-/// changed only once.
-fn rename_lagging<'a>(
-    schema: &mut Arc<Schema>,
-    server: &str,
-    table: &str,
-    lagging: &'a [LaggingColumn],
-    renamed: &mut BTreeSet<String>,
-) -> Vec<&'a LaggingColumn> {
-    let is_shown = |lagging: &&LaggingColumn| {
-        let found = schema.get(&Id::new(table, Kind::Column, &lagging.name));
-        lagging.server == server
-            && found.is_some_and(|column| column.rank == i64::from(lagging.number))
-    };
-    let shown: Vec<&LaggingColumn> = lagging.iter().filter(is_shown).collect();
-    if shown.is_empty() {
-        return shown;
-    }
-
-    let mut tables = lineage(schema, table);
-    tables.retain(|table| !renamed.contains(table));
-    renamed.extend(tables.iter().cloned());
-    // Two columns may exchange their names, so each gets a temporary name first. Real names are
-    // quoted, and cannot collide with it.
-    for LaggingColumn { name, number, .. } in &shown {
-        rename_column(Arc::make_mut(schema), &tables, name, &format!("#{number}"));
-    }
-    for LaggingColumn { column, number, .. } in &shown {
-        rename_column(Arc::make_mut(schema), &tables, &format!("#{number}"), column);
-    }
-    shown
 }
 
 /// Returns a table and its ancestors.

@@ -14,6 +14,7 @@
 //!
 //! This module decides which statements to try, and in which order. `ddl` has their text.
 
+use crate::ddl::set_expression;
 use crate::ddl::{
     add_labels, change_owner, column_sql, create_sql, drop_sql, in_place, retype, set_aside_sql,
     text_search_change,
@@ -445,6 +446,10 @@ impl Planner<'_> {
                 vec![alter, restart]
             }
             Kind::Function => vec![in_place(id, &create), replace],
+            // The privilege MAINTAIN came with the same version as SET EXPRESSION.
+            Kind::Generated if self.replica.has_maintain() => {
+                set_expression(id, known, object).into_iter().chain([replace]).collect()
+            }
             // Only the removal revokes what another role than the owner has granted.
             Kind::Privileges | Kind::DefaultPrivileges => vec![replace],
             _ => vec![create, replace],

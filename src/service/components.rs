@@ -332,6 +332,7 @@ fn replica_options(replica: &PostgresReplicaConfig) -> replica::ReplicaOptions {
         missing,
         rejects_writes: replica.reject_writes,
         refreshes_views: replica.refresh_views,
+        shared_keys: Arc::clone(&replica.shared_keys),
         cancel_readers_after: replica.cancel_readers_after,
         direct_copy_from: replica.direct_copy_from,
         standby_readers: replica.standby_readers,

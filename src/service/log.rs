@@ -102,12 +102,12 @@ impl ConfiguredLog {
         let check = |record: &LogRecord, entry: &Entry, coordinator: &Coordinator| {
             unchecked_bytes += record.entry.len();
             let mut broken = Vec::from_iter(invariants::broken(coordinator));
-            if unchecked_bytes >= coordinator.state().transactions.len() {
+            if unchecked_bytes >= coordinator.state().commits.transactions.len() {
                 unchecked_bytes = 0;
                 broken = invariants::all_broken(coordinator);
             }
 
-            let owner = coordinator.state().epoch;
+            let owner = coordinator.state().commits.epoch;
 
             // Only the owner may append (rule "fencing"). The epoch inside the entry may be lower,
             // because the log's first entry is begun before the owner is set.
@@ -132,7 +132,7 @@ fn require_invariants(coordinator: &Coordinator, broken: &[String]) -> Result<()
     if broken.is_empty() {
         return Ok(());
     }
-    let at = coordinator.state().position.0;
+    let at = coordinator.state().commits.position.0;
     let broken = broken.join("; ");
     Err(ServiceError::other(format!(
         "the transaction log is inconsistent at entry {at}: {broken}; check the replica with \

@@ -281,7 +281,7 @@ fn measure(commit_order: CommitOrder, waiting_count: u64) {
         println!(
             "  snapshot: {:.0} MiB, encoded in {encoded:.2} s, {} transactions restored in {:.2} s",
             bytes.len() as f64 / 1048576.0,
-            restored.state().transactions.len(),
+            restored.state().commits.transactions.len(),
             cpu_seconds() - started_at
         );
     }
@@ -300,7 +300,7 @@ fn one_gid(count: u64) {
             bench.run();
         }
     }
-    while !bench.machine.state().undecided.is_empty() {
+    while !bench.machine.state().commits.undecided.is_empty() {
         bench.now += 1_000_000;
         bench.machine.handle_tick(bench.time());
         bench.take_round();

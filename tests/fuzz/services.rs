@@ -489,7 +489,7 @@ pub fn transaction_calls() -> Vec<Vec<u8>> {
             name: "public.t".into(),
             relation: 7,
             columns: vec![column.clone()],
-            scope: String::new(),
+            scope: Default::default(),
         }]
     };
     let slot = leader_pb::SlotRequest {

@@ -144,7 +144,11 @@ fn items() -> Vec<Item> {
         Item::JoinFence { streams: vec![STREAM], fence },
         Item::StreamShown { stream: STREAM, time: time(55) },
         Item::Released { tablet: TABLET, release, through: LogPosition(58) },
-        Item::Scoped { stream: STREAM, table: table(), scope: "columns 1 3".into() },
+        Item::Scoped {
+            stream: STREAM,
+            table: table(),
+            scope: std::sync::Arc::new("columns 1 3".into()),
+        },
     ]
 }
 

@@ -95,7 +95,7 @@ impl Leader {
             time: NOW,
             involved,
         });
-        let follows = self.0.state().streams[local.stream].checkpoint;
+        let follows = self.0.state().commits.streams[local.stream].checkpoint;
         self.0
             .handle_report(
                 NOW,
@@ -105,7 +105,7 @@ impl Leader {
     }
 
     fn committed_at(&self, local: usize) -> Option<HybridTime> {
-        let all = &self.0.state().transactions;
+        let all = &self.0.state().commits.transactions;
         let Outcome::Commit(time) = all.get(all.find(&source(local))?)?.decision?.outcome else {
             panic!("aborted")
         };
@@ -209,7 +209,7 @@ fn a_long_chain_waiting_for_one_part_is_decided_when_it_arrives() {
         leader.report(2 * id - 1, &part(id, 1, Vec::new()));
         leader.report(2 * id, &part(id, 0, vec![2 * id - 2]));
     }
-    assert_eq!(leader.0.state().undecided.len(), 2 * CHAIN - 1);
+    assert_eq!(leader.0.state().commits.undecided.len(), 2 * CHAIN - 1);
     leader.report(2 * CHAIN, &part(0, 1, Vec::new()));
-    assert_eq!(leader.0.state().undecided.len(), 0);
+    assert_eq!(leader.0.state().commits.undecided.len(), 0);
 }

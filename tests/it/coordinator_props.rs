@@ -806,8 +806,8 @@ impl<'h> Run<'h> {
             self.check_order(&decided);
         }
         let state = self.machine.state();
-        assert_eq!(state.transactions.len(), 0, "state is left over: {state:#?}");
-        assert!(state.undecided.is_empty());
+        assert_eq!(state.commits.transactions.len(), 0, "state is left over: {state:#?}");
+        assert!(state.commits.undecided.is_empty());
         self.check_recovery();
     }
 

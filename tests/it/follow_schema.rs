@@ -146,7 +146,9 @@ async fn servers_migrate_at_different_times() {
     site.sources[0].execute("INSERT INTO t VALUES (3, 9, 9)").await;
     site.sources[1].execute("INSERT INTO t VALUES (100, false, 6)").await;
     site.daemon.until_green();
-    site.assert_rows("one has migrated").await;
+    let rows = site.replica.execute("SELECT id, a, d, c FROM t ORDER BY id").await;
+    assert_eq!(rows, ["1|1|5|7", "2|t|5|", "3|9|9|7", "100|f|6|"]);
+    assert_eq!(site.replica.execute("TABLE u").await, ["2"]);
 
     site.sources[1].execute(&format!("DELETE FROM t WHERE id = 100; {migration}")).await;
     until_followed(&site.daemon).await;

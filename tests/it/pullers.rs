@@ -174,6 +174,7 @@ async fn a_refused_decision_stops_its_streams_with_an_error_until_it_is_accepted
     let explain_all = |machine: &Coordinator| {
         machine
             .state()
+            .commits
             .transactions
             .iter()
             .flat_map(|one| machine.explain(&one.id.to_string()))
@@ -201,7 +202,11 @@ async fn a_tablet_that_takes_no_decisions_pauses_pullers_elsewhere_and_memory_st
     let (leader, url) = leader(&world, tablets.clone(), settings).await;
     let _puller = puller(&world, tablets, &url, "the puller").await;
     let in_memory = async || {
-        leader.inspector().query(|machine, _| machine.state().transactions.len()).await.unwrap()
+        leader
+            .inspector()
+            .query(|machine, _| machine.state().commits.transactions.len())
+            .await
+            .unwrap()
     };
     let paused = |status: &Status| {
         let cause = "its writes are waiting for replica-0";
@@ -251,7 +256,7 @@ async fn two_who_pull_one_stream_do_not_take_it_from_each_other_for_ever() {
     assert_eq!((first_status.role, first_status.epoch), (DaemonRole::Standby, Epoch(1)));
     let pullers = async || {
         let pullers = |machine: &untorn_core::coordinator::Coordinator| {
-            machine.state().streams.iter().map(|stream| stream.puller).collect::<Vec<_>>()
+            machine.state().commits.streams.iter().map(|stream| stream.puller).collect::<Vec<_>>()
         };
         leader.inspector().query(move |machine, _| pullers(machine)).await.unwrap()
     };

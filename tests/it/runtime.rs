@@ -320,7 +320,7 @@ async fn a_stopped_stream_reports_why_and_the_others_continue() {
         let waits =
             |machine: &Coordinator| machine.oldest_waiting().and_then(|oldest| oldest.waits_for);
         inspector
-            .query(move |machine, _| (machine.state().streams[1].puller, waits(machine)))
+            .query(move |machine, _| (machine.state().commits.streams[1].puller, waits(machine)))
             .await
             .unwrap()
     };

@@ -8,6 +8,7 @@ use super::SourceError;
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use untorn_core::coordinator::CopiedRelation;
 use untorn_core::coordinator::{DropNote, RelationInfo, RewriteNote};
 use untorn_core::problem::Problem;
 use untorn_core::record::{Column, OpId, TableId, TableSchema};
@@ -35,6 +36,16 @@ pub trait Catalog: Send + Sync {
         columns: Vec<Column>,
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError>;
+
+    /// Like [`Self::table`], for a copy that knows the attribute numbers of its columns.
+    async fn copied_table(
+        &self,
+        name: &str,
+        columns: Vec<Column>,
+        _copied: CopiedRelation,
+    ) -> Result<TableSchema, SourceError> {
+        self.table(name, columns, None).await
+    }
 
     /// Waits for the source's current tables to be reported to the transaction leader. The caller
     /// is not told whether that succeeded.

@@ -44,8 +44,12 @@ pub trait SourceTables: Send + Sync {
     /// catalog. `None` if no change has been seen.
     fn altered_ago(&self) -> Option<Duration>;
 
-    /// Returns why each of these tables has left the publication.
-    async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError>;
+    /// Returns why each of these tables has left the publication. Each comes with its former
+    /// OID, or zero.
+    async fn absences(
+        &self,
+        tables: &[(String, u32)],
+    ) -> Result<BTreeMap<String, Absence>, SourceError>;
 
     /// Whether a note says that the last published table of this name was dropped. The server may
     /// have another one by now, which only [`Self::absences`] can tell.

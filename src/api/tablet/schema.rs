@@ -72,8 +72,8 @@ pub trait ReplicaSchema: Send + Sync {
     /// Describes the progress of a long transaction that makes copies visible.
     fn install_progress(&self) -> Option<String>;
 
-    /// The tables in which two source servers had the same key.
-    fn overlaps(&self) -> Arc<TableProblems>;
+    /// What the replica has found out about its rows while it wrote them.
+    fn row_findings(&self) -> Arc<RowFindings>;
 
     /// Tells the replica how a source defines these tables, in case it has to create them.
     fn define(&self, tables: &[TableDefinition]);
@@ -241,4 +241,20 @@ pub enum Freshness {
     /// The last poll of each source's publication. A source that had not changed by then is not
     /// queried.
     LastPoll,
+}
+
+#[derive(Default)]
+pub struct RowFindings {
+    /// The tables that lacked a row, or in which two source servers had different rows with one
+    /// key.
+    pub problems: TableProblems,
+    /// The rule of each table in which several source servers have the same key.
+    pub rules: BTreeMap<TableId, VersionRule>,
+}
+
+/// Which differences between the source servers' versions of a key are no problem.
+pub struct VersionRule {
+    /// The server whose version counts, if it has one.
+    pub preferred_server: Option<String>,
+    pub ignored_columns: Vec<String>,
 }

@@ -24,14 +24,23 @@ pub struct Sources {
 impl Sources {
     #[must_use]
     pub fn of(state: &State) -> Self {
-        let streams = || state.streams.iter();
+        let streams = || state.commits.streams.iter();
         Self {
             names: streams().map(|record| (record.stream, record.name.clone())).collect(),
             live: streams().filter(|record| !record.left).map(|record| record.stream).collect(),
-            are_ordered: state.commit_order == CommitOrder::Ordered,
-            has_column: state.removals.has_source_column,
-            has_common_clock: state.commit_order == CommitOrder::CommonClock,
+            are_ordered: state.commits.commit_order == CommitOrder::Ordered,
+            has_column: state.parts.removals.has_source_column,
+            has_common_clock: state.commits.commit_order == CommitOrder::CommonClock,
         }
+    }
+
+    /// Returns a server's current stream.
+    #[must_use]
+    pub fn stream_of(&self, server: &str) -> Option<SourceTabletId> {
+        self.live
+            .iter()
+            .copied()
+            .find(|stream| self.names.get(stream).is_some_and(|name| name == server))
     }
 
     pub fn live_names(&self) -> impl Iterator<Item = &str> {

@@ -10,6 +10,7 @@ use untorn_api::leader::{
     CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
     Reported, StreamOpened, StreamState,
 };
+use untorn_core::coordinator::CopiedRelation;
 use untorn_core::coordinator::{
     Applied, Coordinator, Fence, JointCommitId, Notice, NoticeResult, Promise, PublishedTable,
     RelationInfo, Report, SkipResult,
@@ -51,7 +52,7 @@ pub(crate) enum LeaderCommand {
         name: String,
         columns: Vec<Column>,
         /// What the stream says about the table, such as its OID. `None` for a copy.
-        relation_info: Option<(SourceTabletId, RelationInfo)>,
+        by: DescribedBy,
         reply: Reply<TableSchema>,
     },
     /// Records a stream's new slot, or a new identity of its server.
@@ -220,4 +221,10 @@ impl LeaderHandle {
 
 fn leader_exited() -> LeaderError {
     LeaderError::Unavailable("it has exited".into())
+}
+
+/// Who is about to send a table's rows, and what it knows about the table besides its columns.
+pub(crate) enum DescribedBy {
+    Stream(RelationInfo),
+    Copy(Option<CopiedRelation>),
 }

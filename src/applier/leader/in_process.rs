@@ -4,6 +4,7 @@
 //! the coordinator and waits until its effect is durable. `query` only reads, and does not wait for
 //! the transaction log.
 
+use super::handle::DescribedBy;
 use super::handle::{LeaderCommand, LeaderHandle};
 use async_trait::async_trait;
 use std::collections::BTreeSet;
@@ -12,6 +13,7 @@ use untorn_api::leader::{
     Reported, StreamOpened, StreamState, TransactionLeader,
 };
 use untorn_api::proto::transaction::{self as pb, TransactionRecord};
+use untorn_core::coordinator::CopiedRelation;
 use untorn_core::coordinator::{
     Coordinator, DropNote, Notice, NoticeResult, Outcome, PublishedTable, RelationInfo, Report,
     Rewrite, RewriteNote, TableNames, TransactionStatus,
@@ -43,9 +45,20 @@ impl TransactionLeader for LeaderHandle {
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, LeaderError> {
         let name = name.to_owned();
-        let relation_info = relation_info.map(|info| (stream, info));
-        self.request(|reply| LeaderCommand::Table { stream, name, columns, relation_info, reply })
-            .await
+        let by = relation_info.map_or(DescribedBy::Copy(None), DescribedBy::Stream);
+        self.request(|reply| LeaderCommand::Table { stream, name, columns, by, reply }).await
+    }
+
+    async fn copied_table(
+        &self,
+        stream: SourceTabletId,
+        name: &str,
+        columns: Vec<Column>,
+        copied: CopiedRelation,
+    ) -> Result<TableSchema, LeaderError> {
+        let name = name.to_owned();
+        let by = DescribedBy::Copy(Some(copied));
+        self.request(|reply| LeaderCommand::Table { stream, name, columns, by, reply }).await
     }
 
     async fn schema_changed(&self) -> Result<untorn_core::record::LogPosition, LeaderError> {
@@ -82,9 +95,21 @@ impl TransactionLeader for LeaderHandle {
         .await
     }
 
-    async fn table_names(&self, stream: SourceTabletId) -> Result<(TableNames, u64), LeaderError> {
+    async fn table_names(&self, stream: SourceTabletId) -> Result<(TableNames, bool), LeaderError> {
         self.query(move |coordinator, _| {
-            (coordinator.state().bound.names_at(stream), coordinator.lost_bindings(stream))
+            (coordinator.state().tables.mappings.names_at(stream), coordinator.must_reopen(stream))
+        })
+        .await
+    }
+
+    async fn with_replica_names(&self, schema: TableSchema) -> Result<TableSchema, LeaderError> {
+        self.query(move |coordinator, _| {
+            let Some(mapping) = coordinator.state().tables.mappings.get(&schema.name) else {
+                return schema;
+            };
+            let mut named = mapping.bind(&schema);
+            named.columns.truncate(schema.columns.len());
+            named
         })
         .await
     }
@@ -204,7 +229,7 @@ impl TransactionLeader for LeaderHandle {
 /// has forgotten it.
 fn record(coordinator: &Coordinator, id: TransactionId) -> Option<TransactionRecord> {
     let state = coordinator.state();
-    let found = state.transactions.get(id)?;
+    let found = state.commits.transactions.get(id)?;
     let mut status = found.status();
     if found.decision.is_some_and(|decision| decision.position > coordinator.durable()) {
         // The decision is not durable yet, so it must not be revealed.

@@ -5,7 +5,7 @@
 //! [`grpc`] carries the trait between processes.
 
 pub mod grpc;
-mod handle;
+pub(crate) mod handle;
 mod in_process;
 mod joint_commits;
 

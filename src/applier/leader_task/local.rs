@@ -52,7 +52,7 @@ impl LeaderTask {
             LocalCommand::Outcome(id, reply) => {
                 // Even "not committed" is certain only once this owner's entries are durable.
                 let outcome = self.local_outcome(id);
-                self.when_durable(self.coordinator.state().position, move || {
+                self.when_durable(self.coordinator.state().commits.position, move || {
                     reply.send(outcome).ok();
                 });
             }
@@ -78,7 +78,10 @@ impl LeaderTask {
         let now = self.local.now();
         let mut lock_table = self.local.lock_table();
         lock_table.check_open(ticket, now)?;
-        if tables.iter().any(|table| !self.coordinator.state().local.tables.contains_key(table)) {
+        if tables
+            .iter()
+            .any(|table| !self.coordinator.state().commits.local.tables.contains_key(table))
+        {
             return Err(Reason::Aborted
                 .error("a table that the transaction wrote to was dropped concurrently"));
         }
@@ -112,7 +115,7 @@ impl LeaderTask {
             self.coordinator.handle_local_created(self.clock.now(), name.clone(), columns);
 
         // A refusal waits too, because it may be due to a table that is not durable yet.
-        let after = self.coordinator.state().position;
+        let after = self.coordinator.state().commits.position;
         let created = created.map_err(|refused| match refused {
             CreateTableError::Exists => {
                 Reason::TableExists.error(format!("table {name} already exists"))
@@ -167,10 +170,10 @@ impl LeaderTask {
     fn local_outcome(&self, id: LocalTransactionId) -> Result<TransactionOutcome, LocalError> {
         let state = self.coordinator.state();
         let is_open = self.local.lock_table().is_open(id, self.local.now());
-        match (state.local.outcome(id), is_open) {
+        match (state.commits.local.outcome(id), is_open) {
             (LocalOutcome::Committed(time), _) => Ok(TransactionOutcome::Committed(time)),
             // `node` is the epoch of the leader that assigned the ID.
-            _ if id.node > state.epoch => Err(Reason::Unavailable.error(
+            _ if id.node > state.commits.epoch => Err(Reason::Unavailable.error(
                 "only a later leader can have assigned this transaction ID; send the request there",
             )),
             (_, None) => Err(Reason::UnknownTransaction.error("no transaction has this ID")),

@@ -8,12 +8,13 @@
 use super::open_context::OpenContext;
 use super::task::LeaderTask;
 use crate::leader::Reply;
+use crate::leader::handle::DescribedBy;
 use tracing::{info, warn};
 use untorn_api::leader::{
     Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId, Reported, StreamOpened,
     StreamState,
 };
-use untorn_core::coordinator::{Promise, PullerTables, Refused, RelationInfo, Report};
+use untorn_core::coordinator::{Promise, PullerTables, Refused, Report};
 use untorn_core::problem::Problem;
 use untorn_core::record::{Column, Epoch, HybridTime, SourceTabletId, TableSchema};
 
@@ -110,7 +111,7 @@ impl LeaderTask {
             owner: self.owner,
             log_id: self.log_id.clone(),
             map: self.coordinator.map().clone(),
-            streams: self.coordinator.state().current_streams(),
+            streams: self.coordinator.state().commits.current_streams(),
             commit_order: self.commit_order,
         };
         self.map_reply_when_durable(promised, reply, |opening| context.opened(opening));
@@ -238,8 +239,8 @@ impl LeaderTask {
         now: HybridTime,
         stream: SourceTabletId,
         name: &str,
-        mut columns: Vec<Column>,
-        relation_info: Option<(SourceTabletId, RelationInfo)>,
+        columns: Vec<Column>,
+        by: DescribedBy,
         reply: Reply<TableSchema>,
     ) {
         if let Some(cause) = self.coordinator.local_schema_conflict(name) {
@@ -247,12 +248,14 @@ impl LeaderTask {
             return;
         }
 
-        // A request without relation information comes from a copy (rule "lagging names").
-        if relation_info.is_none() {
-            self.coordinator.translate_copied_columns(stream, name, &mut columns);
-        }
-
-        let promise = self.coordinator.handle_table(now, name, columns, relation_info);
+        let promise = match by {
+            DescribedBy::Stream(info) => {
+                self.coordinator.handle_table(now, name, columns, Some((stream, info)))
+            }
+            DescribedBy::Copy(copied) => {
+                self.coordinator.handle_copied_table(now, stream, name, columns, copied.as_ref())
+            }
+        };
         // If the reply waits for an append, `on_durable` publishes the schema instead.
         if promise.after <= self.coordinator.durable() {
             self.publish_read_state();

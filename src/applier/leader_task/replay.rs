@@ -92,12 +92,12 @@ impl ReplayedLog {
 
     /// The last position that has been replayed.
     pub fn position(&self) -> LogPosition {
-        self.coordinator.state().position
+        self.coordinator.state().commits.position
     }
 
     /// Whether the log has had a replica. Tablets are bound to a log before any slot is created.
     pub fn has_replica(&self) -> bool {
-        self.coordinator.state().streams.iter().any(|stream| stream.slot.is_some())
+        self.coordinator.state().commits.streams.iter().any(|stream| stream.slot.is_some())
     }
 
     /// Replays up to the log's end or the entry that says it has moved, and passes each entry to
@@ -190,7 +190,14 @@ mod tests {
     }
 
     fn names(replayed: &ReplayedLog) -> String {
-        replayed.coordinator.state().streams.iter().map(|stream| stream.name.as_str()).collect()
+        replayed
+            .coordinator
+            .state()
+            .commits
+            .streams
+            .iter()
+            .map(|stream| stream.name.as_str())
+            .collect()
     }
 
     #[tokio::test]

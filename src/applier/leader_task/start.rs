@@ -149,7 +149,7 @@ impl LocalLeader {
             log_id,
             // The commit order is taken from the log, because a configuration without sources does
             // not determine it.
-            commit_order: coordinator.state().commit_order,
+            commit_order: coordinator.state().commits.commit_order,
             is_a_source: !coordinator.is_read_directly(),
             coordinator,
             local: Arc::clone(&local_shared),
@@ -312,7 +312,7 @@ fn prepare_tablet(tablet: &Tablet, leader: &LeaderHandle, background: &mut JoinS
 /// That gives a stream's owner time to reach the new leader before a displaced puller may take the
 /// stream back. It also makes a stream's lag count from now if its puller is gone.
 fn pullers_at_start(coordinator: &Coordinator, now: HybridTime) -> PullerStates {
-    let live = coordinator.state().streams.iter().filter(|stream| !stream.left);
+    let live = coordinator.state().commits.streams.iter().filter(|stream| !stream.left);
     let responded_at: BTreeMap<_, _> = live.map(|stream| (stream.stream, now)).collect();
     PullerStates { heartbeat_at: responded_at.clone(), responded_at, ..PullerStates::default() }
 }

@@ -188,7 +188,8 @@ impl LeaderTask {
     /// Moves the collected decisions to the replica tablets' queues.
     fn hand_over_decisions(&mut self) {
         let state = self.coordinator.state();
-        let is_partial = |position| state.generation.is_joining() || state.misses_rows(position);
+        let is_partial =
+            |position| state.commits.generation.is_joining() || state.misses_rows(position);
 
         for (&tablet, outbox) in &mut self.outboxes {
             let mut safe = self.coordinator.delivered_safe(tablet);
@@ -265,7 +266,7 @@ impl LeaderTask {
     fn count_waiting(&mut self) {
         let seconds = self.wait_meter.take_elapsed();
         // Examining very many transactions would delay the work that they are waiting for.
-        if self.coordinator.state().transactions.len() > COUNTED_TRANSACTIONS {
+        if self.coordinator.state().commits.transactions.len() > COUNTED_TRANSACTIONS {
             return;
         }
         let Some(oldest) = self.coordinator.oldest_waiting() else { return };
@@ -427,8 +428,8 @@ impl LeaderTask {
                 self.open_stream(now, &name, request, reply)
             }
             LeaderCommand::Local(command) => self.handle_local(command),
-            LeaderCommand::Table { stream, name, columns, relation_info, reply } => {
-                self.register_table(now, stream, &name, columns, relation_info, reply);
+            LeaderCommand::Table { stream, name, columns, by, reply } => {
+                self.register_table(now, stream, &name, columns, by, reply);
             }
             LeaderCommand::Slot { puller: PullerId { stream, epoch }, slot, reply } => {
                 let CreatedSlot { start, identity, tables } = slot;

@@ -122,7 +122,7 @@ impl LocalContext {
     /// Returns a time that no commit in the transaction log exceeds, replicated or local.
     pub(super) async fn newest_commit(&self) -> Result<HybridTime, LocalError> {
         let newest = self.leader.query(|coordinator, _| {
-            coordinator.state().last_time.max(coordinator.state().local.last().time)
+            coordinator.state().commits.last_time.max(coordinator.state().commits.local.last().time)
         });
         newest.await.map_err(|error| Reason::Unavailable.error(error.to_string()))
     }

@@ -157,8 +157,10 @@ impl LocalTables {
         let mut total = Trimmed::default();
 
         // Without local tables there is nothing to collect, and no reason to log a horizon.
-        let has_had_tables =
-            context.leader.query(|coordinator, _| coordinator.state().local.created > 0).await;
+        let has_had_tables = context
+            .leader
+            .query(|coordinator, _| coordinator.state().commits.local.created > 0)
+            .await;
         if has_had_tables == Ok(false) {
             return Ok(total);
         }

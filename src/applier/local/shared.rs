@@ -97,7 +97,7 @@ impl LocalShared {
             reserved: AtomicUsize::new(0),
         };
 
-        for table in state.local.tables.values() {
+        for table in state.commits.local.tables.values() {
             shared.add_table(&Arc::new(LocalLayout::of(table.clone())?));
         }
         Ok(shared)

@@ -227,7 +227,7 @@ impl LocalTransaction {
         let winner = self
             .context
             .leader
-            .query(move |coordinator, _| coordinator.state().local.committed_at(time))
+            .query(move |coordinator, _| coordinator.state().commits.local.committed_at(time))
             .await;
         Ok(Some(WriteConflict { index, winner: winner.ok().flatten(), has_committed: true }))
     }

@@ -30,7 +30,7 @@ async fn poll_positions(
     leader: &LeaderHandle,
 ) -> Result<(Option<PositionsAt>, Duration), LeaderError> {
     let query = leader.query(|coordinator, _| {
-        (coordinator.source_positions(), coordinator.state().undecided.len())
+        (coordinator.source_positions(), coordinator.state().commits.undecided.len())
     });
     let (positions, undecided) = query.await?;
     let positions = positions.map(|(point, positions)| PositionsAt { point, positions });

@@ -12,12 +12,12 @@ use untorn_core::record::{HybridTime, OpId};
 /// Adds to the report what the replica may lack of a CDC service.
 fn report_service(coordinator: &Coordinator, report: &mut Report) {
     let state = coordinator.state();
-    let safe = state.safe.map_or(HybridTime::MIN, |(_, time)| time);
+    let safe = state.commits.safe.map_or(HybridTime::MIN, |(_, time)| time);
     report.risks.push(format!(
         "the CDC service was read up to {}, and cannot say whether anything commits later",
         timestamp::utc(safe.micros())
     ));
-    if state.generation.is_copying() {
+    if state.commits.generation.is_copying() {
         report.risks.push("a copy from the CDC service is unfinished".to_owned());
     }
     report.warnings.push("a CDC service sends no sequences; set the replica's yourself".to_owned());
@@ -25,7 +25,7 @@ fn report_service(coordinator: &Coordinator, report: &mut Report) {
 
 /// Adds to the report how far each PostgreSQL server was read, and what the replica may lack of it.
 fn report_servers(coordinator: &Coordinator, read: &[String], report: &mut Report) {
-    for record in coordinator.state().streams.iter().filter(|record| !record.left) {
+    for record in coordinator.state().commits.streams.iter().filter(|record| !record.left) {
         let name = record.name.clone();
         let is_read_to_end = read.contains(&record.name);
 
@@ -41,7 +41,8 @@ fn report_servers(coordinator: &Coordinator, read: &[String], report: &mut Repor
                 .push(format!("{name} was not read to its end, so its last commits are unknown"));
         }
 
-        let copying = record.copies.iter().find(|copy| !copy.is_complete());
+        let copying =
+            coordinator.state().copies(record.stream).iter().find(|copy| !copy.is_complete());
         if record.joining.is_some() || copying.is_some() {
             let what = copying.map_or("everything", |copy| &copy.table);
             report.risks.push(format!("the copy of {what} from {name} is unfinished"));
@@ -60,7 +61,7 @@ pub(super) fn received(coordinator: &Coordinator, read: &[String], mut report: R
     let state = coordinator.state();
 
     // Only the streams of a CDC service have a common clock.
-    if state.commit_order == CommitOrder::CommonClock {
+    if state.commits.commit_order == CommitOrder::CommonClock {
         report_service(coordinator, &mut report);
     } else {
         report_servers(coordinator, read, &mut report);
@@ -69,11 +70,12 @@ pub(super) fn received(coordinator: &Coordinator, read: &[String], mut report: R
     // A doomed transaction is known never to commit, so leaving it out loses nothing.
     let finished = [TransactionStatus::Applied, TransactionStatus::Aborted];
     let open = state
+        .commits
         .transactions
         .iter()
         .filter(|record| !record.doomed && !finished.contains(&record.status()));
 
-    let copies = state.streams.iter().flat_map(|record| &record.copies);
+    let copies = state.commits.streams.iter().flat_map(|record| state.copies(record.stream));
 
     // Ignore copies without a snapshot. They stand for new tables, whose rows all come from the
     // stream.

@@ -18,6 +18,7 @@ use untorn_api::leader::{LeaderError, LeftOut, PullerId, TransactionLeader};
 use untorn_api::source::{Catalog, SchemaChange, SourceError};
 use untorn_api::tablet::schema::{NotedChange, SchemaFollower};
 use untorn_api::tablet::{TabletError, TabletLeader};
+use untorn_core::coordinator::CopiedRelation;
 use untorn_core::coordinator::{DropNote, RelationInfo, Rewrite, RewriteNote};
 use untorn_core::problem::Problem;
 use untorn_core::record::{Column, LogPosition, OpId, TableId, TableSchema};
@@ -238,6 +239,18 @@ impl Catalog for LeaderCatalog {
 
         let schema = self.leader.table(self.puller.stream, name, columns, relation_info).await;
         schema.map_err(to_source_error)
+    }
+
+    async fn copied_table(
+        &self,
+        name: &str,
+        columns: Vec<Column>,
+        copied: CopiedRelation,
+    ) -> Result<TableSchema, SourceError> {
+        let names = self.context.reports.names();
+        let schema =
+            self.leader.copied_table(self.puller.stream, names.in_log(name), columns, copied);
+        schema.await.map_err(to_source_error)
     }
 
     async fn schema_changing(&self) -> Result<(), SourceError> {

@@ -29,7 +29,9 @@ impl SnapshotCopy<'_> {
             self.snapshot.read_raw(self.names.at_source(table), self.catalog(), count).await?;
         let Some(RawCopy { schema, format, ranges }) = raw else { return Ok(None) };
         let to_error = |error| self.tablet_error(&self.tablets[0], &error);
-        let writer = direct.begin(self.empty_batch(&schema, 0), format).await.map_err(to_error)?;
+        let named = self.copier.leader.with_replica_names(schema.clone()).await?;
+        let writer =
+            direct.begin(self.empty_batch(&schema, 0), &named, format).await.map_err(to_error)?;
         let ranges = ranges.into_iter().map(|range| self.copy_range(table, range, &*writer));
         let rows = try_join_all(ranges).await?.into_iter().sum();
         writer.finish(rows).await.map_err(to_error)?;

@@ -55,15 +55,7 @@ pub(super) struct PublicationReports {
     /// The newest request whose reading must not be held back.
     required: AtomicU64,
     /// See [`untorn_api::leader::TransactionLeader::table_names`].
-    names: Mutex<KnownNames>,
-}
-
-/// The leader's last answer about the names of the stream's tables.
-#[derive(Default)]
-struct KnownNames {
-    tables: Arc<TableNames>,
-    /// How often a table of the stream has lost its binding to a table of the log.
-    lost_bindings: u64,
+    names: Mutex<Arc<TableNames>>,
 }
 
 /// The time and the contents of the last report.
@@ -83,7 +75,7 @@ impl PublicationReports {
 
     /// Returns the tables that had another name in the last report than in the transaction log.
     pub(super) fn names(&self) -> Arc<TableNames> {
-        Arc::clone(&self.names.lock().tables)
+        Arc::clone(&self.names.lock())
     }
 
     /// Requests a report, and returns the number of the request.
@@ -394,16 +386,12 @@ impl Copier {
 
     /// Fetches from the leader which tables have another name at the server than in the log.
     pub(super) async fn update_names(&self, opened: &StreamOpened) -> Result<(), SessionError> {
-        let (names, lost_bindings) = self.leader.table_names(opened.stream).await?;
-        let mut known = self.context.reports.names.lock();
-
-        // A source table no longer maps to the same table of the log. The stream remembers that
-        // mapping, and would keep writing to the old table unless it is reopened.
-        if lost_bindings > known.lost_bindings {
+        let (names, must_reopen) = self.leader.table_names(opened.stream).await?;
+        if must_reopen {
             let message = "a table or column has another name at the replica now";
             self.context.request_reopen(Problem::new(Kind::Starting, message));
         }
-        *known = KnownNames { tables: Arc::new(names), lost_bindings };
+        *self.context.reports.names.lock() = Arc::new(names);
         Ok(())
     }
 

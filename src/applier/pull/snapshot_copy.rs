@@ -37,7 +37,7 @@ type CopiedPage = Option<(Vec<(Key, Row)>, usize)>;
 
 /// Tables that are copied from one snapshot.
 pub(super) struct SnapshotCopy<'a> {
-    copier: &'a Copier,
+    pub(super) copier: &'a Copier,
     pub(super) snapshot: Box<dyn SourceSnapshot>,
     /// Translates the transaction log's table names, which this type's methods take, to the
     /// server's names, which the snapshot uses.

@@ -46,11 +46,17 @@ impl TableChecker {
             return Ok(BTreeMap::new());
         };
         let names = self.bound_tables().await?.names_at(stream);
-        let asked: Vec<String> =
-            tables.iter().map(|table| names.at_source(table).to_owned()).collect();
+        let relations = self
+            .query(|coordinator, _| coordinator.state().parts.incidents.relations.clone())
+            .await?;
+        let with_relation = |table: &String| {
+            let relation = relations.get(&(stream, table.clone())).copied().unwrap_or_default();
+            (names.at_source(table).to_owned(), relation)
+        };
+        let asked = Vec::from_iter(tables.iter().map(with_relation));
         let found = source.absences(&asked).await.map_err(SourceError::into_problem)?;
         let mut absences = BTreeMap::new();
-        for (table, name_at_source) in tables.iter().zip(&asked) {
+        for (table, (name_at_source, _)) in tables.iter().zip(&asked) {
             if let Some(absence) = found.get(name_at_source) {
                 absences.insert(table.clone(), absence.clone());
             }
@@ -226,7 +232,7 @@ impl TableChecker {
 
     /// Whether the replica's rows record which server they came from.
     async fn has_source_column(&self) -> Result<bool, Problem> {
-        self.query(|coordinator, _| coordinator.state().removals.has_source_column).await
+        self.query(|coordinator, _| coordinator.state().parts.removals.has_source_column).await
     }
 
     /// Asks the leader to remove one server's rows of a table, or else to copy the whole table.

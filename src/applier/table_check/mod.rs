@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use tracing::warn;
 use untorn_api::leader::StreamState;
 use untorn_api::tablet::schema::ReplicaSchema;
-use untorn_core::coordinator::{BoundTables, Coordinator, TableCopy, TableIncident};
+use untorn_core::coordinator::{Coordinator, Mappings, TableCopy, TableIncident};
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{HybridTime, LogPosition, OpId, SourceTabletId};
@@ -93,7 +93,7 @@ struct SourceDefinitions {
 
 impl SourceDefinitions {
     /// Returns the tables under the replica's names.
-    fn bound(&self, bound: &BoundTables) -> Arc<[TableDefinition]> {
+    fn bound(&self, bound: &Mappings) -> Arc<[TableDefinition]> {
         bound.bind_definitions(self.stream, &self.tables)
     }
 }
@@ -150,7 +150,8 @@ struct OpenIncident {
 impl LoggedTables {
     fn of(coordinator: &Coordinator, _: HybridTime) -> Self {
         let state = coordinator.state();
-        let mut logged = Self { last_visible_at: state.bound.last_altered_at(), ..Self::default() };
+        let mut logged =
+            Self { last_visible_at: state.tables.mappings.last_altered_at(), ..Self::default() };
         for (_, copy) in copies(coordinator) {
             if copy.is_complete() {
                 logged.visible_copies += 1;
@@ -158,7 +159,7 @@ impl LoggedTables {
             }
         }
 
-        for ((stream, table), incident) in state.incidents.tables.iter() {
+        for ((stream, table), incident) in state.parts.incidents.tables.iter() {
             if incident.is_open {
                 logged.incidents.push(OpenIncident {
                     stream: *stream,
@@ -173,8 +174,10 @@ impl LoggedTables {
 
 /// Iterates over the table copies of the streams that have not left.
 fn copies(coordinator: &Coordinator) -> impl Iterator<Item = (SourceTabletId, &TableCopy)> {
-    let live = coordinator.state().streams.iter().filter(|record| !record.left);
-    live.flat_map(|record| record.copies.iter().map(|copy| (record.stream, copy)))
+    let live = coordinator.state().commits.streams.iter().filter(|record| !record.left);
+    live.flat_map(|record| {
+        coordinator.state().copies(record.stream).iter().map(|copy| (record.stream, copy))
+    })
 }
 
 /// Whether a stream has stopped at a missing type, and its problem lacks the SQL that creates it.
@@ -282,9 +285,9 @@ impl TableChecker {
         self.view.leader.query(query).await.map_err(|error| error.to_string().into())
     }
 
-    /// Returns how the sources' names map to the replica's (rule "bindings").
-    async fn bound_tables(&self) -> Result<BoundTables, Problem> {
-        self.query(|coordinator, _| coordinator.state().bound.clone()).await
+    /// Returns how the sources' names map to the replica's (rule "column IDs").
+    async fn bound_tables(&self) -> Result<Mappings, Problem> {
+        self.query(|coordinator, _| coordinator.state().tables.mappings.clone()).await
     }
 
     /// Runs one check, and skips each step whose inputs have not changed.

@@ -95,8 +95,8 @@ impl LogState {
     fn of(coordinator: &Coordinator, tablet: ReplicaTabletId) -> Self {
         let state = coordinator.state();
         Self {
-            stored: state.stored_at(tablet),
-            end: state.position,
+            stored: state.commits.stored_at(tablet),
+            end: state.commits.position,
             durable: coordinator.durable(),
             sources: Sources::of(state),
             rebuild: state.pending_rebuild(),
@@ -116,13 +116,13 @@ impl Executor {
     ) -> Self {
         let state = coordinator.state();
         Self {
-            applied: state.work.applied(tablet.id).unwrap_or_default(),
+            applied: state.commits.work.applied(tablet.id).unwrap_or_default(),
             tablet,
             queue,
             leader,
             log_id: log_id.to_owned(),
             owner,
-            one_writer: state.commit_order != CommitOrder::CommonClock,
+            one_writer: state.commits.commit_order != CommitOrder::CommonClock,
             clock: host.clock.clone(),
             batch_limit: host.apply_batch,
             pending: VecDeque::new(),

@@ -112,7 +112,7 @@ fn print_summary(
     let epoch = replay.opened.epoch.0;
     let base = replay.base.0;
     let last = replay.position().0;
-    let transaction_count = replay.coordinator.state().transactions.len();
+    let transaction_count = replay.coordinator.state().commits.transactions.len();
     let moved_to = replay.moved.as_ref().map(|seal| &seal.to);
     if format == Format::Json {
         let summary = json!({

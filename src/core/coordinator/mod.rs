@@ -2,15 +2,18 @@
 //! returns what must be made durable and what must be done. It has no clock, tasks or randomness;
 //! the same inputs give the same outputs.
 //!
-//! `log` defines the entries, `state` the state that they build, and `machine` the actions taken on
-//! that state. Each module uses only those before it. Only `machine/pending_log.rs` changes the
-//! state, by adding items to the log.
+//! It consists of three state machines over one log (`log/`), each with its own state and
+//! directory:
 //!
-//! Inputs and queries are methods of [`Coordinator`], with one file per subject, and calls between
-//! the files go in one direction only. State that is not in the log lives in small types
-//! (`Delivery`, `SourceQueries`, `Groups`, `Backpressure`, `ReadPoints`, `Pullers`). The logic in
-//! `deciding`, `backpressure`, `copy_requests`, `replacing` and `distributed` borrows only what it
-//! needs. The handlers have access to the whole machine.
+//! | machine | decides | state |
+//! |---|---|---|
+//! | `transactions/` | when a transaction commits, and how far the replica is complete | [`CommitState`] |
+//! | `parts/` | when a copy starts and becomes visible, when readers are held, who has joined | [`PartState`] |
+//! | `tables/` | whether a migration keeps, alters or copies a table | [`Tables`] |
+//!
+//! Inputs and queries are methods of [`Coordinator`], with one file per subject. Only
+//! `pending_log.rs` changes the state, by adding items to the log. `released/` reads the formats of
+//! earlier versions.
 //!
 //! # The problem
 //!
@@ -29,9 +32,9 @@
 //! **The gate** ([`Missing`]) opens when the transaction's Commit record is known and every
 //! involved source tablet has reported its Applying record with the right count. If the source has
 //! a common clock, the Commit record lists the involved tablets; PostgreSQL servers do not know of
-//! each other, so for them the list is discovered (`state/discovery.rs`). The machine then appends
-//! the **decision**. That append is the commit: nothing else makes a write visible, and the first
-//! decision for a transaction is final.
+//! each other, so for them the list is discovered (`transactions/state/discovery.rs`). The machine
+//! then appends the **decision**. That append is the commit: nothing else makes a write visible,
+//! and the first decision for a transaction is final.
 //!
 //! **Apply.** Every replica tablet receives the decisions in log order and turns provisional
 //! records into versions. This is idempotent, so after a crash it is simply repeated. A reader
@@ -40,7 +43,7 @@
 //!
 //! **Joint commits.** A replica tablet that consists of several servers makes new decisions visible
 //! on all of them together: all prepare, a `Released` entry records the decision, all commit
-//! (`machine/joint_commits.rs`).
+//! (`transactions/joint_commits.rs`).
 //!
 //! A tablet that stalls or rejects a decision blocks only itself and its readers
 //! ([`Coordinator::must_stop`] identifies the streams that carried what it rejects). When too many
@@ -68,7 +71,7 @@
 //! at the source's commit time, and readers at **safe time** see a prefix of the source's history:
 //! safe time is the smallest SafeTime of all streams, and stays before every undecided commit.
 //! For a replica that keeps no row versions, the decisions themselves follow safe time
-//! (`machine/time_order.rs`).
+//! (`transactions/time_order.rs`).
 //!
 //! Without one, [`CommitOrder::Ordered`] decides the largest consistent **cut**. In a stream, a
 //! transaction spans from its PREPARE to its COMMIT PREPARED. Each stream queues these events
@@ -88,22 +91,22 @@
 //!
 //! An application without two-phase commit marks each single-server transaction as a part of a
 //! larger one. With [`CommitOrder::Atomic`] a part waits until all parts have arrived
-//! (`state/markers.rs`) or been abandoned (`machine/marked_parts.rs`). Transactions that then wait
-//! for each other are committed by one decision, and applied as one transaction
-//! (`machine/groups.rs`).
+//! (`transactions/state/markers.rs`) or been abandoned (`transactions/marked_parts.rs`).
+//! Transactions that then wait for each other are committed by one decision, and applied as one
+//! transaction (`transactions/groups.rs`).
 //!
 //! # Copies, and streams that join and leave
 //!
-//! Tables are copied and recopied while replication continues: `state/copies.rs` has the rule and
-//! its reasons. A stream that the log does not know **joins**: its tables are copied and its stream
-//! is pulled, with nothing of it visible; then discovery rounds include its server, and a start
-//! fence is taken for it; once the fence is passed and everything that any stream had carried by
-//! then is decided, all of its tables become visible in one entry, at a recorded time after safe
+//! Tables are copied and recopied while replication continues: `parts/state/copies.rs` has the rule
+//! and its reasons. A stream that the log does not know **joins**: its tables are copied and its
+//! stream is pulled, with nothing of it visible; then discovery rounds include its server, and a
+//! start fence is taken for it; once the fence is passed and everything that any stream had carried
+//! by then is decided, all of its tables become visible in one entry, at a recorded time after safe
 //! time ([`Joining`]). If a transaction was decided without its branch on that server, because it
 //! committed before rounds included the server, that branch has ended before this entry: a reader
 //! who sees one half also sees the other. A stream that is no longer in the configuration
-//! **leaves**; see `state/removal.rs`. While a decided transaction may be incomplete without a
-//! copy, readers are **held** at the last consistent point (`state/hold.rs`).
+//! **leaves**; see `parts/state/removal.rs`. While a decided transaction may be incomplete without
+//! a copy, readers are **held** at the last consistent point (`parts/state/hold.rs`).
 //!
 //! With a common clock all tablets are copied as of one source time, and their streams join
 //! together ([`Generation`]). A tablet that the service announces is **adopted**: it holds back
@@ -113,8 +116,8 @@
 //! # Local tables
 //!
 //! A local transaction belongs to no stream and has no gate: the leader has seen its provisional
-//! records become durable, and appends its decision (`machine/local.rs`). Apply and recovery work
-//! as for any other transaction. [`crate::local`] covers the steps before the decision.
+//! records become durable, and appends its decision (`transactions/local.rs`). Apply and recovery
+//! work as for any other transaction. [`crate::local`] covers the steps before the decision.
 //!
 //! # Recovery
 //!
@@ -138,27 +141,45 @@
 //! I1 to I9 in [`invariants`], one function each. The expensive ones run in tests and in the
 //! simulator.
 
+pub mod invariants;
 mod log;
 mod machine;
+mod opening;
+mod output;
+mod parts;
+mod pending_log;
+mod released;
 mod state;
+mod status;
+mod tables;
+mod ticking;
+mod transactions;
 
 pub use log::*;
-pub use machine::{
-    Cause, Coordinator, CountsView, InvolvedView, NewTablets, Notice, NoticeResult, OpenBranchView,
-    Output, Promise, Rewrite, RewriteNote, Settings, SkipResult, StreamLifecycle, StreamOpening,
-    StreamTerms, StreamView, Subscription, TransactionView, Wait, dispute_remedies,
+pub use machine::{Coordinator, Settings};
+pub use opening::ConfigMismatch;
+pub use output::{OpenBranchView, Output, Promise, StreamOpening};
+pub use parts::notices::{
+    NewTablets, Notice, NoticeResult, StreamLifecycle, StreamTerms, Subscription,
 };
-pub use machine::{
-    ConfigMismatch, CreateTableError, CutBounds, LocalSettings, PullerTables, RecopyError,
-    SourcePositions, StreamCut, invariants,
+pub use parts::publication::PullerTables;
+pub use parts::recopying::RecopyError;
+pub use parts::rewrites::{Rewrite, RewriteNote};
+pub use parts::state::{
+    Absence, Hold, Holds, PartState, Removals, TableCopy, TableEvent, TableIncident, TableIncidents,
 };
-pub use state::{
-    Absence, Applied, Branch, BranchExtra, CommitRecord, CutEvent, Decided, Decision, Disputes,
-    ForeignSlot, Generation, Joining, Marked, MarkedPart, MarkerError, Missing, ReadPoint, Refused,
-    SNAPSHOT_VERSION, StartPhase, State, StreamRecord, TableCopy, TableSwitch, Transaction,
-    TransactionStatus, Transactions, Work,
-};
-pub use state::{
-    BoundTables, Hold, HoldChange, Holds, Incidents, LocalOutcome, LocalState, PartialTransactions,
-    Removals, TableEvent, TableIncident, TableNames,
+pub use released::{ReleasedItem, SNAPSHOT_VERSION, ScopeFields};
+pub use state::State;
+pub use status::{CountsView, StreamView};
+pub use tables::*;
+pub use transactions::backup_cut::{CutBounds, StreamCut};
+pub use transactions::explain::{Cause, InvolvedView, TransactionView, Wait};
+pub use transactions::local::{CreateTableError, LocalSettings};
+pub use transactions::skipping::{SkipResult, dispute_remedies};
+pub use transactions::source_positions::SourcePositions;
+pub use transactions::state::{
+    Applied, Branch, BranchExtra, CommitRecord, CommitState, CutEvent, Decided, Decision, Disputes,
+    ForeignSlot, Generation, HoldChange, Incidents, Joining, LocalOutcome, LocalState, Marked,
+    MarkedPart, MarkerError, Missing, PartialTransactions, ReadPoint, Refused, StartPhase,
+    StreamRecord, TableSwitch, Transaction, TransactionStatus, Transactions, Work,
 };

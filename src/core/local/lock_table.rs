@@ -129,16 +129,16 @@ impl LockTable {
     /// Creates the lock table of an owner that has just replayed the log to this state.
     #[must_use]
     pub fn new(settings: LocalSettings, state: &State, now: ClockReading) -> Self {
-        let last = state.local.last();
-        let horizon = state.local.horizon;
+        let last = state.commits.local.last();
+        let horizon = state.commits.local.horizon;
         // The previous owner may have assigned any ID below its bound, whatever this clock says.
-        let mut above = horizon.ids_below.max(state.time);
+        let mut above = horizon.ids_below.max(state.commits.time);
         if planted(Bug::IdsFollowClock) {
             above = HybridTime::MIN;
         }
         Self {
             settings,
-            node: state.epoch,
+            node: state.commits.epoch,
             clock: IncreasingClock::starting_after(above, now),
             open: BTreeMap::new(),
             last_ticket: Ticket::default(),
@@ -432,7 +432,7 @@ impl LockTable {
     pub fn is_horizon_due(&self, now: ClockReading, state: &State) -> bool {
         let Some(horizon_at) = self.horizon_at else {
             // A new owner's first horizon aborts the transactions that its predecessor left open.
-            return state.local.created > 0;
+            return state.commits.local.created > 0;
         };
         let elapsed = now.monotonic.saturating_sub(horizon_at);
         if elapsed < LOCAL_HORIZON_EVERY {
@@ -447,7 +447,7 @@ impl LockTable {
             return true;
         }
         // Even an idle leader appends an occasional horizon, so that old versions get collected.
-        state.local.is_aging() && elapsed >= self.settings.max_transaction_duration / 4
+        state.commits.local.is_aging() && elapsed >= self.settings.max_transaction_duration / 4
     }
 
     /// Returns the horizon to append now. It allows every ID assigned so far; see [`Self::allow`].
@@ -616,7 +616,7 @@ mod tests {
         assert_eq!(table.assign_id(ticket, NOW), Ok((id, true)));
 
         let mut state = State::default();
-        state.local.horizon = horizon;
+        state.commits.local.horizon = horizon;
         let mut next = LockTable::new(LocalSettings::default(), &state, NOW);
         let (ticket, _) = begin(&mut next);
         assert!(next.assign_id(ticket, NOW).unwrap().0.time > horizon.ids_below);

@@ -82,7 +82,7 @@ impl Inspect for InspectedApplier {
             // This query occupies the transaction leader, so it explains only the oldest
             // transaction when there are very many.
             let has_few_transactions =
-                coordinator.state().transactions.len() <= COUNTED_TRANSACTIONS;
+                coordinator.state().commits.transactions.len() <= COUNTED_TRANSACTIONS;
             coordinator.longest_waiting(if has_few_transactions { WAITING_LISTED } else { 1 })
         };
         self.view.explanations(oldest).await

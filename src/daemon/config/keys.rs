@@ -267,6 +267,13 @@ pub const KEYS: &[ConfigKey] = &[
          `follow_schema`)",
     ),
     key(
+        "replica.ignore_default_times",
+        Flag,
+        "false",
+        "Whether several sources' rows with one key may differ in date and time columns that \
+         default to the current time; `init` turns it on (with `follow_schema`)",
+    ),
+    key(
         "replica.standby",
         Text,
         "none",
@@ -342,6 +349,14 @@ pub const KEYS: &[ConfigKey] = &[
         "Lower bound of the first key column; set in ascending order on all tablets but the \
          first (grpc)",
     ),
+    key(
+        "replica.preferred[].tables",
+        Names,
+        "required",
+        "Tables in which one source's version of a key counts if several have that key; a name \
+         may end in `*`, and the first matching entry applies (with `follow_schema`)",
+    ),
+    key("replica.preferred[].server", Text, "required", "Name of that source server"),
     key(
         "replica.sharded[].tables",
         Names,

@@ -36,6 +36,7 @@ pub struct PostgresReplicaConfig {
     pub standby: Option<String>,
     /// Whether materialized views are refreshed when the sources refresh them.
     pub refresh_views: bool,
+    pub shared_keys: Arc<untorn_replica::SharedKeyRules>,
     /// Whether a commit waits until the server has flushed it to disk.
     pub synchronous_commit: bool,
     /// Whether missing tables are created.

@@ -117,15 +117,16 @@ impl ConnectReport {
     ) {
         for tablet in tablets {
             let is_configured = entries.iter().any(|entry| entry.tablet == *tablet);
-            let is_adopted = log.is_some_and(|log| log.state().adopted.contains_key(tablet));
+            let is_adopted =
+                log.is_some_and(|log| log.state().commits.adopted.contains_key(tablet));
             if is_configured || is_adopted {
                 continue;
             }
 
             // The daemon may find the tablet by itself, as the dry run did, or may already have
             // found it if the transaction log cannot be read.
-            let is_warning =
-                log.is_none() || dry_run.coordinator.lock().state().adopted.contains_key(tablet);
+            let is_warning = log.is_none()
+                || dry_run.coordinator.lock().state().commits.adopted.contains_key(tablet);
             let list = if is_warning { &mut self.warnings } else { &mut self.faults };
             list.push(
                 list_key,

@@ -173,8 +173,9 @@ impl DryRun {
     fn live_sources(&self, configured: &[Arc<dyn Source>]) -> Vec<Arc<dyn Source>> {
         let coordinator = self.coordinator.lock();
         let named = |name: &str| configured.iter().find(|source| source.name() == name);
-        let adopted =
-            |name: &str| named(&coordinator.state().adopted.get(name)?.root)?.adopted_source(name);
+        let adopted = |name: &str| {
+            named(&coordinator.state().commits.adopted.get(name)?.root)?.adopted_source(name)
+        };
         coordinator
             .streams()
             .iter()
@@ -290,7 +291,8 @@ impl DryRun {
         let StreamOpening { stream, puller, checkpoint, open_branches, identity, terms, .. } =
             opened;
         let coordinator = self.coordinator.lock();
-        let streams: BTreeMap<_, _> = coordinator.state().current_streams().into_iter().collect();
+        let streams: BTreeMap<_, _> =
+            coordinator.state().commits.current_streams().into_iter().collect();
         let resume = Resume {
             stream,
             identity,
@@ -301,7 +303,7 @@ impl DryRun {
         };
         let router = BatchRouter::new(Opening {
             stream,
-            owner: coordinator.state().epoch,
+            owner: coordinator.state().commits.epoch,
             puller,
             map: coordinator.map().clone(),
             report_conflicts: false,

@@ -12,7 +12,7 @@ pub async fn check_servers(config: &DaemonConfig, log: Option<&Coordinator>) -> 
     // On a shared log, a leader may have advanced the streams past the state that was read.
     let is_shared =
         matches!(&config.leader, LeaderConfig::InProcess { log, .. } if log.is_shared());
-    let current_log = log.filter(|log| !is_shared || log.state().streams.is_empty());
+    let current_log = log.filter(|log| !is_shared || log.state().commits.streams.is_empty());
     let mut report = ConnectReport::default();
     if let ReplicaConfig::Grpc(tablets) = &config.replica {
         report.check_tablet_servers(tablets).await;

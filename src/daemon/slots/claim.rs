@@ -27,7 +27,7 @@ pub(super) struct Claim {
 impl Claim {
     pub(super) fn of(log: &Coordinator, server: &str) -> Self {
         let mut claim = Self { is_possible: log.may_have_slot(server), ..Self::default() };
-        for stream in log.state().streams.iter().filter(|stream| stream.name == server) {
+        for stream in log.state().commits.streams.iter().filter(|stream| stream.name == server) {
             claim.is_live |= !stream.left;
             if let Some(start) = stream.slot {
                 claim.current = if stream.left { None } else { Some(claim.logged.len()) };

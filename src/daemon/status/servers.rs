@@ -50,8 +50,8 @@ impl ServerHealth {
         state.problem(kind, &self.server, &failure.message)
     }
 
-    /// Whether an outage of this server explains the state of a stream. `known` includes all sources
-    /// if this is another kind of server.
+    /// Whether an outage of this server explains the state of a stream. `known` includes all
+    /// sources if this is another kind of server.
     fn explains(&self, state: ServerState, stream: &StreamStatus, known: &[ServerStatus]) -> bool {
         let is_source = self.role == ServerRole::Source;
         if stream.state == StreamHealth::Stopped || is_source && stream.name != self.server.name {
@@ -85,7 +85,8 @@ impl ServerHealth {
                 stream.state = StreamHealth::Waiting;
                 stream.cause = Some(problem.clone());
             }
-            // No copy is retried without the replica and the log, so its last error may be outdated.
+            // No copy is retried without the replica and the log, so its last error may be
+            // outdated.
             let is_replaced = |cause: &Problem| {
                 is_symptom(cause)
                     || self.role != ServerRole::Source && cause.kind == Kind::SourceUnavailable

@@ -1,21 +1,21 @@
 //! Reads a source server's tables with the names and columns that they have on the replica.
 //!
 //! The servers run a migration at different times. Meanwhile, some still use a table's or a
-//! column's old name, or lack a new column that has a default. A table's *bindings* in the
-//! transaction log record those names and defaults (rule "bindings"). Verification applies them to
-//! the rows that it reads, so that an unfinished migration is not reported as a difference.
+//! column's old name, or lack a new column that has a default. A table's *mappings* in the
+//! transaction log record those names and defaults (rule "column IDs"). Verification applies them
+//! to the rows that it reads, so that an unfinished migration is not reported as a difference.
 
 use super::error::VerifyError;
 use super::window::ComparedServers;
 use async_trait::async_trait;
 use untorn_api::source::{CopyReader, Source, SourceError};
-use untorn_core::coordinator::{Bindings, BoundTables, TableNames};
+use untorn_core::coordinator::{Mappings, TableNames};
 use untorn_core::record::{Cell, Key, Row, SourceTabletId, TableSchema};
 
 /// How one server's tables and columns correspond to those of the replica.
-struct ServerBindings {
-    /// The bindings of each table, by the table's name on the replica.
-    bound: BoundTables,
+struct ServerMappings {
+    /// The mappings of each table, by the table's name on the replica.
+    bound: Mappings,
     /// Translates table names between this server and the transaction log.
     names: TableNames,
     /// The server's stream, if the transaction log knows it.
@@ -23,13 +23,14 @@ struct ServerBindings {
 }
 
 impl ComparedServers {
-    async fn bindings(&self, source: &dyn Source) -> Result<ServerBindings, VerifyError> {
+    async fn mappings(&self, source: &dyn Source) -> Result<ServerMappings, VerifyError> {
         let name = source.name().to_owned();
         self.query(move |coordinator| {
             let state = coordinator.state();
             let stream = state.stream_named(&name).map(|record| record.stream);
-            let names = stream.map(|stream| state.bound.names_at(stream)).unwrap_or_default();
-            ServerBindings { bound: state.bound.clone(), names, stream }
+            let names =
+                stream.map(|stream| state.tables.mappings.names_at(stream)).unwrap_or_default();
+            ServerMappings { bound: state.tables.mappings.clone(), names, stream }
         })
         .await
     }
@@ -37,7 +38,7 @@ impl ComparedServers {
     /// Returns the replica's names for the tables that a server publishes.
     pub(super) async fn tables_of(&self, source: &dyn Source) -> Result<Vec<String>, VerifyError> {
         let tables = source.published_tables().await?.ok_or(VerifyError::NotReadable)?;
-        let names = self.bindings(source).await?.names;
+        let names = self.mappings(source).await?.names;
         Ok(tables.iter().map(|table| names.in_log(table).to_owned()).collect())
     }
 
@@ -49,19 +50,14 @@ impl ComparedServers {
         table: &str,
         keys: Option<&[Key]>,
     ) -> Result<Option<Box<dyn CopyReader>>, VerifyError> {
-        let ServerBindings { bound, names, stream } = self.bindings(source).await?;
+        let ServerMappings { bound, names, stream } = self.mappings(source).await?;
         let Some(rows) = source.rows(names.at_source(table), keys).await? else { return Ok(None) };
-        let Some(bindings) = bound.get(table) else { return Ok(Some(rows)) };
-        // The rows are read now, so a column name that was reused has its newest meaning in them.
-        let current = Bindings { reused: Vec::new(), ..bindings.clone() };
-        let mut schema = rows.schema().clone();
-        if let Some(stream) = stream {
-            current.rename_lagging(stream, &mut schema.columns);
-        }
-
-        let missing = current.missing_from(&schema);
-        let fills = missing.map(|(_, fill)| Cell::Text(fill.value.clone().into())).collect();
-        Ok(Some(Box::new(BoundRows { schema: current.bind(&schema), fills, rows })))
+        let Some((mapping, stream)) = bound.get(table).zip(stream) else { return Ok(Some(rows)) };
+        let schema = mapping.bind_current(stream, rows.schema());
+        let missing = schema.columns.iter().skip(rows.schema().columns.len());
+        let fills = missing.filter_map(|column| mapping.fill_of(&column.name));
+        let fills = fills.map(|fill| Cell::Text(fill.value.clone().into())).collect();
+        Ok(Some(Box::new(BoundRows { schema, fills, rows })))
     }
 }
 

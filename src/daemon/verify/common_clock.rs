@@ -88,7 +88,10 @@ impl BothSides {
 impl ComparedServers {
     /// Whether the source is a CDC service, whose tablets share a clock.
     pub(super) async fn has_common_clock(&self) -> Result<bool, VerifyError> {
-        self.query(|coordinator| coordinator.state().commit_order == CommitOrder::CommonClock).await
+        self.query(|coordinator| {
+            coordinator.state().commits.commit_order == CommitOrder::CommonClock
+        })
+        .await
     }
 
     /// Returns the tablets that have not been split.

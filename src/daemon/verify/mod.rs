@@ -33,6 +33,7 @@ mod keyless;
 mod result;
 mod rows;
 pub mod settle;
+mod source_row;
 mod table;
 mod verifier;
 mod window;

@@ -12,6 +12,7 @@ use super::settle::{
     CONFIRMATIONS, CONFIRMATIONS_WITHOUT_HISTORY, DifferenceKind, ObservedRow, ROUNDS, RowOutcome,
     RowVersion, evaluate,
 };
+use super::source_row::{SourceVersion, apply_rule};
 use super::table::{ComparedTable, ReplicaColumns, key_text};
 use crate::limits::{VERIFY_DIFFERENCES_MAX, VERIFY_KEYS};
 use futures::stream;
@@ -74,14 +75,7 @@ fn history_from_snapshots(
 }
 
 /// A row as read from the source servers.
-#[derive(Default)]
-struct SourceRow {
-    /// The row's digest on each of `servers`.
-    values: Vec<u128>,
-    servers: Vec<String>,
-    /// The hash of each column's value.
-    columns: BTreeMap<String, u64>,
-}
+type SourceRow = Vec<SourceVersion>;
 
 impl ComparedTable {
     /// Checks each of these rows repeatedly until it matches or definitely differs, and reports
@@ -206,7 +200,7 @@ impl ComparedTable {
         &self,
         window: &ReadWindow,
         key: Key,
-        source_row: SourceRow,
+        mut source_row: SourceRow,
     ) -> Result<(RowOutcome, Difference), VerifyError> {
         let ReadWindow { before, after, quiet, schemas, snapshots } = window;
         let (history, complete) = match (schemas, snapshots) {
@@ -228,7 +222,13 @@ impl ComparedTable {
         // If the history does not reach back to the start of the window, only its newest value is
         // conclusive.
         let covers_window = complete || versions.iter().any(|version| version.before);
-        let mut values = source_row.values.clone();
+        let findings = self.servers.inspector.row_findings();
+        if let Some(rule) =
+            self.replica.as_ref().and_then(|schema| findings.rules.get(&schema.table))
+        {
+            apply_rule(&mut source_row, rule, newest.as_ref());
+        }
+        let mut values = Vec::from_iter(source_row.iter().map(|version| version.digest));
         if !self.servers.reader.keeps_versions() {
             // In a PostgreSQL replica, equal rows of several servers are one row.
             values.dedup();
@@ -268,10 +268,11 @@ impl ComparedTable {
             while let Some((page, _)) = rows.next().await? {
                 for (key, row) in page {
                     let (key, digest) = self.digest(key, &columns, &row.cells);
-                    let entry = source_rows.entry(key).or_default();
-                    entry.values.push(digest.row);
-                    entry.servers.push(source.name().to_owned());
-                    entry.columns = self.secret.by_column(&columns, &row.cells);
+                    source_rows.entry(key).or_default().push(SourceVersion {
+                        server: source.name().to_owned(),
+                        digest: digest.row,
+                        columns: self.secret.by_column(&columns, &row.cells),
+                    });
                 }
             }
         }
@@ -288,11 +289,17 @@ impl ComparedTable {
     ) -> Difference {
         let kind =
             if let RowOutcome::Different(kind) = outcome { kind } else { DifferenceKind::Changed };
-        let names = source_row.columns.keys().chain(newest.keys()).collect::<BTreeSet<_>>();
-        let differing =
-            names.into_iter().filter(|name| source_row.columns.get(*name) != newest.get(*name));
+        let at_source =
+            source_row.last().map(|version| version.columns.clone()).unwrap_or_default();
+        let names = at_source.keys().chain(newest.keys()).collect::<BTreeSet<_>>();
+        let differing = names.into_iter().filter(|name| at_source.get(*name) != newest.get(*name));
         let columns =
             if kind == DifferenceKind::Changed { differing.cloned().collect() } else { Vec::new() };
-        Difference { kind, key: self.key_columns(key), servers: source_row.servers, columns }
+        Difference {
+            kind,
+            key: self.key_columns(key),
+            servers: source_row.into_iter().map(|version| version.server).collect(),
+            columns,
+        }
     }
 }

@@ -61,9 +61,10 @@ impl ComparedServers {
         self.query(move |coordinator| {
             let state = coordinator.state();
             let running = |copy: &TableCopy| copy.table == table && !copy.is_complete();
-            let mut live = state.streams.iter().filter(|stream| !stream.left);
-            let copied =
-                live.find(|stream| stream.copies.iter().any(running)).map(|stream| stream.stream);
+            let mut live = state.commits.streams.iter().filter(|stream| !stream.left);
+            let copied = live
+                .find(|stream| state.copies(stream.stream).iter().any(running))
+                .map(|stream| stream.stream);
             let stream = copied.or_else(|| state.unreadable(&table, position));
             stream.map(|stream| state.stream_name(stream).to_owned())
         })
@@ -179,9 +180,9 @@ fn catch_up_progress(
         return CatchUp::Behind(stream, name.clone());
     }
 
-    let undecided = state.undecided.iter().map(|(_, id)| *id);
+    let undecided = state.commits.undecided.iter().map(|(_, id)| *id);
     match undecided.filter(|id| upto.is_none_or(|upto| *id <= upto)).max() {
-        None => CatchUp::Decided(state.last_time),
+        None => CatchUp::Decided(state.commits.last_time),
         last => CatchUp::Received(upto.or(last)),
     }
 }

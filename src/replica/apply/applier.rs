@@ -61,7 +61,7 @@ impl Applier {
         Self {
             staging: Arc::clone(&shared.staging),
             servers: Arc::clone(&shared.servers),
-            options: shared.options,
+            options: shared.options.clone(),
             follower: shared.follower.clone(),
             incomplete: Arc::clone(&shared.incomplete),
             large_transactions: Arc::clone(&shared.large_transactions),

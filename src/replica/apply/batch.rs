@@ -60,7 +60,7 @@ impl BatchApplier {
     ) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
             tables: Arc::clone(&shared.tables),
             unaltered: Arc::clone(&shared.unaltered),

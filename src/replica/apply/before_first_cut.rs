@@ -64,7 +64,7 @@ impl InitialApplier {
     ) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
             incomplete: Arc::clone(&shared.incomplete),
             large_transactions: Arc::clone(&shared.large_transactions),
@@ -157,7 +157,7 @@ impl InitialApplier {
 
         // The cut has committed. From now on, decisions are applied on the server.
         let overlaps =
-            self.incomplete.refresh_overlaps(&mut session, &self.sources.current()).await;
+            self.incomplete.refresh_findings(&mut session, &self.sources.current()).await;
         overlaps.map_err(|failure| session.tablet_error(&failure))?;
         server.session = Some(session);
         server.progress = ProgressRow { started: true, position: to };

@@ -40,7 +40,7 @@ impl Cleaner {
         Self {
             durable_copies: watch::Sender::default(),
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             large_transactions: Arc::clone(&shared.large_transactions),
             connection: Arc::clone(connection),
         }

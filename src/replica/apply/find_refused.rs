@@ -121,7 +121,7 @@ impl RefusalFinder {
         groups: &Arc<GroupWriter>,
     ) -> Self {
         Self {
-            options: shared.options,
+            options: shared.options.clone(),
             tables: Arc::clone(&shared.tables),
             cleaner: Arc::clone(cleaner),
             runs: Arc::clone(runs),
@@ -252,7 +252,8 @@ impl RefusalFinder {
             };
 
             // A single transaction is refused. Narrow the cause down to one row, if possible.
-            // The earlier runs are written again, because they may have freed values that this one uses.
+            // The earlier runs are written again, because they may have freed values that this one
+            // uses.
             self.try_decisions(session, work, index..index + 1, run.number).await?;
             let found = self.find_key(session, work, index, &run).await?;
             let advice = session.label().problem(Kind::RowRefused, "");
@@ -325,7 +326,8 @@ impl RefusalFinder {
 
             session.run_on_all("ROLLBACK TO few").await?;
             match suspect {
-                // A row can also collide with a later one of its run, which has yet to release its value.
+                // A row can also collide with a later one of its run, which has yet to release its
+                // value.
                 Some(_) if is_artifact(&refusal.failure, &run.refusal.failure) => {
                     from += 1;
                     batch_size = (key_count - from).div_ceil(2);

@@ -77,7 +77,7 @@ impl GroupWriter {
     ) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
             follower: shared.follower.clone(),
             incomplete: Arc::clone(&shared.incomplete),
@@ -375,7 +375,7 @@ impl GroupWriter {
         server.remove_recorded_skips(to);
         self.cleaner.note_applied(server, group.decisions());
         // If this fails, the next session reads the key overlaps.
-        self.incomplete.refresh_overlaps(session, &self.sources.current()).await?;
+        self.incomplete.refresh_findings(session, &self.sources.current()).await?;
         Ok(has_changed)
     }
 }

@@ -53,7 +53,7 @@ impl HeldApplier {
     ) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             follower: shared.follower.clone(),
             large_transactions: Arc::clone(&shared.large_transactions),
             history: Arc::clone(&shared.history),

@@ -74,7 +74,7 @@ impl EarlyWriter {
         Self {
             staging: Arc::clone(&shared.staging),
             servers: Arc::clone(&shared.servers),
-            options: shared.options,
+            options: shared.options.clone(),
             incomplete: Arc::clone(&shared.incomplete),
             large_transactions: Arc::clone(&shared.large_transactions),
             tables: Arc::clone(&shared.tables),

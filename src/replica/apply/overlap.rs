@@ -101,7 +101,7 @@ impl OverlapWriter {
     pub(crate) fn new(shared: &Shared, cleaner: &Arc<Cleaner>, runs: &Arc<RunReader>) -> Self {
         Self {
             servers: Arc::clone(&shared.servers),
-            options: shared.options,
+            options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
             large_transactions: Arc::clone(&shared.large_transactions),
             tables: Arc::clone(&shared.tables),

@@ -31,9 +31,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
-use untorn_api::tablet::schema::{
-    ExpectedTable, ReplicaSchema, SchemaComparison, SchemaFollower, TableProblems,
-};
+use untorn_api::tablet::schema::RowFindings;
+use untorn_api::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison, SchemaFollower};
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::{Kind, Problem, command};
 use untorn_core::record::TableSchema;
@@ -78,7 +77,7 @@ impl SchemaCheck {
         Self {
             staging: Arc::clone(&shared.staging),
             servers: Arc::clone(&shared.servers),
-            options: shared.options,
+            options: shared.options.clone(),
             follower: shared.follower.clone(),
             incomplete: Arc::clone(&shared.incomplete),
             tables: Arc::clone(&shared.tables),
@@ -388,8 +387,8 @@ impl ReplicaSchema for SchemaCheck {
         self.tables.installing.describe()
     }
 
-    fn overlaps(&self) -> Arc<TableProblems> {
-        self.incomplete.overlaps()
+    fn row_findings(&self) -> Arc<RowFindings> {
+        self.incomplete.findings()
     }
 
     fn define(&self, tables: &[TableDefinition]) {

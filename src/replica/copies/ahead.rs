@@ -88,7 +88,7 @@ impl AheadCopies {
                     | Step::SetColumnAside { .. }
                     | Step::AddColumn { .. }
                     | Step::AddNullColumn { .. }
-                    | Step::ChangeKey => locked.push(quoted(&alteration.bindings.name)),
+                    | Step::ChangeKey => locked.push(quoted(&alteration.mapping.name)),
                 }
             }
         }

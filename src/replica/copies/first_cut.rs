@@ -142,7 +142,7 @@ impl CutWriter {
         for replica in session.iter_mut() {
             replica.relations.clear();
         }
-        self.tables.refresh_bindings(cut.to);
+        self.tables.refresh_mappings(cut.to);
         Box::pin(self.alterations.alter_tables(session, (cut.from, cut.to), false)).await?;
         Box::pin(self.copy_migrations.migrate_for_copies(session, copies)).await
     }

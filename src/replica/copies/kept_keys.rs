@@ -50,6 +50,13 @@ const ADD: &str = "INSERT INTO untorn.kept_keys SELECT $1, pg_catalog.unnest($2:
 /// Returns a row if one source server's row has replaced another's in table $1.
 const OVERLAPS: &str = "SELECT FROM untorn.key_overlaps WHERE table_id = $1";
 
+/// A stream whose rows stay. The servers' keys differ while a migration changes the key.
+struct KeptPart {
+    stream: SourceTabletId,
+    /// The key's columns of the row `t`.
+    key: Vec<String>,
+}
+
 /// Applies the copies that have only keys, by deleting the rows that they lack.
 pub(crate) struct KeyCopies {
     staging: Arc<dyn Staging>,
@@ -64,7 +71,7 @@ impl KeyCopies {
     pub(crate) fn new(shared: &Shared, copy_writer: &Arc<CopyWriter>) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             incomplete: Arc::clone(&shared.incomplete),
             tables: Arc::clone(&shared.tables),
             unaltered: Arc::clone(&shared.unaltered),
@@ -83,51 +90,55 @@ impl KeyCopies {
         let before = LogPosition(position.0.saturating_sub(1));
         let mut has_loaded = false;
         for (_, Alteration { table, steps, .. }) in self.staging.alterations(before, position) {
+            let mut kept = Vec::new();
             for step in steps {
                 let Step::KeepKeys { streams, key } = step else { continue };
-                let is_own =
-                    |part: &mut PartSwitch| part.table == table && streams.contains(&part.stream);
-                let mut kept = Vec::from_iter(parts.extract_if(.., is_own).map(|part| part.stream));
-                // A hidden part will be replaced by a later copy in this transaction. Its recent
-                // changes were skipped, so its rows need not match its keys, and are not kept.
-                let hidden = self.incomplete.hidden();
-                kept.retain(|stream| !hidden.contains(&(table, *stream)));
-                let mut gone = session.first().all_writers_of(table).await?;
-                gone.retain(|stream| !kept.contains(stream));
-                // If no part stays, the next copy replaces all rows.
-                if kept.is_empty() || gone.is_empty() {
-                    continue;
-                }
+                let names =
+                    self.staging.mappings().get(&table).map(|mapping| mapping.names_of(&key));
+                let key =
+                    Vec::from_iter(names.iter().flatten().map(|name| format!("t.{}", quote(name))));
+                let own = parts
+                    .extract_if(.., |part| part.table == table && streams.contains(&part.stream));
+                kept.extend(own.map(|part| KeptPart { stream: part.stream, key: key.clone() }));
+            }
+            // A hidden part will be replaced by a later copy in this transaction. Its recent
+            // changes were skipped, so its rows need not match its keys, and are not kept.
+            let hidden = self.incomplete.hidden();
+            kept.retain(|part| !hidden.contains(&(table, part.stream)));
+            let mut gone = session.first().all_writers_of(table).await?;
+            gone.retain(|stream| kept.iter().all(|part| part.stream != *stream));
+            // If no part stays, the next copy replaces all rows.
+            if kept.is_empty() || gone.is_empty() {
+                continue;
+            }
 
-                has_loaded = true;
-                let deleted = self.delete_other_rows(session, table, position, &kept, &key).await;
-                let replica = session.current_session();
-                if let Err(cause) =
-                    deleted.map_err(|error| blame_table(&*self.staging, replica, table, error))?
-                {
-                    let cause = cause.to_string();
-                    let name = bound_name(&*self.staging, table);
-                    self.unaltered.copy_instead((table, position), &name, &cause);
-                    return Err(refusal(&*self.staging, replica, table, &cause));
-                }
+            has_loaded = true;
+            let deleted = self.delete_other_rows(session, table, position, &kept).await;
+            let replica = session.current_session();
+            if let Err(cause) =
+                deleted.map_err(|error| blame_table(&*self.staging, replica, table, error))?
+            {
+                let cause = cause.to_string();
+                let name = bound_name(&*self.staging, table);
+                self.unaltered.copy_instead((table, position), &name, &cause);
+                return Err(refusal(&*self.staging, replica, table, &cause));
+            }
 
-                // Record which streams have rows in the table now.
-                for server in 0..session.count() {
-                    for stream in &gone {
-                        session.at(server).remove_writer(table, *stream).await?;
-                    }
-                    for stream in &kept {
-                        session.at(server).add_writer(table, *stream).await?;
-                    }
+            // Record which streams have rows in the table now.
+            for server in 0..session.count() {
+                for stream in &gone {
+                    session.at(server).remove_writer(table, *stream).await?;
                 }
-
-                // The copy of a server that has replaced the table may change a column's type.
-                if parts.iter().any(|part| part.table == table) {
-                    session.forget_layouts(&[bound_name(&*self.staging, table)]).await?;
+                for KeptPart { stream, .. } in &kept {
+                    session.at(server).add_writer(table, *stream).await?;
                 }
             }
-        }
 
+            // The copy of a server that has replaced the table may change a column's type.
+            if parts.iter().any(|part| part.table == table) {
+                session.forget_layouts(&[bound_name(&*self.staging, table)]).await?;
+            }
+        }
         if has_loaded {
             session.run_on_all("DROP TABLE untorn.kept_keys").await?;
             LoadedCopy::close_all(session).await?;
@@ -142,17 +153,14 @@ impl KeyCopies {
         session: &mut Sessions,
         table: TableId,
         position: LogPosition,
-        kept: &[SourceTabletId],
-        key: &[String],
+        kept: &[KeptPart],
     ) -> Result<Result<(), RecopyCause>, ReplicaError> {
         if session.first().sql.has_citus() {
             return Ok(Err(RecopyCause::Citus));
         }
-        let all = self.staging.bindings();
-        let Some(bindings) = all.get(&table) else { return Ok(Err(RecopyCause::NameUnknown)) };
-        let key =
-            Vec::from_iter(key.iter().map(|name| format!("t.{}", quote(bindings.column(name)))));
-        if key.is_empty() {
+        let all = self.staging.mappings();
+        let Some(mapping) = all.get(&table) else { return Ok(Err(RecopyCause::NameUnknown)) };
+        if kept.iter().any(|part| part.key.is_empty()) {
             return Ok(Err(RecopyCause::TableWithoutKey));
         }
 
@@ -164,32 +172,32 @@ impl KeyCopies {
         }
 
         let sql = &mut session.first().sql;
-        let name = jobs::stored_in(sql, &bindings.name).await?;
+        let name = jobs::stored_in(sql, &mapping.name).await?;
         let Some(found) = read_table(sql, &name).await? else {
             return Ok(Err(RecopyCause::TableMissing));
         };
         let relation = relation_expr(&name, found.partitioned);
-        let encoded = encoded_key(key.iter().cloned());
 
         session.run_on_all(PREPARE).await?;
         let policy = LookupPolicy::for_changes(self.options.missing);
         let transfer =
             Transfer { table, position, policy, put_mode: PutMode::Merge, may_overlap: false };
-        for &stream in kept {
-            self.load_keys(session, &transfer, stream).await?;
+        for part in kept {
+            self.load_keys(session, &transfer, part.stream).await?;
         }
 
         // If several streams have the same key, its row stays, but the departed streams' versions
         // must go.
         if session.has_shared_keys(table).await? {
             let info = self.tables.info(session, table, CURRENT_VERSION, policy).await?;
-            if !info.keeps_versions() || key_of(&info, "t") != key {
+            let key = key_of(&info, "t");
+            if !info.keeps_versions() || kept.iter().any(|part| part.key != key) {
                 return Ok(Err(RecopyCause::DifferentKeys));
             }
             let versions = format!(
                 include_str!("foreign_versions.sql"),
                 relation = relation,
-                key = encoded,
+                key = encoded_key(key.iter().cloned()),
                 is_version = is_version_of(table, &key),
                 texts = texts(info.columns.iter().map(|column| format!("t.{}", column.name))),
                 // A key's first version has no known stream. It is removed by a delete from any
@@ -201,25 +209,32 @@ impl KeyCopies {
             }
         }
 
-        Self::delete_unlisted_rows(session, table, &relation, &encoded).await
+        Self::delete_unlisted_rows(session, table, &relation, kept).await
     }
 
     /// Deletes the rows whose keys are not in `untorn.kept_keys`, and checks that each of those
-    /// keys has a row. `encoded` is the expression for the key of the row `t`.
+    /// keys has a row.
     async fn delete_unlisted_rows(
         session: &mut Sessions,
         table: TableId,
         relation: &str,
-        encoded: &str,
+        kept: &[KeptPart],
     ) -> Result<Result<(), RecopyCause>, ReplicaError> {
-        let delete = format!(
-            "DELETE FROM {relation} AS t
-             WHERE NOT EXISTS (SELECT FROM untorn.kept_keys AS k WHERE k.key = {encoded})"
-        );
-        let count_found = format!(
-            "SELECT pg_catalog.count(*) FROM untorn.kept_keys AS k WHERE EXISTS (SELECT FROM \
-             {relation} AS t WHERE k.key = {encoded})"
-        );
+        let mut unlisted = Vec::new();
+        let mut counts = Vec::new();
+        for parts in kept.chunk_by(|one, next| one.key == next.key) {
+            let streams =
+                Vec::from_iter(parts.iter().map(|part| part.stream.0.to_string())).join(", ");
+            let listed = format!("untorn.kept_keys AS k WHERE k.stream IN ({streams})");
+            let is_same = format!("k.key = {}", encoded_key(parts[0].key.iter().cloned()));
+            unlisted.push(format!("NOT EXISTS (SELECT FROM {listed} AND {is_same})"));
+            counts.push(format!(
+                "(SELECT pg_catalog.count(*) FROM {listed}
+                  AND EXISTS (SELECT FROM {relation} AS t WHERE {is_same}))"
+            ));
+        }
+        let delete = format!("DELETE FROM {relation} AS t WHERE {}", unlisted.join(" AND "));
+        let count_found = format!("SELECT {} AS count", counts.join(" + "));
         let mut found = 0;
         for server in 0..session.count() {
             let sql = &mut session.at(server).sql;

@@ -99,7 +99,7 @@ impl CopyInstaller {
     ) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
             follower: shared.follower.clone(),
             incomplete: Arc::clone(&shared.incomplete),
@@ -130,7 +130,10 @@ impl CopyInstaller {
             return Ok(());
         }
 
+        let copied = Vec::from_iter(parts.iter().map(|part| (part.table, part.stream)));
         for replica in session.iter_mut() {
+            replica.forget_missing_rows(&copied).await?;
+
             // These tables may have been dropped and created again since their OIDs were recorded.
             for part in &parts {
                 replica.relations.remove(&part.table);
@@ -140,7 +143,7 @@ impl CopyInstaller {
         // A user may have changed a column's type and requested the recopy for that reason.
         self.tables.clear_cache();
         let mut hidden = TableParts::clone(&self.incomplete.hidden());
-        hidden.extend(parts.iter().map(|part| (part.table, part.stream)));
+        hidden.extend(copied);
         let parts = self.sort_for_loading(session, parts).await?;
         if self.sources.current().has_common_clock {
             return Box::pin(self.swap_in_tables(session, &parts)).await;

@@ -48,6 +48,7 @@ use crate::tables::policy::{CURRENT_VERSION, LookupPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, TabletError};
+use untorn_core::coordinator::ColumnId;
 use untorn_core::coordinator::{Alteration, Step};
 use untorn_core::problem::Kind;
 use untorn_core::record::{LogPosition, SourceTabletId, TableId};
@@ -152,7 +153,7 @@ impl UpsertWriter {
     pub(crate) fn new(shared: &Shared, copy_writer: &Arc<CopyWriter>) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             history: Arc::clone(&shared.history),
             tables: Arc::clone(&shared.tables),
             unaltered: Arc::clone(&shared.unaltered),
@@ -220,7 +221,11 @@ impl UpsertWriter {
     }
 
     /// Returns the key columns of each part that has a [`Step::Upsert`] between two positions.
-    fn requested_upserts(&self, from: LogPosition, to: LogPosition) -> BTreeMap<Part, Vec<String>> {
+    fn requested_upserts(
+        &self,
+        from: LogPosition,
+        to: LogPosition,
+    ) -> BTreeMap<Part, Vec<ColumnId>> {
         let mut keys = BTreeMap::new();
         for (_, Alteration { table, steps, .. }) in self.staging.alterations(from, to) {
             for step in steps {
@@ -287,17 +292,17 @@ impl UpsertWriter {
         sessions: &mut Sessions,
         server: usize,
         part @ (table, stream): Part,
-        key: &[String],
+        key: &[ColumnId],
     ) -> Result<(), ReplicaError> {
-        let all = self.staging.bindings();
-        let Some(bindings) = all.get(&table) else { return Ok(()) };
+        let all = self.staging.mappings();
+        let Some(mapping) = all.get(&table) else { return Ok(()) };
         let session = sessions.at(server);
-        let name = jobs::stored_in(&mut session.sql, &bindings.name).await?;
+        let name = jobs::stored_in(&mut session.sql, &mapping.name).await?;
         // If the table is missing, writing the copy reports that.
         let Some(found) = read_table(&mut session.sql, &name).await? else { return Ok(()) };
         let relation = relation_expr(&name, found.partitioned);
         let key =
-            Vec::from_iter(key.iter().map(|name| format!("t.{}", quote(bindings.column(name)))));
+            Vec::from_iter(key.iter().map(|name| format!("t.{}", quote(&mapping.name_of(name)))));
 
         // Each key's earliest run tells whether the server had the row before its skipped changes.
         let written = format!(
@@ -397,10 +402,10 @@ impl UpsertWriter {
     }
 }
 
-/// Returns a table's name according to its current bindings, or an empty string if it has none.
+/// Returns a table's name according to its current mappings, or an empty string if it has none.
 pub(super) fn bound_name(staging: &dyn Staging, table: TableId) -> String {
-    let bindings = staging.bindings();
-    bindings.get(&table).map(|bindings| bindings.name.clone()).unwrap_or_default()
+    let mappings = staging.mappings();
+    mappings.get(&table).map(|mapping| mapping.name.clone()).unwrap_or_default()
 }
 
 /// Attributes a rejection to the table, so that its schema is adapted or all servers are copied.

@@ -25,7 +25,7 @@ use untorn_pg_client::{Failure, Sql, literal, quote};
 use untorn_schema::{
     Describer, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, Renaming, forbid_own_views_sql,
 };
-use untorn_store::staging::TableBindings;
+use untorn_store::staging::TableMappings;
 
 /// A table and its ancestors, each with whether it is a partition and has the column $2.
 const ANCESTORS: &str = include_str!("ancestors.sql");
@@ -87,8 +87,8 @@ pub(super) enum StepError {
 pub(super) struct TableAlterer {
     /// The tables whose rows stay, with their final names.
     pub(super) kept: BTreeMap<TableId, String>,
-    /// The bindings at the end of the transaction, which give each table's final name.
-    pub(super) bindings: Arc<TableBindings>,
+    /// The mappings at the end of the transaction, which give each table's final name.
+    pub(super) mappings: Arc<TableMappings>,
     pub(super) describer: Describer,
 }
 
@@ -142,7 +142,7 @@ impl TableAlterer {
         }
         if let Some(renaming) = renaming {
             renaming.finish(&mut session.sql).await?;
-            session.are_overlaps_known = false;
+            session.are_findings_known = false;
         }
         Ok(failures)
     }
@@ -152,8 +152,8 @@ impl TableAlterer {
     fn describer_for(&self, alterations: &[(LogPosition, Alteration)]) -> Describer {
         let mut describer = self.describer.clone();
         let mut names = BTreeSet::new();
-        for (_, Alteration { steps, bindings, .. }) in alterations {
-            names.insert(quoted(&bindings.name));
+        for (_, Alteration { steps, mapping, .. }) in alterations {
+            names.insert(quoted(&mapping.name));
             for step in steps {
                 match step {
                     Step::RenameTable { from, to, .. } if parts(from).0 == parts(to).0 => {
@@ -318,13 +318,13 @@ impl TableAlterer {
         entry: &[(LogPosition, Alteration)],
         failures: &mut Failures,
     ) -> Result<(), Failure> {
-        let name_of = |table| self.bindings.get(table).map_or("", |bindings| &*bindings.name);
+        let name_of = |table| self.mappings.get(table).map_or("", |mapping| &*mapping.name);
         let mut pending = EntrySteps::new();
         for (_, Alteration { table, steps, .. }) in entry {
             pending.extend(steps.iter().map(|step| (name_of(table), step)));
         }
 
-        for (position, Alteration { table, steps, bindings }) in entry {
+        for (position, Alteration { table, steps, mapping }) in entry {
             let name = name_of(table);
             for step in steps {
                 // A step is no longer pending if another table's statement has covered it.
@@ -334,7 +334,7 @@ impl TableAlterer {
                 let outcome = match step {
                     // The table's later copy may use the old name for another label.
                     Step::RenameLabel { .. } if !self.kept.contains_key(table) => StepOutcome::Done,
-                    Step::RenameLabel { .. } => rename_label(sql, name, bindings, step).await?,
+                    Step::RenameLabel { .. } => rename_label(sql, name, mapping, step).await?,
                     _ => self.alter_column(sql, name, step, &mut pending).await?,
                 };
                 if let StepOutcome::Refused(cause) = outcome {
@@ -526,10 +526,11 @@ async fn rename_in_records(
     let statement = "
         WITH relations AS (UPDATE untorn.relations SET name = $4 WHERE table_id = $1),
             overlaps_ AS (UPDATE untorn.key_overlaps SET name = $3 WHERE table_id = $1),
+            missing AS (UPDATE untorn.missing_rows SET name = $3 WHERE table_id = $1),
             shared AS (UPDATE untorn.shared_keys SET table_name = $3 WHERE table_id = $1)
         UPDATE untorn.displaced_rows SET table_name = $3 WHERE table_name = $2";
     session.execute(statement, &[&i64::from(table.0), &from, &to, &quoted(to)]).await?;
-    session.are_overlaps_known = false;
+    session.are_findings_known = false;
     forget_layouts(&session.sql, &[from, to]).await
 }
 

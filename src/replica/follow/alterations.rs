@@ -1,8 +1,8 @@
 //! Applies alterations: the schema changes that the transaction leader has chosen to follow without
 //! a copy, such as renames and added columns. `alter_table` runs the statements.
 //!
-//! Bindings map both the old and the new names in rows to the altered table (rule "bindings"). So a
-//! transaction can make all alterations of a hold first, and then apply all its rows. If an
+//! Mappings map both the old and the new names in rows to the altered table (rule "column IDs"). So
+//! a transaction can make all alterations of a hold first, and then apply all its rows. If an
 //! alteration fails, or the altered table rejects a row, the replica stays at its position until a
 //! copy of that table has arrived.
 
@@ -106,7 +106,7 @@ impl Alterations {
             .filter(|schema| visible.contains(&schema.table) && !replaced.contains(&schema.table));
         let mut alterer = TableAlterer {
             kept: kept.map(|schema| (schema.table, schema.name.clone())).collect(),
-            bindings: self.staging.bindings(),
+            mappings: self.staging.mappings(),
             describer: Describer::of_replica(),
         };
 
@@ -147,14 +147,14 @@ impl Alterations {
 /// Logs the changes that the server has committed.
 pub(crate) fn log_alterations(history: &TableHistory, span: Span) {
     let replaced = history.replaced_tables(span);
-    for (_, Alteration { table, steps, bindings }) in history.alterations_with_steps(span) {
+    for (_, Alteration { table, steps, mapping }) in history.alterations_with_steps(span) {
         if replaced.contains(&table) {
             continue;
         }
         for step in steps.iter().filter(|step| !matches!(step, Step::Upsert { .. })) {
             info!(
                 parent: None,
-                table = bindings.name,
+                table = mapping.name,
                 change = %step,
                 "altered a table without a copy"
             );

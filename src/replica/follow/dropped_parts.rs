@@ -112,7 +112,7 @@ impl DroppedParts {
     pub(crate) fn new(shared: &Shared) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
             follower: shared.follower.clone(),
             incomplete: Arc::clone(&shared.incomplete),
@@ -138,11 +138,11 @@ impl DroppedParts {
         let Some(catalogs) = follower.schemas_after_rows().await else { return Ok(dropped) };
         let names = tables.values().map(|table| &*table.name).collect();
         let vanished = vanished_tables(&mut session.first().sql, &catalogs, &names).await?;
-        let bindings = self.staging.bindings();
+        let mappings = self.staging.mappings();
         for (table, Departed { name, servers }) in tables {
             // Find the source servers that still have the table, under any of its names.
             let renamed =
-                bindings.get(&table).into_iter().flat_map(|bound| bound.source_names.values());
+                mappings.get(&table).into_iter().flat_map(|bound| bound.source_names.values());
             let names: Vec<String> =
                 renamed.map(|other| quoted(other)).chain([name.clone()]).collect();
             let mut owners = Vec::new();
@@ -246,6 +246,6 @@ impl DroppedParts {
             // Other servers' rows that the deleted rows had displaced can now return.
             replica.restore_all(&info).await?;
         }
-        Ok(self.incomplete.refresh_overlaps(session, &sources).await?)
+        Ok(self.incomplete.refresh_findings(session, &sources).await?)
     }
 }

@@ -63,7 +63,7 @@ impl KeyChanges {
     pub(crate) fn new(shared: &Shared, runs: &Arc<RunReader>) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             follower: shared.follower.clone(),
             history: Arc::clone(&shared.history),
             tables: Arc::clone(&shared.tables),

@@ -5,7 +5,7 @@
 
 use super::alter_table::{StepError, StepOutcome, attempt};
 use crate::tables::names::quoted;
-use untorn_core::coordinator::{Alteration, Bindings, Step};
+use untorn_core::coordinator::{Alteration, Step, TableMapping};
 use untorn_pg_client::{Failure, Sql, literal};
 
 /// Finds a column of table $1, among the columns $2, whose type does not contain the enum $3.
@@ -15,16 +15,17 @@ const UNRELATED_COLUMN: &str = include_str!("unrelated_column.sql");
 const LABELS: &str = "SELECT enumlabel::text AS label FROM pg_catalog.pg_enum
     WHERE enumtypid = pg_catalog.to_regtype($1) AND enumlabel = ANY ($2::text[])";
 
-/// Runs a [`Step::RenameLabel`]. `table` is the table's final name, and `bindings` are those of the
+/// Runs a [`Step::RenameLabel`]. `table` is the table's final name, and `mappings` are those of the
 /// step's alteration.
 pub(super) async fn rename_label(
     sql: &mut Sql,
     table: &str,
-    bindings: &Bindings,
+    mapping: &TableMapping,
     step: &Step,
 ) -> Result<StepOutcome, Failure> {
     let Step::RenameLabel { id, type_name, from, to } = step else { return Ok(StepOutcome::Done) };
-    let shapes = bindings.labels.iter().flat_map(|labels| &labels.shapes);
+    let labels = mapping.replica_labels();
+    let shapes = labels.iter().flat_map(|labels| &labels.shapes);
     let columns: Vec<&String> =
         shapes.filter(|(_, shape)| shape.name_of(*id).is_some()).map(|(name, _)| name).collect();
     // A column that is temporarily stored as text would keep the old label in its values.

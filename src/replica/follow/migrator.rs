@@ -93,7 +93,7 @@ impl Migrator {
             let outcome = follower.migrate(&mut session, sources, stage).await?;
             session.commit(&owner, server.progress.position).await?;
             follower.guard.lock().commit();
-            self.incomplete.refresh_overlaps(&mut session, &self.sources.current()).await?;
+            self.incomplete.refresh_findings(&mut session, &self.sources.current()).await?;
             Ok(outcome)
         };
         let result = migrated.await.map_err(|error| match error {

@@ -151,7 +151,7 @@ struct State {
     rejection: Option<Failure>,
     concessions: Concessions,
     /// The names that the replica's tables and columns have at the sources, according to the
-    /// bindings.
+    /// mappings.
     other_names: Arc<[OtherNames]>,
     /// The value of [`Notes::generation`] at which all sources were last read.
     read_generation: Option<u64>,

@@ -318,8 +318,13 @@ impl RejectionAdapter {
         };
         let versions: Vec<_> = schemas.iter().filter(is_version).collect();
         let with_new_names = |columns: BTreeSet<String>| -> BTreeSet<String> {
-            let new_name = |name| pending.as_ref()?.bindings.aliases.get(name);
-            columns.iter().chain(columns.iter().filter_map(new_name)).cloned().collect()
+            let new_name = |name: &String| {
+                let Alteration { table, mapping, .. } = pending.as_ref()?;
+                let id =
+                    self.staging.mappings().get(table).map(|current| current.id_at_replica(name));
+                Some(mapping.name_of(&id.unwrap_or_else(|| name.as_str().into())))
+            };
+            columns.iter().cloned().chain(columns.iter().filter_map(new_name)).collect()
         };
 
         // The likely columns become text first, and all possible ones only if that was not enough.
@@ -370,7 +375,7 @@ impl RejectionAdapter {
     /// Adding the sources' newest labels could then give a row the wrong one.
     fn rejects_renamed_label(&self, span: Span, problem: &Problem) -> bool {
         let alterations = self.staging.alterations(span.0, span.1);
-        let is_own = |one: &Alteration| problem.table.as_ref() == Some(&one.bindings.name);
+        let is_own = |one: &Alteration| problem.table.as_ref() == Some(&one.mapping.name);
         self.is_label_rejected()
             && alterations.iter().any(|(_, one)| is_own(one) && renames_label(one))
     }
@@ -383,7 +388,7 @@ impl RejectionAdapter {
         server: &mut ServerState,
         problem: &Problem,
     ) -> Adaptation {
-        let has_renames = self.staging.bindings().values().any(|found| found.labels.is_some());
+        let has_renames = self.staging.mappings().values().any(|found| found.labels.is_some());
         if !has_renames || !server.progress.started || !self.is_label_rejected() {
             return Adaptation::NoRemedy;
         }
@@ -447,13 +452,13 @@ impl RejectionAdapter {
         let last = problem.table.as_ref().and_then(|name| self.pending_alteration(server, name));
         let first =
             last.and_then(|last| alterations.iter().find(|(_, one)| one.table == last.table));
-        let Some((position, Alteration { table, bindings, .. })) = first else {
+        let Some((position, Alteration { table, mapping, .. })) = first else {
             return Ok(Adaptation::NoRemedy);
         };
         if self.history.replaced_tables(span).contains(table) {
             return Ok(Adaptation::NoRemedy);
         }
-        self.unaltered.copy_instead((*table, *position), &bindings.name, &problem.message);
+        self.unaltered.copy_instead((*table, *position), &mapping.name, &problem.message);
         Ok(Adaptation::Retry)
     }
 
@@ -461,7 +466,7 @@ impl RejectionAdapter {
     fn pending_alteration(&self, server: &ServerState, name: &str) -> Option<Alteration> {
         let (from, to) = next_span(server);
         let all = self.staging.alterations(from, to).into_iter();
-        all.map(|(_, alteration)| alteration).rfind(|one| one.bindings.name == name)
+        all.map(|(_, alteration)| alteration).rfind(|one| one.mapping.name == name)
     }
 }
 

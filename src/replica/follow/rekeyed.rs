@@ -84,12 +84,15 @@ pub(super) fn rekeyed_tables(
         let changed_at =
             if alteration.steps.contains(&Step::ChangeKey) { Some(position) } else { known };
         if let Some(position) = changed_at
-            && let Some(key) = alteration.bindings.key
+            && let Some(key) = &alteration.mapping.key
         {
-            let keys = vec![UsedKey { columns: key.columns, versions: Versions::new() }];
+            let keys = vec![UsedKey {
+                columns: alteration.mapping.names_of(&key.columns),
+                versions: Versions::new(),
+            }];
             tables.insert(
                 alteration.table,
-                Rekeyed { name: alteration.bindings.name, position, keys },
+                Rekeyed { name: alteration.mapping.name, position, keys },
             );
         }
     }

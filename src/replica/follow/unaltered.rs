@@ -82,10 +82,11 @@ impl UnalteredTables {
     /// column. Altering them in place would leave rows on the wrong servers.
     fn check_distribution(&self, span: Span) {
         let Some(Distribution { column, .. }) = self.servers.distribution() else { return };
-        for (position, Alteration { table, steps, bindings }) in
+        for (position, Alteration { table, steps, mapping }) in
             self.history.alterations_with_steps(span)
         {
-            let shape = bindings.labels.as_ref().and_then(|labels| labels.shapes.get(column));
+            let labels = mapping.replica_labels();
+            let shape = labels.as_ref().and_then(|labels| labels.shapes.get(column));
             let changes_values = |step: &Step| match step {
                 Step::RenameColumn { to: name, .. }
                 | Step::SetColumnAside { from: name, .. }
@@ -99,7 +100,7 @@ impl UnalteredTables {
             if steps.iter().any(changes_values) {
                 self.copy_instead(
                     (table, position),
-                    &bindings.name,
+                    &mapping.name,
                     "its rows belong on other servers now",
                 );
             }
@@ -138,7 +139,7 @@ impl UnalteredTables {
                 continue;
             }
             let last = alterations.iter().rfind(|(_, one)| one.table == table);
-            let labels = last.and_then(|(_, last)| last.bindings.labels.as_ref());
+            let labels = last.and_then(|(_, last)| last.mapping.labels.as_ref());
             // A name that this label had in between may be another label's by the end of the span.
             let is_overtaken = |step: &Step| match step {
                 Step::RenameLabel { id, from, to, .. } => !labels.is_some_and(|labels| {
@@ -153,7 +154,7 @@ impl UnalteredTables {
             } else {
                 continue;
             };
-            self.copy_instead((table, *position), &alteration.bindings.name, cause);
+            self.copy_instead((table, *position), &alteration.mapping.name, cause);
         }
     }
 
@@ -169,7 +170,7 @@ impl UnalteredTables {
         upserts.retain(|(_, one)| !replaced.contains(&one.table));
         for (position, one) in upserts.iter().skip(COMPARED_TABLES_MAX) {
             let cause = "too many tables were rewritten at once";
-            self.copy_instead((one.table, *position), &one.bindings.name, cause);
+            self.copy_instead((one.table, *position), &one.mapping.name, cause);
         }
     }
 

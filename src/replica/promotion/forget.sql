@@ -13,7 +13,7 @@ BEGIN
     -- Some of them exist only in later versions, or once they are needed.
     FOR own IN
         SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = 'untorn'::regnamespace AND relname IN (
-            'writers', 'sharded', 'relations', 'layouts', 'key_overlaps', 'displaced_rows', 'sequences', 'unlogged',
+            'writers', 'sharded', 'relations', 'layouts', 'key_overlaps', 'missing_rows', 'displaced_rows', 'sequences', 'unlogged',
             'skipped', 'shared_keys', 'refreshed_views')
     LOOP
         EXECUTE 'TRUNCATE ' || own;

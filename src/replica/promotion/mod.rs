@@ -231,7 +231,7 @@ impl Promoter {
             sequence_readings: Readings::default(),
             staging: Arc::clone(&shared.staging),
             servers: Arc::clone(&shared.servers),
-            options: shared.options,
+            options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
             follower: shared.follower.clone(),
             large_transactions: Arc::clone(&shared.large_transactions),

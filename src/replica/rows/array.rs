@@ -70,8 +70,8 @@ impl Array {
         Some(values)
     }
 
-    /// Appends a value that is given as text. Returns `None`, and leaves the array unchanged, if the
-    /// value cannot be converted unambiguously.
+    /// Appends a value that is given as text. Returns `None`, and leaves the array unchanged, if
+    /// the value cannot be converted unambiguously.
     pub fn push_converted(&mut self, text: Option<&[u8]>) -> Option<()> {
         let Some(text) = text else { return self.push(None).ok() };
         // A value may be very large, so it is written in place, and its length afterward.

@@ -46,6 +46,11 @@ impl Versions {
         self.0.last().map(|version| &version.values[..])
     }
 
+    /// Makes a stream's version the visible one. If it has none, the anonymous one may be its row.
+    pub fn prefer(&mut self, stream: SourceTabletId) {
+        self.0.sort_by_key(|version| (version.stream == Some(stream), version.stream.is_none()));
+    }
+
     /// Returns the index of the version that a write replaces, or `None` if it replaces none.
     fn replaced_by(&self, origin: Origin) -> Option<usize> {
         let index_of = |stream| self.0.iter().position(|version| version.stream == stream);

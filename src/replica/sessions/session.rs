@@ -59,8 +59,9 @@ pub struct ReplicaSession {
     pub(crate) scans: HashMap<TableId, u32>,
     /// The cached contents of `untorn.writers`. Cleared on rollback.
     writers: Option<BTreeSet<(TableId, SourceTabletId)>>,
-    /// Whether the records of overlapping keys are unchanged since they were last read.
-    pub(crate) are_overlaps_known: bool,
+    /// Whether the records of overlapping keys and missing rows are unchanged since their last
+    /// read.
+    pub(crate) are_findings_known: bool,
     /// The cached IDs of the tables in `untorn.shared_keys`. Cleared on rollback.
     pub(crate) shared_tables: Option<BTreeSet<i64>>,
     /// Whether a key has become shared since this was last reset.
@@ -140,7 +141,7 @@ impl ReplicaSession {
             statements: HashMap::new(),
             scans: HashMap::new(),
             writers: None,
-            are_overlaps_known: false,
+            are_findings_known: false,
             shared_tables: None,
             has_shared_new_keys: false,
             mode: TransactionMode::PerGroup,
@@ -338,7 +339,7 @@ impl ReplicaSession {
     pub fn clear_caches(&mut self) {
         self.writers = None;
         self.shared_tables = None;
-        self.are_overlaps_known = false;
+        self.are_findings_known = false;
         self.relations.clear();
     }
 
@@ -438,7 +439,7 @@ impl ReplicaSession {
         self.execute("DELETE FROM untorn.unlogged WHERE table_id = $1", &[&id]).await?;
         self.execute("DELETE FROM untorn.key_overlaps WHERE table_id = $1", &[&id]).await?;
 
-        self.are_overlaps_known = false;
+        self.are_findings_known = false;
         if let Some(writers) = &mut self.writers {
             writers.retain(|(written, _)| *written != table);
         }

@@ -61,6 +61,13 @@ CREATE TABLE IF NOT EXISTS untorn.key_overlaps (
     name text NOT NULL,
     key text NOT NULL
 );
+CREATE TABLE IF NOT EXISTS untorn.missing_rows (
+    table_id bigint,
+    stream bigint,
+    name text NOT NULL,
+    key text NOT NULL,
+    PRIMARY KEY (table_id, stream)
+);
 CREATE TABLE IF NOT EXISTS untorn.displaced_rows (
     table_name text,
     key_hash bytea,
@@ -231,6 +238,7 @@ pub(crate) async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
                          OR pg_catalog.to_regclass('untorn.relations') IS NULL
                          OR pg_catalog.to_regclass('untorn.layouts') IS NULL
                          OR pg_catalog.to_regclass('untorn.key_overlaps') IS NULL
+                         OR pg_catalog.to_regclass('untorn.missing_rows') IS NULL
                          OR pg_catalog.to_regclass('untorn.displaced_rows') IS NULL
                          OR pg_catalog.to_regclass('untorn.shared_keys') IS NULL
         OR pg_catalog.to_regclass('untorn.sequences') IS NULL
@@ -358,7 +366,8 @@ async fn reset(sql: &mut Sql, owner: &Owner, progress: &Row) -> Result<(), Failu
          WHERE format = {FORMAT};
          DELETE FROM untorn.writers; DELETE FROM untorn.relations; DELETE FROM untorn.sharded;
          DELETE FROM untorn.unlogged; TRUNCATE untorn.skipped; DELETE FROM untorn.key_overlaps;
-         DELETE FROM untorn.displaced_rows; DELETE FROM untorn.shared_keys"
+         DELETE FROM untorn.displaced_rows; DELETE FROM untorn.shared_keys;
+         DELETE FROM untorn.missing_rows"
     ))
     .await
     .map(drop)

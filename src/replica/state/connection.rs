@@ -64,7 +64,7 @@ impl Connection {
             visible: watch::Sender::default(),
             staging: Arc::clone(&shared.staging),
             servers: Arc::clone(&shared.servers),
-            options: shared.options,
+            options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
             follower: shared.follower.clone().map(|follower| follower as Arc<dyn FollowedSchema>),
             incomplete: Arc::clone(&shared.incomplete),
@@ -220,7 +220,7 @@ impl Connection {
             result.map_err(|failure| session.tablet_error(&failure))?;
         }
 
-        let result = self.incomplete.refresh_overlaps(&mut session, &self.sources.current()).await;
+        let result = self.incomplete.refresh_findings(&mut session, &self.sources.current()).await;
         result.map_err(|failure| session.tablet_error(&failure))?;
         Ok(session)
     }

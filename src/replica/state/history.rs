@@ -83,7 +83,7 @@ impl TableHistory {
         tables
     }
 
-    /// Returns the alterations within a span that change more than the bindings.
+    /// Returns the alterations within a span that change more than the mappings.
     pub(crate) fn alterations_with_steps(
         &self,
         (from, to): Span,

@@ -2,13 +2,14 @@
 //! repairs each of them.
 
 use super::table_parts::{PartSwitch, TableParts, visible_tables};
+use crate::SharedKeyRules;
 use crate::sessions::all_servers::Sessions;
 use crate::tables::unlogged::EmptiedTables;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
-use untorn_api::tablet::schema::TableProblems;
+use untorn_api::tablet::schema::RowFindings;
 use untorn_api::tablet::{Sources, TabletError};
 use untorn_core::record::{TableId, TableSchema};
 use untorn_pg_client::Failure;
@@ -23,11 +24,16 @@ pub(crate) struct IncompleteTables {
     emptied: watch::Sender<EmptiedTables>,
     /// Tables that lack rows which the source changed, until their copy is visible.
     lacking_rows: Mutex<BTreeSet<TableId>>,
-    /// Tables in which two source servers had the same key, as of the last group.
-    overlaps: Mutex<Arc<TableProblems>>,
+    /// As of the last group.
+    findings: Mutex<Arc<RowFindings>>,
+    pub(super) rules: Arc<SharedKeyRules>,
 }
 
 impl IncompleteTables {
+    pub(crate) fn new(rules: &Arc<SharedKeyRules>) -> Self {
+        Self { rules: Arc::clone(rules), ..Self::default() }
+    }
+
     /// Returns the hidden parts, as of the last group.
     pub(crate) fn hidden(&self) -> Arc<TableParts> {
         Arc::clone(&self.hidden.lock())
@@ -78,19 +84,19 @@ impl IncompleteTables {
         self.emptied.send_replace(EmptiedTables::new());
     }
 
-    pub(crate) fn overlaps(&self) -> Arc<TableProblems> {
-        Arc::clone(&self.overlaps.lock())
+    pub(crate) fn findings(&self) -> Arc<RowFindings> {
+        Arc::clone(&self.findings.lock())
     }
 
-    /// Reloads the key overlaps. Must run before a group counts as applied, so that the status
-    /// never reports a group without its overlaps.
-    pub(crate) async fn refresh_overlaps(
+    /// Reloads the findings. Must run before a group counts as applied, so that the status never
+    /// reports a group without them.
+    pub(crate) async fn refresh_findings(
         &self,
         session: &mut Sessions,
         sources: &Sources,
     ) -> Result<(), Failure> {
-        if let Some(overlaps) = session.changed_overlaps(sources).await? {
-            *self.overlaps.lock() = Arc::new(overlaps);
+        if let Some(findings) = session.changed_findings(sources, &self.rules).await? {
+            *self.findings.lock() = Arc::new(findings);
         }
         Ok(())
     }

@@ -52,6 +52,7 @@ impl Sessions {
     ) -> Result<(), StatementError> {
         self.complete_moved_rows(&mut changes.tables).await?;
         let tables = self.by_server(changes.tables);
+        Box::pin(self.check_old_rows(&tables)).await?;
         let work = self
             .iter_mut()
             .zip(tables)
@@ -248,7 +249,7 @@ impl ReplicaSession {
         }
 
         for rows in &table.removes {
-            self.remove(rows).await?;
+            self.remove(rows, &table.streams).await?;
         }
         Ok(())
     }

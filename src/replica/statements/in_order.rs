@@ -125,7 +125,7 @@ impl ReplicaSession {
                 self.claim(&change.info, stream, change.rows().collect()).await?;
             }
             for rows in &change.removes {
-                self.remove(rows).await?;
+                self.remove(rows, &change.streams).await?;
             }
             self.skip_delete_of_equal_key(change).await?;
         }

@@ -7,13 +7,14 @@
 
 use super::change::not_locked;
 use super::sql::{delete, existing_keys, parameters};
+use crate::SharedKeyRules;
 use crate::error::StatementError;
 use crate::rows::changes::ColumnarRows;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::tables::info::TableInfo;
 use untorn_api::tablet::Sources;
-use untorn_api::tablet::schema::TableProblems;
+use untorn_api::tablet::schema::RowFindings;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Key, SourceTabletId};
 use untorn_pg_client::Failure;
@@ -109,10 +110,8 @@ impl ReplicaSession {
             // An earlier transaction that is not applied yet may still delete the row.
             return Err(not_locked(statement.to_owned()));
         }
-        self.are_overlaps_known = false;
-        // Use only ASCII, which every server encoding supports.
-        let key: String =
-            format!("{key:?}").chars().map(|c| if c.is_ascii() { c } else { '?' }).collect();
+        self.are_findings_known = false;
+        let key = printable(key);
         self.run(statement, &[&i64::from(info.schema.table.0), &info.schema.name, &key])
             .await
             .map(drop)
@@ -120,20 +119,28 @@ impl ReplicaSession {
 }
 
 impl Sessions {
-    /// Returns the tables with key overlaps, or `None` if nothing has changed since the last call.
-    pub(crate) async fn changed_overlaps(
+    /// Reads what untorn's tables say about the rows. Returns `None` if nothing has changed since
+    /// the last call.
+    pub(crate) async fn changed_findings(
         &mut self,
         sources: &Sources,
-    ) -> Result<Option<TableProblems>, Failure> {
-        if self.iter_mut().all(|session| session.are_overlaps_known) {
+        configured: &SharedKeyRules,
+    ) -> Result<Option<RowFindings>, Failure> {
+        if self.iter_mut().all(|session| session.are_findings_known) {
             return Ok(None);
         }
-        let mut problems = TableProblems::new();
+        // An overlap explains a missing row, and replaces its problem.
+        let RowFindings { mut problems, mut rules } = RowFindings::default();
+        for session in self.iter_mut() {
+            problems.extend(session.missing_row_problems(sources).await?);
+        }
         for session in self.iter_mut() {
             if sources.has_column {
                 problems.extend(session.displaced_problems(sources).await?);
             }
-            problems.extend(session.differing_versions(sources).await?);
+            let own_rules = session.version_rules(configured).await?;
+            problems.extend(session.differing_versions(sources, &own_rules).await?);
+            rules.extend(own_rules);
             for row in session.query("SELECT name, key FROM untorn.key_overlaps", &[]).await? {
                 let table: &str = row.get("name");
                 problems.insert(table.to_owned(), problem(table, row.get("key")));
@@ -143,9 +150,9 @@ impl Sessions {
         // Set the flags only after all servers have answered, so that a failed call is repeated in
         // full.
         for session in self.iter_mut() {
-            session.are_overlaps_known = true;
+            session.are_findings_known = true;
         }
-        Ok(Some(problems))
+        Ok(Some(RowFindings { problems, rules }))
     }
 }
 
@@ -161,4 +168,9 @@ fn problem(table: &str, key: &str) -> Problem {
              true lets servers share keys); then copy it again",
         )
         .with_recopy(table)
+}
+
+/// Formats a key in ASCII, which every server encoding supports.
+pub(super) fn printable(key: &Key) -> String {
+    format!("{key:?}").chars().map(|c| if c.is_ascii() { c } else { '?' }).collect()
 }

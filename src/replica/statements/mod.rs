@@ -9,6 +9,7 @@
 pub mod change;
 pub mod in_order;
 pub mod key_overlaps;
+mod missing_rows;
 pub mod pipeline;
 pub mod remove_rows;
 pub(crate) mod row_index;

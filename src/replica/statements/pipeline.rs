@@ -39,12 +39,32 @@ struct Write<'a> {
     parameters: Vec<&'a (dyn ToSql + Sync)>,
     /// The least number of rows that it must affect.
     rows: i64,
+    /// The expression for what each affected row adds to that number.
+    weight: &'static str,
 }
 
 impl<'a> Write<'a> {
     /// Creates a statement that may affect any number of rows.
     fn new(sql: String, rows: &'a ColumnarRows) -> Self {
-        Self { sql, parameters: parameters(rows, rows.column_indexes()), rows: 0 }
+        Self { sql, parameters: parameters(rows, rows.column_indexes()), rows: 0, weight: "1" }
+    }
+
+    fn delete(keys: &'a ColumnarRows) -> Self {
+        Self { rows: to_bigint(keys.count_expected()), ..Self::new(delete(keys), keys) }
+    }
+
+    /// Creates an upsert that may insert only the rows which need not exist. It locks a row before
+    /// it updates it, so `xmax` is zero only in an inserted row. Each of those counts as minus one.
+    fn upsert(rows: &'a ColumnarRows) -> Self {
+        let unchecked = Self::new(upsert(rows), rows);
+        if !rows.info.expects_old_rows || rows.info.partitioned {
+            return unchecked;
+        }
+        Self {
+            rows: -to_bigint(rows.count - rows.count_expected()),
+            weight: "-(t.xmax = 0)::int",
+            ..unchecked
+        }
     }
 
     /// Creates an UPDATE that must find all of its rows.
@@ -54,13 +74,15 @@ impl<'a> Write<'a> {
 
     /// Writes complete rows, which are all new or all old.
     fn put(rows: &'a ColumnarRows) -> Self {
+        // A partitioned table cannot return `xmax`.
+        let prefers_update = rows.count >= UPDATE_ROWS_MIN
+            || rows.info.partitioned && rows.count_expected() == rows.count;
         if rows.are_new() {
             Self::new(insert(rows), rows)
-        } else if rows.count >= UPDATE_ROWS_MIN && rows.info.has_values() && rows.info.marks_inserts
-        {
+        } else if prefers_update && rows.info.has_values() && rows.info.marks_inserts {
             Self::update(rows)
         } else {
-            Self::new(upsert(rows), rows)
+            Self::upsert(rows)
         }
     }
 
@@ -70,13 +92,14 @@ impl<'a> Write<'a> {
     /// the row with that cast only if the check fails.
     fn checked_sql(&self) -> String {
         format!(
-            "{PREFIX} ({} RETURNING 1)
+            "{PREFIX} ({} RETURNING {} AS weight)
              SELECT pg_catalog.concat(
                  'untorn will repeat this transaction; rows found: ', pg_catalog.count(*))::int
              FROM written
-             HAVING pg_catalog.count(*) < ${}
+             HAVING coalesce(pg_catalog.sum(weight), 0) < ${}
                  OR pg_catalog.current_setting('untorn.in_group') <> 'on'",
             self.sql,
+            self.weight,
             self.parameters.len() + 1
         )
     }
@@ -258,11 +281,12 @@ impl ReplicaSession {
                 sql: Advance::SQL.to_owned(),
                 parameters: advance.parameters(),
                 rows: 1,
+                weight: "1",
             });
         }
 
         for (table, splits) in &tables {
-            writes.extend(table.deletes.iter().map(|keys| Write::new(delete(keys), keys)));
+            writes.extend(table.deletes.iter().map(Write::delete));
             for (rows, split) in table.puts.iter().zip(splits) {
                 match split {
                     Some(halves) => writes.extend(halves.iter().map(Write::put)),

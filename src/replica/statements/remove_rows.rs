@@ -18,7 +18,9 @@ use crate::rows::array::Array;
 use crate::rows::changes::ColumnarRows;
 use crate::sessions::citus;
 use crate::sessions::session::ReplicaSession;
+use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
+use untorn_core::record::SourceTabletId;
 use untorn_pg_client::Failure;
 
 /// Types whose values are compared with `=`, which can use an index.
@@ -39,8 +41,12 @@ const COMPARABLE_TYPES: [&str; 13] = [
 ];
 
 impl ReplicaSession {
-    /// Deletes one matching row for each of `rows`.
-    pub(crate) async fn remove(&mut self, rows: &ColumnarRows) -> Result<(), StatementError> {
+    /// Deletes one matching row for each of `rows`, which these streams have deleted.
+    pub(crate) async fn remove(
+        &mut self,
+        rows: &ColumnarRows,
+        streams: &BTreeSet<SourceTabletId>,
+    ) -> Result<(), StatementError> {
         self.refuse_distributed(rows)
             .await
             .map_err(|failure| StatementError { failure, statement: String::new() })?;
@@ -57,18 +63,34 @@ impl ReplicaSession {
         // Some rows were not found. They may predate an ALTER, so try again without the altered
         // columns.
         let info = &rows.info;
-        let is_altered = |index: &usize| info.added.contains(index) || info.retyped.contains(index);
+        // If the schema follows, old rows have the right values in all columns that remain.
+        let is_altered = |index: &usize| {
+            if info.follows_source {
+                info.dropped.contains(index)
+            } else {
+                info.added.contains(index) || info.retyped.contains(index)
+            }
+        };
         let unaltered: Vec<usize> =
             all_columns.iter().filter(|index| !is_altered(index)).copied().collect();
 
         // An early transaction gets no second try. It may have waited for another transaction that
         // deleted the row, so it fails below, and is applied again after its decision.
         if unaltered.len() < all_columns.len() && !self.is_early() {
+            let mut rest = rows.subset(&missing);
             if !unaltered.is_empty() {
-                self.remove_by(&rows.subset(&missing), &unaltered).await?;
+                rest = rest.subset(&self.remove_by(&rest, &unaltered).await?.0);
             }
-            // Rows that still do not match are removed by the next copy.
-            return Ok(());
+            let Some(content) = rest.keys().next() else { return Ok(()) };
+
+            // The copy that follows the ALTER clears this record. Without one, the table stays
+            // different.
+            if !info.follows_source {
+                for stream in streams {
+                    self.note_missing_row(info, *stream, &content).await?;
+                }
+                return Ok(());
+            }
         }
 
         let trigger = if info.may_suppress_rows {

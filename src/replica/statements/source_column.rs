@@ -251,7 +251,7 @@ impl ReplicaSession {
              FROM {table} AS t, {foreign}
              ON CONFLICT (table_name, source, key_hash) DO UPDATE SET columns = excluded.columns"
         );
-        self.are_overlaps_known = false;
+        self.are_findings_known = false;
         self.run(&save, &keys).await?;
         self.run(&format!("DELETE FROM {table} AS t USING {foreign}"), &keys).await.map(drop)
     }
@@ -319,7 +319,7 @@ impl ReplicaSession {
         );
         let keys = keys.map(|keys| parameters(keys, info.key.iter().copied())).unwrap_or_default();
         if self.run(&toggle, &keys).await? > 0 {
-            self.are_overlaps_known = false;
+            self.are_findings_known = false;
         }
         Ok(())
     }
@@ -377,7 +377,7 @@ impl ReplicaSession {
         );
         let keys = keys.map(|keys| parameters(keys, info.key.iter().copied())).unwrap_or_default();
         if self.run(&insert, &keys).await? > 0 {
-            self.are_overlaps_known = false;
+            self.are_findings_known = false;
             self.run(&forget, &keys).await?;
         }
         Ok(())
@@ -413,7 +413,7 @@ impl ReplicaSession {
     ) -> Result<(), StatementError> {
         let delete =
             format!("DELETE FROM untorn.displaced_rows AS d WHERE {}", scope.displaced(info));
-        self.are_overlaps_known = false;
+        self.are_findings_known = false;
         self.run(&delete, &[]).await.map(drop)
     }
 

@@ -100,6 +100,12 @@ pub struct TableInfo {
     pub has_citus: bool,
     /// Whether the source says which rows are new. A CDC service does not.
     pub marks_inserts: bool,
+    /// Whether an update or a delete that does not find its key shows that the table differs.
+    pub expects_old_rows: bool,
+    /// The columns that no source has any more, and whose values may be incomplete.
+    pub dropped: Vec<usize>,
+    /// The stream whose version of a shared key is visible, whichever was written last.
+    pub preferred_stream: Option<SourceTabletId>,
     /// The distribution of its rows over the servers.
     pub sharding: Sharding,
     /// Set if its rows record their source server.

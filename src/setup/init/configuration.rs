@@ -104,6 +104,7 @@ impl Additions {
     /// Returns the `[replica]` and `[log]` sections for a PostgreSQL replica.
     fn replica_text(&self, context: &Context<'_>) -> String {
         let mut text = "\n[replica]\nkind = \"postgres\"\nfollow_schema = true\n".to_owned();
+        text += "ignore_default_times = true\n";
         text += &list_key("include_schemas", &context.schemas.include);
         text += &list_key("exclude_schemas", &context.schemas.exclude);
         if self.log.is_some() {

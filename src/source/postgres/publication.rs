@@ -232,11 +232,14 @@ impl SourceTables for PostgresSource {
         self.reports.columns.altered_ago()
     }
 
-    async fn absences(&self, names: &[String]) -> Result<BTreeMap<String, Absence>, SourceError> {
+    async fn absences(
+        &self,
+        tables: &[(String, u32)],
+    ) -> Result<BTreeMap<String, Absence>, SourceError> {
         let SourceOptions { publication, tables: rules, .. } = &self.options;
         let server = self.target.label();
         self.query_followed(async |sql| {
-            unpublished::absences(sql, &server, publication, rules, names).await
+            unpublished::absences(sql, &server, publication, rules, tables).await
         })
         .await
     }

@@ -36,7 +36,7 @@ mod worker;
 
 pub use changes::TabletWals;
 pub use handle::Engine;
-pub use parts::alterations::TableBindings;
+pub use parts::alterations::TableMappings;
 pub use parts::chunks::StreamedTransaction;
 pub use parts::placeholder;
 pub use state::TabletOptions;

@@ -1,17 +1,17 @@
 //! The part of the staging interface that is about alterations.
 //!
 //! An *alteration* changes a replica's table in place, without a new copy. It carries the table's
-//! *bindings*: the other names of the table and its columns, and the values that older rows lack
-//! (rule "bindings").
+//! *mappings*: the other names of the table and its columns, and the values that older rows lack
+//! (rule "column IDs").
 
-use super::TableBindings;
+use super::TableMappings;
 use async_trait::async_trait;
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, Result};
 use untorn_core::coordinator::Alteration;
 use untorn_core::record::LogPosition;
 
-/// The alterations of tables, and the bindings by which rows with other names reach their columns.
+/// The alterations of tables, and the mappings by which rows with other names reach their columns.
 #[async_trait]
 pub trait StagedAlterations {
     /// Durably stores the alterations among these decisions, and returns whether there are any.
@@ -25,10 +25,10 @@ pub trait StagedAlterations {
         through: LogPosition,
     ) -> Vec<(LogPosition, Alteration)>;
 
-    /// Sets the position whose bindings [`Self::bindings`] and the known schemas use.
+    /// Sets the position whose mappings [`Self::mappings`] and the known schemas use.
     fn bind_through(&self, position: LogPosition);
 
-    /// Returns the tables' bindings as of the position that `bind_through` has set. The result is
-    /// the same `Arc` for as long as the bindings are unchanged.
-    fn bindings(&self) -> Arc<TableBindings>;
+    /// Returns the tables' mappings as of the position that `bind_through` has set. The result is
+    /// the same `Arc` for as long as the mappings are unchanged.
+    fn mappings(&self) -> Arc<TableMappings>;
 }

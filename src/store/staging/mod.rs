@@ -12,7 +12,7 @@ mod schema_records;
 mod visit;
 mod writes;
 
-pub use crate::engine::{StreamedTransaction, TableBindings, placeholder};
+pub use crate::engine::{StreamedTransaction, TableMappings, placeholder};
 pub use crate::format::HoldState;
 pub use alterations::StagedAlterations;
 pub use chunks::{StagedChunks, WrittenChunks};

@@ -122,7 +122,7 @@ pub trait StagedTransactions {
     async fn mark_transferred(&self, from: ReadPoint, uncopied: Vec<SourceTabletId>) -> Result;
 
     /// Returns every table schema that the tablet has received, under the names of
-    /// [`super::StagedAlterations::bindings`].
+    /// [`super::StagedAlterations::mappings`].
     async fn known_schemas(&self) -> Result<Vec<TableSchema>>;
 
     /// Like [`Self::known_schemas`], for some of the tables.

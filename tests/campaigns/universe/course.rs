@@ -222,8 +222,10 @@ impl Universe {
     async fn leftovers(&self, inspector: &Inspector) -> Option<String> {
         let query = inspector.query(|machine, _| {
             let live = machine.state().streams.iter().filter(|stream| !stream.left);
-            let copying =
-                live.flat_map(|stream| &stream.copies).find(|copy| !copy.is_complete()).cloned();
+            let copying = live
+                .flat_map(|stream| state.copies(stream.stream))
+                .find(|copy| !copy.is_complete())
+                .cloned();
             (machine.state().transactions.len(), copying, invariants::leaked(machine.state()))
         });
         let Some((transactions, copying, left_over)) = query.await.ok() else {

@@ -21,7 +21,7 @@ use untorn_api::source::{
     Catalog, ConnectionTask, CopyReader, NewSlot, Prepared, Probe, Resume, SnapshotTable, Source,
     SourceError, SourceSnapshot, Stream, StreamEvent,
 };
-use untorn_core::coordinator::{PublishedTable, RelationInfo, Scope};
+use untorn_core::coordinator::{PublishedTable, RelationInfo, ScopeFields};
 use untorn_core::record::{
     Cell, HybridTime, Key, OpId, Row, SourceTransactionId, TableSchema, XidSnapshot,
 };
@@ -70,9 +70,9 @@ fn published_tables(server: &Server) -> Vec<PublishedTable> {
         TableDescription,
     )| {
         let since = switches.to_string();
-        let scope =
-            Scope { publication: "1", since: &since, columns: "", types: "", file: "", sent: "" }
-                .to_string();
+        let scope = Arc::new(
+            ScopeFields { publication: "1", since: &since, ..ScopeFields::default() }.parse(),
+        );
         PublishedTable {
             details: None,
             is_new: false,

@@ -4,6 +4,7 @@
 mod column_types;
 mod commands;
 mod direct_copies;
+mod divergence;
 mod early_changes;
 mod equality;
 mod first_copy;

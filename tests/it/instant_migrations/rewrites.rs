@@ -236,7 +236,7 @@ async fn a_rewrite_may_come_with_other_changes() {
         ("ALTER TABLE t DROP CONSTRAINT t_n_check, ALTER n TYPE int USING n * 10", 1),
         ("ALTER TYPE size ADD VALUE 'l'; COMMIT; ALTER TABLE t ALTER size TYPE size USING 'l'", 1),
         ("ALTER TABLE t DROP note, ALTER id TYPE bigint, ALTER code TYPE numeric", 1),
-        ("ALTER TABLE t ADD note text", 0),
+        ("ALTER TABLE t ADD remark text", 0),
     ] {
         assert_eq!(site.copies_for(0, statements).await, copies, "{}", site.daemon.log());
     }
@@ -367,7 +367,7 @@ async fn a_rolled_rewrite_of_keys_or_names_copies_each_row_once() {
     for (migration, rows) in [
         ("ALTER TABLE t ALTER id TYPE bigint USING id + 300", 30),
         ("ALTER TABLE t RENAME note TO remark; ALTER TABLE t ADD r float8 DEFAULT random()", 30),
-        ("ALTER TABLE t DROP n; ALTER TABLE t ADD n int; UPDATE t SET n = id WHERE id % 5 = 0", 30),
+        ("ALTER TABLE t DROP n; ALTER TABLE t ADD n int; UPDATE t SET n = id WHERE id % 5 = 0", 0),
         ("ALTER TABLE t ALTER state DROP DEFAULT, ALTER state TYPE int USING length(state)", 30),
         // The column's first default would not fit its type now.
         ("ALTER TABLE t DROP state", 0),

@@ -1,33 +1,30 @@
 //! The commands of the scenario scripts.
 //!
 //! ```text
-//! open ordered: streams a b, tablets r0 r1[, clock-skew 10][, without-gate][, read-directly][, started][, window 2][, held 4][, parts-within 2]
-//! a: RECORD; RECORD; ...      one report of stream a; each record gets the next position, 1, 2, 3, ...
-//! a#1: ...                    the same from the puller with epoch 1
-//! a again | a gap             a repeated report | a report that leaves a gap
-//! slot a 0 [of t@7 u]         a slot exists; the copies of its snapshot's tables start (t@7: relation 7)
-//! look a at 9: t@7 u          the published tables, read before the server had flushed 9 (t@7/half: half of it)
-//! begin a: t u                copies start
-//! copied a t 5 rows as of 9   a copy is durable, from a snapshot at 9
-//! speaks a t@7 [by name]      the stream is about to send changes of a table whose key is `id`, or the given column
-//! recopy [a] [table t]        an operator requests new copies
-//! restart with a c            a restart with other streams configured
-//! fence a=5 b=6 [prepared b:T] [before a=4 b=5] | gone b T at 9
-//! round a=5 b=6 | round failed | round nothing asked after p4 a=5 b=6
-//! applied r0 | applied all    the tablet has durably applied everything that was sent to it
-//! has r0 5                    it reports that up to entry 5, without a tick that would append it to the log
-//! refuses r0 4 CAUSE          it rejects the decisions of entry 4
-//! wanted a                    whether the puller of a must stop, pause or continue
-//! ack a                       everything up to the checkpoint is acknowledged to the source
-//! hold | release [N]          entries are not synced | N of them are synced, or all
-//! no-poll | poll              entries are not polled from the coordinator | they are
-//! crash | unknown-append did | unknown-append did-not | snapshot
-//! subscribe a 5 since 100     with a common clock: a starts after 5, and is complete after time 100
-//! adopt a: a1 a2              its service reports child streams
-//! tables a: t u               its tables at the time of the copy
-//! skip T                      an operator skips T
-//! dispute                     the dispute of the last refused report is appended to the log
-//! reopen a | join c | stopped a CAUSE | tick 100ms | clock 500 | read | read t at 500 | explain T
+//! open ordered: streams a b, tablets r0 r1[, clock-skew 10][, without-gate][, read-directly][,
+//! started][, window 2][, held 4][, parts-within 2] a: RECORD; RECORD; ...      one report of
+//! stream a; each record gets the next position, 1, 2, 3, ... a#1: ...                    the same
+//! from the puller with epoch 1 a again | a gap             a repeated report | a report that
+//! leaves a gap slot a 0 [of t@7 u]         a slot exists; the copies of its snapshot's tables
+//! start (t@7: relation 7) look a at 9: t@7 u          the published tables, read before the server
+//! had flushed 9 (t@7/half: half of it) begin a: t u                copies start copied a t 5 rows
+//! as of 9   a copy is durable, from a snapshot at 9 speaks a t@7 [by name]      the stream is
+//! about to send changes of a table whose key is `id`, or the given column recopy [a] [table t]
+//! an operator requests new copies restart with a c            a restart with other streams
+//! configured fence a=5 b=6 [prepared b:T] [before a=4 b=5] | gone b T at 9 round a=5 b=6 | round
+//! failed | round nothing asked after p4 a=5 b=6 applied r0 | applied all    the tablet has durably
+//! applied everything that was sent to it has r0 5                    it reports that up to entry
+//! 5, without a tick that would append it to the log refuses r0 4 CAUSE          it rejects the
+//! decisions of entry 4 wanted a                    whether the puller of a must stop, pause or
+//! continue ack a                       everything up to the checkpoint is acknowledged to the
+//! source hold | release [N]          entries are not synced | N of them are synced, or all no-poll
+//! | poll              entries are not polled from the coordinator | they are crash |
+//! unknown-append did | unknown-append did-not | snapshot subscribe a 5 since 100     with a common
+//! clock: a starts after 5, and is complete after time 100 adopt a: a1 a2              its service
+//! reports child streams tables a: t u               its tables at the time of the copy skip T
+//! an operator skips T dispute                     the dispute of the last refused report is
+//! appended to the log reopen a | join c | stopped a CAUSE | tick 100ms | clock 500 | read | read t
+//! at 500 | explain T
 //! ```
 //!
 //! Records with a common clock: `created T`, `pending T`, `wrote T 2 r0,r1` (`fills T 2 r0`: with
@@ -430,9 +427,9 @@ fn published(tables: &str) -> Result<Vec<PublishedTable>, String> {
         let name = name.to_owned();
         let relation = number(relation)? as u32;
         let scope = if scope.starts_with("shards:") {
-            Scope { types: scope, ..Scope::default() }.to_string()
+            Scope::from(&*format!("#  /{scope}  ")).into()
         } else {
-            scope.to_owned()
+            Scope::from(scope).into()
         };
         Ok(PublishedTable { name, relation, columns, scope, is_new: false, details: None })
     };

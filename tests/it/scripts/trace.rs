@@ -61,6 +61,7 @@ fn list<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
 /// Lists the servers by name, or returns "every server" if `of` contains all of them.
 fn servers(state: &State, of: &[SourceTabletId]) -> String {
     match state
+        .commits
         .streams
         .iter()
         .filter(|stream| !stream.left)
@@ -80,6 +81,7 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
             match &decided.work {
                 Work::Commit { transaction, time: at, branches: parts, tablets: all } => {
                     let name = state
+                        .commits
                         .transactions
                         .get(*transaction)
                         .map(|t| t.source.to_string())
@@ -218,7 +220,7 @@ pub fn missing(state: &State, missing: Missing) -> String {
         stream.map_or_else(String::new, |stream| format!(" of {}", state.stream_name(stream)))
     };
     let named = |id: TransactionId| {
-        state.transactions.get(id).map(|t| t.source.to_string()).unwrap_or_default()
+        state.commits.transactions.get(id).map(|t| t.source.to_string()).unwrap_or_default()
     };
     match missing {
         Missing::Commit(from) => format!("the Commit record{}", stream(from)),
@@ -240,7 +242,7 @@ fn status(state: &State, transaction: &Transaction) -> String {
     let name = transaction.status();
     match transaction.decision {
         None if transaction.status() == TransactionStatus::WaitingToCommit => {
-            let lacks = state.missing(transaction);
+            let lacks = state.commits.missing(transaction);
             format!(
                 "{name}, lacks {}",
                 lacks.map_or_else(|| "nothing".into(), |lacks| missing(state, lacks))
@@ -257,7 +259,7 @@ impl Printer {
     }
 
     fn name(&mut self, state: &State, id: TransactionId) -> String {
-        if let Some(transaction) = state.transactions.get(id) {
+        if let Some(transaction) = state.commits.transactions.get(id) {
             self.names.insert(id, transaction.source.to_string());
         }
         self.names.get(&id).cloned().unwrap_or_else(|| id.to_string())
@@ -325,7 +327,8 @@ impl Printer {
                 format!("give up what the first {upto} marked transactions lack")
             }
             Item::Scoped { stream, table, scope } => {
-                let scope = if scope.is_empty() { "all" } else { scope };
+                let scope = scope.to_string();
+                let scope = if scope.is_empty() { "all" } else { &scope };
                 format!("{} publishes {scope} of {table}", state.stream_name(*stream))
             }
             Item::Spoken { stream, table, relation, .. } => {
@@ -358,6 +361,8 @@ impl Printer {
             Item::Hold(item) => format!("hold: {item:?}"),
             Item::Discovered(transaction) => format!("discovered {transaction}"),
             Item::Binding(item) => format!("binding: {item:?}"),
+            Item::Tables(item) => format!("{item:?}"),
+            Item::PartNoted { table, note, .. } => format!("{table}: {note:?}"),
             Item::Removal(item) => format!("removal: {item:?}"),
             Item::Incident(item) => format!("{item:?}"),
             Item::CurrentColumns { table, version } => {
@@ -406,7 +411,7 @@ impl Printer {
     /// Returns a line for each transaction whose status has changed.
     pub fn changes(&mut self, machine: &Coordinator) -> Vec<String> {
         let state = machine.state();
-        let mut now: Vec<&Transaction> = state.transactions.iter().collect();
+        let mut now: Vec<&Transaction> = state.commits.transactions.iter().collect();
         now.sort_unstable_by_key(|t| t.id);
         let now: BTreeMap<TransactionId, String> =
             now.into_iter().map(|t| (t.id, status(state, t))).collect();

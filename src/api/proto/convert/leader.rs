@@ -13,6 +13,7 @@ use crate::source::{OpenBranch, Resume};
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::sync::Arc;
 use untorn_core::coordinator::{
     CommitOrder, FORMAT_VERSION, MappedTablet, PublishedColumn, PublishedTable, StreamTerms,
     TabletMap, TransactionStatus,
@@ -60,7 +61,7 @@ impl From<PublishedTable> for pb::PublishedTable {
             name,
             relation,
             columns: columns.into_iter().map(Into::into).collect(),
-            scope,
+            scope: scope.to_string(),
             is_new,
         }
     }
@@ -73,7 +74,14 @@ impl TryFrom<pb::PublishedTable> for PublishedTable {
         let pb::PublishedTable { name, relation, columns, scope, is_new } = table;
         let columns =
             columns.into_iter().map(PublishedColumn::try_from).collect::<Result<_, _>>()?;
-        Ok(Self { name, relation, columns, scope, is_new, details: None })
+        Ok(Self {
+            name,
+            relation,
+            columns,
+            scope: Arc::new(scope.as_str().into()),
+            is_new,
+            details: None,
+        })
     }
 }
 

@@ -50,7 +50,7 @@ const PULLER: PullerId = PullerId { stream: SourceTabletId(3), epoch: Epoch(8) }
 
 fn created_slot() -> CreatedSlot {
     let column = PublishedColumn { number: 3, name: "id".to_owned(), type_id: 20, filled: true };
-    let scope = "columns 1 3".to_owned();
+    let scope = std::sync::Arc::new("columns 1 3".into());
     let table = PublishedTable {
         details: None,
         is_new: false,

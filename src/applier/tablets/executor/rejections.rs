@@ -87,7 +87,9 @@ impl Executor {
         let key = key.to_owned();
         let response = self.leader.query(move |coordinator, _| {
             let state = coordinator.state();
-            if state.commit_order != CommitOrder::CommonClock || state.generation.is_joining() {
+            if state.commits.commit_order != CommitOrder::CommonClock
+                || state.commits.generation.is_joining()
+            {
                 return None;
             }
 

@@ -1,5 +1,5 @@
-//! Log items about a CDC service, other than its records. `state/generation.rs` and
-//! `state/disputes.rs` have the rules.
+//! Log items about a CDC service, other than its records. `transactions/state/generation.rs` and
+//! `transactions/state/disputes.rs` have the rules.
 //!
 //! A CDC service is a source whose tablets share a clock. Its streams start together with a full
 //! copy, as one *generation*.

@@ -5,14 +5,16 @@
 //! ([`crate::coordinator::State`]). An item's meaning must depend only on that state: not on a
 //! clock, and not on the process that applies it.
 
-use super::hold::{HoldItem, RemovalItem};
-use super::{CdcItem, IncidentItem, LocalItem, PublishedTable, Report};
+use super::{CdcItem, HoldItem, IncidentItem, LocalItem, PartNote, RemovalItem, Report};
+use crate::coordinator::released::ReleasedItem;
+use crate::coordinator::tables::{PublishedTable, Scope, TableItem};
 use crate::record::codec::{self, CodecError};
 use crate::record::{
     Column, Epoch, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId,
     SourceTransactionId, TableId, TransactionId,
 };
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// The version byte of entries. Increase it when an older build could misread what is written.
 pub const FORMAT_VERSION: u8 = 4;
@@ -244,7 +246,7 @@ pub enum Item {
         /// `schema.table`.
         table: String,
         /// See [`PublishedTable::scope`].
-        scope: String,
+        scope: Arc<Scope>,
     },
     /// An item about a CDC service.
     Cdc(CdcItem),
@@ -267,8 +269,12 @@ pub enum Item {
     Removal(RemovalItem),
     /// All branches of a transaction are known, although no round has shown that.
     Discovered(TransactionId),
-    /// An item about a schema change that needs no copy.
-    Binding(super::BindingItem),
+    /// An item about a migration, in the format of untorn 0.3. It is only read.
+    Binding(ReleasedItem),
+    /// An item about a migration.
+    Tables(TableItem),
+    /// Replaces the note of a stream's part of a table.
+    PartNoted { stream: SourceTabletId, table: String, note: PartNote },
 }
 
 /// Identifies a joint commit: what the servers of one replica tablet commit together. Never reused.

@@ -2,7 +2,8 @@
 //!
 //! A *branch* is one stream's share of a transaction, and is identified by the position at which it
 //! opened. Its *Applying record* says that the stream has carried all of the branch's writes.
-//! `state/check.rs` validates the facts, and `state/apply_facts.rs` applies them.
+//! `transactions/state/check.rs` validates the facts, and `transactions/state/apply_facts.rs`
+//! applies them.
 
 use crate::record::{
     BranchId, Epoch, HybridTime, Marker, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,

@@ -1,4 +1,5 @@
-//! Log items about holds (`state/hold.rs`) and removed source servers (`state/removal.rs`).
+//! Log items about holds (`parts/state/hold.rs`) and removed source servers
+//! (`parts/state/removal.rs`).
 
 use crate::record::SourceTabletId;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Log items about incidents; see `state/incidents.rs`.
+//! Log items about incidents; see `transactions/state/incidents.rs`.
 
 use crate::record::SourceTabletId;
 use serde::{Deserialize, Serialize};

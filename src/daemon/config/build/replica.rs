@@ -15,6 +15,8 @@ const POSTGRES_KEYS: &[&str] = &[
     "source_column",
     "reject_writes",
     "refresh_views",
+    "ignore_default_times",
+    "preferred",
     "standby",
     "shared",
     "cancel_readers_after",

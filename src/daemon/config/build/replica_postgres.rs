@@ -14,6 +14,7 @@ use std::sync::Arc;
 use untorn_api::access::Secret;
 use untorn_core::record::split_table_name;
 use untorn_replica::Selection;
+use untorn_replica::SharedKeyRules;
 use untorn_replica::servers::sharding::HashKind;
 use untorn_replica::servers::{Distribution, ServerTables, Sharded};
 
@@ -136,6 +137,7 @@ impl ConfigBuilder<'_> {
             shared: section.names("shared").unwrap_or_default(),
             standby: section.text("standby").map(str::to_owned),
             refresh_views: section.boolean("refresh_views").unwrap_or(true),
+            shared_keys: Arc::new(self.shared_key_rules(section)),
             synchronous_commit: section.boolean("synchronous_commit").unwrap_or(true),
             create_tables: self.one_of(
                 section,
@@ -170,6 +172,25 @@ impl ConfigBuilder<'_> {
             source_column: section.flag("source_column"),
             add_columns: self.one_of(section, "missing_columns", &[("stop", false), ("add", true)]),
         }
+    }
+
+    fn shared_key_rules(&mut self, section: &Section<'_>) -> SharedKeyRules {
+        if !section.flag("follow_schema") || section.flag("source_column") {
+            self.reject_keys(
+                section,
+                &["preferred"],
+                "replica.follow_schema, without a source column",
+            );
+        }
+        let mut preferred = Vec::new();
+        for entry in section.tables("preferred") {
+            self.required_names(&entry, "tables", "list them: [\"public.plans\"]");
+            let server = self.required(&entry, "server", "name a source server");
+            preferred.extend(
+                entry.names("tables").into_iter().flatten().map(|table| (table, server.clone())),
+            );
+        }
+        SharedKeyRules { preferred, ignores_default_times: section.flag("ignore_default_times") }
     }
 
     fn staging_limit(&mut self, section: &Section<'_>) -> Option<u64> {

@@ -133,6 +133,7 @@ impl ConfigBuilder<'_> {
             SourceConfig::Cdc(tablets) => {
                 let keys = [
                     "source_column",
+                    "preferred",
                     "reject_writes",
                     "standby",
                     "include_schemas",
@@ -149,6 +150,24 @@ impl ConfigBuilder<'_> {
                 }
             }
             SourceConfig::Postgres(source) => {
+                // After a switchover, the replica's servers are the sources.
+                let sources = source.tablets.iter().map(|server| &*server.name);
+                let names = Vec::from_iter(
+                    sources.chain(replica.servers.iter().map(|server| &*server.name)),
+                );
+                for entry in root.section("replica").tables("preferred") {
+                    if let Some(server) =
+                        entry.text("server").filter(|server| !names.contains(server))
+                    {
+                        let remedy = format!("use one of these names: {}", names.join(", "));
+                        self.errors.push(
+                            &entry.key("server"),
+                            format!("{server:?} is not a server"),
+                            remedy,
+                        );
+                    }
+                }
+
                 let has_renames =
                     source.tablets.iter().any(|server| !server.tables.rename.is_empty());
                 if replica.follow_schema && has_renames {

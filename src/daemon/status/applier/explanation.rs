@@ -154,7 +154,7 @@ fn transaction_snapshots(
     explanations: Vec<coordinator::TransactionView>,
 ) -> Vec<TransactionSnapshot> {
     let names: Vec<_> =
-        coordinator.state().streams.iter().map(|s| (s.stream, s.name.clone())).collect();
+        coordinator.state().commits.streams.iter().map(|s| (s.stream, s.name.clone())).collect();
     let names = Arc::new(names);
     let snapshot = |explanation: coordinator::TransactionView| TransactionSnapshot {
         tablet: match explanation.waits_for {

@@ -2,9 +2,12 @@
 //! agree with each other.
 
 use crate::status::model::HoldStatus;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use untorn_core::coordinator;
-use untorn_core::coordinator::{Awaited, CommitOrder, Coordinator, Incidents, StreamView};
+use untorn_core::coordinator::{
+    Awaited, CommitOrder, Coordinator, Incidents, StreamView, TableIncidents,
+};
 use untorn_core::problem::Problem;
 use untorn_core::record::{HybridTime, LogPosition, SourceTabletId};
 
@@ -23,6 +26,8 @@ pub(super) struct CoordinatorSnapshot {
     pub(super) skipped: BTreeSet<String>,
     /// The problems that the transaction log stores, because they cannot be detected again.
     pub(super) incidents: Incidents,
+    pub(super) table_incidents: TableIncidents,
+    pub(super) tables_with_losses: BTreeSet<String>,
     pub(super) data_dir: String,
     pub(super) config_file: Option<String>,
     pub(super) counts: coordinator::CountsView,
@@ -51,12 +56,14 @@ impl CoordinatorSnapshot {
 
         Self {
             now,
-            commit_order: state.commit_order,
-            is_joining: state.generation.is_joining(),
+            commit_order: state.commits.commit_order,
+            is_joining: state.commits.generation.is_joining(),
             held_by: coordinator.safe_time_blocker(),
             stopped,
-            skipped: state.disputes.skipped().iter().map(ToString::to_string).collect(),
-            incidents: state.incidents.clone(),
+            skipped: state.commits.disputes.skipped().iter().map(ToString::to_string).collect(),
+            incidents: state.commits.incidents.clone(),
+            table_incidents: state.parts.incidents.clone(),
+            tables_with_losses: state.tables_with_losses(),
             data_dir: coordinator.data_dir().to_owned(),
             config_file: coordinator.config_file().map(str::to_owned),
             streams,
@@ -71,7 +78,7 @@ impl CoordinatorSnapshot {
 }
 
 fn current_hold(coordinator: &Coordinator, now: HybridTime) -> Option<HoldStatus> {
-    let holds = &coordinator.state().holds;
+    let holds = &coordinator.state().parts.holds;
     if holds.awaited.is_empty() {
         return None;
     }
@@ -88,7 +95,7 @@ fn current_hold(coordinator: &Coordinator, now: HybridTime) -> Option<HoldStatus
 }
 
 fn ended_hold(coordinator: &Coordinator, now: HybridTime) -> Option<(LogPosition, HoldStatus)> {
-    let holds = &coordinator.state().holds;
+    let holds = &coordinator.state().parts.holds;
     let (end, _) = holds.last()?.end?;
     let seconds = holds.since.seconds_behind(now);
     Some((end, HoldStatus { seconds, is_held: true, awaited: Vec::new() }))

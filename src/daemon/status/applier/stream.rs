@@ -81,7 +81,7 @@ impl ApplierView {
 
         // Collect everything from which the states of the tables are derived.
         let mut incidents = BTreeMap::new();
-        for ((stream, table), incident) in &snapshot.incidents.tables {
+        for ((stream, table), incident) in &snapshot.table_incidents.tables {
             if *stream == view.stream && incident.is_open {
                 incidents.insert(&**table, &incident.event);
             }
@@ -92,7 +92,8 @@ impl ApplierView {
             copies: &view.copies,
             copy_reasons: &view.copy_reasons,
             incidents,
-            overlaps: &self.inspector.overlaps(),
+            row_problems: &self.inspector.row_findings().problems,
+            tables_with_losses: &snapshot.tables_with_losses,
             progress: &progress,
             needs_no_check,
             check,

@@ -7,9 +7,11 @@
 
 use crate::status::model::{TableState, TableStatus};
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use untorn_api::tablet::schema::TableProblems;
 use untorn_applier::{StreamCheck, StreamProgress, TableCheck};
 use untorn_core::coordinator::{CopyState, TableCopy, TableEvent};
+use untorn_core::problem::Kind;
 use untorn_core::problem::Problem;
 
 /// Everything that is known about one stream's tables.
@@ -19,8 +21,10 @@ pub(super) struct Evidence<'a> {
     pub(super) incidents: BTreeMap<&'a str, &'a TableEvent>,
     /// Why each table is being copied again, by table.
     pub(super) copy_reasons: &'a BTreeMap<String, String>,
-    /// Tables in which two source servers had the same key.
-    pub(super) overlaps: &'a TableProblems,
+    /// Tables that lacked a row, or in which two source servers had the same key.
+    pub(super) row_problems: &'a TableProblems,
+    /// Tables that are expected to lack rows.
+    pub(super) tables_with_losses: &'a BTreeSet<String>,
     pub(super) progress: &'a StreamProgress,
     /// Whether the source defines no tables that the replica could be compared with.
     pub(super) needs_no_check: bool,
@@ -75,6 +79,9 @@ impl Evidence<'_> {
     /// Returns the state of a table that is not being copied, and its problem if it has one.
     fn state_after_copy(&self, table: &str) -> (TableState, Option<&Problem>) {
         let check = self.check.and_then(|check| check.tables.get(table));
+        let row_problem = self.row_problems.get(table).filter(|problem| {
+            problem.kind != Kind::RowMissing || !self.tables_with_losses.contains(table)
+        });
         match (self.incidents.get(table), check) {
             (Some(TableEvent::Left { .. }), Some(TableCheck::Incident(problem))) => {
                 (TableState::Unpublished, Some(problem))
@@ -83,9 +90,7 @@ impl Evidence<'_> {
                 (TableState::Incomplete, Some(problem))
             }
             (None, Some(TableCheck::Different(problem))) => (TableState::Different, Some(problem)),
-            _ if self.overlaps.contains_key(table) => {
-                (TableState::Different, self.overlaps.get(table))
-            }
+            _ if row_problem.is_some() => (TableState::Different, row_problem),
             // The stream reports this problem as its own cause.
             _ if self.blocking == Some(table) => (TableState::Incomplete, None),
             (None, Some(TableCheck::Same)) if !self.has_check_expired => {

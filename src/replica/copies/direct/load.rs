@@ -36,6 +36,7 @@ use untorn_api::direct_copy::{DirectCopies, LostCopies, RawFormat, RawWriter};
 use untorn_api::tablet::{CopyBatch, Result, TabletError};
 use untorn_core::problem::Kind;
 use untorn_core::record::LogPosition;
+use untorn_core::record::TableSchema;
 use untorn_pg_client::copy_text::BINARY_HEADER;
 use untorn_pg_client::{Failure, quote};
 use untorn_store::staging::{CopyId, Staging, placeholder};
@@ -148,7 +149,7 @@ impl DirectCopier {
         Self {
             staging: Arc::clone(&shared.staging),
             servers: Arc::clone(&shared.servers),
-            options: shared.options,
+            options: shared.options.clone(),
             loader: Arc::clone(loader),
             durable_copies,
             connection: Arc::clone(connection),
@@ -269,11 +270,16 @@ impl DirectCopies for DirectCopier {
         false
     }
 
-    async fn begin(&self, copy: CopyBatch, format: RawFormat) -> Result<Box<dyn RawWriter + '_>> {
+    async fn begin(
+        &self,
+        copy: CopyBatch,
+        schema: &TableSchema,
+        format: RawFormat,
+    ) -> Result<Box<dyn RawWriter + '_>> {
         let loader = &self.loader;
         // Ignore a sharding error here. The transaction that makes the copy visible reports it.
-        let sharding = self.servers.sharding(&copy.schema).unwrap_or_default();
-        let router = Router::new(sharding, &copy.schema, &format);
+        let sharding = self.servers.sharding(schema).unwrap_or_default();
+        let router = Router::new(sharding, schema, &format);
 
         // Register the copy before its table exists, so that a concurrent cleanup does not drop the
         // table.
@@ -295,7 +301,6 @@ impl DirectCopies for DirectCopier {
         };
 
         // Load into a replacement if possible, and otherwise create a copy table on each server.
-        let schema = &writer.copy.schema;
         let may_replace = loader.only_server().is_some()
             && !loader.has_given_up_replacing()
             && !loader.unreplaced.lock().contains(&schema.name);

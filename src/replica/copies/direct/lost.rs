@@ -128,7 +128,7 @@ impl LostCopyCheck {
         let renamed = self.staging.alterations(from, LogPosition(u64::MAX));
         let lost = needed.iter().filter_map(|(table, position)| {
             let name = match renamed.iter().rfind(|(_, alteration)| alteration.table == *table) {
-                Some((_, alteration)) => &alteration.bindings.name,
+                Some((_, alteration)) => &alteration.mapping.name,
                 None => &schemas.iter().find(|schema| schema.table == *table)?.name,
             };
             // The leader would regard any later copy as the requested one. Report the position of

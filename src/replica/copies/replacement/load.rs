@@ -141,7 +141,7 @@ impl ReplacementLoader {
     pub(crate) fn new(shared: &Shared, connection: &Arc<Connection>) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
             follower: shared.follower.clone(),
             history: Arc::clone(&shared.history),

@@ -128,7 +128,7 @@ impl ReplacementPublisher {
     ) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
-            options: shared.options,
+            options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
             follower: shared.follower.clone(),
             history: Arc::clone(&shared.history),

@@ -241,7 +241,7 @@ impl ReplacementPublisher {
         cut: &FirstCut,
         prepared: &[Prepared],
     ) -> Result<BTreeMap<TableId, String>, ReplicaError> {
-        self.tables.refresh_bindings(cut.to);
+        self.tables.refresh_mappings(cut.to);
         let mut tables = BTreeMap::new();
         for schema in self.staging.known_schemas().await? {
             if prepared.iter().any(|one| one.info.schema.table == schema.table) {

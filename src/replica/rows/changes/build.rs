@@ -120,6 +120,12 @@ fn sorted_changes<'a>(table: &'a TableEffect<'_>, info: &TableInfo) -> Vec<KeyCh
             change.origin.is_contested = true;
         }
     }
+
+    // A row with unchanged cells fails by itself if it is missing.
+    for KeyChange { effect, origin, .. } in &mut keys {
+        let is_partial = matches!(effect, RowEffect::Patch(_) | RowEffect::Moved { .. });
+        origin.must_exist &= info.expects_old_rows && !origin.is_contested && !is_partial;
+    }
     keys
 }
 

@@ -223,6 +223,11 @@ impl ColumnarRows {
         self.origins.iter().filter(|origin| origin.is_inserted).count()
     }
 
+    /// The number of rows that the table must already have.
+    pub fn count_expected(&self) -> u64 {
+        self.origins.iter().filter(|origin| origin.must_exist).count() as u64
+    }
+
     /// Whether all rows should be new to the table.
     #[must_use]
     pub fn are_new(&self) -> bool {

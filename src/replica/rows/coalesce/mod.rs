@@ -79,6 +79,8 @@ pub struct Origin {
     pub last_write: u32,
     /// Whether the key's first write is an INSERT, so that its source did not have it before.
     pub is_inserted: bool,
+    /// Whether it is an UPDATE or a DELETE, so that the replica must have the key.
+    pub must_exist: bool,
     /// Whether the run has another stream's effect on the same key.
     pub is_contested: bool,
 }
@@ -87,6 +89,14 @@ impl Origin {
     pub fn insert_by(stream: SourceTabletId) -> Self {
         Self { stream, is_inserted: true, ..Self::default() }
     }
+}
+
+/// What a write says about its key before it.
+#[derive(Clone, Copy, PartialEq)]
+enum KeyBefore {
+    Absent,
+    Present,
+    Unknown,
 }
 
 /// A key, and its stream if the streams' effects on it are kept apart.
@@ -130,10 +140,16 @@ impl<'a> TableEffect<'a> {
         stream: SourceTabletId,
         key: &'a [u8],
         effect: RowEffect<'a>,
-        is_inserted: bool,
+        before: KeyBefore,
     ) -> Option<RowEffect<'a>> {
         self.writes += 1;
-        let origin = Origin { stream, last_write: self.writes, is_inserted, is_contested: false };
+        let origin = Origin {
+            stream,
+            last_write: self.writes,
+            is_inserted: before == KeyBefore::Absent,
+            must_exist: before == KeyBefore::Present,
+            is_contested: false,
+        };
         match self.keys.entry(self.key_of(stream, key)) {
             Entry::Vacant(entry) => {
                 entry.insert((effect, origin));
@@ -141,8 +157,9 @@ impl<'a> TableEffect<'a> {
             }
             Entry::Occupied(mut entry) => {
                 // Only the key's first write in the run tells whether it existed before.
-                let (_, Origin { is_inserted, .. }) = *entry.get();
-                let (former, _) = entry.insert((effect, Origin { is_inserted, ..origin }));
+                let (_, Origin { is_inserted, must_exist, .. }) = *entry.get();
+                let (former, _) =
+                    entry.insert((effect, Origin { is_inserted, must_exist, ..origin }));
                 Some(former)
             }
         }
@@ -173,16 +190,18 @@ impl<'a> TableEffect<'a> {
         let key = write.key.0;
         match write.op {
             StoredOp::Put(row) => {
-                self.set(stream, key, RowEffect::Put(row.0), false);
+                self.set(stream, key, RowEffect::Put(row.0), KeyBefore::Present);
             }
-            StoredOp::Insert(row) => match self.set(stream, key, RowEffect::Put(row.0), true) {
-                None | Some(RowEffect::Delete) => {}
-                // One server cannot insert a key that it already has, so the earlier row is
-                // another's.
-                Some(_) => self.overlap = Some(key),
-            },
+            StoredOp::Insert(row) => {
+                match self.set(stream, key, RowEffect::Put(row.0), KeyBefore::Absent) {
+                    None | Some(RowEffect::Delete) => {}
+                    // One server cannot insert a key that it already has, so the earlier row is
+                    // another's.
+                    Some(_) => self.overlap = Some(key),
+                }
+            }
             StoredOp::Delete => {
-                self.set(stream, key, RowEffect::Delete, false);
+                self.set(stream, key, RowEffect::Delete, KeyBefore::Present);
             }
             StoredOp::Remove(row) => self.removed.push((key, row.0)),
             StoredOp::Truncate => {
@@ -252,7 +271,12 @@ impl<'a> TableEffect<'a> {
         };
 
         // Where each stream has its own version, a changed key counts as an insert of the new key.
-        self.set(stream, key, effect, self.keeps_versions && from != key);
+        let before = match (from == key, self.keeps_versions) {
+            (true, _) => KeyBefore::Present,
+            (false, true) => KeyBefore::Absent,
+            (false, false) => KeyBefore::Unknown,
+        };
+        self.set(stream, key, effect, before);
         Ok(())
     }
 
@@ -467,16 +491,18 @@ impl<'a> NetEffect<'a> {
                 // A transaction that moves a row between source servers may deliver the insert
                 // before the delete. The insert becomes a put, so that an existing key is not taken
                 // for an overlap.
-                let write = &match write.op {
-                    StoredOp::Insert(row) if may_move_rows => {
-                        StoredWrite { op: StoredOp::Put(row), ..*write }
+                let is_by_row =
+                    !order_sensitive.is_empty() && order_sensitive.contains(&write.table);
+                match write.op {
+                    StoredOp::Insert(row) if may_move_rows && is_by_row => {
+                        let put = StoredWrite { op: StoredOp::Put(row), ..*write };
+                        net.add_row_by_row(first, *stream, &put, cache)?;
                     }
-                    _ => *write,
-                };
-                if !order_sensitive.is_empty() && order_sensitive.contains(&write.table) {
-                    net.add_row_by_row(first, *stream, write, cache)?;
-                } else {
-                    table.apply(*stream, write, cache)?;
+                    StoredOp::Insert(row) if may_move_rows => {
+                        table.set(*stream, write.key.0, RowEffect::Put(row.0), KeyBefore::Unknown);
+                    }
+                    _ if is_by_row => net.add_row_by_row(first, *stream, write, cache)?,
+                    _ => table.apply(*stream, write, cache)?,
                 }
             }
         }
@@ -507,7 +533,7 @@ impl<'a> NetEffect<'a> {
             && *table == write.table
             && previous.is_put_of_other_key(write.key.0)
         {
-            previous.set(stream, write.key.0, RowEffect::Delete, false);
+            previous.set(stream, write.key.0, RowEffect::Delete, KeyBefore::Present);
         } else {
             self.row_by_row.push((write.table, TableEffect::from_write(stream, write, cache)?));
         }
@@ -597,6 +623,9 @@ mod tests {
             ancestors: Vec::new(),
             has_citus: false,
             marks_inserts: true,
+            expects_old_rows: false,
+            dropped: Vec::new(),
+            preferred_stream: None,
             sharding: Sharding::default(),
             sources: None,
             shares_keys: false,

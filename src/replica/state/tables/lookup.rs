@@ -89,25 +89,45 @@ impl ReplicaTables {
 
             // Complete the server's description with what is known about the sources.
             found.stream_keys = stream_keys;
+            found.awaits_copy = self.incomplete.awaits_rows(table);
             self.add_source_details(&mut found, table, policy);
             found.compare_with(versions);
-            found.awaits_copy = self.incomplete.awaits_rows(table);
             self.track_row_origins(session, &mut found, table, policy).await?;
             self.cache_table(found);
         }
         Ok(())
     }
 
-    /// Adds what the bindings and the source servers say about a table's rows.
+    /// Adds what the mappings and the source servers say about a table's rows.
     fn add_source_details(&self, info: &mut TableInfo, table: TableId, policy: LookupPolicy) {
-        if let Some(bindings) = self.staging.bindings().get(&table) {
-            let fill_of = |column: &Column| Some(bindings.fills.get(&column.name)?.value.clone());
-            info.fills = info.schema.columns.iter().map(fill_of).collect();
-            info.labels.clone_from(&bindings.labels);
+        let mapping = self.staging.mappings().get(&table).cloned().unwrap_or_default();
+        let columns = &info.schema.columns;
+        let fill_of = |column: &Column| Some(mapping.fill_of(&column.name)?.value.clone());
+        if mapping.fills().next().is_some() {
+            info.fills = columns.iter().map(fill_of).collect();
         }
-        info.has_several_sources = self.sources.current().live.len() > 1;
-        info.marks_inserts = !self.sources.current().has_common_clock;
+        info.dropped =
+            (0..columns.len()).filter(|index| mapping.is_dropped(&columns[*index].name)).collect();
+        info.labels = mapping.replica_labels();
+
+        let sources = self.sources.current();
+        info.has_several_sources = sources.live.len() > 1;
+        info.marks_inserts = !sources.has_common_clock;
         info.follows_source = policy.missing.follows;
+        info.preferred_stream = self
+            .incomplete
+            .rules
+            .preferred_server(&info.schema.name)
+            .and_then(|server| sources.stream_of(server));
+
+        // Adopted rows were not copied, so nothing shows which of them several sources will delete.
+        // Citus would send each key to all its shards.
+        let has_unknown_versions = policy.missing.adopts_rows && info.has_several_sources;
+        info.expects_old_rows = info.marks_inserts
+            && !info.key.is_empty()
+            && !info.may_lack_rows()
+            && !info.has_citus
+            && !has_unknown_versions;
     }
 
     /// Decides how a table tells the rows of different source servers apart: by a source column,
@@ -190,7 +210,8 @@ impl ReplicaTables {
         Ok(versions)
     }
 
-    /// Returns the schemas of the visible tables that are named like one of a partition's ancestors.
+    /// Returns the schemas of the visible tables that are named like one of a partition's
+    /// ancestors.
     async fn visible_ancestors(
         &self,
         partition: &TableInfo,
@@ -218,7 +239,7 @@ impl ReplicaTables {
     }
 
     /// Returns the key that each stream uses, or an empty map if all versions have the same key. A
-    /// stream uses the key of its copy, unless the bindings record a later change of key. See
+    /// stream uses the key of its copy, unless the mappings record a later change of key. See
     /// [`TableInfo::stream_keys`].
     async fn stream_keys(
         &self,
@@ -237,16 +258,17 @@ impl ReplicaTables {
             };
             let version = self.staging.schema_of_copy(CopyId { table, stream, base }).await?;
             let copied = all.iter().find(|key| Some(key.version) == version);
-            let bindings = self.staging.bindings();
-            let changed = bindings
-                .get(&table)
-                .and_then(|bindings| bindings.key.as_ref())
-                .filter(|key| key.stream == stream && key.base == base);
+            let mappings = self.staging.mappings();
+            let changed = mappings.get(&table).and_then(|mapping| {
+                let key =
+                    mapping.key.as_ref().filter(|key| key.stream == stream && key.base == base)?;
+                Some(mapping.names_of(&key.columns))
+            });
             // While a key is being changed, the writes with an earlier key are applied first.
             let earlier = all.iter().find(|key| self.selection.lock().is_ahead(table, key.version));
             let columns = earlier
                 .map(|key| &key.columns)
-                .or(changed.map(|key| &key.columns))
+                .or(changed.as_ref())
                 .or(copied.map(|key| &key.columns));
             let newest = all.iter().rfind(|key| Some(&key.columns) == columns);
             if let Some(key) = newest {

@@ -130,7 +130,7 @@ impl ReplicaTables {
     pub(crate) fn set_sources(&self, sources: Sources) {
         if *self.sources.current() != sources {
             self.sources.replace(sources);
-            self.share_bindings();
+            self.share_mappings();
             self.clear_cache();
         }
     }

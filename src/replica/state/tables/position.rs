@@ -1,8 +1,8 @@
-//! Keeps the hidden parts and the bindings of tables in step with the server's position.
+//! Keeps the hidden parts and the mappings of tables in step with the server's position.
 //!
 //! The staging store also knows of copies and renames that the server has not reached, but rows
 //! must be written according to the server's own state. A part is a table's rows from one stream;
-//! writes to a hidden part are skipped. Bindings map the names that the sources use to the
+//! writes to a hidden part are skipped. Mappings map the names that the sources use to the
 //! replica's tables and columns.
 
 use super::ReplicaTables;
@@ -12,16 +12,16 @@ use crate::tables::names::quoted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::Sources;
-use untorn_core::coordinator::Bindings;
+use untorn_core::coordinator::TableMapping;
 use untorn_core::record::LogPosition;
 use untorn_pg_client::quote;
-use untorn_schema::{LaggingColumn, OtherNames};
+use untorn_schema::{BoundColumn, OtherNames};
 
 impl ReplicaTables {
-    /// Recomputes the hidden parts and the bindings as of the server's position. Called when the
+    /// Recomputes the hidden parts and the mappings as of the server's position. Called when the
     /// server has passed a part switch, or may have done so before its session was opened.
     pub(crate) fn refresh_hidden_parts(&self, server: &ServerState) {
-        self.refresh_bindings(server.progress.position.max(server.releasing_to));
+        self.refresh_mappings(server.progress.position.max(server.releasing_to));
         let mut hidden = TableParts::new();
         let mut bases = BTreeMap::new();
         let sources = self.sources.current();
@@ -78,50 +78,57 @@ impl ReplicaTables {
         self.incomplete.set_hidden(hidden, || self.large_transactions.clear());
     }
 
-    /// Sets the bindings to their state at `position`, which the server has reached or is about to
+    /// Sets the mappings to their state at `position`, which the server has reached or is about to
     /// commit.
-    pub(crate) fn refresh_bindings(&self, position: LogPosition) {
-        let before = self.staging.bindings();
+    pub(crate) fn refresh_mappings(&self, position: LogPosition) {
+        let before = self.staging.mappings();
         self.staging.bind_through(position);
-        let bindings = self.staging.bindings();
-        if !Arc::ptr_eq(&before, &bindings) {
+        let mappings = self.staging.mappings();
+        if !Arc::ptr_eq(&before, &mappings) {
             self.clear_cache();
         }
-        self.share_bindings();
+        self.share_mappings();
     }
 
     /// Tells the follower under which names the sources' schemas have the replica's tables.
-    pub(super) fn share_bindings(&self) {
+    pub(super) fn share_mappings(&self) {
         let Some(follower) = &self.follower else { return };
         let sources = self.sources.current();
-        let bindings = self.staging.bindings();
-        let names = bindings.values().map(|table| other_names(table, &sources)).collect();
+        let mappings = self.staging.mappings();
+        let names = mappings.values().map(|table| other_names(table, &sources)).collect();
         follower.set_other_names(names);
     }
 }
 
 /// Returns the quoted names that a table and its columns have at the live source servers.
-fn other_names(bindings: &Bindings, sources: &Sources) -> OtherNames {
+fn other_names(mapping: &TableMapping, sources: &Sources) -> OtherNames {
     let live_server = |stream| {
         if sources.live.contains(stream) { sources.names.get(stream).cloned() } else { None }
     };
-    let at_servers = bindings
+    let at_servers = mapping
         .source_names
         .iter()
         .filter_map(|(stream, name)| Some((live_server(stream)?, quoted(name))));
-    let columns = bindings.aliases.iter().map(|(alias, name)| (quote(alias), quote(name)));
-    let lagging = bindings.lagging.iter().filter_map(|lagging| {
-        Some(LaggingColumn {
-            server: live_server(&lagging.stream)?,
-            number: lagging.number,
-            name: quote(&lagging.name),
-            column: quote(bindings.column(&lagging.column)),
-        })
+    let renamed = mapping
+        .columns
+        .values()
+        .filter(|column| column.source_names.iter().any(|name| *name != column.name));
+    // A column that all servers have dropped is found only in an older schema, and only by its
+    // number.
+    let renamed = renamed.filter(|column| !column.is_dropped || !column.attributes.is_empty());
+    let columns = renamed.map(|column| {
+        let numbers = column
+            .attributes
+            .iter()
+            .filter_map(|(stream, own)| Some((sources.names.get(stream)?.clone(), own.number)));
+        BoundColumn {
+            name: quote(&column.name),
+            source_names: column.source_names.iter().map(|name| quote(name)).collect(),
+            numbers: numbers.collect(),
+        }
     });
-
     OtherNames {
-        lagging: lagging.collect(),
-        table: quoted(&bindings.name),
+        table: quoted(&mapping.name),
         at_servers: at_servers.collect(),
         columns: columns.collect(),
     }

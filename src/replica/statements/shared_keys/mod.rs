@@ -14,6 +14,7 @@
 
 mod records;
 mod resolve;
+pub(crate) mod rules;
 
 pub(crate) use records::{CREATE_TABLE, rename_column};
 pub(crate) use resolve::output;

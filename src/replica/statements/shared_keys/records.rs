@@ -6,10 +6,12 @@
 
 use crate::error::StatementError;
 use crate::sessions::session::ReplicaSession;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use tokio_postgres::Row;
 use untorn_api::tablet::Sources;
 use untorn_api::tablet::schema::TableProblems;
+use untorn_api::tablet::schema::VersionRule;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{SourceTabletId, TableId};
 use untorn_pg_client::{Failure, Sql};
@@ -18,7 +20,7 @@ pub(crate) const CREATE_TABLE: &str = include_str!("create.sql");
 
 impl ReplicaSession {
     /// Returns the tables that have shared keys.
-    async fn shared_tables(&mut self) -> Result<&BTreeSet<i64>, Failure> {
+    pub(super) async fn shared_tables(&mut self) -> Result<&BTreeSet<i64>, Failure> {
         let tables = match self.shared_tables.take() {
             Some(tables) => tables,
             None => {
@@ -45,17 +47,18 @@ impl ReplicaSession {
             let delete = "DELETE FROM untorn.shared_keys WHERE table_id = $1";
             self.run(delete, &[&i64::from(table.0)]).await?;
             self.shared_tables = None;
-            self.are_overlaps_known = false;
+            self.are_findings_known = false;
         }
         Ok(())
     }
 
     /// Removes the differences in the columns that the open transaction has dropped.
     pub(crate) async fn forget_dropped_columns(&mut self) -> Result<(), Failure> {
-        if !self.shared_tables().await?.is_empty()
-            && self.execute(include_str!("dropped_columns.sql"), &[]).await? > 0
-        {
-            self.are_overlaps_known = false;
+        if !self.shared_tables().await?.is_empty() {
+            self.execute(include_str!("dropped_columns.sql"), &[]).await?;
+
+            // A new default may also change which differences count.
+            self.are_findings_known = false;
         }
         Ok(())
     }
@@ -64,11 +67,19 @@ impl ReplicaSession {
     pub(crate) async fn differing_versions(
         &mut self,
         sources: &Sources,
+        rules: &BTreeMap<TableId, VersionRule>,
     ) -> Result<TableProblems, Failure> {
-        let tables = Vec::from_iter(self.shared_tables().await?.iter().copied());
-        if tables.is_empty() {
+        if rules.is_empty() {
             return Ok(TableProblems::new());
         }
+        let as_json = |(table, rule): (&TableId, &VersionRule)| {
+            let preferred = rule
+                .preferred_server
+                .as_ref()
+                .and_then(|server| Some(sources.stream_of(server)?.0));
+            serde_json::json!({"id": table.0, "preferred": preferred, "ignored": rule.ignored_columns})
+        };
+        let tables = serde_json::Value::from_iter(rules.iter().map(as_json)).to_string();
         let live = Vec::from_iter(sources.live.iter().map(|stream| i64::from(stream.0)));
         let rows = self.query(include_str!("differing.sql"), &[&live, &tables]).await?;
         Ok(rows.iter().map(|row| (row.get("table_name"), problem(row, sources))).collect())
@@ -103,7 +114,7 @@ fn problem(row: &Row, sources: &Sources) -> Problem {
     );
     Problem::new(Kind::KeyOverlap, message).with_table(table).with_remedy(
         "at the sources, make the rows equal, or delete all but one or give them other keys; if \
-         only one server's rows of this table matter, name that server in [[source.shared]], \
+         one server's version of such rows counts, name that server in [[replica.preferred]], \
          restart, and copy the table again",
     )
 }

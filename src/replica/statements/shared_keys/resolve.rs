@@ -130,6 +130,9 @@ impl ReplicaSession {
             let was_shared = versions.0.len() > 1;
             let before = versions.visible().map(<[Value]>::to_vec);
             apply_in_order(&info, &key, &mut versions, writes)?;
+            if let Some(stream) = info.preferred_stream {
+                versions.prefer(stream);
+            }
 
             // Records are relative to the visible row, so all records of a key are replaced.
             if versions.0.len() > 1 {
@@ -291,7 +294,7 @@ impl ReplicaSession {
                 SELECT pg_catalog.sha256(pg_catalog.textsend(pg_catalog.unnest($2::text[])))))";
             self.run(delete, &[&table, &outdated]).await?;
             self.shared_tables = None;
-            self.are_overlaps_known = false;
+            self.are_findings_known = false;
         }
 
         if !keys.is_empty() {
@@ -302,7 +305,7 @@ impl ReplicaSession {
             )
             .await?;
             self.shared_tables = None;
-            self.are_overlaps_known = false;
+            self.are_findings_known = false;
         }
         Ok(())
     }

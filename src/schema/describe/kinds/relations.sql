@@ -17,7 +17,10 @@ UNION ALL SELECT CASE attgenerated WHEN '' THEN 'column' ELSE 'generated column'
         ELSE (SELECT b.typname::text FROM bases b WHERE b.domain = atttypid AND b.next = 0) END] END,
     relowner, origin, attnum, attrelid
 FROM columns WHERE relkind IN ('r', 'p')
-UNION ALL SELECT p.kind, parent, p.what || ' of ' || name, altered || p.added, altered || p.removed, NULL,
+UNION ALL SELECT p.kind, parent, p.what || ' of ' || name, CASE WHEN p.kind = 'restriction' AND EXISTS (
+            SELECT FROM pg_constraint WHERE (conrelid, conkey[1], contype) = (attrelid, attnum, 'n') AND NOT convalidated)
+        THEN format('ALTER TABLE %s ADD NOT NULL %s NOT VALID', parent, name) ELSE altered || p.added END,
+    altered || p.removed, NULL,
     relowner, origin || p.what, 0, attrelid
 FROM columns, LATERAL (VALUES
     (attnotnull, 'restriction', 'NOT NULL', 'SET NOT NULL', 'DROP NOT NULL'),

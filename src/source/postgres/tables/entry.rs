@@ -15,11 +15,11 @@ use super::types::Types;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use untorn_core::coordinator::{ColumnDetails, GENERATED, KEY, OldValue, Scope, Traces};
+use untorn_core::coordinator::{ColumnDetails, OldValue, Scope, ScopeFields};
 use untorn_core::definition::column_types::ColumnTypes;
 use untorn_core::definition::{ColumnDefinition, Partition, TableDefinition, widens_integer};
 
-/// The indexes of [`Traces::storage`] and [`Traces::trigger`].
+/// The indexes of two of the values in [`ScopeFields::traces`].
 const STORAGE_TRACE: usize = 3;
 const TRIGGER_TRACE: usize = 5;
 
@@ -211,39 +211,42 @@ impl Entry {
         }
     }
 
-    /// Builds the text of the table's `Scope`. The transaction leader compares it with the previous
-    /// one to decide whether the table needs a new copy.
+    /// Builds the table's `Scope`. The transaction leader compares it with the previous one to
+    /// decide whether the table needs a new copy.
     fn scope(
         &self,
         relation: &Relation,
         names: &Names,
         distributed: Option<&DistributedTable>,
-    ) -> String {
-        // Besides types, the scope's field `types` holds the key, the generated columns, and either
-        // the shard placement or the traces.
-        let key = relation.columns.iter().filter(|column| column.key);
-        let key: Vec<String> = key.map(|column| column.number.to_string()).collect();
-        let mut parts =
-            self.types.as_ref().map(|types| types.scope_parts(names)).unwrap_or_default();
-        parts.push(format!("{KEY}:{}", key.join(".")));
-        parts.extend(self.generated.iter().map(|numbers| format!("{GENERATED}:{numbers}")));
-        let mut types = parts.join(",");
-        types += &match distributed {
-            Some(table) => format!(",{}", table.distribution),
-            None => Traces::from_values(self.traces.each_ref().map(Option::as_deref)).to_string(),
-        };
-
-        let columns = self.column_list.iter().map(|numbers| format!("columns {numbers}"));
-        let rows = self.row_filter.iter().map(|filter| format!("rows {filter}"));
-        let scope = Scope {
+    ) -> Arc<Scope> {
+        let fields = ScopeFields {
             publication: &self.publication,
             since: &self.since,
             columns: self.altered.as_deref().unwrap_or_default(),
-            types: &types,
             file: self.file.as_deref().unwrap_or_default(),
-            sent: &Vec::from_iter(columns.chain(rows)).join(", "),
+            generated: self.generated.as_deref().unwrap_or_default(),
+            // The traces of a distributed table would say nothing about its shards.
+            traces: if distributed.is_some() {
+                [None; 11]
+            } else {
+                self.traces.each_ref().map(Option::as_deref)
+            },
+            ..ScopeFields::default()
         };
-        scope.to_string()
+        let key = relation.columns.iter().filter(|column| column.key);
+        let columns = self.column_list.iter().map(|numbers| format!("columns {numbers}"));
+        let rows = self.row_filter.iter().map(|filter| format!("rows {filter}"));
+        Arc::new(Scope {
+            key: Some(key.map(|column| column.number).collect()),
+            filter: Vec::from_iter(columns.chain(rows)).join(", "),
+            text_forms: self
+                .types
+                .as_ref()
+                .map(|types| types.text_forms(names))
+                .unwrap_or_default(),
+            distribution: distributed.map(|table| table.distribution.clone()),
+            ..fields.parse()
+        })
     }
 
     /// Returns what a replica needs to add or change each column without a copy, by attribute

@@ -19,10 +19,10 @@ use super::timeline::ReadTables;
 use super::{shards, type_parts};
 use crate::limits::CACHED_PLAN_OBJECTS_MAX;
 use futures::future::{try_join, try_join3};
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Mutex;
-use untorn_core::coordinator::{NAMES, NOW, Scope};
 use untorn_core::record::XidSnapshot;
 use untorn_pg_client::catalog_changes::{Changes, Fingerprints};
 use untorn_pg_client::triggers::notes::ARE_RELIABLE;
@@ -67,15 +67,10 @@ pub struct PublicationWatch {
 }
 
 impl Described {
-    /// See [`Scope::types`].
-    fn type_parts(&self) -> impl Iterator<Item = &str> {
-        Scope::parse(&self.relation.scope).types.split(',')
-    }
-
     /// Returns the server's next XID at the time when the table was described. Returns `None`
     /// unless `ALTER TYPE` can change the text of the table's values.
     fn next_xid(&self) -> Option<u64> {
-        self.type_parts().find_map(|part| part.strip_prefix(NOW)?.split_once('.')?.1.parse().ok())
+        self.relation.scope.text_forms.running.as_ref().map(|xids| xids.end)
     }
 }
 
@@ -109,7 +104,7 @@ struct CachedPublication {
     /// The fingerprint of Citus's shard placements. Empty unless the server has Citus.
     placements: String,
     /// The names of the objects that the tables' values may refer to.
-    names: BTreeSet<String>,
+    names: BTreeMap<String, type_parts::NameHashes>,
     open: Option<OpenWriters>,
     tables: Arc<Tables>,
     rules: Arc<Rules>,
@@ -371,9 +366,8 @@ pub async fn are_notes_reliable(sql: &Sql) -> Result<bool, Failure> {
 }
 
 /// Returns the fingerprints of the object names that the values of these tables may refer to.
-fn name_fingerprints(tables: &Tables) -> BTreeSet<String> {
-    let parts = tables.iter().flat_map(|table| table.type_parts());
-    parts.filter(|part| part.starts_with(NAMES)).map(str::to_owned).collect()
+fn name_fingerprints(tables: &Tables) -> BTreeMap<String, type_parts::NameHashes> {
+    tables.iter().flat_map(|table| table.relation.scope.text_forms.names.clone()).collect()
 }
 
 /// Ends the transaction of a reading, and returns the server's state after it.

@@ -12,6 +12,7 @@ use futures::future::try_join;
 use std::collections::HashMap;
 use std::sync::Arc;
 use untorn_core::coordinator::PublishedTable;
+use untorn_core::coordinator::Scope;
 use untorn_core::record::split_table_name;
 use untorn_pg_client::published::{ALL_ENTRIES, SOME_ENTRIES};
 use untorn_pg_client::{Failure, Sql};
@@ -30,7 +31,7 @@ pub struct PublishedRelation {
     /// The publication's row filter, if it has one.
     pub filter: Option<String>,
     /// See [`PublishedTable::scope`].
-    pub scope: String,
+    pub scope: Arc<Scope>,
     /// Its shards, if Citus manages it.
     pub distributed: Option<Arc<DistributedTable>>,
 }

@@ -15,6 +15,7 @@ use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::HashMap;
 use tokio_postgres::types::Type;
 use untorn_api::source::{Catalog, SourceError};
+use untorn_core::coordinator::CopiedRelation;
 use untorn_core::coordinator::{PassedDrops, PublishedColumn, RelationInfo};
 use untorn_core::problem::{Problem, Server};
 use untorn_core::record::{Column, table_name};
@@ -353,7 +354,14 @@ impl Relation {
             is_key_sent: sends_key(self.replident) || self.columns.iter().all(|column| !column.key),
             passed_drops: self.passed_drops.clone(),
         });
-        let schema = catalog.table(&self.name(), columns, relation_info).await?;
+        let schema = if relation_info.is_some() {
+            catalog.table(&self.name(), columns, relation_info).await?
+        } else {
+            let numbers = self.columns.iter().map(|column| column.number).collect();
+            catalog
+                .copied_table(&self.name(), columns, CopiedRelation { relation: self.id, numbers })
+                .await?
+        };
         Ok(TableLayout {
             schema,
             identity: self.identity,

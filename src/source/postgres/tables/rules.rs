@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use untorn_api::source::{Catalog, SchemaChange, SourceError};
+use untorn_core::coordinator::CopiedRelation;
 use untorn_core::coordinator::{DropNote, RelationInfo, RewriteNote};
 use untorn_core::record::{Column, OpId, TableId, TableSchema, split_table_name, table_name};
 
@@ -159,10 +160,11 @@ pub struct TableRules {
 
 /// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's
 /// progress, and would be wrong on another replica.
-const INTERNAL_TABLES: [&str; 21] = [
+const INTERNAL_TABLES: [&str; 22] = [
     "progress",
     "layouts",
     "key_overlaps",
+    "missing_rows",
     "writers",
     "sharded",
     "relations",
@@ -302,6 +304,17 @@ impl Catalog for RenamingCatalog {
         let (schema, table) = split_table_name(name).unwrap_or_else(|| ("".into(), name));
         let renamed = self.rules.name_of(&schema, table);
         self.catalog.table(renamed.as_deref().unwrap_or(name), columns, relation_info).await
+    }
+
+    async fn copied_table(
+        &self,
+        name: &str,
+        columns: Vec<Column>,
+        copied: CopiedRelation,
+    ) -> Result<TableSchema, SourceError> {
+        let (schema, table) = split_table_name(name).unwrap_or_else(|| ("".into(), name));
+        let renamed = self.rules.name_of(&schema, table);
+        self.catalog.copied_table(renamed.as_deref().unwrap_or(name), columns, copied).await
     }
 
     async fn leave_out(

@@ -6,7 +6,6 @@
 
 use super::entry::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use untorn_core::coordinator::NAMES;
 use untorn_pg_client::published::NAMING_TYPES;
 use untorn_pg_client::{Failure, Sql};
 
@@ -15,7 +14,7 @@ pub const FIRST_USER_OID: u32 = 16_384;
 
 /// A kind of catalog object whose names are the text form of values.
 struct ObjectKind {
-    /// The suffix for [`NAMES`].
+    /// Its key in `TextForms::names`.
     kind: &'static str,
     /// The OIDs of the built-in types of such values, and of their array types.
     types: &'static [u32],
@@ -84,25 +83,23 @@ const OBJECT_KINDS: [ObjectKind; 9] = [
     },
 ];
 
-/// Returns a fingerprint of these objects' current names, in the format of [`NAMES`].
+/// A short hash of each object's name, by OID. That tells a rename from a new object.
+pub type NameHashes = BTreeMap<u32, u16>;
+
 async fn names(
     sql: &Sql,
-    ObjectKind { kind, query: all, .. }: &ObjectKind,
-) -> Result<String, Failure> {
-    // Each object gets its own short hash, so that a rename can be told from a new object.
-    let query = format!(
-        "SELECT pg_catalog.string_agg(of || '.' || pg_catalog.to_hex(pg_catalog.hashtext(name) & \
-         65535), '.' ORDER BY of) FROM ({all}) a"
-    );
-    Ok(format!("{NAMES}-{kind}:{}", sql.shared_text(&query).await?.unwrap_or_default()))
+    ObjectKind { query: all, .. }: &ObjectKind,
+) -> Result<NameHashes, Failure> {
+    let query = format!("SELECT of, pg_catalog.hashtext(name) AS hash FROM ({all}) a");
+    let rows = sql.query_cached(&query, &[]).await?;
+    Ok(rows.iter().map(|row| (row.get("of"), row.get::<_, i32>("hash") as u16)).collect())
 }
 
 /// Whether these previously read name fingerprints are still current.
-pub async fn are_current(sql: &Sql, found: &BTreeSet<String>) -> Result<bool, Failure> {
-    for known in found {
-        let of = |named: &&ObjectKind| known.starts_with(&format!("{NAMES}-{}:", named.kind));
-        if let Some(named) = OBJECT_KINDS.iter().find(of)
-            && names(sql, named).await? != *known
+pub async fn are_current(sql: &Sql, found: &BTreeMap<String, NameHashes>) -> Result<bool, Failure> {
+    for kind in &OBJECT_KINDS {
+        if let Some(known) = found.get(kind.kind)
+            && names(sql, kind).await? != *known
         {
             return Ok(false);
         }
@@ -112,7 +109,7 @@ pub async fn are_current(sql: &Sql, found: &BTreeSet<String>) -> Result<bool, Fa
 
 /// Fingerprints of the current names of some kinds of objects, by kind.
 #[derive(Default)]
-pub struct Names(BTreeMap<&'static str, String>);
+pub struct Names(BTreeMap<&'static str, NameHashes>);
 
 impl Names {
     /// Reads the fingerprints for the kinds of objects that the values of these tables refer to.
@@ -134,8 +131,9 @@ impl Names {
     }
 
     /// Returns the fingerprint of the names that a built-in type's values consist of.
-    pub fn of_type(&self, id: u32) -> Option<&String> {
-        self.0.get(OBJECT_KINDS.iter().find(|kind| kind.types.contains(&id))?.kind)
+    pub fn of_type(&self, id: u32) -> Option<(String, NameHashes)> {
+        let kind = OBJECT_KINDS.iter().find(|kind| kind.types.contains(&id))?.kind;
+        Some((kind.to_owned(), self.0.get(kind)?.clone()))
     }
 }
 

@@ -10,8 +10,8 @@
 use super::entry::Incidental;
 use super::type_parts::{FIRST_USER_OID, Names};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use untorn_core::coordinator::{NAMES, NOW, RENAMES, Shape};
+use std::collections::BTreeMap;
+use untorn_core::coordinator::{ScopeFields, Shape, TextForms};
 use untorn_pg_client::literal;
 
 /// The part of a table's `Entry` that describes these types.
@@ -21,9 +21,9 @@ pub struct Types {
     all: BTreeMap<u32, Type>,
     /// Whether one of them may have changed since the table's first rows were written.
     may_postdate_rows: Incidental<bool>,
-    /// See [`RENAMES`].
+    /// See [`TextForms::renamed_labels`].
     renamed_labels: Incidental<u64>,
-    /// See [`NOW`].
+    /// See [`TextForms::running`].
     running: Incidental<String>,
 }
 
@@ -38,7 +38,7 @@ struct Type {
     name: String,
     /// The types that it consists of, in order.
     parts: Vec<u32>,
-    /// Its parts of [`untorn_core::coordinator::Scope::types`].
+    /// Its share of [`ScopeFields::parts`].
     versions: Vec<String>,
     /// The extension that provides the type, if any.
     extension: Option<String>,
@@ -55,22 +55,20 @@ impl Types {
         self.may_postdate_rows.0
     }
 
-    /// Returns what the text of their values depends on, for
-    /// [`untorn_core::coordinator::Scope::types`].
-    pub fn scope_parts(&self, names: &Names) -> Vec<String> {
-        // The parts are sorted, so that the same types always give the same text.
-        let named: BTreeSet<&String> = self.ids().filter_map(|id| names.of_type(id)).collect();
-        let versions = self.all.values().flat_map(|found| &found.versions);
-        let sorted: BTreeSet<&String> = versions.chain(named.iter().copied()).collect();
-        let mut parts: Vec<String> = sorted.into_iter().cloned().collect();
-        if !named.is_empty() {
-            parts.push(format!("{NAMES}:qualified"));
+    /// Returns what the text of their values depends on.
+    pub fn text_forms(&self, names: &Names) -> TextForms {
+        let parts =
+            self.all.values().flat_map(|found| &found.versions).map(String::as_str).collect();
+        let fields = ScopeFields { parts, running: &self.running.0, ..ScopeFields::default() };
+        let names: BTreeMap<_, _> = self.ids().filter_map(|id| names.of_type(id)).collect();
+        if fields.parts.is_empty() && names.is_empty() {
+            return TextForms::default();
         }
-        if !parts.is_empty() {
-            parts.push(format!("{RENAMES}:{}", self.renamed_labels.0));
-            parts.push(format!("{NOW}:{}", self.running.0));
+        TextForms {
+            names,
+            renamed_labels: Some(self.renamed_labels.0),
+            ..fields.parse().text_forms
         }
-        parts
     }
 
     /// Returns where enum labels occur in a type's values, or `None` if they contain no enum.

@@ -12,14 +12,17 @@ use untorn_pg_client::{Failure, Sql, quote};
 
 const TABLES: &str = include_str!("unpublished.sql");
 
-/// Returns why each table is absent. `names` are the tables' names on the replica.
+/// Returns why each table is absent. `tables` has their names on the replica, and their OIDs.
 pub async fn absences(
     sql: &mut Sql,
     server: &Server,
     publication: &str,
     rules: &TableRules,
-    names: &[String],
+    tables: &[(String, u32)],
 ) -> Result<BTreeMap<String, Absence>, Failure> {
+    let (names, relations): (Vec<String>, Vec<u32>) = tables.iter().cloned().unzip();
+    let by_relation = BTreeMap::from_iter(relations.iter().zip(&names));
+
     // A table counts as dropped unless the query finds it.
     let mut found: BTreeMap<_, _> =
         names.iter().map(|name| (name.clone(), Absence::Dropped)).collect();
@@ -30,14 +33,23 @@ pub async fn absences(
         unqualified = names.iter().map(|name| Some(split_table_name(name)?.1)).collect();
     }
 
-    for row in sql.query_cached(TABLES, &[&publication, &unqualified]).await? {
+    for row in sql.query_cached(TABLES, &[&publication, &unqualified, &relations]).await? {
         let schema: &str = row.get("nspname");
         let table: &str = row.get("relname");
         let is_unlogged: bool = row.get("is_unlogged");
         let is_sent: bool = row.get("is_sent");
         let is_covered: bool = row.get("is_covered");
         let replicated = rules.name_of(schema, table);
-        let name = replicated.clone().unwrap_or_else(|| table_name(schema, table));
+        let mut name = replicated.clone().unwrap_or_else(|| table_name(schema, table));
+
+        // The table may have been renamed too. If it is still sent, it is copied under its new
+        // name.
+        if !is_sent
+            && replicated.is_some()
+            && let Some(former) = by_relation.get(&row.get::<_, u32>("oid"))
+        {
+            name.clone_from(former);
+        }
         let Some(absence) = found.get_mut(&name) else { continue };
         // A partitioned table has no rows to send until it has a partition.
         let awaits_partitions = is_covered && row.get::<_, bool>("is_partitioned");

@@ -1,9 +1,10 @@
--- Returns how the publication $1 treats the tables with the names $2, or all tables if $2 is NULL.
+-- Returns how the publication $1 treats the tables with the names $2 or the OIDs $3, or all tables if $2 is NULL.
 WITH published AS MATERIALIZED (SELECT relid FROM pg_catalog.pg_get_publication_tables($1)),
 above AS MATERIALIZED (
     SELECT a.relid::oid FROM published p, pg_catalog.pg_partition_ancestors(p.relid) a
 )
-SELECT n.nspname::text,
+SELECT c.oid,
+    n.nspname::text,
     c.relname::text,
     c.relpersistence = 'u' AS is_unlogged,
     -- Rows may be sent under the name of their table, of its partitions, or of its root.
@@ -20,4 +21,4 @@ SELECT n.nspname::text,
 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace,
     pg_catalog.pg_publication b
 WHERE b.pubname = $1 AND c.oid >= 16384 AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
-    AND ($2::text[] IS NULL OR c.relname = ANY ($2))
+    AND ($2::text[] IS NULL OR c.relname = ANY ($2) OR c.oid = ANY ($3::oid[]))

@@ -1,5 +1,5 @@
-//! The changes that a PostgreSQL replica makes to its tables without a copy, and the [`Bindings`]
-//! that result from them.
+//! The changes that a PostgreSQL replica makes to its tables without a copy, and the
+//! [`TableMapping`] that result from them.
 //!
 //! Each alteration is stored with its log position. Comparing that with the position of the
 //! replica's server shows whether the server has made it, so none is repeated or lost.
@@ -11,19 +11,19 @@ use crate::store::{Space, Store, StoreBatch};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::tablet::{Decided, Result, Work};
-use untorn_core::coordinator::{Alteration, Bindings};
+use untorn_core::coordinator::{Alteration, TableMapping};
 use untorn_core::record::{LogPosition, TableId};
 
-/// The bindings of the tables that have any.
-pub type TableBindings = BTreeMap<TableId, Bindings>;
+/// The mappings of the tables that have any.
+pub type TableMappings = BTreeMap<TableId, TableMapping>;
 
 #[derive(Default)]
 pub(crate) struct Alterations {
     /// The alterations, by log position and index within that log entry.
     all: BTreeMap<(LogPosition, u32), Alteration>,
-    /// The position for which `bindings` was last computed.
+    /// The position for which `mappings` was last computed.
     through: LogPosition,
-    bindings: Arc<TableBindings>,
+    mappings: Arc<TableMappings>,
 }
 
 impl Alterations {
@@ -61,11 +61,11 @@ impl Alterations {
         }
 
         self.remove_superseded(batch, durable);
-        self.compute_bindings();
+        self.compute_mappings();
         Ok(())
     }
 
-    /// Removes the alterations up to `durable`, except each table's last, which has its bindings.
+    /// Removes the alterations up to `durable`, except each table's last, which has its mappings.
     fn remove_superseded(&mut self, batch: &mut StoreBatch, durable: LogPosition) {
         let mut seen_tables = BTreeSet::new();
         let mut superseded = Vec::new();
@@ -93,28 +93,28 @@ impl Alterations {
         within.map(|((position, _), alteration)| (*position, alteration.clone())).collect()
     }
 
-    pub(crate) fn bindings(&self) -> Arc<TableBindings> {
-        Arc::clone(&self.bindings)
+    pub(crate) fn mappings(&self) -> Arc<TableMappings> {
+        Arc::clone(&self.mappings)
     }
 
-    /// Sets the position as of which [`Self::bindings`] answers. It may move in either direction.
+    /// Sets the position as of which [`Self::mappings`] answers. It may move in either direction.
     pub(crate) fn bind_through(&mut self, position: LogPosition) {
         let before = std::mem::replace(&mut self.through, position);
-        // The bindings can differ only if an alteration lies between the two positions.
+        // The mappings can differ only if an alteration lies between the two positions.
         let crossed = (before.min(position).next(), 0)..(before.max(position).next(), 0);
         if self.all.range(crossed).next().is_some() {
-            self.compute_bindings();
+            self.compute_mappings();
         }
     }
 
-    fn compute_bindings(&mut self) {
+    fn compute_mappings(&mut self) {
         let passed = self.all.range(..(self.through.next(), 0));
         // A table's later alteration replaces its earlier ones in the map.
-        let bindings = passed.map(|(_, one)| (one.table, one.bindings.clone())).collect();
+        let mappings = passed.map(|(_, one)| (one.table, one.mapping.clone())).collect();
 
-        // Callers are promised the same `Arc` for as long as the bindings are unchanged.
-        if *self.bindings != bindings {
-            self.bindings = Arc::new(bindings);
+        // Callers are promised the same `Arc` for as long as the mappings are unchanged.
+        if *self.mappings != mappings {
+            self.mappings = Arc::new(mappings);
         }
     }
 }

@@ -4,7 +4,7 @@
 //! methods need only a lock.
 
 use crate::engine::Engine;
-use crate::engine::parts::alterations::TableBindings;
+use crate::engine::parts::alterations::TableMappings;
 use crate::engine::state::TabletState;
 use crate::engine::worker::ReplyWhen;
 use crate::staging::StagedAlterations;
@@ -48,7 +48,7 @@ impl<S: Store> StagedAlterations for Engine<S> {
         self.shared.alterations.lock().bind_through(position);
     }
 
-    fn bindings(&self) -> Arc<TableBindings> {
-        self.shared.alterations.lock().bindings()
+    fn mappings(&self) -> Arc<TableMappings> {
+        self.shared.alterations.lock().mappings()
     }
 }

@@ -118,11 +118,9 @@ impl<S: Store> StagedTransactions for Engine<S> {
     }
 
     async fn schemas_where(&self, is_wanted: TableFilter) -> Result<Vec<TableSchema>> {
-        let bindings = self.bindings();
-        let select = move |schema: &TableSchema| match bindings.get(&schema.table) {
-            Some(bindings) => {
-                is_wanted(schema.table, &bindings.name).then(|| bindings.bind(schema))
-            }
+        let mappings = self.mappings();
+        let select = move |schema: &TableSchema| match mappings.get(&schema.table) {
+            Some(mapping) => is_wanted(schema.table, &mapping.name).then(|| mapping.bind(schema)),
             None => is_wanted(schema.table, &schema.name).then(|| schema.clone()),
         };
         self.call(ReplyWhen::Now, move |state| Ok(state.schemas.all().filter_map(select).collect()))

@@ -8,7 +8,6 @@ use super::*;
 use crate::postgres::tables::rules::TableRules;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use untorn_core::coordinator::Scope;
 
 // The OIDs of two tables.
 const TABLE: u32 = 20_000;
@@ -78,11 +77,9 @@ fn report(
 ) -> Option<Vec<(u32, u32)>> {
     let due = take(timeline)?;
     timeline.on_reported();
-    let tables = due
-        .tables
-        .iter()
-        .map(|table| (table.entry.oid, Scope::parse(&table.relation.scope).columns));
-    Some(tables.map(|(oid, altered)| (oid, altered.parse().unwrap())).collect())
+    let tables =
+        due.tables.iter().map(|table| (table.entry.oid, table.relation.scope.columns_version));
+    Some(tables.map(|(oid, altered)| (oid, altered.unwrap() as u32)).collect())
 }
 
 /// Returns a timeline that has reported `TABLE` as of transaction 5.

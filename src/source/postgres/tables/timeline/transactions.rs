@@ -8,7 +8,6 @@ use crate::postgres::tables::described::Tables;
 use crate::postgres::tables::note::Note;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use untorn_core::coordinator::Scope;
 
 /// How many transactions in a row are taken from their notes. Each may cost a report and a
 /// migration, so the rest of a longer backlog is read from the catalog at once.
@@ -123,8 +122,7 @@ impl Known {
         // the note may still have written the old text, which only a reading can account for.
         let has_other_values = tables.newer_than(&self.tables).any(|table| {
             self.tables.get(table.entry.oid).is_some_and(|known| {
-                Scope::parse(&known.relation.scope)
-                    .have_values_changed(&Scope::parse(&table.relation.scope))
+                known.relation.scope.have_values_changed(&table.relation.scope)
             })
         });
         (!has_other_values).then_some(tables)

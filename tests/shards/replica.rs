@@ -1,0 +1,237 @@
+//! A modeled PostgreSQL replica. Like the real one, it knows columns only by their names, and makes
+//! all alterations of a span before it writes the span's rows.
+
+use crate::server::Cells;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use untorn_core::coordinator::{
+    Alteration, Decided, HoldChange, Step, TableMapping, TableSwitch, Work,
+};
+use untorn_core::record::{HybridTime, LogPosition, SourceTabletId, TableId, TableSchema};
+
+/// A row's values by column name, without its NULLs.
+pub type Values = BTreeMap<String, String>;
+
+type Part = (TableId, SourceTabletId);
+
+#[derive(Clone)]
+pub struct Write {
+    pub schema: Rc<TableSchema>,
+    pub old: Option<Cells>,
+    pub new: Option<Cells>,
+}
+
+pub struct StagedCopy {
+    pub rows: Vec<Write>,
+    pub snapshot: u64,
+}
+
+#[derive(Clone)]
+struct Row {
+    /// Used only where the real replica has a list of this stream's keys.
+    stream: SourceTabletId,
+    values: Values,
+}
+
+#[derive(Default)]
+struct Table {
+    mapping: TableMapping,
+    columns: BTreeSet<String>,
+    rows: Vec<Row>,
+    writers: BTreeSet<SourceTabletId>,
+}
+
+impl Table {
+    fn alter(&mut self, step: &Step) -> Result<(), String> {
+        match step {
+            Step::RenameColumn { from, to } | Step::SetColumnAside { from, to } => {
+                if self.columns.remove(from) && !self.columns.insert(to.clone()) {
+                    return Err(format!("could not {step}"));
+                }
+                for Row { values, .. } in &mut self.rows {
+                    let value = values.remove(from);
+                    values.extend(value.map(|value| (to.clone(), value)));
+                }
+            }
+            Step::AddColumn { name, fill } => {
+                if !self.columns.insert(name.clone()) {
+                    return Err(format!("could not {step}"));
+                }
+                for row in &mut self.rows {
+                    row.values.insert(name.clone(), fill.value.clone());
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Finds a row by its key, or else by the columns that its server has sent.
+    fn find(&self, schema: &TableSchema, cells: &Cells) -> Option<usize> {
+        let columns = self.mapping.bind(schema).columns;
+        let has_key = columns.iter().any(|column| column.key);
+        let compared = columns.iter().zip(cells).filter(|(column, _)| {
+            if has_key { column.key } else { !self.mapping.is_dropped(&column.name) }
+        });
+        self.rows.iter().position(|row| {
+            compared.clone().all(|(column, cell)| row.values.get(&column.name) == cell.as_ref())
+        })
+    }
+
+    fn take(&mut self, schema: &TableSchema, cells: &Cells) -> Option<Row> {
+        self.find(schema, cells).map(|index| self.rows.swap_remove(index))
+    }
+
+    /// Returns whether the old row, if the write has one, was found.
+    fn write(&mut self, stream: SourceTabletId, Write { schema, old, new }: &Write) -> bool {
+        let found = old.as_ref().and_then(|old| self.take(schema, old));
+        let is_found = found.is_some() == old.is_some();
+        let Some(cells) = new else { return is_found };
+        let mut values = found.map(|row| row.values).unwrap_or_default();
+        for (index, column) in self.mapping.bind(schema).columns.into_iter().enumerate() {
+            self.columns.insert(column.name.clone());
+            let fill = || Some(self.mapping.fill_of(&column.name)?.value.clone());
+            match cells.get(index).cloned().unwrap_or_else(fill) {
+                Some(value) => values.insert(column.name, value),
+                None => values.remove(&column.name),
+            };
+        }
+        self.rows.push(Row { stream, values });
+        is_found
+    }
+}
+
+#[derive(Default)]
+pub struct Replica {
+    /// The transactions' writes, by stream and position.
+    pub staged: BTreeMap<(SourceTabletId, u64), Vec<Write>>,
+    pub copies: BTreeMap<(Part, HybridTime), StagedCopy>,
+    pub queue: Vec<Decided>,
+    pub received: LogPosition,
+    /// The parts without a key in which a change did not find its row. The real replica asks for a
+    /// copy.
+    pub lacking: BTreeSet<Part>,
+    /// The other parts in which that has happened.
+    pub missed: BTreeSet<Part>,
+    tables: BTreeMap<TableId, Table>,
+    visible: BTreeSet<Part>,
+    applied: BTreeMap<SourceTabletId, u64>,
+}
+
+fn alterations(work: &[Decided]) -> impl Iterator<Item = &Alteration> {
+    work.iter()
+        .flat_map(|decided| if let Work::Alter(all) = &decided.work { &all[..] } else { &[] })
+}
+
+/// Returns the copies of rows that one entry makes visible.
+fn row_copies(entry: &[Decided]) -> Vec<(Part, HybridTime)> {
+    let mut copies = Vec::new();
+    for decided in entry {
+        if let Work::TableSwitch { stream, table, switch: TableSwitch::Visible { base, .. } } =
+            decided.work
+            && !kept_streams(entry, table).contains(&stream)
+        {
+            copies.push(((table, stream), base));
+        }
+    }
+    copies
+}
+
+fn steps_of(entry: &[Decided], table: TableId) -> impl Iterator<Item = &Step> {
+    alterations(entry)
+        .filter(move |alteration| alteration.table == table)
+        .flat_map(|alteration| &alteration.steps)
+}
+
+fn kept_streams(entry: &[Decided], table: TableId) -> Vec<SourceTabletId> {
+    steps_of(entry, table)
+        .flat_map(|step| if let Step::KeepKeys { streams, .. } = step { &streams[..] } else { &[] })
+        .copied()
+        .collect()
+}
+
+impl Replica {
+    pub fn rows(&self, table: TableId) -> impl Iterator<Item = &Values> {
+        self.tables.get(&table).into_iter().flat_map(|table| &table.rows).map(|row| &row.values)
+    }
+
+    /// Applies the queue in one transaction, up to the beginning of a hold that has not ended.
+    pub fn apply(&mut self) -> Result<(), String> {
+        let last_hold =
+            self.queue.iter().rposition(|decided| matches!(decided.work, Work::Hold(_)));
+        let end = last_hold.filter(|index| self.queue[*index].work != Work::Hold(HoldChange::End));
+        let span = Vec::from_iter(self.queue.drain(..end.unwrap_or(self.queue.len())));
+        let entries = || span.chunk_by(|one, next| one.position == next.position);
+
+        let mut awaited = Vec::from_iter(entries().flat_map(row_copies).map(|(part, _)| part));
+        for Alteration { table: id, steps, mapping } in alterations(&span) {
+            let table = self.tables.entry(*id).or_default();
+            table.mapping = mapping.clone();
+            steps.iter().try_for_each(|step| table.alter(step))?;
+        }
+        for entry in entries() {
+            for decided in entry {
+                match &decided.work {
+                    Work::Commit { branches, .. } => {
+                        self.commit(branches[0].stream, branches[0].opened.term, &awaited)
+                    }
+                    Work::TableSwitch { stream, table, switch: TableSwitch::Hidden { .. } } => {
+                        self.visible.remove(&(*table, *stream));
+                    }
+                    _ => {}
+                }
+            }
+            let copies = row_copies(entry);
+            awaited.drain(..copies.len());
+            self.install(entry, &copies);
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self, stream: SourceTabletId, position: u64, awaited: &[Part]) {
+        self.applied.insert(stream, position);
+        for write in &self.staged[&(stream, position)] {
+            let part = (write.schema.table, stream);
+            let table = self.tables.entry(write.schema.table).or_default();
+            if awaited.contains(&part) {
+                // A copy that replaces rows by key does not have the keys that were deleted.
+                write.old.as_ref().and_then(|old| table.take(&write.schema, old));
+            } else if self.visible.contains(&part) && !table.write(stream, write) {
+                if write.schema.columns.iter().any(|column| column.key) {
+                    self.missed.insert(part);
+                } else {
+                    self.lacking.insert(part);
+                }
+            }
+        }
+    }
+
+    fn install(&mut self, entry: &[Decided], copies: &[(Part, HybridTime)]) {
+        for (&id, table) in &mut self.tables {
+            let kept = kept_streams(entry, id);
+            let is_upsert = steps_of(entry, id).any(|step| matches!(step, Step::Upsert { .. }));
+            let replaces_rows =
+                copies.iter().any(|((of, stream), _)| *of == id && table.writers.contains(stream));
+            if !is_upsert && (replaces_rows || !kept.is_empty()) {
+                table.rows.retain(|row| kept.contains(&row.stream));
+            }
+        }
+        for &(part @ (id, stream), base) in copies {
+            let StagedCopy { rows, snapshot } = &self.copies[&(part, base)];
+            let table = self.tables.entry(id).or_default();
+            for row in rows {
+                table.write(stream, &Write { old: row.new.clone(), ..row.clone() });
+            }
+            for position in snapshot + 1..=self.applied.get(&stream).copied().unwrap_or_default() {
+                for write in
+                    self.staged[&(stream, position)].iter().filter(|write| write.schema.table == id)
+                {
+                    table.write(stream, write);
+                }
+            }
+            table.writers.insert(stream);
+            self.visible.insert(part);
+            self.missed.remove(&part);
+        }
+    }
+}
