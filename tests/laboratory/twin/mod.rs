@@ -1,13 +1,15 @@
 //! `twin`: runs the same SQL on a source with untorn and on a twin without it. The application must
 //! not notice the difference, and the replica must follow without an operator.
 //!
-//! The SQL is drawn from a seed, or read from the files that `--sql` names. Every [`Check`] is always
-//! reported, and `--only` lists those that fail the campaign. `--trace` prints each statement.
+//! The SQL is drawn from a seed, or read from the files that `--sql` names. Every [`Check`] is
+//! always reported, and `--only` lists those that fail the campaign. `--trace` prints each
+//! statement.
 
 mod draw;
 mod findings;
 mod play;
 mod session;
+mod shards;
 mod states;
 
 use super::variants::Variants;
@@ -20,11 +22,20 @@ use untorn_report::{Options, Report};
 use untorn_support::installation::Variant;
 use untorn_support::sql_file::{self, Statement};
 
-const VARIANTS: [(&str, Mode); 4] = [
-    ("init", Mode { variant: Variant::Init, pace: Pace::Live }),
-    ("backlog", Mode { variant: Variant::Init, pace: Pace::Backlog }),
-    ("polling", Mode { variant: Variant::Polling, pace: Pace::Live }),
-    ("lagging", Mode { variant: Variant::Init, pace: Pace::Lagging }),
+#[derive(Clone, Copy)]
+enum Sources {
+    One(Pace),
+    /// These draw their own SQL.
+    Shards,
+}
+
+const VARIANTS: [(&str, (Variant, Sources)); 6] = [
+    ("init", (Variant::Init, Sources::One(Pace::Live))),
+    ("backlog", (Variant::Init, Sources::One(Pace::Backlog))),
+    ("polling", (Variant::Polling, Sources::One(Pace::Live))),
+    ("lagging", (Variant::Init, Sources::One(Pace::Lagging))),
+    ("shards", (Variant::Init, Sources::Shards)),
+    ("polled-shards", (Variant::Polling, Sources::Shards)),
 ];
 
 struct Case {
@@ -52,12 +63,22 @@ pub fn run(options: &Options) -> Report {
     let mut report = Report::default();
     let mut total = Findings::default();
     for case in cases.iter().take(options.n.map_or(usize::MAX, |n| n as usize)) {
-        let (variant, mode) = variants.take(case.seed);
+        let (variant, (installed, sources)) = variants.take(case.seed);
         let name = format!("{}, {variant}", case.name);
         let replay = format!("tests/prove twin {} --variant {variant} --trace", case.arguments);
         report.n += 1;
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let played = || runtime.block_on(play::play(&case.statements, mode, options.trace));
+        let played = || match sources {
+            Sources::One(pace) => runtime.block_on(play::play(
+                &case.statements,
+                Mode { variant: installed, pace },
+                options.trace,
+            )),
+            Sources::Shards if options.sql.is_some() => {
+                usage_error(format!("{variant} does not take --sql"))
+            }
+            Sources::Shards => runtime.block_on(shards::play(case.seed, installed, options.trace)),
+        };
         let Ok(findings) = catch_unwind(AssertUnwindSafe(played)) else {
             report.failures.push((format!("{name}: could not be run to its end"), replay));
             continue;
@@ -66,7 +87,7 @@ pub fn run(options: &Options) -> Report {
         // Only the event triggers give a new table without a key a replica identity, and make a
         // migration visible together with its rows.
         let needs_triggers = |check| matches!(check, Check::Statements | Check::Reads);
-        let applies = |check| !needs_triggers(check) || mode.variant != Variant::Polling;
+        let applies = |check| !needs_triggers(check) || installed != Variant::Polling;
         let failed = required.iter().filter(|&&check| applies(check) && findings.count(check) > 0);
         let failed: Vec<&str> = failed.map(|check| check.name()).collect();
         if !failed.is_empty() {
