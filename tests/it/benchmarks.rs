@@ -73,9 +73,9 @@ fn failover_measures_three_pauses() {
 #[test]
 fn changes_counts_the_rows_of_a_rewrite() {
     let lines = bench("changes --only rewrite --servers 1 --rows 100");
-    assert_eq!(lines.len(), 4, "{lines:?}");
+    assert_eq!(lines.len(), 8, "{lines:?}");
     assert!(lines[0]["value"] == 100.0 && lines[0]["met"] == true, "{lines:?}");
-    assert!(lines[2]["name"] == "wider integer" && lines[2]["value"] == 0.0, "{lines:?}");
+    assert!(lines[6]["name"] == "wider integer" && lines[6]["value"] == 0.0, "{lines:?}");
 }
 
 #[test]
@@ -83,5 +83,5 @@ fn changes_counts_the_rows_of_a_rewrite() {
 fn changes_runs_all_parts() {
     let lines = bench("changes --servers 2 --rows 100 --tables 3 --seconds 1 --transactions 10");
     // pg_repack adds two lines where it is installed.
-    assert!(matches!(lines.len(), 37 | 39), "{lines:?}");
+    assert!(matches!(lines.len(), 45 | 47), "{lines:?}");
 }

@@ -42,7 +42,7 @@ struct Change {
 
 /// The changes that leave the rows as they are. They run in this order, and each uses the names
 /// that the earlier ones have given.
-const INSTANT: [Change; 11] = [
+const INSTANT: [Change; 13] = [
     Change {
         name: "VACUUM FULL",
         action: Action::Sql("VACUUM FULL shop.items"),
@@ -89,6 +89,15 @@ const INSTANT: [Change; 11] = [
         free_with: FreeWith::Any,
     },
     Change {
+        name: "reused column names",
+        action: Action::Sql(
+            "ALTER TABLE shop.items RENAME remark TO old; ALTER TABLE shop.items ADD remark text;
+             ALTER TABLE shop.items DROP archived, ADD archived boolean DEFAULT true",
+        ),
+        table: FIRST_NAME,
+        free_with: FreeWith::Triggers,
+    },
+    Change {
         name: "renamed table",
         action: Action::Sql("ALTER TABLE shop.items RENAME TO products"),
         table: "shop.products",
@@ -112,6 +121,19 @@ const INSTANT: [Change; 11] = [
         table: "archive.products",
         free_with: FreeWith::TriggersAndOneSource,
     },
+    Change {
+        name: "renamed type",
+        action: Action::Sql("ALTER TYPE state RENAME TO status"),
+        table: "archive.products",
+        free_with: FreeWith::Triggers,
+    },
+];
+
+/// The changes for which each row may be copied once, as clauses of `ALTER TABLE`.
+const COPIED_ONCE: [(&str, &str); 3] = [
+    ("rewrite", "ADD token uuid DEFAULT gen_random_uuid()"),
+    ("DEFAULT now()", "ADD created timestamptz DEFAULT now()"),
+    ("new primary key", "DROP CONSTRAINT items_pkey, ADD PRIMARY KEY (id, token)"),
 ];
 
 /// What a migration has cost. WAL is in bytes.
@@ -138,6 +160,7 @@ pub(super) async fn run(
     };
     let site = Site::start(args, servers, setup).await?;
     let has_triggers = !args.no_event_triggers;
+    let once = has_triggers.then_some(Limit::AtMost(args.rows.into()));
     let mut table = FIRST_NAME;
     if args.has(Part::Instant) {
         for change in &INSTANT {
@@ -157,18 +180,18 @@ pub(super) async fn run(
                 FreeWith::Triggers => has_triggers,
                 FreeWith::TriggersAndOneSource => has_triggers && servers == 1,
             };
-            let rows_limit = must_be_free.then_some(Limit::AtMost(0.0));
+            let rows_limit = if must_be_free { Some(Limit::AtMost(0.0)) } else { once };
             let wal_limit = must_be_free.then_some(Limit::Below(WAL_BYTES_MAX));
             cost.print(name, rows_limit, wal_limit, printer)?;
         }
     }
 
     if args.has(Part::Rewrite) {
-        // A volatile default gives every row a new value, so each row may be copied once.
-        let statement = format!("ALTER TABLE {table} ADD token uuid DEFAULT gen_random_uuid()");
-        let cost = roll_statement(&site, table, &statement).await?;
-        let rows_limit = has_triggers.then_some(Limit::AtMost(args.rows.into()));
-        cost.print("rewrite", rows_limit, None, printer)?;
+        for (name, clauses) in COPIED_ONCE {
+            let cost =
+                roll_statement(&site, table, &format!("ALTER TABLE {table} {clauses}")).await?;
+            cost.print(name, once, None, printer)?;
+        }
 
         // Widening an integer also rewrites the table, but needs no copy (rule "exact casts").
         let statement = format!("ALTER TABLE {table} ALTER n TYPE bigint");
