@@ -372,6 +372,7 @@ impl CopyInstaller {
     ) -> Result<(), ReplicaError> {
         let leaving = parts.iter().filter(|part| !part.is_visible);
         let leaving: TableParts = leaving.map(|part| (part.table, part.stream)).collect();
+        session.forget_missing_rows(&Vec::from_iter(leaving.iter().copied())).await?;
         let hidden = self.incomplete.hidden();
         for &(table, _) in &leaving {
             let is_gone =

@@ -105,11 +105,14 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Forgets that these parts lacked rows, because copies replace them.
+    /// Forgets that these parts lacked rows, because they leave, or copies replace them.
     pub(crate) async fn forget_missing_rows(
         &mut self,
         parts: &[(TableId, SourceTabletId)],
     ) -> Result<(), Failure> {
+        if parts.is_empty() {
+            return Ok(());
+        }
         let (tables, streams): (Vec<_>, Vec<_>) =
             parts.iter().map(|(table, stream)| (i64::from(table.0), i64::from(stream.0))).unzip();
         let delete = "DELETE FROM untorn.missing_rows

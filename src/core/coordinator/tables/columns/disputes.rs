@@ -65,10 +65,12 @@ impl Columns {
             return Dispute::Harmless;
         }
 
-        // The server that is ahead has had all of these columns.
+        // The server that is ahead has had all of these columns, and has moved the names to other
+        // attribute numbers.
         let is_ahead =
             |server| disputed.iter().flatten().all(|column| self.has_had(server, &column.id));
-        if !is_ahead(one) && !is_ahead(other) {
+        let has_same_numbers = disputed.iter().all(|[a, b]| a.read.number == b.read.number);
+        if has_same_numbers || !is_ahead(one) && !is_ahead(other) {
             return Dispute::Lasting;
         }
 
@@ -87,8 +89,7 @@ impl Columns {
             return Dispute::Harmless;
         }
 
-        // A server that is behind would have the name at another attribute number, and with the
-        // type that the other last had for that column.
+        // A server that is behind would have a column with the type that the other last had for it.
         let was_retyped = one.iter().filter(is_involved).any(|own| {
             other
                 .iter()
@@ -96,10 +97,7 @@ impl Columns {
         });
         let mut guesses =
             disputed.iter().flatten().filter_map(|column| self.all.get(&column.id)?.guessed_at);
-        if was_retyped
-            || disputed.iter().all(|[a, b]| a.read.number == b.read.number)
-            || guesses.any(|at| !Self::is_overdue(at, self.now))
-        {
+        if was_retyped || guesses.any(|at| !Self::is_overdue(at, self.now)) {
             Dispute::Lasting
         } else {
             Dispute::Invisible
