@@ -30,8 +30,9 @@ pub struct Outcome {
     pub has_changed: bool,
     /// Whether a sequence may be new, or feed other columns than before.
     pub affects_sequences: bool,
-    /// The OIDs of the tables that were rewritten for wider integers, and have kept their values.
-    pub widened: BTreeSet<u32>,
+    /// The OIDs of the tables that were rewritten for other column types, and have kept their
+    /// values.
+    pub exactly_cast: BTreeSet<u32>,
     /// What remains to be done by [`crate::build`], after the commit.
     pub builds: Vec<Build>,
     /// Why nothing was changed, and how to fix that.
@@ -95,8 +96,8 @@ pub fn migrate<'a>(
                 outcome.unguarded = changed.into_iter().chain(tables.keys().cloned()).collect();
                 return Ok(outcome);
             }
-            // At the other stages, the sources' catalogs may be ahead of the rows. An object that the
-            // migration has not touched must not be closed because it differs from them.
+            // At the other stages, the sources' catalogs may be ahead of the rows. An object that
+            // the migration has not touched must not be closed because it differs from them.
             _ => Scope(Some(changed)),
         };
 

@@ -19,10 +19,10 @@ use crate::ddl::{
     add_labels, change_owner, column_sql, create_sql, drop_sql, in_place, retype, set_aside_sql,
     text_search_change,
 };
+use crate::exact_casts::widen_together;
 use crate::extensions::Change;
 use crate::goal::Goal;
 use crate::inheritance::{create_child, inherits_anything, make_local, not_null_name};
-use crate::integers::widen_together;
 use crate::ledger::PROVISIONAL_PREFIX;
 use crate::merge::stores;
 use crate::object::{Id, Kind, Object, Schema};

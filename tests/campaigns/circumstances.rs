@@ -118,8 +118,15 @@ pub fn for_bug(bug: Bug, seed: u64) -> RunConfig {
         | Bug::RolledBackChunksCount
         | Bug::TruncateToOneTablet
         | Bug::UnchangedIsEmpty => (&[], Some(Ordered)),
-        // This universe has no local tables.
-        Bug::RowLockIgnored
+        // This universe has no local tables, and does not follow migrations.
+        Bug::ReusedNameIsSameColumn
+        | Bug::DisputeNeverSettled
+        | Bug::OtherDefaultAccepted
+        | Bug::DropWithoutNoteFollowed
+        | Bug::DropNotesIgnored
+        | Bug::CopyMatchedByName
+        | Bug::ChangedKeysUpserted
+        | Bug::RowLockIgnored
         | Bug::UpdateIsLost
         | Bug::EvictedWritesUnchecked
         | Bug::VisibleWriteConflicts

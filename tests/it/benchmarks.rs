@@ -73,7 +73,7 @@ fn failover_measures_three_pauses() {
 #[test]
 fn changes_counts_the_rows_of_a_rewrite() {
     let lines = bench("changes --only rewrite --servers 1 --rows 100");
-    assert_eq!(lines.len(), 8, "{lines:?}");
+    assert_eq!(lines.len(), 10, "{lines:?}");
     assert!(lines[0]["value"] == 100.0 && lines[0]["met"] == true, "{lines:?}");
     assert!(lines[6]["name"] == "wider integer" && lines[6]["value"] == 0.0, "{lines:?}");
 }

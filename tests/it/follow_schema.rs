@@ -147,7 +147,7 @@ async fn servers_migrate_at_different_times() {
     site.sources[1].execute("INSERT INTO t VALUES (100, false, 6)").await;
     site.daemon.until_green();
     let rows = site.replica.execute("SELECT id, a, d, c FROM t ORDER BY id").await;
-    assert_eq!(rows, ["1|1|5|7", "2|t|5|", "3|9|9|7", "100|f|6|"]);
+    assert_eq!(rows, ["1|1|5|7", "2|t|5|NULL", "3|9|9|7", "100|f|6|NULL"]);
     assert_eq!(site.replica.execute("TABLE u").await, ["2"]);
 
     site.sources[1].execute(&format!("DELETE FROM t WHERE id = 100; {migration}")).await;

@@ -1,5 +1,5 @@
-//! The number of connections and statements does not grow with that of tables or transactions, and what is sent
-//! together still fails together.
+//! The number of connections and statements does not grow with that of tables or transactions, and
+//! what is sent together still fails together.
 
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
@@ -118,21 +118,27 @@ async fn a_pipelined_group_commits_or_fails_as_a_whole() {
     }
     assert_eq!(statements.matching("^WITH written AS .INSERT").await, 5);
 
-    // The pipeline expects each updated row to exist, each inserted one to be new, and no unique value to move.
+    // The pipeline expects each updated row to exist, each inserted one to be new, and no unique
+    // value to move.
     let source = &site.sources[0];
     source.execute("INSERT INTO items SELECT i, i FROM generate_series(10, 99) i").await;
     site.insert_and_wait(100).await;
     let damage = "SET session_replication_role = replica; UPDATE items SET id = 101 WHERE id = 50";
     site.replica.execute(damage).await;
-    for change in [
-        "UPDATE items SET n = -n",
-        "INSERT INTO items VALUES (101, 101)",
-        "UPDATE items SET n = 0 WHERE id = 1; UPDATE items SET n = -1 WHERE id = 2; UPDATE items SET n = -2 WHERE id = 1",
+    for (change, result) in [
+        ("UPDATE items SET n = -n", "(50, -50)"),
+        ("INSERT INTO items VALUES (101, 101)", "(101, 101)"),
+        (
+            "UPDATE items SET n = 0 WHERE id = 1; UPDATE items SET n = -1 WHERE id = 2; UPDATE items SET n = -2 WHERE id = 1",
+            "(1, -2)",
+        ),
     ] {
         source.execute(change).await;
-        site.daemon.until_green();
+        site.replica.until_rows(&format!("SELECT id FROM items WHERE (id, n) = {result}")).await;
     }
-    site.assert_equal();
+    let rows = "SELECT * FROM items ORDER BY id";
+    assert_eq!(site.replica.execute(rows).await, source.execute(rows).await);
+    assert_eq!(site.replica.execute("SELECT key FROM untorn.missing_rows").await, ["(50)"]);
 
     // Another owner takes over while the whole group is on its way, COMMIT included.
     site.insert_and_wait(102).await;
@@ -218,6 +224,7 @@ async fn busy_servers_are_asked_at_a_bounded_rate() {
     let seconds = started_at.elapsed().as_secs();
     // The lag and the sequences also need a position now and then.
     assert!((1..=2 * seconds).contains(&rounds), "{rounds} rounds in {seconds} s");
-    // The publication is polled every two seconds, and the schema uses the same scan of the catalog.
+    // The publication is polled every two seconds, and the schema uses the same scan of the
+    // catalog.
     assert!((1..=seconds / 2 + 3).contains(&scans), "{scans} scans in {seconds} s");
 }

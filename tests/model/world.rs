@@ -151,7 +151,7 @@ impl World {
         while let Some(entry) = self.leader.poll_entry() {
             for item in &entry.items {
                 let Item::Decision { transaction, outcome } = item else { continue };
-                let found = self.leader.state().transactions.get(*transaction);
+                let found = self.leader.state().commits.transactions.get(*transaction);
                 let txn =
                     found.and_then(|found| ALL.into_iter().find(|txn| txn.id() == found.source));
                 match (txn, outcome) {
@@ -393,7 +393,7 @@ impl World {
             .collect();
         actual == expected
             && self.tablets.iter().all(|tablet| tablet.current.provisional.is_empty())
-            && self.leader.state().transactions.is_empty()
+            && self.leader.state().commits.transactions.is_empty()
             && (0..STREAMS).all(|number| self.acknowledged[number] == batches(number).len())
     }
 }

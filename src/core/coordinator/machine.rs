@@ -93,7 +93,7 @@ impl Default for Settings {
 ///
 /// 1. restores it: [`Coordinator::restore`], [`Coordinator::handle_replayed`] for each entry after
 ///    the snapshot, then [`Coordinator::handle_opened`];
-/// 2. feeds it inputs; those that return a [`Promise`] get their response once
+/// 2. feeds it inputs; those that return a [`super::Promise`] get their response once
 ///    [`Coordinator::durable`] has reached the promised position;
 /// 3. appends what [`Coordinator::poll_entry`] yields, one entry at a time and in order, and
 ///    reports each with [`Coordinator::handle_durable`]; after a failed append (conflict, fenced)

@@ -8,6 +8,7 @@ use untorn_replica::servers::{Distribution, Placement, ServerTables, Sharded};
 
 /// Where replicated rows are stored.
 #[derive(Clone, PartialEq, Debug)]
+#[allow(clippy::large_enum_variant, reason = "a process has only one")]
 pub enum ReplicaConfig {
     /// Tablets in this process.
     Embedded {

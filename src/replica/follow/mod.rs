@@ -414,7 +414,7 @@ impl Follower {
             session.forget_dropped_columns().await?;
 
             // Otherwise the new types would look like somebody else's migration, and cause a copy.
-            forget_layouts_of(&session.sql, &outcome.widened).await?;
+            forget_layouts_of(&session.sql, &outcome.exactly_cast).await?;
         }
 
         let mut schema = server.schema.lock();

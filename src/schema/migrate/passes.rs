@@ -10,8 +10,8 @@ use crate::catalog::{Catalog, Unit};
 use crate::citus;
 use crate::ddl::rename_sql;
 use crate::describe::Describer;
+use crate::exact_casts::exactly_cast_tables;
 use crate::goal::{Goal, Situation, Stage};
-use crate::integers::widened_tables;
 use crate::ledger::{Ledger, Origins};
 use crate::merge::{Merged, SourceSchemas, merge};
 use crate::object::{Id, Kind, Object, Schema};
@@ -208,7 +208,7 @@ impl Migration<'_> {
         Ok(Outcome {
             has_changed: has_changed(before, &replica),
             affects_sequences: affects_sequences(before, &replica),
-            widened: widened_tables(before, &replica),
+            exactly_cast: exactly_cast_tables(before, &replica),
             builds,
             steps: results,
             ..Outcome::default()

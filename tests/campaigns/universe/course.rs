@@ -221,12 +221,16 @@ impl Universe {
     /// Describes any state that remains although there is no work left.
     async fn leftovers(&self, inspector: &Inspector) -> Option<String> {
         let query = inspector.query(|machine, _| {
-            let live = machine.state().streams.iter().filter(|stream| !stream.left);
+            let live = machine.state().commits.streams.iter().filter(|stream| !stream.left);
             let copying = live
-                .flat_map(|stream| state.copies(stream.stream))
+                .flat_map(|stream| machine.state().copies(stream.stream))
                 .find(|copy| !copy.is_complete())
                 .cloned();
-            (machine.state().transactions.len(), copying, invariants::leaked(machine.state()))
+            (
+                machine.state().commits.transactions.len(),
+                copying,
+                invariants::leaked(machine.state()),
+            )
         });
         let Some((transactions, copying, left_over)) = query.await.ok() else {
             return Some("the leader does not respond".into());
@@ -265,12 +269,13 @@ impl Universe {
             let oldest = machine.oldest_waiting();
             let transactions = machine
                 .state()
+                .commits
                 .transactions
                 .iter()
                 .map(|t| (t.id, t.clone()))
                 .collect::<BTreeMap<_, _>>();
             let oldest = oldest.map(|oldest| format!("{oldest:?}"));
-            let start = format!("{:?}", machine.state().start);
+            let start = format!("{:?}", machine.state().commits.start);
             format!(
                 "oldest waiting {oldest:?}; start {start}; first held {:?}",
                 transactions.values().next()
@@ -281,6 +286,7 @@ impl Universe {
         let known = inspector.query(|machine, _| {
             machine
                 .state()
+                .commits
                 .streams
                 .iter()
                 .map(|stream| (stream.stream, stream.name.clone()))

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 /// Waits until exactly these tables have a problem of this kind.
 async fn until_reported(site: &Site, kind: &str, tables: &[&str]) {
     let is_reported = |status: &Value| {
-        let problems = status["problems"]
+        let problems = status["replication"]["troubles"]
             .as_array()
             .into_iter()
             .flatten()

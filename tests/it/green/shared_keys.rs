@@ -118,7 +118,7 @@ async fn the_last_write_is_visible_and_reported_until_the_servers_agree() {
     let problem = site.until_problem("key-overlap", TABLE).await;
     let message = problem["message"].as_str().unwrap();
     assert!(message.contains("key (0)") && message.contains("columns: n;"), "{problem:#}");
-    assert!(problem["remedy"].as_str().unwrap().contains("[[source.shared]]"), "{problem:#}");
+    assert!(problem["remedy"].as_str().unwrap().contains("[[replica.preferred]]"), "{problem:#}");
     assert!(!site.daemon.admin_command(&["verify"]).status.success());
     // A source table has row security, so the recorded versions must be protected too.
     let is_hidden =

@@ -28,7 +28,7 @@ impl OldRows {
 /// The part of the machine that a request for a copy needs.
 pub(crate) struct CopyRequests<'a> {
     pub(crate) log: &'a mut PendingLog,
-    /// See [`super::Settings::read_directly`].
+    /// See [`crate::coordinator::Settings::read_directly`].
     pub(crate) read_directly: bool,
 }
 

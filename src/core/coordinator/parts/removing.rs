@@ -42,8 +42,8 @@ impl Coordinator {
         self.remove_stream(now, stream, Hide::Permanently);
     }
 
-    /// Returns the item that makes [`super::Settings::source_column`] take effect, or `None` if the
-    /// log already has that value.
+    /// Returns the item that makes [`crate::coordinator::Settings::source_column`] take effect, or
+    /// `None` if the log already has that value.
     pub(crate) fn source_column_change(&self) -> Option<Item> {
         let wanted = self.settings.source_column;
         (wanted != self.state().parts.removals.has_source_column)

@@ -1,4 +1,4 @@
-//! Copies of tables that clients read directly ([`super::Settings::read_directly`]).
+//! Copies of tables that clients read directly ([`crate::coordinator::Settings::read_directly`]).
 //!
 //! A *part* is one stream's rows of a table. A PostgreSQL replica stores all parts in one table,
 //! and usually cannot tell which server a row came from. So a copy replaces the whole table, and

@@ -73,9 +73,9 @@ struct Decider<'a> {
     read_points: &'a mut ReadPoints,
     /// Whether commits are left to [`time_order`].
     in_time_order: bool,
-    /// See [`super::Settings::gate`].
+    /// See [`crate::coordinator::Settings::gate`].
     has_gate: bool,
-    /// See [`super::Settings::is_without_source`].
+    /// See [`crate::coordinator::Settings::is_without_source`].
     is_without_source: bool,
 }
 

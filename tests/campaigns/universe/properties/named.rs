@@ -6,7 +6,7 @@ use untorn_applier::Inspector;
 /// Returns the violation, if any.
 pub async fn violation(leader: Inspector, configured: BTreeSet<String>) -> Option<String> {
     let live = leader.query(|machine, _| {
-        let live = machine.state().streams.iter().filter(|stream| !stream.is_removed());
+        let live = machine.state().commits.streams.iter().filter(|stream| !stream.is_removed());
         live.map(|stream| stream.name.clone()).collect::<BTreeSet<_>>()
     });
     // The leader may have exited in the meantime.

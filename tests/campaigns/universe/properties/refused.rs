@@ -31,14 +31,14 @@ fn check_stopped_streams(
     transaction: TransactionId,
 ) -> Option<String> {
     let state = machine.state();
-    let tablet = state.map.tablets.iter().find(|known| known.name == tablet)?.id;
-    let branches = &state.transactions.get(transaction)?.branches;
-    state.streams.iter().find_map(|stream| {
+    let tablet = state.commits.map.tablets.iter().find(|known| known.name == tablet)?.id;
+    let branches = &state.commits.transactions.get(transaction)?.branches;
+    state.commits.streams.iter().find_map(|stream| {
         let carried = branches
             .iter()
             .any(|branch| branch.stream == stream.stream && branch.tablets.contains(&tablet));
         let stops = machine.must_stop(stream.stream);
-        let alone = state.map.tablets.len() == 1;
+        let alone = state.commits.map.tablets.len() == 1;
         match (carried, stops) {
             (true, None) => Some(format!(
                 "refused: {} keeps running although {transaction} was rejected",

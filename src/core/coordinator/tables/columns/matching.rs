@@ -119,6 +119,11 @@ impl Columns {
 
         let oldest =
             candidates.into_iter().min_by_key(|candidate| (candidate.number, !candidate.is_live));
+
+        // With another attribute number, one of the servers has had a column that no reading
+        // showed.
+        let is_guess =
+            is_guess || oldest.as_ref().is_some_and(|oldest| oldest.number != read.number);
         let id = match oldest {
             Some(Candidate { id, is_live: true, .. }) => id,
             Some(Candidate { id: dropped, .. }) => self.repeat(&dropped, &read.name),

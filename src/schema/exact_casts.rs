@@ -1,6 +1,7 @@
-//! Recognizes columns that get a wider integer type. The server rewrites their table, but no value
-//! changes, so the table needs no copy (rule "exact casts").
+//! Recognizes changes of type that keep all values, as to a wider integer. The server rewrites
+//! their table, but it needs no copy (rule "exact casts").
 
+use crate::merge::as_text;
 use crate::object::{Id, Kind, Object, Schema};
 use std::collections::BTreeSet;
 
@@ -12,6 +13,12 @@ fn is_wider(before: &Object, after: &Object) -> bool {
         (Some(old), Some(new)) => new > old,
         _ => false,
     }
+}
+
+/// Whether `text` stands in for a user's type, as it does while the sources call that type by
+/// different names. The replica converts such values through their text form.
+fn is_stand_in(text: &Object, other: &Object) -> bool {
+    text.definition == as_text(other).definition && other.definition.contains("\".\"")
 }
 
 /// Returns the columns of a table whose types differ, with their old and new definitions.
@@ -38,15 +45,18 @@ pub(crate) fn widen_together(replica: &Schema, goal: &Schema, column: &Id) -> Op
     Some(format!("ALTER TABLE {} {}", column.parent, Vec::from_iter(clauses).join(", ")))
 }
 
-/// Returns the OIDs of the replica's tables in which a migration has widened integers, and changed
-/// no other type.
-pub(crate) fn widened_tables(before: &Schema, after: &Schema) -> BTreeSet<u32> {
+/// Returns the OIDs of the replica's tables in which a migration has changed types, and kept all
+/// values.
+pub(crate) fn exactly_cast_tables(before: &Schema, after: &Schema) -> BTreeSet<u32> {
     // A column with another origin was dropped and added again, and has lost its values.
-    let is_widened = |(id, _): &(&Id, &Object)| {
-        let mut retyped = retyped(before, after, &id.name).peekable();
-        retyped.peek().is_some()
-            && retyped.all(|(_, old, new)| old.origin == new.origin && is_wider(old, new))
+    let is_exact = |old: &Object, new: &Object| {
+        old.origin == new.origin
+            && (is_wider(old, new) || is_stand_in(old, new) || is_stand_in(new, old))
     };
-    let tables = after.of_kind("", Kind::Table).filter(is_widened);
+    let has_kept_values = |(id, _): &(&Id, &Object)| {
+        let mut retyped = retyped(before, after, &id.name).peekable();
+        retyped.peek().is_some() && retyped.all(|(_, old, new)| is_exact(old, new))
+    };
+    let tables = after.of_kind("", Kind::Table).filter(has_kept_values);
     tables.filter_map(|(_, table)| table.origin.parse().ok()).collect()
 }
