@@ -139,7 +139,7 @@ async fn none_is_copied_from_a_backlog() {
     site.assert_rows("the backlog").await;
     site.assert_no_copy(before, "the backlog");
 
-    // The bindings outlive the process, and old rows need them.
+    // The mappings outlive the process, and old rows need them.
     site.daemon.kill();
     site.sources[0]
         .execute("UPDATE archive.orders SET number = -number; DELETE FROM lines WHERE n = 1")
