@@ -153,7 +153,7 @@ impl Schema {
         let range = match kinds {
             Kinds::Distinct | Kinds::Catalog => 0..10,
             Kinds::Copying => 10..14,
-            Kinds::All => 0..16,
+            Kinds::All => 0..18,
         };
         Some(match random.random_range(range) {
             0 => vec![Add(free?, of, old)],
@@ -175,6 +175,18 @@ impl Schema {
             )],
             14 if has_plain_key => vec![Change::RewriteKey],
             15 => vec![Change::VacuumFull],
+            // A name is only lent to another column, so that no reading shows it.
+            16 => vec![
+                Rename(one, free?),
+                Add(one, of, old),
+                Backfill(one, value),
+                Drop(one),
+                Rename(free?, one),
+            ],
+            17 if one != other => {
+                let write = Backfill(other, self.value(random, own_type));
+                vec![Drop(other), Rename(one, other), write, Rename(other, one)]
+            }
             _ => return None,
         })
     }

@@ -10,6 +10,8 @@ pub mod history;
 mod leader;
 mod puller;
 mod replica;
+#[cfg(test)]
+mod scripts;
 mod server;
 mod world;
 

@@ -37,26 +37,18 @@ struct World {
 /// # Errors
 /// The replica has wrong rows, is stuck, or has needed too many copies.
 pub fn run(variant: Variant, seed: u64, is_traced: bool) -> Result<Counts, String> {
-    let mut random = SmallRng::seed_from_u64(seed);
-    let tables = if variant.kinds == Kinds::Copying { 1 } else { random.random_range(1..=2) };
-    let leader = Leader::new(is_traced);
-    let mut world = World {
-        variant,
-        random,
-        leader,
-        replica: Replica::default(),
-        shards: Vec::new(),
-        schema: Schema::default(),
-        tables,
-        migrations: 0,
-    };
+    let mut world = World::new(variant, seed, is_traced);
+    let tables = world.tables;
     for deployment in 0..DEPLOYMENTS {
         let length = world.random.random_range(1..=variant.distance);
         let migrations = Vec::from_iter(
             (0..length).map(|_| world.schema.draw(&mut world.random, variant.kinds, tables)),
         );
-        let done =
-            if deployment == 0 { world.start(&migrations)? } else { vec![0; world.shards.len()] };
+        let done = if deployment == 0 {
+            world.start(None, &migrations)?
+        } else {
+            vec![0; world.shards.len()]
+        };
         world.roll(&migrations, done)?;
         if variant.has_strays {
             world.stray()?;
@@ -67,7 +59,48 @@ pub fn run(variant: Variant, seed: u64, is_traced: bool) -> Result<Counts, Strin
     world.count()
 }
 
+/// Runs the given transactions, each on one of two shards, which must end with the same columns.
+#[cfg(test)]
+pub fn run_script(
+    variant: Variant,
+    seed: u64,
+    script: &[(usize, &[Change])],
+) -> Result<Counts, String> {
+    let mut world = World::new(variant, seed, std::env::var_os("UNTORN_TRACE").is_some());
+    world.start(Some(2), &[])?;
+    for &(shard, changes) in script {
+        let name = world.schema.tables[0].name.clone();
+        world.migrate(shard, &Migration { table: 0, name, changes: changes.to_vec() });
+        for _ in 0..world.random.random_range(0..20) {
+            world.step()?;
+        }
+        if !world.has_fault(0.7) {
+            world.settle()?;
+        }
+    }
+    world.settle()?;
+    world.schema = world.shards[0].server.schema.clone();
+    world.check_rows()?;
+    world.count()
+}
+
 impl World {
+    fn new(variant: Variant, seed: u64, is_traced: bool) -> Self {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let tables = if variant.kinds == Kinds::Copying { 1 } else { random.random_range(1..=2) };
+        let leader = Leader::new(is_traced);
+        Self {
+            variant,
+            random,
+            leader,
+            replica: Replica::default(),
+            shards: Vec::new(),
+            schema: Schema::default(),
+            tables,
+            migrations: 0,
+        }
+    }
+
     fn trace(&self, line: std::fmt::Arguments<'_>) {
         if self.leader.is_traced {
             println!("{line}");
@@ -79,10 +112,15 @@ impl World {
     }
 
     /// Makes the first copies. Returns how many of the migrations each shard had run before.
-    fn start(&mut self, migrations: &[Migration]) -> Result<Vec<usize>, String> {
+    fn start(
+        &mut self,
+        shards: Option<usize>,
+        migrations: &[Migration],
+    ) -> Result<Vec<usize>, String> {
         let mut done = Vec::new();
         let has_dumps = self.has_fault(0.3);
-        for number in 0..if self.variant.has_faults { self.random.random_range(1..=4) } else { 3 } {
+        let drawn = if self.variant.has_faults { self.random.random_range(1..=4) } else { 3 };
+        for number in 0..shards.unwrap_or(drawn) {
             let dropped = if has_dumps { self.random.random_range(0..3) } else { 0 };
             let mut server =
                 Server::new(number, self.tables, dropped, self.variant.notes != Notes::None);

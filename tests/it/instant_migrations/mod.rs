@@ -5,7 +5,6 @@ mod from_notes;
 mod integers;
 mod keys;
 mod labels;
-mod lagging_names;
 mod merged;
 mod moved_rows;
 mod needs_copy;
@@ -14,6 +13,7 @@ mod readings;
 mod removed_rows;
 mod reused_names;
 mod rewrites;
+mod rolled_swaps;
 mod several_servers;
 
 use crate::follow_schema::{POLLING, Site, until_followed};

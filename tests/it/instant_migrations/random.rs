@@ -162,6 +162,7 @@ async fn every_history_ends_with_the_sources_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "another variant: tests/prove long"]
 async fn every_polled_history_ends_with_the_sources_rows() {
     for seed in 3..6 {
         run_history(seed).await;

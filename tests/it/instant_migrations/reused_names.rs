@@ -1,6 +1,6 @@
 //! A name passes from one column to another, and rows are attributed by their attribute numbers.
 
-use crate::follow_schema::{POLLING, Site, until_followed};
+use crate::follow_schema::{Site, until_followed};
 use untorn_support::schema::definitions;
 
 const TABLES: &str = "
@@ -64,25 +64,6 @@ async fn none_is_copied_from_a_backlog() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_all_servers_have_given_up_is_free() {
-    let tables = "CREATE TABLE t (id int PRIMARY KEY, a int, b int); INSERT INTO t VALUES (inet_server_port(), 1, 2)";
-    let site = Site::start(2, tables).await;
-    let before = site.copies();
-    for migration in [
-        "ALTER TABLE t DROP a; ALTER TABLE t RENAME b TO c; UPDATE t SET c = 3",
-        "ALTER TABLE t ADD a text DEFAULT 'new', ADD b int; INSERT INTO t VALUES (-inet_server_port(), 4, 'newer', 5)",
-    ] {
-        for source in &site.sources {
-            source.execute(migration).await;
-            site.daemon.until_green();
-        }
-        until_followed(&site.daemon).await;
-        site.assert_rows(migration).await;
-        site.assert_no_copy(before, migration);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_forged_missing_or_repeated_note_causes_a_copy() {
     let tables = "CREATE TABLE t (id int PRIMARY KEY, a int, b int); INSERT INTO t VALUES (1, 1, 1), (2, 2, 2)";
     let site = Site::start(1, tables).await;
@@ -123,24 +104,6 @@ async fn rows_that_arrive_before_their_commit_do_not_go_to_a_dropped_namesake() 
     migration.batch_execute("COMMIT").await.unwrap();
     until_followed(&site.daemon).await;
     site.assert_rows("added again").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_name_that_was_only_lent_misleads_no_row() {
-    let tables =
-        "CREATE TABLE t (id int PRIMARY KEY, a text, c text); INSERT INTO t VALUES (1, 'a', 'c')";
-    for options in [&[], POLLING] {
-        let site = Site::start_with(1, tables, options).await;
-        for migration in [
-            "ALTER TABLE t RENAME c TO old; ALTER TABLE t ADD c text; UPDATE t SET c = 'experiment';
-             ALTER TABLE t DROP c; ALTER TABLE t RENAME old TO c",
-            "ALTER TABLE t DROP a; ALTER TABLE t RENAME c TO a; UPDATE t SET a = 'new'; ALTER TABLE t RENAME a TO c",
-] {
-site.sources[0].execute(migration).await;
-until_followed(&site.daemon).await;
-site.assert_rows(migration).await;
-}
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -65,9 +65,14 @@ pub(super) fn attribute(
         .all(|(number, sent)| name_of(number).is_none_or(|name| name == *sent));
     let has_enough = window.has_new_names
         || numbers.iter().skip(names.len()).all(|number| name_of(number).is_none());
-    // If only the names show which columns were dropped, they must be the known ones.
-    let are_positions_known =
-        has_enough && (has_same_names || window.dropped.is_empty() || window.needs_notes());
+    // If only the names show which columns were dropped, they must be the known ones, and no note
+    // may say otherwise.
+    let is_contradicted =
+        dropped_later.iter().any(|number| gone.contains(number) && name_of(number).is_some());
+    let are_positions_known = has_enough
+        && (has_same_names && !is_contradicted
+            || window.dropped.is_empty()
+            || window.needs_notes());
 
     // Rows that precede the note of a drop also precede the reading that shows this drop.
     let precedes_reading = info.is_read || window.needs_notes() && !dropped_later.is_empty();
@@ -82,18 +87,24 @@ pub(super) fn attribute(
     }
 
     // The rows may follow a migration that no reading has shown, as in a prepared transaction.
+    let sent = names.iter().map(|name| (*name).to_owned()).collect();
     let remaining = numbers.iter().filter(|number| {
         !gone.contains(number) && name_of(number).is_some_and(|name| names.contains(&name))
     });
     if !window.has_new_names
         && names.len() < numbers.len()
         && remaining.clone().filter_map(name_of).eq(names.iter().copied())
-        && (gone.is_empty()
+        && (gone.is_empty() && window.dropped.is_empty()
             || names.len() == numbers.iter().filter(|number| !gone.contains(number)).count())
     {
-        return Some(remaining.copied().collect());
+        // Without a note, one of the missing columns may instead have taken a dropped one's name.
+        let numbers = remaining.copied().collect();
+        if gone.is_empty() {
+            history.unexplained = Some(sent);
+        }
+        return Some(numbers);
     }
-    history.unexplained = Some(names.iter().map(|name| (*name).to_owned()).collect());
+    history.unexplained = Some(sent);
     let numbers = numbers.into_iter().chain(highest.saturating_add(1)..=i16::MAX).take(names.len());
     (are_positions_known && (has_same_names || !follows_unread_drop)).then(|| numbers.collect())
 }

@@ -39,7 +39,7 @@ pub struct ColumnHistory {
     /// several.
     pub drop_notes: BTreeMap<i16, Option<DropNote>>,
     /// The names with which the stream last described the table, if no reading explains them. Its
-    /// rows were attributed on the assumption that no column has been dropped.
+    /// rows need a copy if a reading shows that a column has been dropped.
     pub unexplained: Option<Vec<String>>,
     /// The IDs under which rows have values for attribute numbers that no reading has shown.
     pub assumed: BTreeSet<(i16, ColumnId)>,

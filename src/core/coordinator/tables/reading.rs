@@ -209,6 +209,10 @@ impl Change<'_> {
         let ColumnHistory { window, unexplained, assumed, .. } = &mut self.history;
         window.has_new_names |= has_new_names;
         window.dropped.extend(dropped);
+        // A column that came and went may have stood in for another dropped one, under any name.
+        let is_unseen = |number: &i16| self.known.read.column(*number).is_none();
+        window.has_new_names |=
+            window.dropped.iter().any(is_unseen) && !window.dropped.iter().all(is_unseen);
 
         let lacks_notes = window.needs_notes()
             && !self.explained.has_notes(&table.scope)
