@@ -16,6 +16,7 @@ use super::variants::Variants;
 use findings::{Check, Findings};
 use play::{Mode, Pace};
 use serde_json::json;
+use shards::Administrator;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use untorn_report::{Options, Report};
@@ -26,16 +27,17 @@ use untorn_support::sql_file::{self, Statement};
 enum Sources {
     One(Pace),
     /// These draw their own SQL.
-    Shards,
+    Shards(Administrator),
 }
 
-const VARIANTS: [(&str, (Variant, Sources)); 6] = [
+const VARIANTS: [(&str, (Variant, Sources)); 7] = [
     ("init", (Variant::Init, Sources::One(Pace::Live))),
     ("backlog", (Variant::Init, Sources::One(Pace::Backlog))),
     ("polling", (Variant::Polling, Sources::One(Pace::Live))),
     ("lagging", (Variant::Init, Sources::One(Pace::Lagging))),
-    ("shards", (Variant::Init, Sources::Shards)),
-    ("polled-shards", (Variant::Polling, Sources::Shards)),
+    ("shards", (Variant::Init, Sources::Shards(Administrator::Superuser))),
+    ("polled-shards", (Variant::Polling, Sources::Shards(Administrator::Superuser))),
+    ("hosted-shards", (Variant::Init, Sources::Shards(Administrator::Hosted))),
 ];
 
 struct Case {
@@ -74,10 +76,12 @@ pub fn run(options: &Options) -> Report {
                 Mode { variant: installed, pace },
                 options.trace,
             )),
-            Sources::Shards if options.sql.is_some() => {
+            Sources::Shards(_) if options.sql.is_some() => {
                 usage_error(format!("{variant} does not take --sql"))
             }
-            Sources::Shards => runtime.block_on(shards::play(case.seed, installed, options.trace)),
+            Sources::Shards(administrator) => {
+                runtime.block_on(shards::play(case.seed, installed, administrator, options.trace))
+            }
         };
         let Ok(findings) = catch_unwind(AssertUnwindSafe(played)) else {
             report.failures.push((format!("{name}: could not be run to its end"), replay));

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tokio_postgres::Client;
 use untorn_shards::history::{Kinds, Migration, Schema};
 use untorn_support::daemon::Daemon;
-use untorn_support::installation::{Installation, Variant};
+use untorn_support::installation::{Variant, init_of, run_init};
 use untorn_support::postgres::Postgres;
 
 const SHARDS: usize = 3;
@@ -49,12 +49,36 @@ struct Cluster {
     trace: bool,
 }
 
-pub async fn play(seed: u64, variant: Variant, trace: bool) -> Findings {
+/// Who owns the shards' tables and event triggers, and runs the migrations.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Administrator {
+    Superuser,
+    /// A hosted service lets an ordinary role create event triggers, which then cannot sign notes.
+    /// Here, the role is a superuser only until `init` has run.
+    Hosted,
+}
+
+pub async fn play(
+    seed: u64,
+    variant: Variant,
+    administrator: Administrator,
+    trace: bool,
+) -> Findings {
     let shards = futures::future::join_all((0..SHARDS).map(start_shard)).await;
-    let Installation { mut daemon, replica, .. } = Installation::new(variant, &shards).await;
+    let replica = Postgres::start_replica().await;
+    let mut daemon = Daemon::new("");
+    let mut init = init_of(&daemon, &shards, &replica);
+    init.options = variant.init_options().expect("a variant of init");
+    init.sources = init.sources.iter().map(|url| url.replace("postgres@", "admin@")).collect();
+    assert_eq!(run_init(&daemon, init).errors, None);
+    if administrator == Administrator::Hosted {
+        for shard in &shards {
+            shard.execute("ALTER ROLE admin NOSUPERUSER").await;
+        }
+    }
     daemon.start();
     daemon.until_green();
-    let replica = replica.expect("a PostgreSQL replica");
+
     let random = SmallRng::seed_from_u64(seed);
     let mut cluster =
         Cluster { daemon, shards, replica, random, findings: Findings::default(), trace };
@@ -76,6 +100,8 @@ pub async fn play(seed: u64, variant: Variant, trace: bool) -> Findings {
     is_finished.store(true, Ordering::Relaxed);
     cluster.findings.merge(reader.await.unwrap());
     cluster.findings.rows_copied = cluster.daemon.copied_rows();
+    let has_signed_notes = cluster.daemon.log().contains("definitions=\"from the stream");
+    assert!(!has_signed_notes || administrator == Administrator::Superuser);
     if trace {
         eprintln!("{}", cluster.daemon.log());
     }
@@ -84,7 +110,11 @@ pub async fn play(seed: u64, variant: Variant, trace: bool) -> Findings {
 
 async fn start_shard(number: usize) -> Postgres {
     let shard = Postgres::start_with(&[&format!("cluster_name=shard{number}")]).await;
-    shard.execute(&format!("{SCHEMA}; SELECT setval('ids', {})", (number + 1) * 10_000_000)).await;
+    shard
+        .execute("CREATE ROLE admin LOGIN SUPERUSER; ALTER DATABASE postgres OWNER TO admin")
+        .await;
+    let first_id = (number + 1) * 10_000_000;
+    shard.execute(&format!("SET ROLE admin; {SCHEMA}; SELECT setval('ids', {first_id})")).await;
     for table in Schema::default().tables {
         let rows = "SELECT n, 0, 'l1', 'b' || n, n FROM generate_series(0, 9) n";
         shard
@@ -160,9 +190,9 @@ impl Cluster {
         if self.trace {
             eprintln!("{line}: shard {shard}: {migration}");
         }
-        if let Err(error) =
-            self.shards[shard].connect().await.batch_execute(&migration.to_string()).await
-        {
+        let session = self.shards[shard].connect().await;
+        session.batch_execute("SET SESSION AUTHORIZATION admin").await.unwrap();
+        if let Err(error) = session.batch_execute(&migration.to_string()).await {
             self.findings.add(Check::Statements, line, &format!("{migration}: {error:?}"));
         }
     }
