@@ -46,7 +46,8 @@ impl Site {
         assert_eq!(definitions(&self.replica), definitions(&self.sources[0]));
     }
 
-    /// Waits until `verify --schema` lists exactly one line for each phrase, and asserts that nothing else differs.
+    /// Waits until `verify --schema` lists exactly one line for each phrase, and asserts that
+    /// nothing else differs.
     async fn until_listed(&self, phrases: &[&str]) {
         let is_exact = || {
             let listed = listed_differences(&self.daemon)?;
@@ -397,7 +398,18 @@ async fn a_view_that_lacks_one_servers_values_is_reported() {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, price int, new_price bigint);
         INSERT INTO t VALUES (inet_server_port(), 100, 100); CREATE VIEW v AS SELECT id, new_price AS price FROM t";
     let site = Site::start_with(sources, schema).await;
+    // A renamed column has the same values on both servers, so the view stays complete.
     let swap = "ALTER TABLE t DROP price; ALTER TABLE t RENAME new_price TO price";
+    for source in &site.sources {
+        source.execute(swap).await;
+        site.daemon.until_green();
+        assert_eq!(site.replica.execute("SELECT sum(price) FROM v").await, ["200"]);
+    }
+    until_followed(&site.daemon).await;
+
+    // Here, the first server's view moves to a column that the second server lacks.
+    let swap = "ALTER TABLE t ADD cents bigint; UPDATE t SET cents = price;
+        CREATE OR REPLACE VIEW v AS SELECT id, cents AS price FROM t; ALTER TABLE t DROP price";
     site.sources[0].execute(swap).await;
     site.daemon
         .until_status("the view", |status| {
@@ -465,7 +477,8 @@ async fn a_partition_keeps_no_default_that_only_its_parent_has() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn columns_and_checks_are_inherited_or_local_as_at_the_source() {
-    // After the same statements, only the dump of version 18 shows that a child has its own NOT NULL.
+    // After the same statements, only the dump of version 18 shows that a child has its own NOT
+    // NULL.
     let not_null = if source_programs() == replica_programs() { "NOT NULL" } else { "" };
     // No plain CREATE TABLE gives a child its own column before an inherited one.
     let family = |schema| {
