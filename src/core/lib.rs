@@ -2,7 +2,8 @@
 //!
 //! **Owns** the records ([`record`]), the decisions about them ([`coordinator`]), the rules for
 //! routing, batching, visibility and local tables ([`router`], [`flow`], [`mvcc`], [`local`]),
-//! PostgreSQL's text formats ([`pg_text`]), and the [`problem`]s that the status reports.
+//! the [`timeline`] of a source's definitions, PostgreSQL's text formats ([`pg_text`]), and the
+//! [`problem`]s that the status reports.
 //!
 //! **Uses** no other crate of untorn, and no async runtime. Time and randomness are arguments, and
 //! the caller performs all I/O, so the simulator can run this code deterministically. The lints in
@@ -21,3 +22,4 @@ pub mod planted;
 pub mod problem;
 pub mod record;
 pub mod router;
+pub mod timeline;

@@ -139,7 +139,7 @@ impl PostgresSource {
         // Nothing can fail any more, so the source switches to this server and connection.
         self.server_tracker.on_opened(&identity, ServerIdentity::parse(&encoded_identity).xmin);
         let sessions = StreamSessions::new(self.target.clone(), identity.clone(), self.sql.clone());
-        self.reports.timeline().on_opened(&identity.to_string(), has_notes);
+        self.reports.reporter().on_opened(&identity.to_string(), has_notes);
         self.follow(identity);
         *self.positions() = positions.clone();
 

@@ -1,16 +1,16 @@
 //! A PostgreSQL source's published tables, as the applier asks for them.
 //!
-//! `read` queries the catalog, and adds the resulting *reading* to the timeline
-//! (`tables::timeline`). The timeline combines readings with the notes that event triggers write
-//! into the stream. The applier takes *reports* from it, and passes them to the transaction leader
-//! (rule "published tables").
+//! `read` queries the catalog, and gives the resulting *reading* to `tables::reporter`, which also
+//! gets the notes that event triggers write into the stream. The applier takes *reports* from it,
+//! and passes them to the transaction leader (rule "published tables").
 
 use super::error::fatal;
 use super::server::inspect;
 use super::source::{PostgresSource, SourceOptions};
 use super::tables::activity::Activity;
+use super::tables::note::{Reading, ReadingDetails};
 use super::tables::publication_watch::{self, Poll, PublicationError};
-use super::tables::timeline::{ReadTables, Reading};
+use super::tables::reporter::ReadTables;
 use super::tables::unpublished;
 use super::wal::EMIT_MESSAGE;
 use async_trait::async_trait;
@@ -48,7 +48,7 @@ impl PostgresSource {
             *server.lock() = identity.to_string();
             self.check_followed(identity)
         };
-        let stored = self.reports.timeline().read.clone();
+        let stored = self.reports.reporter().read.clone();
         let Poll { result, seen, after } = self
             .query_within(self.reading_timeout.current(), is_followed, async |sql| {
                 // A large catalog or a slow server may need more time. The timeout grows in
@@ -97,7 +97,7 @@ impl Publication for PostgresSource {
         self.check_prepared_creator().await?;
         // The connection's number is taken first, in case the stream is reopened during the
         // reading.
-        let connection = self.reports.timeline().connection();
+        let connection = self.reports.reporter().connection();
         let positions = Arc::clone(&self.positions());
         let has_news = positions.visibility.take_news();
         // The WAL may be flushed up to the middle of a record, which the stream cannot reach until
@@ -109,7 +109,7 @@ impl Publication for PostgresSource {
 
         let Polled { publication, server, seen, after } = self.poll_publication(has_news).await?;
         let publication_watch::Publication { tables, rules, has_notes, version } = publication;
-        self.reports.timeline().read =
+        self.reports.reporter().read =
             has_notes.then(|| ReadTables { version, tables: Arc::clone(&tables) });
 
         // The watch returns the same `Arc` while the catalog is unchanged.
@@ -127,73 +127,71 @@ impl Publication for PostgresSource {
         }
 
         self.note_flushed(flushed);
-        self.reports.timeline().add_reading(Reading {
-            tables,
-            rules,
-            server,
-            seen,
+        let reading = Reading {
+            definitions: tables,
+            snapshot: seen,
+            position: flushed,
             wal_end: after.wal_end,
-            flushed,
             has_notes,
-            began_at: now,
-            connection,
-        });
+            details: ReadingDetails { rules, began_at: now, connection },
+        };
+        self.reports.reporter().add_reading(&server, reading);
         Ok(())
     }
 
     fn take_reading(&self, is_required: bool) -> Option<Report> {
         let positions = Arc::clone(&self.positions());
-        let mut timeline = self.reports.timeline();
-        let due = timeline.take_reading(positions.reached(), is_required)?;
+        let mut reporter = self.reports.reporter();
+        let due = reporter.take_reading(positions.reached(), is_required)?;
 
         // A reading from before the current connection says nothing about its XIDs, because a crash
         // or a failover may reuse them.
         if let Some(reading) =
-            due.reading.as_ref().filter(|read| read.connection == timeline.connection())
+            due.reading.as_ref().filter(|read| read.details.connection == reporter.connection())
         {
-            positions.visibility.on_read(reading.seen.clone());
+            positions.visibility.on_read(reading.snapshot.clone());
         }
-        drop(timeline);
+        drop(reporter);
         Some(self.reports.make(due))
     }
 
     fn has_noted(&self) -> bool {
-        self.reports.timeline().has_unreported()
+        self.reports.reporter().has_unreported()
     }
 
     fn take_noted(&self) -> Option<Report> {
-        let due = self.reports.timeline().take_noted()?;
+        let due = self.reports.reporter().take_noted()?;
         Some(self.reports.make(due))
     }
 
     fn on_reported(&self) {
         self.positions().visibility.on_reported();
-        self.reports.timeline().on_reported();
+        self.reports.reporter().on_reported();
     }
 
     fn is_reported(&self, xid: u32, end: u64) -> bool {
         if self.positions().visibility.is_reported(xid) {
             return true;
         }
-        let timeline = self.reports.timeline();
-        timeline.reported().is_some() && timeline.includes(xid, end)
+        let reporter = self.reports.reporter();
+        reporter.reported().is_some() && reporter.includes(xid, end)
     }
 
     fn is_current(&self) -> bool {
-        self.reports.timeline().reported().is_some()
+        self.reports.reporter().reported().is_some()
     }
 
     fn restore(&self, records: &BTreeMap<u64, Bytes>) -> Option<Vec<PublishedTable>> {
-        let tables = self.reports.timeline().restore(records, &self.options.tables)?;
+        let tables = self.reports.reporter().restore(records, &self.options.tables)?;
         Some(tables.published())
     }
 
     fn forget(&self) {
-        self.reports.timeline().forget();
+        self.reports.reporter().forget();
     }
 
     fn distrust_notes(&self) {
-        self.reports.timeline().distrust_notes();
+        self.reports.reporter().distrust_notes();
     }
 
     fn unsaved(&self) -> Option<RecordChanges> {
@@ -213,7 +211,7 @@ impl SourceTables for PostgresSource {
 
     async fn definitions(&self) -> Result<Arc<[TableDefinition]>, SourceError> {
         // While notes keep the tables current, no query is needed.
-        let is_current = self.reports.timeline().is_current();
+        let is_current = self.reports.reporter().is_current();
         match self.reports.last_definitions() {
             Some(reported) if is_current => Ok(reported),
             _ => Ok(self.poll_publication(false).await?.publication.tables.definitions()),
@@ -245,7 +243,7 @@ impl SourceTables for PostgresSource {
     }
 
     fn was_dropped(&self, name: &str) -> bool {
-        self.reports.timeline().is_dropped(name)
+        self.reports.reporter().is_dropped(name)
     }
 
     fn restricted_problem(&self) -> Problem {

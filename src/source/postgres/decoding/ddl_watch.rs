@@ -7,7 +7,7 @@
 
 use super::drop_notes::DropNotes;
 use crate::postgres::tables::relation::Relation;
-use crate::postgres::tables::timeline::Coverage;
+use crate::postgres::tables::reporter::Coverage;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use untorn_core::coordinator::{DropNote, RewriteNote};

@@ -114,7 +114,7 @@ impl StreamDecoder {
         let xid = self.state.ddl.current.xid;
         // The transaction drops this table later on. No reader will see its rows, and the leader
         // would wait for a copy of a table that no longer exists.
-        if self.state.schema.includes(xid) && self.reports.timeline().is_dropped_by(xid, id) {
+        if self.state.schema.includes(xid) && self.reports.reporter().is_dropped_by(xid, id) {
             self.assembler.exclude(id);
             return Ok(None);
         }
@@ -157,7 +157,7 @@ impl StreamDecoder {
     /// Completes a RELATION message from the last report. Returns `None` if the report may be
     /// outdated or lacks a type, so that the catalog must be queried.
     fn complete_from_report(&mut self, message: &Relation) -> Option<(Relation, Types)> {
-        let tables = Arc::clone(self.reports.timeline().reported()?);
+        let tables = Arc::clone(self.reports.reporter().reported()?);
         let entry = tables.get(message.id).map(|table| &table.entry);
         let mut relation = message.clone();
         let ignored = relation.complete_from(entry);

@@ -2,7 +2,7 @@
 //! rows.
 //!
 //! Event triggers on the source write *notes* about each schema change into the WAL. The notes go
-//! to the publication's timeline (`tables::timeline`) in commit order. If the timeline can use
+//! to the publication's timeline (`tables::reporter`) in commit order. If the timeline can use
 //! them, no query is needed. There are two entry points: `follow_notes` updates the tables for the
 //! transaction that is arriving, and `announce_ddl` handles the transactions that have ended.
 
@@ -11,9 +11,10 @@ use crate::limits::READ_AHEAD_BYTES;
 use crate::postgres::decoding::ddl_watch::{NotedTransaction, Phase, SentTransaction};
 use crate::postgres::decoding::read_ahead::ReadAhead;
 use crate::postgres::error::SourceFailure;
-use crate::postgres::tables::note::Note;
-use crate::postgres::tables::timeline::Coverage;
+use crate::postgres::tables::note::{self, Note};
+use crate::postgres::tables::reporter::Coverage;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use untorn_api::source::{SchemaChange, SourceError};
 use untorn_pg_client::triggers::Triggers;
 use untorn_pg_client::triggers::notes::{Notes, Signer};
@@ -105,12 +106,12 @@ impl StreamDecoder {
         let is_new = self.state.schema.searched.is_none_or(|searched| searched.xid != xid);
         let is_due = (is_needed && self.state.ddl.is_committing())
             || self.state.ddl.current_notes().is_some();
-        if is_new && is_due && self.reports.timeline().is_current() {
+        if is_new && is_due && self.reports.reporter().is_current() {
             let is_included = self.add_arriving(xid).await?;
             self.state.schema.searched = Some(SearchedTransaction { xid, is_included });
         }
 
-        if self.reports.timeline().has_unreported() {
+        if self.reports.reporter().has_unreported() {
             self.catalog.tables_noted().await;
         }
         Ok(())
@@ -122,7 +123,7 @@ impl StreamDecoder {
         let Some((end, notes)) = self.read_ahead().await else { return Ok(false) };
         if notes.is_empty() {
             // A reading may have seen the transaction.
-            return Ok(self.reports.timeline().includes(xid, end));
+            return Ok(self.reports.reporter().includes(xid, end));
         }
         Ok(self.add_transaction(xid, end, &notes).await? == Coverage::Included)
     }
@@ -160,13 +161,13 @@ impl StreamDecoder {
 
     /// Parses a transaction's notes. Returns `None` unless they are genuine, and all have usable
     /// definitions.
-    fn parse_notes(&self, notes: &Notes) -> Option<Vec<Note>> {
+    fn parse_notes(&self, notes: &Notes) -> Option<Arc<[Note]>> {
         let signer = self.state.schema.signer.as_ref()?;
         if !notes.has_mark(signer) {
             return None;
         }
         let definitions = notes.definitions(signer)?;
-        definitions.iter().map(|json| Note::parse(json, &self.publication, &self.rules)).collect()
+        definitions.iter().map(|json| note::parse(json, &self.publication, &self.rules)).collect()
     }
 
     /// Adds a committed transaction to the timeline.
@@ -178,8 +179,8 @@ impl StreamDecoder {
     ) -> Result<Coverage, SourceError> {
         // Notes can be applied only to tables that are current and do not include them yet.
         let is_new = {
-            let timeline = self.reports.timeline();
-            timeline.is_current() && !timeline.includes(xid, end)
+            let reporter = self.reports.reporter();
+            reporter.is_current() && !reporter.includes(xid, end)
         };
         let parsed = if is_new { self.parse_notes(notes) } else { None };
         if let Some(parsed) = &parsed {
@@ -193,19 +194,19 @@ impl StreamDecoder {
             // The leader gets a table's new file in a report of its own, before the new types
             // (rule "exact casts").
             let widened =
-                self.reports.timeline().add_new_files(end, parsed, notes.rewrites(), &self.rules);
+                self.reports.reporter().add_new_files(end, parsed, notes.rewrites(), &self.rules);
             for table in widened {
                 self.state.schema.widened.insert(Widening { xid, table });
             }
             self.report_before(parsed).await;
         }
-        Ok(self.reports.timeline().add_transaction(xid, end, parsed.as_deref()))
+        Ok(self.reports.reporter().add_transaction(xid, end, parsed.as_ref()))
     }
 
     /// Reports the earlier changes of the tables that these notes change again. The leader can
     /// often follow two separate changes without a copy, but not both at once.
     async fn report_before(&mut self, notes: &[Note]) {
-        if self.reports.timeline().changes_unreported(notes) {
+        if self.reports.reporter().changes_unreported(notes) {
             self.catalog.tables_noted().await;
         }
     }
@@ -233,7 +234,7 @@ impl StreamDecoder {
     pub(super) async fn announce_ddl(&mut self) -> Result<(), SourceError> {
         if self.catalog.follows_schema() {
             self.add_ended().await?;
-            if self.reports.timeline().has_news() {
+            if self.reports.reporter().has_news() {
                 self.catalog.tables_noted().await;
             }
         }

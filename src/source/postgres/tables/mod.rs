@@ -6,7 +6,7 @@
 //! | `entry`, `types`, `type_parts` | their entries and types |
 //! | `relation`, `published`, `row_identity`, `described` | how the server describes them |
 //! | `publication_watch`, `note` | their descriptions from the catalog, and from the stream |
-//! | `timeline`, `reports`, `new_tables`, `column_watch` | what the leader is told, and when |
+//! | `reporter`, `reports`, `new_tables`, `column_watch` | what the leader is told, and when |
 //! | `privileges`, `hazards`, `unpublished` | what can be wrong with them |
 //! | `shards` | which are Citus shards |
 //! | `snapshot`, `writers`, `copy`, `raw_copy`, `bookmark`, `guard` | copying them |
@@ -28,13 +28,13 @@ pub mod publication_watch;
 pub mod published;
 mod raw_copy;
 pub mod relation;
+pub mod reporter;
 pub mod reports;
 mod row_identity;
 pub mod rules;
 pub mod shards;
 mod small_tables;
 pub mod snapshot;
-pub mod timeline;
 pub mod type_parts;
 mod types;
 pub mod unpublished;

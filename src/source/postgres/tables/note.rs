@@ -1,40 +1,38 @@
-//! Parses the descriptions of published tables in a source's notes.
-//!
-//! A *note* is a message that an event trigger writes into the WAL after a DDL statement. The
-//! trigger runs the same query as `publication_watch`, so the timeline can use a note in place of a
-//! reading of the catalog.
+//! How the notes of a source's event triggers change its published [`Tables`].
 
-use super::described::Described;
+use super::described::{Described, Tables};
 use super::entry::Entry;
+use super::new_tables::Rules;
 use super::rules::TableRules;
 use super::type_parts::Names;
 use serde::Deserialize;
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use untorn_core::pg_text::lsn::parse_lsn;
-use untorn_core::record::XidSnapshot;
+use untorn_core::record::HybridTime;
+use untorn_core::timeline::{self, Definitions};
 use untorn_pg_client::triggers::ENTRIES_FORMAT;
 
-/// The state, after one statement, of the objects that the statement may have changed.
-pub struct Note {
-    /// The end of the WAL before the trigger described the objects.
-    pub began: u64,
-    /// The transactions that had committed by then.
-    pub snapshot: XidSnapshot,
-    /// The OIDs of the objects that the statement may have changed.
-    pub units: Vec<u32>,
-    /// The published tables among `units`.
-    pub tables: Vec<Arc<Described>>,
-    /// The tables among `units` that exist, whether or not they are published.
-    pub existing: Vec<u32>,
+pub type Note = timeline::Note<NotedTables>;
+pub type Reading = timeline::Reading<Tables>;
+
+/// The tables among a note's units.
+pub struct NotedTables {
+    pub published: Vec<Arc<Described>>,
+    /// The OIDs of those that exist, but are not published.
+    pub unpublished: Vec<u32>,
 }
 
-/// The fields of a note's JSON that are needed here.
+/// The circumstances of a [`Reading`].
+pub struct ReadingDetails {
+    pub rules: Arc<Rules>,
+    pub began_at: HybridTime,
+    /// The number of the stream's connection before the reading began.
+    pub connection: u64,
+}
+
 #[derive(Deserialize)]
-struct Json {
-    began: String,
-    snapshot: String,
-    units: Vec<u32>,
-    published: Option<Published>,
+struct Fields {
+    published: Published,
 }
 
 #[derive(Deserialize)]
@@ -45,39 +43,78 @@ struct Published {
     existing: Vec<u32>,
 }
 
-impl Note {
-    /// Parses a note. Returns `None` if it is malformed, or has another format or publication.
-    ///
-    /// Also returns `None` if a table has a type such as `regclass`, whose values change when an
-    /// unrelated object is renamed.
-    pub fn parse(json: &[u8], publication: &str, rules: &TableRules) -> Option<Self> {
-        let Json { began, snapshot, units, published } = serde_json::from_slice(json).ok()?;
-        let Published { format, publication: noted_for, entries, existing } = published?;
+/// Parses a note. Returns `None` if it is malformed, or has another format or publication.
+///
+/// Also returns `None` if a table has a type such as `regclass`, whose values change when an
+/// unrelated object is renamed.
+pub fn parse(json: &[u8], publication: &str, rules: &TableRules) -> Option<Note> {
+    Note::parse(json, |Fields { published }| {
+        let Published { format, publication: noted_for, entries, mut existing } = published;
         if format != ENTRIES_FORMAT
             || noted_for != publication
             || entries.iter().any(Names::are_needed_by)
         {
             return None;
         }
-        let describe = |entry| Described::of_noted(entry, rules);
-        Some(Self {
-            began: parse_lsn(&began)?,
-            snapshot: XidSnapshot::parse(&snapshot)?,
-            units,
-            tables: entries.into_iter().map(describe).collect(),
-            existing,
-        })
+        existing.retain(|oid| entries.iter().all(|entry| entry.oid != *oid));
+        let published = entries.into_iter().map(|entry| Described::of_noted(entry, rules));
+        Some(NotedTables { published: published.collect(), unpublished: existing })
+    })
+}
+
+/// Returns the OIDs of all objects that these notes describe.
+pub fn units_of(notes: &[Note]) -> BTreeSet<u32> {
+    notes.iter().flat_map(|note| &note.units).copied().collect()
+}
+
+impl Definitions for Tables {
+    type Noted = NotedTables;
+    type Details = ReadingDetails;
+    /// Each transaction may cost a report and a migration, so the rest of a longer backlog is read
+    /// from the catalog at once.
+    const NOTED_MAX: usize = 1000;
+
+    fn after(self: &Arc<Self>, notes: &[Note]) -> Option<Arc<Self>> {
+        let mut tables = self.replacing([], []);
+        for Note { units, contents, .. } in notes {
+            // The server is asked why a table that exists has left the publication.
+            if contents.unpublished.iter().any(|oid| tables.get(*oid).is_some()) {
+                return None;
+            }
+            tables = tables.replacing(units.iter().copied(), contents.published.iter().cloned());
+        }
+
+        // A change of a type can alter the text of existing values. Transactions that began after
+        // the note may still have written the old text, which only a reading can account for.
+        let has_other_values = tables.newer_than(self).any(|table| {
+            self.get(table.entry.oid).is_some_and(|known| {
+                known.relation.scope.have_values_changed(&table.relation.scope)
+            })
+        });
+        (!has_other_values).then(|| self.with_units_of(&tables, &units_of(notes)))
     }
 
-    /// Whether the note says that this table exists, but is not published.
-    pub fn lacks(&self, oid: u32) -> bool {
-        self.existing.contains(&oid) && self.tables.iter().all(|table| table.entry.oid != oid)
+    fn dependencies(noted: &NotedTables) -> Vec<u32> {
+        let types = noted.published.iter().flat_map(|table| &table.entry.types);
+        types.flat_map(|types| types.ids()).collect()
     }
 
-    /// Whether a change of these objects could make the note outdated.
-    pub fn depends_on(&self, units: &[u32]) -> bool {
-        let types = self.tables.iter().flat_map(|table| &table.entry.types);
-        let mut used = self.units.iter().copied().chain(types.flat_map(|types| types.ids()));
-        used.any(|oid| units.contains(&oid))
+    fn affects_all_units(&self, _: &NotedTables) -> bool {
+        false
+    }
+
+    fn with_units_of(self: &Arc<Self>, other: &Self, units: &BTreeSet<u32>) -> Arc<Self> {
+        // Unchanged tables keep their `Arc`, by which `Tables::newer_than` skips them.
+        let changed =
+            Vec::from_iter(units.iter().copied().filter(|oid| !self.agrees_on(other, *oid)));
+        if changed.is_empty() {
+            return Arc::clone(self);
+        }
+        let described = changed.iter().filter_map(|oid| other.get(*oid)).cloned();
+        Arc::new(self.replacing(changed.iter().copied(), described))
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        self.has_same_entries(other)
     }
 }

@@ -6,7 +6,7 @@
 //! a reading takes four round trips: it finds the changed objects, finds their dependents,
 //! describes the tables, and commits.
 //!
-//! A *reading* is the result of one poll. The source passes it to the `timeline`, which decides
+//! A *reading* is the result of one poll. The source passes it to the `reporter`, which decides
 //! when the transaction leader learns of it.
 
 use super::activity::Activity;
@@ -14,8 +14,8 @@ use super::described::{Described, Tables};
 use super::hazards::Hazards;
 use super::new_tables::{Rules, read_rules};
 use super::published::{self, NameClash, PublishedRelation};
+use super::reporter::ReadTables;
 use super::rules::TableRules;
-use super::timeline::ReadTables;
 use super::{shards, type_parts};
 use crate::limits::CACHED_PLAN_OBJECTS_MAX;
 use futures::future::{try_join, try_join3};

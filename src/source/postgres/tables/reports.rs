@@ -1,5 +1,5 @@
-//! Turns a publication's timeline into reports for the transaction leader, and tells the stream
-//! what the last one contained.
+//! Turns what the `reporter` finds due into reports for the transaction leader, and tells the
+//! stream what the last one contained.
 //!
 //! A *report* lists all replicated tables. The stream compares each RELATION message with the last
 //! report, to find out whether the leader already knows the table in that form.
@@ -7,7 +7,7 @@
 use super::column_watch::ColumnWatch;
 use super::described::Tables;
 use super::new_tables::NewTables;
-use super::timeline::{Due, Saved, Timeline};
+use super::reporter::{Due, Reporter, Saved};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use untorn_api::source::publication::{RecordChanges, Report};
@@ -17,7 +17,7 @@ use untorn_core::record::OpId;
 /// The state of the published tables that a source shares with its stream.
 #[derive(Default)]
 pub struct Reports {
-    timeline: Mutex<Timeline>,
+    reporter: Mutex<Reporter>,
     pub columns: ColumnWatch,
     pub new_tables: NewTables,
     /// The tables of the last report.
@@ -27,8 +27,8 @@ pub struct Reports {
 }
 
 impl Reports {
-    pub fn timeline(&self) -> MutexGuard<'_, Timeline> {
-        self.timeline.lock()
+    pub fn reporter(&self) -> MutexGuard<'_, Reporter> {
+        self.reporter.lock()
     }
 
     pub fn last_definitions(&self) -> Option<Arc<[TableDefinition]>> {
@@ -39,7 +39,7 @@ impl Reports {
     /// Builds the report of these tables, and remembers it as the last one.
     pub fn make(&self, Due { tables, created, until, reading }: Due) -> Report {
         let before = self.last.lock().replace(Arc::clone(&tables)).unwrap_or_default();
-        let rules = reading.as_ref().map(|reading| &*reading.rules);
+        let rules = reading.as_ref().map(|reading| &*reading.details.rules);
         let new = self.new_tables.update(&tables, rules, &created);
         self.columns
             .note_published(tables.newer_than(&before).map(|table| &table.relation.relation));
@@ -54,17 +54,17 @@ impl Reports {
             tables: published,
             definitions: Some(tables.definitions()),
             until: OpId::end_of_term(until),
-            read_at: reading.map(|reading| reading.began_at),
+            read_at: reading.map(|reading| reading.details.began_at),
         }
     }
 
-    /// Returns the changes that bring the saved timeline up to date, or `None` if there are none.
+    /// Returns the changes that bring the saved tables up to date, or `None` if there are none.
     pub fn unsaved(&self) -> Option<RecordChanges> {
-        let timeline = self.timeline();
-        if !timeline.has_unsaved() {
+        let reporter = self.reporter();
+        if !reporter.has_unsaved() {
             return None;
         }
-        let (changes, saved) = timeline.unsaved();
+        let (changes, saved) = reporter.unsaved();
         *self.saving.lock() = Some(saved);
         Some(changes)
     }
@@ -73,7 +73,7 @@ impl Reports {
     pub fn on_saved(&self) {
         let saved = self.saving.lock().take();
         if let Some(saved) = saved {
-            self.timeline().on_saved(saved);
+            self.reporter().on_saved(saved);
         }
     }
 }

@@ -5,9 +5,11 @@
 //! pair `(TABLE, n)` stands for the definition that transaction `n` gave that table.
 
 use super::*;
+use crate::postgres::tables::note::{self, ReadingDetails};
 use crate::postgres::tables::rules::TableRules;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use untorn_core::record::{HybridTime, XidSnapshot};
 
 // The OIDs of two tables.
 const TABLE: u32 = 20_000;
@@ -40,7 +42,7 @@ fn note_of(began: u32, units: &[u32], existing: &[u32], entries: Vec<Value>) -> 
         "published": {"format": format, "publication": "p",
             "entries": entries, "existing": existing},
     });
-    Note::parse(json.to_string().as_bytes(), "p", &TableRules::default()).unwrap()
+    note::parse(json.to_string().as_bytes(), "p", &TableRules::default()).unwrap()
 }
 
 /// Returns the note with which a transaction alters or creates a published table.
@@ -49,94 +51,94 @@ fn alters(xid: u32, oid: u32) -> Note {
 }
 
 /// Adds a committed transaction with one note.
-fn add(timeline: &mut Timeline, xid: u32, note: Note) -> Coverage {
-    timeline.add_transaction(xid, u64::from(10 * xid), Some(&[note]))
+fn add(reporter: &mut Reporter, xid: u32, note: Note) -> Coverage {
+    reporter.add_transaction(xid, u64::from(10 * xid), Some(&Arc::from([note])))
 }
 
 /// Adds a reading that has seen the transactions up to `last`.
-fn read(timeline: &mut Timeline, last: u32, tables: &[(u32, u32)]) {
+fn read(reporter: &mut Reporter, last: u32, tables: &[(u32, u32)]) {
     let entries = tables.iter().map(|(oid, altered)| entry(*oid, *altered)).collect();
-    timeline.add_reading(Reading {
-        tables: Arc::new(Tables::default().replacing([], note_of(last, &[], &[], entries).tables)),
-        rules: Arc::default(),
-        server: "a".into(),
-        seen: XidSnapshot { xmin: last + 1, xmax: last + 1, running: Vec::new() },
+    let described = note_of(last, &[], &[], entries).contents.published;
+    let began_at = HybridTime::from_micros(last.into());
+    let reading = Reading {
+        definitions: Arc::new(Tables::default().replacing([], described)),
+        snapshot: XidSnapshot { xmin: last + 1, xmax: last + 1, running: Vec::new() },
         wal_end: u64::from(10 * last),
-        flushed: u64::from(10 * last),
+        position: u64::from(10 * last),
         has_notes: true,
-        began_at: HybridTime::from_micros(last.into()),
-        connection: 0,
-    });
+        details: ReadingDetails { rules: Arc::default(), began_at, connection: 0 },
+    };
+    reporter.add_reading("a", reading);
 }
 
 /// Reports what `take` finds due. Returns each table's OID and the transaction that last altered
 /// it, or `None` if nothing is due.
 fn report(
-    timeline: &mut Timeline,
-    take: impl FnOnce(&mut Timeline) -> Option<Due>,
+    reporter: &mut Reporter,
+    take: impl FnOnce(&mut Reporter) -> Option<Due>,
 ) -> Option<Vec<(u32, u32)>> {
-    let due = take(timeline)?;
-    timeline.on_reported();
+    let due = take(reporter)?;
+    reporter.on_reported();
     let tables =
         due.tables.iter().map(|table| (table.entry.oid, table.relation.scope.columns_version));
     Some(tables.map(|(oid, altered)| (oid, altered.unwrap() as u32)).collect())
 }
 
-/// Returns a timeline that has reported `TABLE` as of transaction 5.
-fn started() -> Timeline {
-    let mut timeline = Timeline::default();
-    assert!(timeline.restore(&BTreeMap::new(), &TableRules::default()).is_none());
-    read(&mut timeline, 5, &[(TABLE, 5)]);
+/// Returns a reporter that has reported `TABLE` as of transaction 5.
+fn started() -> Reporter {
+    let mut reporter = Reporter::default();
+    assert!(reporter.restore(&BTreeMap::new(), &TableRules::default()).is_none());
+    read(&mut reporter, 5, &[(TABLE, 5)]);
     assert_eq!(
-        report(&mut timeline, |timeline| timeline.take_reading(0, NOT_REQUIRED)),
+        report(&mut reporter, |reporter| reporter.take_reading(0, NOT_REQUIRED)),
         Some(vec![(TABLE, 5)])
     );
-    timeline
+    reporter
 }
 
 #[test]
 fn a_reading_waits_until_the_stream_has_passed_it() {
-    let mut timeline = started();
+    let mut reporter = started();
 
     // The reading is at position 70, but the stream only at 50.
-    read(&mut timeline, 7, &[(TABLE, 7)]);
-    assert!(timeline.take_reading(50, NOT_REQUIRED).is_none());
+    read(&mut reporter, 7, &[(TABLE, 7)]);
+    assert!(reporter.take_reading(50, NOT_REQUIRED).is_none());
 
     // Meanwhile, the notes report each migration separately.
     for xid in [6, 7, 8] {
-        assert_eq!(add(&mut timeline, xid, alters(xid, TABLE)), Coverage::Included);
-        assert_eq!(report(&mut timeline, Timeline::take_noted), Some(vec![(TABLE, xid)]));
+        assert_eq!(add(&mut reporter, xid, alters(xid, TABLE)), Coverage::Included);
+        assert_eq!(report(&mut reporter, Reporter::take_noted), Some(vec![(TABLE, xid)]));
     }
 
     // The stream still lags, and the older reading must not undo the note after it.
-    read(&mut timeline, 9, &[(TABLE, 9)]);
+    read(&mut reporter, 9, &[(TABLE, 9)]);
     assert_eq!(
-        report(&mut timeline, |timeline| timeline.take_reading(80, NOT_REQUIRED)),
+        report(&mut reporter, |reporter| reporter.take_reading(80, NOT_REQUIRED)),
         Some(vec![(TABLE, 8)])
     );
 
     // No note has announced the last change.
     assert_eq!(
-        report(&mut timeline, |timeline| timeline.take_reading(90, NOT_REQUIRED)),
+        report(&mut reporter, |reporter| reporter.take_reading(90, NOT_REQUIRED)),
         Some(vec![(TABLE, 9)])
     );
 }
 
 #[test]
 fn a_transaction_without_notes_needs_a_reading_that_has_seen_it() {
-    let mut timeline = started();
-    assert_eq!(timeline.add_transaction(7, 70, None), Coverage::Unknown);
+    let mut reporter = started();
+    assert_eq!(reporter.add_transaction(7, 70, None), Coverage::Unknown);
 
     // This reading is too old to show what transaction 7 has changed.
-    read(&mut timeline, 6, &[(TABLE, 5)]);
-    report(&mut timeline, |timeline| timeline.take_reading(50, NOT_REQUIRED)).unwrap();
-    assert!(!timeline.is_current());
+    read(&mut reporter, 6, &[(TABLE, 5)]);
+    report(&mut reporter, |reporter| reporter.take_reading(50, NOT_REQUIRED)).unwrap();
+    assert!(!reporter.is_current());
 
     // This one has seen it, and is used although it is ahead of the stream.
-    read(&mut timeline, 9, &[(TABLE, 9)]);
-    report(&mut timeline, |timeline| timeline.take_reading(70, NOT_REQUIRED)).unwrap();
-    assert_eq!(add(&mut timeline, 8, alters(8, TABLE)), Coverage::Included);
-    assert!(timeline.take_noted().is_none(), "the reading is newer than the note");
+    read(&mut reporter, 9, &[(TABLE, 9)]);
+    report(&mut reporter, |reporter| reporter.take_reading(70, NOT_REQUIRED)).unwrap();
+    assert_eq!(add(&mut reporter, 8, alters(8, TABLE)), Coverage::Included);
+    assert!(reporter.take_noted().is_none(), "the reading is newer than the note");
 }
 
 #[test]
@@ -153,53 +155,53 @@ fn a_note_that_may_be_outdated_or_incomplete_is_not_used() {
     ];
 
     for (case, note) in cases {
-        let mut timeline = started();
-        add(&mut timeline, 6, alters(6, TABLE));
-        assert_eq!(add(&mut timeline, 7, note), Coverage::Unknown, "{case}");
+        let mut reporter = started();
+        add(&mut reporter, 6, alters(6, TABLE));
+        assert_eq!(add(&mut reporter, 7, note), Coverage::Unknown, "{case}");
     }
 
     // A concurrent transaction does no harm if it changed another table.
-    let mut timeline = started();
-    add(&mut timeline, 6, alters(6, TABLE));
+    let mut reporter = started();
+    add(&mut reporter, 6, alters(6, TABLE));
     let unrelated = note_of(6, &[OTHER], &[OTHER], vec![entry(OTHER, 7)]);
-    assert_eq!(add(&mut timeline, 7, unrelated), Coverage::Included);
+    assert_eq!(add(&mut reporter, 7, unrelated), Coverage::Included);
 }
 
 #[test]
 fn notes_create_and_drop_tables() {
-    let mut timeline = started();
+    let mut reporter = started();
 
     // Transaction 6 creates `OTHER`, which is then the only table with an unreported change.
-    add(&mut timeline, 6, alters(6, OTHER));
+    add(&mut reporter, 6, alters(6, OTHER));
     assert!(
-        timeline.changes_unreported(&[alters(7, OTHER)])
-            && !timeline.changes_unreported(&[alters(7, TABLE)])
+        reporter.changes_unreported(&[alters(7, OTHER)])
+            && !reporter.changes_unreported(&[alters(7, TABLE)])
     );
 
     // Transaction 7 drops `TABLE`. One report covers both transactions.
-    add(&mut timeline, 7, note_of(7, &[TABLE], &[], Vec::new()));
-    let Due { created, until, .. } = timeline.take_noted().unwrap();
+    add(&mut reporter, 7, note_of(7, &[TABLE], &[], Vec::new()));
+    let Due { created, until, .. } = reporter.take_noted().unwrap();
     assert_eq!((created, until), ([OTHER].into(), 70));
-    assert!(timeline.is_dropped(&format!("public.t{TABLE}")));
+    assert!(reporter.is_dropped(&format!("public.t{TABLE}")));
 }
 
 #[test]
 fn a_table_that_was_filled_before_it_was_published_is_not_new() {
-    let mut timeline = started();
+    let mut reporter = started();
 
     // The first note shows the table as unpublished, so the stream may lack its first rows.
     let notes = [note_of(6, &[OTHER], &[OTHER], Vec::new()), alters(6, OTHER)];
-    assert_eq!(timeline.add_transaction(6, 60, Some(&notes)), Coverage::Included);
-    assert!(timeline.take_noted().unwrap().created.is_empty());
+    assert_eq!(reporter.add_transaction(6, 60, Some(&Arc::from(notes))), Coverage::Included);
+    assert!(reporter.take_noted().unwrap().created.is_empty());
 }
 
 #[test]
 fn saved_tables_are_restored_unless_they_were_outdated() {
     let mut records = BTreeMap::new();
-    // Saves the changes. Returns their number, and the timeline that a new process would restore.
-    let mut save = |timeline: &mut Timeline| {
-        assert!(timeline.has_unsaved());
-        let (changes, saved) = timeline.unsaved();
+    // Saves the changes. Returns their number, and the reporter that a new process would restore.
+    let mut save = |reporter: &mut Reporter| {
+        assert!(reporter.has_unsaved());
+        let (changes, saved) = reporter.unsaved();
         let count = changes.len();
         for (key, record) in changes {
             match record {
@@ -207,21 +209,21 @@ fn saved_tables_are_restored_unless_they_were_outdated() {
                 None => records.remove(&key),
             };
         }
-        timeline.on_saved(saved);
+        reporter.on_saved(saved);
 
-        let mut restored = Timeline::default();
+        let mut restored = Reporter::default();
         restored.restore(&records, &TableRules::default());
         (count, restored)
     };
 
-    let mut timeline = started();
-    save(&mut timeline);
-    add(&mut timeline, 6, alters(6, OTHER));
-    let (count, mut restored) = save(&mut timeline);
+    let mut reporter = started();
+    save(&mut reporter);
+    add(&mut reporter, 6, alters(6, OTHER));
+    let (count, mut restored) = save(&mut reporter);
     assert_eq!(count, 2, "the header, and the table that has changed");
 
     // A new process has both tables, and recognizes the transaction if it is sent again.
-    assert_eq!(report(&mut restored, Timeline::take_noted), Some(vec![(TABLE, 5), (OTHER, 6)]));
+    assert_eq!(report(&mut restored, Reporter::take_noted), Some(vec![(TABLE, 5), (OTHER, 6)]));
     assert_eq!(add(&mut restored, 6, alters(6, OTHER)), Coverage::Included);
     assert!(restored.take_noted().is_none(), "the transaction is repeated");
 
@@ -231,6 +233,6 @@ fn saved_tables_are_restored_unless_they_were_outdated() {
     assert!(!restored.is_current());
 
     // A transaction without notes makes the saved tables outdated.
-    timeline.add_transaction(7, 70, None);
-    assert!(!save(&mut timeline).1.is_current());
+    reporter.add_transaction(7, 70, None);
+    assert!(!save(&mut reporter).1.is_current());
 }

@@ -4,7 +4,7 @@
 //! a rewrite may have changed its values. If the notes prove that it has not, the new file is
 //! reported first, by itself (rule "exact casts").
 
-use super::{Known, Timeline};
+use super::Reporter;
 use crate::postgres::tables::described::Described;
 use crate::postgres::tables::entry::Entry;
 use crate::postgres::tables::note::Note;
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_core::coordinator::RewriteNote;
 
-impl Timeline {
+impl Reporter {
     /// Applies only the harmless file changes in a transaction's notes. The caller adds the
     /// transaction itself afterward.
     ///
@@ -28,20 +28,20 @@ impl Timeline {
         rules: &TableRules,
     ) -> Vec<u32> {
         let Some(known) = self.current() else { return Vec::new() };
-        if !notes.iter().all(|note| known.place.accepts(note)) {
+        if !self.timeline.accepts(notes) {
             return Vec::new();
         }
 
         // Collect each table's entries, in the order of the statements.
         let mut noted: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
-        for table in notes.iter().flat_map(|note| &note.tables) {
+        for table in notes.iter().flat_map(|note| &note.contents.published) {
             noted.entry(table.entry.oid).or_default().push(&table.entry);
         }
 
         let mut moved = Vec::new();
         for (oid, entries) in &noted {
             let Some(last) = entries.last() else { continue };
-            let Some(table) = known.tables.get(*oid) else { continue };
+            let Some(table) = known.get(*oid) else { continue };
             let before = &table.entry;
             if !before.has_file_of(last) && keeps_values(before, entries, rewrites) {
                 moved.push(Described::of_noted(before.with_file_of(last), rules));
@@ -49,9 +49,8 @@ impl Timeline {
         }
 
         if !moved.is_empty() {
-            let place = known.place.clone();
-            let tables = Arc::new(known.tables.replacing([], moved.iter().cloned()));
-            self.known = Some(Known { tables, place });
+            let tables = Arc::new(known.replacing([], moved.iter().cloned()));
+            self.timeline.amend(tables);
             self.add_unreported(end).changed.extend(moved.iter().map(|table| table.entry.oid));
         }
         let oids = moved.iter().map(|table| table.entry.oid);

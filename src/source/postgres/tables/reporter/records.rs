@@ -1,10 +1,10 @@
-//! Saves and restores a timeline, so that a new process knows the tables at its checkpoint. There
-//! is one record for each table, and a header with the place in the server's history.
+//! Saves and restores the tables, so that a new process knows them as of its checkpoint. There is
+//! one record for each table, and a header with the place in the server's history.
 //!
 //! The records are saved after the transaction leader has acted on the tables, so a crash may leave
 //! older ones. Whoever restores them must therefore compare the tables with the transaction log.
 
-use super::{Known, Place, Timeline};
+use super::Reporter;
 use crate::postgres::tables::described::{Described, Tables};
 use crate::postgres::tables::entry::Entry;
 use crate::postgres::tables::rules::TableRules;
@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::source::publication::RecordChanges;
+use untorn_core::timeline::Place;
 use untorn_pg_client::triggers::ENTRIES_FORMAT;
 
 /// The key of the [`Header`]. The others are the tables' OIDs.
@@ -23,6 +24,7 @@ const HEADER: u64 = u64::MAX;
 struct Header {
     /// The format of the entries, which may differ between versions of untorn.
     format: String,
+    server: String,
     place: Place,
     /// See [`ReadTables::version`]. `None` unless a reading has shown the same tables.
     #[serde(default)]
@@ -40,8 +42,8 @@ pub struct ReadTables {
 /// What has been saved, so that the next save writes only the differences.
 #[derive(Clone, Default)]
 pub struct Saved {
-    /// See [`Timeline::changes`].
-    changes: u64,
+    /// See [`Reporter::changes`]. It is `None` if no header is saved.
+    changes: Option<u64>,
     tables: Arc<Tables>,
     /// The keys of records that could not be used.
     others: BTreeSet<u64>,
@@ -74,11 +76,11 @@ impl Saved {
     }
 }
 
-/// Returns the tables in these records, and their [`ReadTables::version`] if they have one. Returns
-/// `None` if the header is missing, the format is another one, or any record is unreadable.
-fn parse(records: &BTreeMap<u64, Bytes>, rules: &TableRules) -> Option<(Known, Option<String>)> {
-    let Header { format, place, version } = serde_json::from_slice(records.get(&HEADER)?).ok()?;
-    if format != ENTRIES_FORMAT {
+/// Returns the contents of these records, or `None` if the header is missing, the format is another
+/// one, or any record is unreadable.
+fn parse(records: &BTreeMap<u64, Bytes>, rules: &TableRules) -> Option<(Header, Arc<Tables>)> {
+    let header: Header = serde_json::from_slice(records.get(&HEADER)?).ok()?;
+    if header.format != ENTRIES_FORMAT {
         return None;
     }
 
@@ -88,15 +90,15 @@ fn parse(records: &BTreeMap<u64, Bytes>, rules: &TableRules) -> Option<(Known, O
         described.push(Described::of_noted(entry, rules));
     }
     let tables = Arc::new(Tables::default().replacing([], described));
-    Some((Known { tables, place }, version))
+    Some((header, tables))
 }
 
 fn to_record(value: &impl Serialize) -> Option<Bytes> {
     serde_json::to_vec(value).ok().map(Bytes::from)
 }
 
-impl Timeline {
-    /// Makes the timeline use notes from now on, starting with the tables in these records. Returns
+impl Reporter {
+    /// Makes the reporter use notes from now on, starting with the tables in these records. Returns
     /// those tables, or `None` if the records are unusable.
     pub fn restore(
         &mut self,
@@ -108,15 +110,14 @@ impl Timeline {
 
         // If the records are unusable, the next save needs their keys to delete them.
         self.saved = Saved { others: records.keys().copied().collect(), ..Saved::default() };
-        let (known, version) = parse(records, rules)?;
-
-        let tables = Arc::clone(&known.tables);
-        self.add_unreported(known.place.position);
-        self.known = Some(known);
+        let (Header { server, place, version, .. }, tables) = parse(records, rules)?;
+        self.follow_server(&server);
+        self.add_unreported(place.end);
+        self.timeline.restore(Some(Arc::clone(&tables)), place);
         self.read =
             version.clone().map(|version| ReadTables { version, tables: Arc::clone(&tables) });
         self.saved = Saved {
-            changes: self.changes,
+            changes: Some(self.changes),
             tables: Arc::clone(&tables),
             others: BTreeSet::new(),
             version,
@@ -126,24 +127,24 @@ impl Timeline {
 
     /// Whether the saved records are outdated.
     pub fn has_unsaved(&self) -> bool {
-        self.follows_notes
-            && (self.saved.changes != self.changes || self.saved.version != self.version())
+        self.saved.changes != self.is_current().then_some(self.changes)
+            || self.saved.version != self.version()
     }
 
     /// Returns the version of the catalog that has the current tables, if a reading has shown one.
     fn version(&self) -> Option<String> {
         let read = self.read.as_ref()?;
-        self.current()?.tables.has_same_entries(&read.tables).then(|| read.version.clone())
+        self.current()?.has_same_entries(&read.tables).then(|| read.version.clone())
     }
 
     /// Returns how the records must change, and what to pass to [`Self::on_saved`] afterward.
     pub fn unsaved(&self) -> (RecordChanges, Saved) {
         // Tables that are not current must not be restored. Deleting the header is enough for that,
         // and most of the other records will be needed again.
-        let Some(Known { tables, place }) = self.current() else {
+        let Some(tables) = self.current() else {
             return (
                 vec![(HEADER, None)],
-                Saved { changes: self.changes, version: None, ..self.saved.clone() },
+                Saved { changes: None, version: None, ..self.saved.clone() },
             );
         };
 
@@ -151,12 +152,13 @@ impl Timeline {
         let version = self.version();
         let header = Header {
             format: ENTRIES_FORMAT.to_owned(),
-            place: place.clone(),
+            server: self.server.clone(),
+            place: self.timeline.place(),
             version: version.clone(),
         };
         changes.push((HEADER, to_record(&header)));
         let saved = Saved {
-            changes: self.changes,
+            changes: Some(self.changes),
             tables: Arc::clone(tables),
             others: BTreeSet::new(),
             version,
