@@ -101,3 +101,11 @@ pub fn key_condition(columns: &[String], keys: &[Key]) -> String {
         format!("({}) IN ({})", columns.join(", "), rows.join(", "))
     }
 }
+
+/// Quotes the name that a table has in the transaction log, and qualifies it with its schema.
+#[must_use]
+pub fn quote_table(name: &str) -> String {
+    let (schema, table) =
+        untorn_core::record::split_table_name(name).unwrap_or_else(|| ("public".into(), name));
+    format!("{}.{}", quote(&schema), quote(table))
+}

@@ -10,8 +10,8 @@ use crate::apply::{Applier, FailureHandler, HeldApplier, InitialApplier, Release
 use crate::checks::SchemaCheck;
 use crate::copies::direct::{DirectCopier, Loader, LostCopyCheck};
 use crate::copies::first_cut::CutWriter;
+use crate::copies::reconcile::Reconciler;
 use crate::copies::swap_in::CopyInstaller;
-use crate::copies::upsert::UpsertWriter;
 use crate::copies::{AheadCopies, CopyWriter, ReplacementPublisher};
 use crate::follow::{
     AccessGuard, Alterations, CatchUp, CopyMigrations, Follower, KeyChanges, Migrator,
@@ -67,12 +67,17 @@ impl PostgresReplica {
         let loader = Arc::new(Loader::new(&shared.servers));
         let lost_copies = Arc::new(LostCopyCheck::new(&shared, &loader));
         let copy_writer = Arc::new(CopyWriter::new(&shared, &loader));
-        let upserts = Arc::new(UpsertWriter::new(&shared, &copy_writer));
+        let reconciler = Arc::new(Reconciler::new(&shared, &copy_writer));
         let installer =
-            Arc::new(CopyInstaller::new(&shared, &copy_migrations, &copy_writer, &upserts));
+            Arc::new(CopyInstaller::new(&shared, &copy_migrations, &copy_writer, &reconciler));
         let ahead = AheadCopies::new(&shared, &installer);
-        let cut_writer =
-            Arc::new(CutWriter::new(&shared, &alterations, &copy_migrations, &copy_writer));
+        let cut_writer = Arc::new(CutWriter::new(
+            &shared,
+            &alterations,
+            &copy_migrations,
+            &copy_writer,
+            &reconciler,
+        ));
         let replacements = ReplacementPublisher::new(&shared, &loader, &copy_writer, &cut_writer);
         let direct = DirectCopier::new(
             &shared,
@@ -91,19 +96,12 @@ impl PostgresReplica {
             &alterations,
             &copy_migrations,
             key_changes,
-            &upserts,
+            &reconciler,
             ahead,
             &groups,
         );
-        let held = HeldApplier::new(
-            &shared,
-            &connection,
-            &cleaner,
-            &migrator,
-            &lost_copies,
-            &failures,
-            release,
-        );
+        let held =
+            HeldApplier::new(&shared, &connection, &cleaner, &lost_copies, &failures, release);
         let initial = InitialApplier::new(
             &shared,
             &connection,

@@ -18,6 +18,7 @@ use crate::shared::Shared;
 use crate::state::incomplete::IncompleteTables;
 use crate::state::table_parts::TableParts;
 use crate::state::tables::ReplicaTables;
+use crate::tables::cache::Version;
 use crate::tables::info::TableCache;
 use crate::tables::policy::LookupPolicy;
 use std::ops::Range;
@@ -33,6 +34,8 @@ pub(crate) struct PreparedRun {
     pub(crate) next: Cursor,
     /// The state to pass on when the next run of the same group is prepared.
     pub(crate) writers: KeyWriters,
+    /// The version of the table information from which it was prepared.
+    pub(crate) version: Version,
 }
 
 /// The result of preparing a run.
@@ -120,6 +123,7 @@ impl RunReader {
         writers: KeyWriters,
         only: Option<Range<usize>>,
     ) -> Result<Preparation, TabletError> {
+        let version = self.tables.version();
         let cache = self.tables.cache();
         // A row that is executed individually takes much more memory than its stored size.
         let max_bytes = if cache.values().any(|info| info.is_order_sensitive) {
@@ -146,7 +150,9 @@ impl RunReader {
         let (built, next) =
             self.staging.read_versioned(Arc::clone(work), at, end, max_bytes, build_run).await?;
         Ok(match built {
-            Ok((changes, writers)) => Preparation::Ready(PreparedRun { changes, next, writers }),
+            Ok((changes, writers)) => {
+                Preparation::Ready(PreparedRun { changes, next, writers, version })
+            }
             Err(unknown) => Preparation::UnknownTables(unknown),
         })
     }
@@ -166,7 +172,7 @@ impl RunReader {
                 Preparation::Ready(run) => return Ok(run),
                 Preparation::UnknownTables(tables) => {
                     let policy = LookupPolicy::for_changes(self.options.missing);
-                    self.tables.look_up(session, &tables, policy).await?
+                    self.tables.look_up(session, &tables, policy).await?;
                 }
             }
         }

@@ -102,6 +102,14 @@ impl Catalog {
         self.update(Some(&[oid]), objects.map(|(id, object)| (oid, id, object)));
     }
 
+    /// Replaces a unit with that of `other`, or removes it if `other` lacks it.
+    pub(crate) fn take_unit_of(&mut self, other: &Self, oid: u32) {
+        match other.units.get(&oid) {
+            Some(unit) => self.units.insert(oid, Arc::clone(unit)),
+            None => self.units.remove(&oid),
+        };
+    }
+
     pub(crate) fn units(&self) -> impl Iterator<Item = (u32, &Unit)> {
         self.units.iter().map(|(oid, unit)| (*oid, &**unit))
     }

@@ -5,7 +5,7 @@
 //! names arrive quoted.
 
 use crate::extensions::Change;
-use crate::ledger::PROVISIONAL_PREFIX;
+use crate::ledger::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX};
 use crate::merge::{is_string, stores};
 use crate::object::{ENUM, Id, Kind, Object, Schema, UNNAMED};
 use crate::tokens::{split_name, tokens};
@@ -126,25 +126,92 @@ pub(crate) fn in_place(id: &Id, statement: &str) -> String {
     format!("DO {}", literal(&block))
 }
 
-/// Returns the statements that rename a column, or a table that has the definition `known`.
-pub(crate) fn rename_sql(old: &Id, known: &Object, new: &Id, wanted: &Object) -> String {
+/// Returns the statements that rename one of the replica's columns or tables.
+pub(crate) fn rename_sql(old: &Id, new: &Id, replica: &Schema) -> String {
     if old.kind == Kind::Column {
-        return format!("ALTER TABLE {} RENAME {} TO {}", old.parent, old.name, new.name);
+        return rename_column_sql(&old.parent, &old.name, &new.name);
     }
-    let schema = wanted.namespace();
-    let name = wanted.relation_name();
+    let rename = rename_table_sql(&old.name, &new.name);
+    match split_name(&new.name) {
+        Some((schema, _)) if !replica.has(&Id::new("", Kind::Schema, schema)) => {
+            format!("{}; {rename}", create_schema_sql(schema))
+        }
+        _ => rename,
+    }
+}
 
-    // One `ALTER TABLE` cannot change both the schema and the name.
-    let mut sql = String::new();
-    if known.namespace() != schema {
-        sql += &format!("CREATE SCHEMA IF NOT EXISTS {schema}; ");
-        sql += &format!("ALTER TABLE {} SET SCHEMA {schema};", old.name);
-    }
+/// Even if the schema exists, this statement requires the privilege to create one.
+pub(crate) fn create_schema_sql(schema: &str) -> String {
+    format!("CREATE SCHEMA IF NOT EXISTS {schema}")
+}
 
-    if known.relation_name() != name {
-        sql += &format!("ALTER TABLE {schema}.{} RENAME TO {name}", known.relation_name());
+pub(crate) fn rename_schema_sql(from: &str, to: &str) -> String {
+    format!("ALTER SCHEMA {from} RENAME TO {to}")
+}
+
+/// Returns the statements that rename a table, and move it to another existing schema if necessary.
+pub(crate) fn rename_table_sql(from: &str, to: &str) -> String {
+    let (old_schema, _) = split_name(from).unwrap_or_default();
+    let (schema, name) = split_name(to).unwrap_or_default();
+    if schema == old_schema {
+        return format!("ALTER TABLE {from} RENAME TO {name}");
     }
-    sql
+    // The old name may be taken in the new schema, and the new name in the old schema.
+    let moved = format!("{PROVISIONAL_PREFIX}moved");
+    format!(
+        "ALTER TABLE {from} RENAME TO {moved}; ALTER TABLE {old_schema}.{moved} SET SCHEMA {schema};
+         ALTER TABLE {schema}.{moved} RENAME TO {name}"
+    )
+}
+
+pub(crate) fn rename_column_sql(table: &str, from: &str, to: &str) -> String {
+    format!("ALTER TABLE {table} RENAME {from} TO {to}")
+}
+
+/// Returns the statements that add a provisional column, with `value` in the existing rows.
+///
+/// PostgreSQL stores a constant default for the existing rows in its catalog, so the table is not
+/// rewritten, and the default can be dropped at once. The source's current default arrives with a
+/// later migration.
+pub(crate) fn add_filled_column_sql(
+    table: &str,
+    column: &str,
+    sql_type: &str,
+    value: Option<&str>,
+) -> String {
+    let default = match value {
+        Some(value) => {
+            format!("{}; ALTER TABLE {table} ALTER {column} DROP DEFAULT", literal(value))
+        }
+        // An explicit NULL overrides a domain's default. It also applies to older rows that lack
+        // the column and have yet to be inserted.
+        None => "NULL".to_owned(),
+    };
+    format!(
+        "ALTER TABLE {table} ADD {column} {sql_type} DEFAULT {default};
+         COMMENT ON COLUMN {table}.{column} IS '{PROVISIONAL_COMMENT}'"
+    )
+}
+
+/// Returns the statement that renames an enum's label, unless that is done. It fails if one of
+/// these unquoted columns of `table` does not have the enum in its type.
+pub(crate) fn rename_label_sql(
+    type_name: &str,
+    (from, to): (&str, &str),
+    table: &str,
+    columns: &[&str],
+) -> String {
+    let [from, to] = [from, to].map(literal);
+    let block = format!(
+        include_str!("rename_label.sql"),
+        type_name = literal(type_name),
+        table = literal(table),
+        columns = Vec::from_iter(columns.iter().map(|name| literal(name))).join(", "),
+        statement = literal(&format!("ALTER TYPE {type_name} RENAME VALUE {from} TO {to}")),
+        from = from,
+        to = to,
+    );
+    format!("DO {}", literal(&block))
 }
 
 /// Returns the statement that frees the name of a type or a view, and keeps what depends on it.

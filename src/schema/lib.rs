@@ -7,7 +7,7 @@
 //! which [`Stage`] they are.
 //!
 //! 1. `describe` keeps a [`Catalog`] of each server, and reads only the objects that have changed.
-//!    A `timeline` adds the `note`s of the stream, and so has the catalog at the stream's position.
+//!    A [`SourceSchema`] adds the notes, and so has the catalog at the stream's position.
 //! 2. `scope` selects the objects that may differ at the replica. The other steps see only those.
 //! 3. `names` gives the sources' objects the replica's names, and `merge` combines them.
 //! 4. `goal` chooses how much of that the replica may have now. A catalog is read later than the
@@ -16,9 +16,10 @@
 //! 6. `access` takes away what a role could do beyond the sources' rules. [`roles`] follow on their
 //!    own.
 //!
-//! `timeline`, `scope`, `merge`, `goal` and `steps` are pure. The `ledger` records which of the
-//! replica's objects came from a source. `first_build` takes the same steps for `untorn init`, and
-//! an `outline` for a table that only a stream describes. [`failover`] covers what differs on
+//! `source_schema`, `scope`, `merge`, `goal` and `steps` are pure. The `ledger` records which of
+//! the replica's objects came from a source. `first_build` takes the same steps for `untorn init`,
+//! and an `outline` for a table that only a stream describes. [`alterations`] makes the changes
+//! that the transaction leader has chosen instead of a copy. [`failover`] covers what differs on
 //! purpose between a primary and a replica.
 
 mod access;
@@ -42,20 +43,20 @@ mod merge;
 mod migrate;
 mod moved_rows;
 mod names;
-mod note;
+
+pub mod alterations;
 mod object;
 mod older_rows;
 mod order;
 mod outline;
 mod partitions;
 mod renames;
-mod renaming;
 pub mod roles;
 mod scope;
 mod selection;
+mod source_schema;
 mod steps;
 mod swap;
-mod timeline;
 mod tokens;
 mod watch;
 
@@ -67,18 +68,17 @@ pub use differences::{Comparison, Difference, compare_changed, differences};
 pub use first_build::{Blueprint, Preview, SourceDescriptions};
 pub use goal::{CopiedTable, Published, PublishedTable, Stage};
 pub use ledger::{
-    History, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, adopt, forbid_own_views_sql, never_arrived,
-    vanished_tables,
+    History, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, adopt, never_arrived, vanished_tables,
 };
-pub use migrate::{Outcome, migrate};
+pub use migrate::{Outcome, attempt, migrate};
 pub use moved_rows::{MovedRows, moved_rows};
 pub use names::{BoundColumn, OtherNames};
 pub use object::Schema;
 pub use outline::{Outline, Runner};
-pub use renaming::Renaming;
+
 pub use scope::{Baseline, Extent, Sources, affected_names};
 pub use selection::Selection;
+pub use source_schema::{Effect, Past, SourceSchema};
 pub use steps::Build;
 pub use swap::Swap;
-pub use timeline::{Effect, Past, Timeline};
 pub use watch::{Reading, ViewVersions, Watch};

@@ -26,6 +26,8 @@ use untorn_pg_client::{Failure, Sql};
 /// What a migration has done, and what it leaves to the caller.
 #[derive(Default)]
 pub struct Outcome {
+    /// The replica's description before the migration.
+    pub initial: Arc<Catalog>,
     /// Whether the replica's schema is different now.
     pub has_changed: bool,
     /// Whether a sequence may be new, or feed other columns than before.
@@ -87,6 +89,7 @@ pub fn migrate<'a>(
         // The describer is used again later, so its focus must end even after an error.
         describer.end_focus();
         let (initial, scope, mut outcome) = migrated?;
+        outcome.initial = Arc::clone(&initial);
 
         // Choose the objects whose access is compared with the sources'.
         let changed = access::changed_names(&initial, describer.catalog());
@@ -178,10 +181,7 @@ pub(crate) fn is_transient(failure: &Failure) -> bool {
 }
 
 /// Runs all of the statements or none. The inner error is the server's reason for refusing them.
-pub(crate) async fn attempt(
-    sql: &mut Sql,
-    statements: &str,
-) -> Result<Result<(), Failure>, Failure> {
+pub async fn attempt(sql: &mut Sql, statements: &str) -> Result<Result<(), Failure>, Failure> {
     // The savepoint is sent separately, because the server runs no part of a message that has a
     // syntax error.
     sql.text(&briefly("SAVEPOINT step")).await?;

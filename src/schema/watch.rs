@@ -12,23 +12,13 @@ use crate::roles::{PolledRoles, Roles};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use untorn_core::record::XidSnapshot;
+use untorn_core::timeline;
 use untorn_pg_client::catalog_changes::{Observation, WAL};
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// A source's objects as of one snapshot. The server prints names and definitions from its newest
 /// catalog, so they may include a commit that the snapshot does not see.
-#[derive(Clone)]
-pub struct Reading {
-    pub(crate) catalog: Arc<Catalog>,
-    pub(crate) snapshot: XidSnapshot,
-    /// Every transaction that the snapshot sees ends at or before this position.
-    pub(crate) wal: u64,
-    /// See [`Observation::has_notes`].
-    pub(crate) has_notes: bool,
-    /// The total of the catalog's fingerprints.
-    pub(crate) total: Option<i64>,
-}
+pub type Reading = Arc<timeline::Reading<Catalog>>;
 
 /// Maps the quoted name of each populated materialized view to the `xmin` of its row in `pg_class`.
 /// Every refresh changes that value, even a concurrent one.
@@ -102,13 +92,14 @@ impl Watch {
     #[must_use]
     pub fn reading(&self) -> Option<Reading> {
         let (observation, _) = self.observed.as_ref()?;
-        Some(Reading {
-            catalog: Arc::clone(self.describer.catalog()),
+        Some(Arc::new(timeline::Reading {
+            definitions: Arc::clone(self.describer.catalog()),
             snapshot: observation.snapshot.clone(),
-            wal: observation.wal_end,
+            position: observation.wal_end,
+            wal_end: observation.wal_end,
             has_notes: observation.has_notes,
-            total: observation.fingerprints.total(),
-        })
+            details: observation.fingerprints.total(),
+        }))
     }
 
     /// Returns the server's roles. [`Self::read`] updates them even if a lock prevents it from

@@ -46,7 +46,7 @@ impl TableChecker {
         // `expected[i]`.
         let mut expected = Vec::new();
         let mut streams = Vec::new();
-        let bound = self.bound_tables().await?;
+        let bound = self.mappings().await?;
         let tables: Vec<_> = self.definitions.values().map(|known| known.bound(&bound)).collect();
         for ((name, definitions), tables) in self.definitions.iter().zip(&tables) {
             for definition in tables.iter() {
@@ -107,7 +107,8 @@ impl TableChecker {
     }
 
     /// Leaves the tables unchecked that a migration is about to alter, so that nobody is advised to
-    /// run its DDL by hand. A difference is reported once the schema has settled without removing it.
+    /// run its DDL by hand. A difference is reported once the schema has settled without removing
+    /// it.
     pub(super) fn omit_lagging(&mut self, results: &mut CheckResults) {
         if self.replica().and_then(|replica| replica.follower()).is_none() {
             return;

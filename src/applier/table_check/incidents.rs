@@ -45,7 +45,7 @@ impl TableChecker {
         let Some(source) = context.source.tables() else {
             return Ok(BTreeMap::new());
         };
-        let names = self.bound_tables().await?.names_at(stream);
+        let names = self.mappings().await?.names_at(stream);
         let relations = self
             .query(|coordinator, _| coordinator.state().parts.incidents.relations.clone())
             .await?;
@@ -75,7 +75,7 @@ impl TableChecker {
         let leftover = self.query(|coordinator, _| coordinator.leftover_parts()).await?;
         for SourceDefinitions { context, stream, .. } in self.definitions.values() {
             let own = leftover.iter().filter(|(of, _)| of == stream);
-            let names = self.bound_tables().await?.names_at(*stream);
+            let names = self.mappings().await?.names_at(*stream);
             let source = context.source.tables();
 
             // Drops that the source has already observed need no query.

@@ -286,7 +286,7 @@ impl TableChecker {
     }
 
     /// Returns how the sources' names map to the replica's (rule "column IDs").
-    async fn bound_tables(&self) -> Result<Mappings, Problem> {
+    async fn mappings(&self) -> Result<Mappings, Problem> {
         self.query(|coordinator, _| coordinator.state().tables.mappings.clone()).await
     }
 
@@ -403,7 +403,7 @@ impl TableChecker {
         };
         let read_at =
             |context: &Arc<StreamContext>| Some(self.definitions.get(&context.name)?.as_of);
-        let bound = self.bound_tables().await.unwrap_or_default();
+        let bound = self.mappings().await.unwrap_or_default();
         let publications = Publications {
             tables: self.definitions.values().map(|known| known.bound(&bound)).collect(),
             // The oldest reading counts, and a stream without any is older than all others.

@@ -10,7 +10,6 @@ use crate::runs::RunReader;
 use crate::sessions::all_servers::Sessions;
 use crate::shared::Shared;
 use crate::state::ServerState;
-use crate::state::tables::ReplicaTables;
 use crate::tables::types::is_missing_label;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
@@ -23,7 +22,7 @@ use untorn_store::staging::Staging;
 pub(crate) struct FailureHandler {
     staging: Arc<dyn Staging>,
     follower: Option<Arc<Follower>>,
-    tables: Arc<ReplicaTables>,
+
     refusals: RefusalFinder,
 }
 
@@ -37,7 +36,7 @@ impl FailureHandler {
         Self {
             staging: Arc::clone(&shared.staging),
             follower: shared.follower.clone(),
-            tables: Arc::clone(&shared.tables),
+
             refusals: RefusalFinder::new(shared, cleaner, runs, groups),
         }
     }
@@ -76,8 +75,6 @@ impl FailureHandler {
             follower.note_rejection(server_failure.clone());
         }
 
-        // The rollback may undo DDL, or outdated table information may have caused the failure.
-        self.tables.clear_cache();
         if session.roll_back().await.is_err() {
             return error;
         }
@@ -122,8 +119,6 @@ impl FailureHandler {
             server.session = Some(session);
         }
 
-        // Any tables that were created in the meantime have been rolled back.
-        self.tables.clear_cache();
         result
     }
 

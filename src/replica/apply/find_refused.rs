@@ -16,7 +16,7 @@ use crate::rows::narrow_columns;
 use crate::runs::{PreparedRun, RunReader};
 use crate::sessions::all_servers::Sessions;
 use crate::shared::Shared;
-use crate::state::tables::ReplicaTables;
+
 use crate::state::{RefusedTransaction, ServerState};
 use crate::statements::change::PutMode;
 use crate::tables::info::TableInfo;
@@ -107,7 +107,7 @@ impl RefusedRow {
 /// Finds the transaction and the row that the server refuses.
 pub(crate) struct RefusalFinder {
     options: ReplicaOptions,
-    tables: Arc<ReplicaTables>,
+
     cleaner: Arc<Cleaner>,
     runs: Arc<RunReader>,
     groups: Arc<GroupWriter>,
@@ -122,7 +122,7 @@ impl RefusalFinder {
     ) -> Self {
         Self {
             options: shared.options.clone(),
-            tables: Arc::clone(&shared.tables),
+
             cleaner: Arc::clone(cleaner),
             runs: Arc::clone(runs),
             groups: Arc::clone(groups),
@@ -240,12 +240,7 @@ impl RefusalFinder {
                 }
                 result => result?,
             };
-            session.run_on_all("ROLLBACK TO whole; RELEASE whole").await?;
-            // The attempt may have created tables or columns, and recorded writers.
-            for server in 0..session.count() {
-                session.at(server).clear_caches();
-            }
-            self.tables.clear_cache();
+            session.roll_back_to("whole").await?;
             let Some(run) = run else {
                 count = count.div_ceil(4);
                 continue;
@@ -286,7 +281,7 @@ impl RefusalFinder {
             if at.decision >= end {
                 break;
             }
-            let PreparedRun { changes, next, writers: next_writers } =
+            let PreparedRun { changes, next, writers: next_writers, .. } =
                 self.runs.prepare_run(session, work, at, end, writers, None).await?;
             let key_count = usize::try_from(changes.row_count()).unwrap_or(usize::MAX);
             if let Some(refusal) = session.try_changes(changes).await? {

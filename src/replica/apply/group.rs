@@ -97,18 +97,15 @@ impl GroupWriter {
         &self,
         session: &mut Sessions,
         group: Group<'_>,
-        mut prefetched: Option<PreparedRun>,
+        prefetched: Option<PreparedRun>,
         commit: GroupCommit,
         put_mode: PutMode,
     ) -> Result<AppliedGroup, ReplicaError> {
         let Group { work, at, end, next_end, written } = group;
-        if written.is_none() && session.have_triggers_changed().await? {
-            // Tables with triggers are written differently.
-            self.tables.clear_cache();
-            prefetched = None;
+        if written.is_none() {
+            session.watch_triggers().await?;
         }
-
-        let run = match prefetched {
+        let run = match prefetched.filter(|run| run.version == self.tables.version()) {
             Some(run) => run,
             None => {
                 self.runs.prepare_run(session, work, at, end, KeyWriters::default(), None).await?
@@ -180,7 +177,7 @@ impl GroupWriter {
         let Group { work, end, next_end, .. } = group;
         let mut rows = 0;
         loop {
-            let PreparedRun { changes, next, writers } = run;
+            let PreparedRun { changes, next, writers, .. } = run;
             rows += changes.row_count();
             let is_last_run = next.decision >= end;
 
@@ -232,7 +229,6 @@ impl GroupWriter {
             return result;
         }
         session.roll_back().await?;
-        self.tables.clear_cache();
         // Boxed, so that this rare path does not enlarge every caller's future.
         Box::pin(self.commit_group(session, group, None, commit, PutMode::Replace)).await
     }
@@ -273,11 +269,8 @@ impl GroupWriter {
             let next = batch.next_group(from, end, server.group_size);
             let applied = self.apply_group(server, session, &next, first_run).await?;
             server.group_size.learn(end - from, applied.rows);
-            let have_tables_changed = self.note_group(server, session, &next).await?;
-
-            // The prefetched run was built from the table information before this group.
-            let first_run = if have_tables_changed { None } else { applied.next_run };
-            prefetch = next.group.next_end.map(|end| Prefetch { end, first_run });
+            self.note_group(server, session, &next).await?;
+            prefetch = next.group.next_end.map(|end| Prefetch { end, first_run: applied.next_run });
             from = end;
             batch.parts = next.later;
             if from >= batch.work.len() && batch.parts.is_empty() {
@@ -326,7 +319,6 @@ impl GroupWriter {
             // Retry as if nothing had been written. The progress row shows whether the early
             // transaction really did not commit.
             Err(ReplicaError::Server(_)) if early.roll_back().await.is_ok() => {
-                self.tables.clear_cache();
                 let commit = GroupCommit::new(server, to, switches)?;
                 self.commit_group(session, group, None, commit, PutMode::Merge).await
             }
@@ -342,31 +334,23 @@ impl GroupWriter {
         }
     }
 
-    /// Records that the server has applied a group. Returns whether that may have changed the
-    /// cached table information.
+    /// Records that the server has applied a group.
     async fn note_group(
         &self,
         server: &mut ServerState,
         session: &mut Sessions,
         &NextGroup { group, to, switches, .. }: &NextGroup<'_>,
-    ) -> Result<bool, ReplicaError> {
+    ) -> Result<(), ReplicaError> {
         server.progress = ProgressRow { started: true, position: to };
         server.needs_sync = !self.options.synchronous_commit;
-        let mut has_changed = false;
 
-        // The set of visible table parts has changed. Early writes relied on the old set, and
-        // cached tables may be marked as awaiting a copy that has now arrived.
+        // The set of visible table parts has changed. Early writes relied on the old set.
         if !switches.is_empty() {
             self.tables.refresh_hidden_parts(server);
             self.large_transactions.clear();
-            if self.incomplete.note_visible_copies(switches) {
-                self.tables.clear_cache();
-                has_changed = true;
-            }
+            self.incomplete.note_visible_copies(switches);
             if !self.incomplete.emptied().is_empty() {
                 self.incomplete.refresh_emptied(&*self.staging, session).await??;
-                self.tables.clear_cache();
-                has_changed = true;
             }
             // The staged rows of these copies are no longer needed.
             server.copies_applied_at = Some(to);
@@ -376,7 +360,7 @@ impl GroupWriter {
         self.cleaner.note_applied(server, group.decisions());
         // If this fails, the next session reads the key overlaps.
         self.incomplete.refresh_findings(session, &self.sources.current()).await?;
-        Ok(has_changed)
+        Ok(())
     }
 }
 

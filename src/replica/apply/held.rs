@@ -10,7 +10,7 @@ use super::cleanup::Cleaner;
 use super::failed::FailureHandler;
 use super::release::ReleaseWriter;
 use crate::copies::direct::{CopyCheck, LostCopyCheck};
-use crate::follow::{Follower, Migrator, log_alterations};
+use crate::follow::{Follower, log_alterations};
 use crate::options::ReplicaOptions;
 use crate::shared::Shared;
 use crate::state::ServerState;
@@ -35,7 +35,7 @@ pub(crate) struct HeldApplier {
     tables: Arc<ReplicaTables>,
     connection: Arc<Connection>,
     cleaner: Arc<Cleaner>,
-    migrator: Arc<Migrator>,
+
     lost_copies: Arc<LostCopyCheck>,
     failures: Arc<FailureHandler>,
     release: ReleaseWriter,
@@ -46,7 +46,7 @@ impl HeldApplier {
         shared: &Shared,
         connection: &Arc<Connection>,
         cleaner: &Arc<Cleaner>,
-        migrator: &Arc<Migrator>,
+
         lost_copies: &Arc<LostCopyCheck>,
         failures: &Arc<FailureHandler>,
         release: ReleaseWriter,
@@ -60,7 +60,7 @@ impl HeldApplier {
             tables: Arc::clone(&shared.tables),
             connection: Arc::clone(connection),
             cleaner: Arc::clone(cleaner),
-            migrator: Arc::clone(migrator),
+
             lost_copies: Arc::clone(lost_copies),
             failures: Arc::clone(failures),
             release,
@@ -87,17 +87,12 @@ impl HeldApplier {
         let to = server.hold.consistent_through(server.hold.queued_through);
         if to > server.progress.position {
             let from = server.progress.position;
-            let known = self.migrator.known_tables(server);
+
             let released = self.release(server, to, may_end_hold).await;
 
-            // The cache is outdated even after a failure, because it may describe DDL that was
-            // rolled back.
-            self.tables.clear_cache();
             self.tables.refresh_hidden_parts(server);
             released?;
-            if let Some(known) = &known {
-                self.migrator.keep_untouched(server, known, (from, to));
-            }
+
             if let Some(follower) = &self.follower {
                 follower.end_migration(server.progress.position);
             }

@@ -39,7 +39,7 @@ use crate::state::large_transactions::{
 };
 use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
-use crate::tables::info::newest;
+use crate::tables::policy::CURRENT_VERSION;
 use crate::tables::policy::LookupPolicy;
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -216,8 +216,13 @@ impl EarlyWriter {
         streamed: StreamedTransaction,
     ) -> Result<EarlySession, AbandonReason> {
         let taken_over = || AbandonReason::because("another owner has taken the server over");
-        let session =
-            Sessions::open_early(&self.servers, owner, self.options.synchronous_commit).await?;
+        let session = Sessions::open_early(
+            &self.servers,
+            self.tables.versioned(),
+            owner,
+            self.options.synchronous_commit,
+        )
+        .await?;
         let mut session = session.ok_or_else(taken_over)?;
         if untorn_pg_client::citus_version(&session.first().sql).await?.is_some() {
             return Err(AbandonReason::because("lock waits on Citus workers cannot be detected"));
@@ -283,7 +288,7 @@ impl EarlyWriter {
                 Ok(run) => return Ok(run),
                 // Missing tables and columns are created only by the owner's transaction.
                 Err(unknown) => {
-                    self.tables.look_up(session, &unknown, LookupPolicy::create_nothing()).await?
+                    self.tables.look_up(session, &unknown, LookupPolicy::create_nothing()).await?;
                 }
             }
         }
@@ -316,12 +321,9 @@ impl EarlyWriter {
         written: &WrittenPrefix,
     ) -> Result<(), ReplicaError> {
         for table in &written.tables {
-            if let Some(info) = newest(&self.tables.cache(), *table) {
-                session
-                    .first()
-                    .note_writers(info, &BTreeSet::from([written.branch.stream]))
-                    .await?;
-            }
+            let policy = LookupPolicy::create_nothing();
+            let info = self.tables.any_info(session, *table, CURRENT_VERSION, policy).await?;
+            session.first().note_writers(&info, &BTreeSet::from([written.branch.stream])).await?;
         }
         Ok(())
     }

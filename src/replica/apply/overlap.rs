@@ -34,7 +34,6 @@ use crate::state::ServerState;
 use crate::state::group_size::GroupSize;
 use crate::state::large_transactions::LargeTransactions;
 use crate::state::sources::KnownSources;
-use crate::state::tables::ReplicaTables;
 use futures::future::join_all;
 use std::ops::Range;
 use std::sync::Arc;
@@ -92,7 +91,7 @@ pub(crate) struct OverlapWriter {
     options: ReplicaOptions,
     sources: Arc<KnownSources>,
     large_transactions: Arc<LargeTransactions>,
-    tables: Arc<ReplicaTables>,
+
     cleaner: Arc<Cleaner>,
     runs: Arc<RunReader>,
 }
@@ -104,7 +103,7 @@ impl OverlapWriter {
             options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
             large_transactions: Arc::clone(&shared.large_transactions),
-            tables: Arc::clone(&shared.tables),
+
             cleaner: Arc::clone(cleaner),
             runs: Arc::clone(runs),
         }
@@ -138,9 +137,7 @@ impl OverlapWriter {
         batch: &DecisionBatch<'_>,
         mut from: usize,
     ) -> Result<usize, ReplicaError> {
-        if session.have_triggers_changed().await? {
-            self.tables.clear_cache();
-        }
+        session.watch_triggers().await?;
         let mut groups = self.read_groups(batch, from, server.group_size).await;
         while let Some(end) = groups.last().map(|last| last.decisions.end) {
             // Read the next round of groups while the server writes this one.

@@ -6,7 +6,7 @@
 
 use super::group::{DecisionBatch, GroupWriter};
 use crate::copies::AheadCopies;
-use crate::copies::upsert::{UpsertWriter, Upserts};
+use crate::copies::reconcile::{Reconciler, Upserts};
 use crate::error::ReplicaError;
 use crate::follow::{Alterations, CopyMigrations, Definitions, DroppedParts, Follower, KeyChanges};
 use crate::limits::HELD_GROUP_DECISIONS;
@@ -35,7 +35,7 @@ pub(crate) struct ReleaseWriter {
     copy_migrations: Arc<CopyMigrations>,
     key_changes: KeyChanges,
     dropped_parts: DroppedParts,
-    upserts: Arc<UpsertWriter>,
+    reconciler: Arc<Reconciler>,
     ahead: AheadCopies,
     groups: Arc<GroupWriter>,
 }
@@ -46,7 +46,7 @@ impl ReleaseWriter {
         alterations: &Arc<Alterations>,
         copy_migrations: &Arc<CopyMigrations>,
         key_changes: KeyChanges,
-        upserts: &Arc<UpsertWriter>,
+        reconciler: &Arc<Reconciler>,
         ahead: AheadCopies,
         groups: &Arc<GroupWriter>,
     ) -> Self {
@@ -60,7 +60,7 @@ impl ReleaseWriter {
             copy_migrations: Arc::clone(copy_migrations),
             key_changes,
             dropped_parts: DroppedParts::new(shared),
-            upserts: Arc::clone(upserts),
+            reconciler: Arc::clone(reconciler),
             ahead,
             groups: Arc::clone(groups),
         }
@@ -118,7 +118,7 @@ impl ReleaseWriter {
 
         // This deletes the rows that upserted copies make obsolete. It precedes the decisions, in
         // which another server may take over those rows' keys or unique values.
-        let upserts = Box::pin(self.upserts.begin_upserts(session, span)).await?;
+        let upserts = Box::pin(self.reconciler.begin_upserts(session, span)).await?;
 
         // One migration creates all new tables. Otherwise each copy would run its own.
         if matches!(due, Some(Definitions::Stream(_))) {

@@ -11,7 +11,6 @@ use crate::sessions::all_servers::Sessions;
 use crate::shared::Shared;
 use crate::state::history::{Span, TableHistory};
 use crate::state::table_parts::PartSwitch;
-use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::tables::names::quoted;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +28,7 @@ const UNAFFECTED: &str = include_str!("unaffected_tables.sql");
 pub(crate) struct AheadCopies {
     staging: Arc<dyn Staging>,
     history: Arc<TableHistory>,
-    tables: Arc<ReplicaTables>,
+
     installer: Arc<CopyInstaller>,
 }
 
@@ -38,7 +37,7 @@ impl AheadCopies {
         Self {
             staging: Arc::clone(&shared.staging),
             history: Arc::clone(&shared.history),
-            tables: Arc::clone(&shared.tables),
+
             installer: Arc::clone(installer),
         }
     }
@@ -63,7 +62,6 @@ impl AheadCopies {
             Err(error) => return Err(error),
         }
         session.roll_back().await?;
-        self.tables.clear_cache();
         Ok(BTreeSet::new())
     }
 

@@ -11,6 +11,7 @@
 
 use super::CopyWriter;
 use super::direct::LoadedCopy;
+use super::reconcile::Reconciler;
 use super::replacement::Prepared;
 use super::transfer::Transfer;
 use crate::error::ReplicaError;
@@ -25,7 +26,6 @@ use crate::state::table_parts::visible_tables;
 use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::statements::source_column::Scope;
-use crate::tables::info::newest;
 use crate::tables::policy::{CURRENT_VERSION, Incoming, LookupPolicy, MissingPolicy, OldRows};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -96,6 +96,7 @@ pub(crate) struct CutWriter {
     alterations: Arc<Alterations>,
     copy_migrations: Arc<CopyMigrations>,
     copy_writer: Arc<CopyWriter>,
+    reconciler: Arc<Reconciler>,
 }
 
 impl CutWriter {
@@ -104,6 +105,7 @@ impl CutWriter {
         alterations: &Arc<Alterations>,
         copy_migrations: &Arc<CopyMigrations>,
         copy_writer: &Arc<CopyWriter>,
+        reconciler: &Arc<Reconciler>,
     ) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
@@ -113,6 +115,7 @@ impl CutWriter {
             alterations: Arc::clone(alterations),
             copy_migrations: Arc::clone(copy_migrations),
             copy_writer: Arc::clone(copy_writer),
+            reconciler: Arc::clone(reconciler),
         }
     }
 
@@ -138,10 +141,7 @@ impl CutWriter {
         cut: &FirstCut,
         copies: Copies<'_>,
     ) -> Result<(), ReplicaError> {
-        // The migration may drop and create tables, so their OIDs must be recorded again.
-        for replica in session.iter_mut() {
-            replica.relations.clear();
-        }
+        session.expect_copies(visible_tables(&*self.staging));
         self.tables.refresh_mappings(cut.to);
         Box::pin(self.alterations.alter_tables(session, (cut.from, cut.to), false)).await?;
         Box::pin(self.copy_migrations.migrate_for_copies(session, copies)).await
@@ -179,7 +179,7 @@ impl CutWriter {
             if policy.replaces_rows() && is_needed {
                 let info = self.tables.info(session, table, CURRENT_VERSION, policy).await?;
                 let is_written = self
-                    .copy_writer
+                    .reconciler
                     .replace_rows(session, &info, &transfer, &[None], &Scope::All)
                     .await?;
                 if is_written {
@@ -196,8 +196,8 @@ impl CutWriter {
             // without rows needs an explicit lookup.
             let may_change_table =
                 policy.missing.create_tables || self.sources.current().has_column;
-            if may_change_table && is_needed && newest(&self.tables.cache(), table).is_none() {
-                self.tables.look_up(session, &[(table, CURRENT_VERSION)], policy).await?;
+            if may_change_table && is_needed {
+                self.tables.any_info(session, table, CURRENT_VERSION, policy).await?;
             }
         }
         Ok(LoadedCopy::close_all(session).await?)

@@ -1,9 +1,8 @@
 //! Writes table copies to the replica's servers.
 //!
 //! [`first_cut`] writes the initial copy, before the replica has readers. [`swap_in`] installs
-//! later copies. Those replace all rows of a table, or with [`upsert`] only one source server's
-//! rows. [`shared_keys`] writes the rows whose keys another source server has too, and
-//! [`kept_keys`] deletes one source server's rows.
+//! later copies. If their table has rows, [`reconcile`] writes only the differences.
+//! [`shared_keys`] writes the rows whose keys another source server has too.
 //!
 //! The rows come from the staging store (`transfer`), or were loaded straight into hidden tables on
 //! the servers (`direct` and `replacement`).
@@ -12,16 +11,14 @@
 //! crash that emptied a table.
 
 mod ahead;
-mod differences;
+
 pub mod direct;
 pub mod first_cut;
-mod kept_keys;
-mod recopy_cause;
+pub mod reconcile;
 mod replacement;
 mod shared_keys;
 pub mod swap_in;
 mod transfer;
-pub mod upsert;
 
 pub(crate) use ahead::AheadCopies;
 pub(crate) use replacement::ReplacementPublisher;

@@ -6,8 +6,8 @@
 //! rows from the loaded table before the bulk statement runs, and `write_set_aside` writes them
 //! afterward.
 
-use super::differences::COPY;
 use super::direct::scan;
+use super::reconcile::COPY;
 use crate::error::{ReplicaError, StatementError};
 use crate::limits::SHARED_ROWS_AT_ONCE;
 use crate::rows::changes::ColumnarRows;

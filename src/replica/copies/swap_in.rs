@@ -16,9 +16,8 @@
 //!
 //! Without a source column, rows do not record their source server, and `untorn.writers` lists only
 //! which streams have written to a table. All its rows are then replaced at once: the transaction
-//! leader makes the copies of all its parts visible at one position. There are two exceptions. A
-//! server that has kept its keys is copied alone ([`super::upsert`]), and the other servers' copies
-//! may have only keys ([`super::kept_keys`]).
+//! leader makes the copies of all its parts visible at one position, unless
+//! [`super::reconcile`] can tell the servers' rows apart by their keys.
 //!
 //! The rows of a part that becomes visible for the first time are added to the table. If the schema
 //! follows, a row whose key already exists becomes another version of that key
@@ -28,9 +27,9 @@
 use super::CopyWriter;
 use super::direct::LoadedCopy;
 use super::first_cut::in_load_order;
-use super::kept_keys::KeyCopies;
+
+use super::reconcile::Reconciler;
 use super::transfer::Transfer;
-use super::upsert::UpsertWriter;
 use crate::error::ReplicaError;
 use crate::follow::{Copies, CopyMigrations, Follower};
 use crate::options::ReplicaOptions;
@@ -45,7 +44,7 @@ use crate::state::table_parts::{PartSwitch, TableParts};
 use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::statements::source_column::Scope;
-use crate::tables::info::{StreamKey, TableInfo, newest};
+use crate::tables::info::{StreamKey, TableInfo};
 use crate::tables::policy::{CURRENT_VERSION, Incoming, LookupPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -86,8 +85,7 @@ pub(crate) struct CopyInstaller {
     tables: Arc<ReplicaTables>,
     copy_migrations: Arc<CopyMigrations>,
     copy_writer: Arc<CopyWriter>,
-    upserts: Arc<UpsertWriter>,
-    key_copies: KeyCopies,
+    reconciler: Arc<Reconciler>,
 }
 
 impl CopyInstaller {
@@ -95,7 +93,7 @@ impl CopyInstaller {
         shared: &Shared,
         copy_migrations: &Arc<CopyMigrations>,
         copy_writer: &Arc<CopyWriter>,
-        upserts: &Arc<UpsertWriter>,
+        reconciler: &Arc<Reconciler>,
     ) -> Self {
         Self {
             staging: Arc::clone(&shared.staging),
@@ -107,8 +105,7 @@ impl CopyInstaller {
             tables: Arc::clone(&shared.tables),
             copy_migrations: Arc::clone(copy_migrations),
             copy_writer: Arc::clone(copy_writer),
-            upserts: Arc::clone(upserts),
-            key_copies: KeyCopies::new(shared, copy_writer),
+            reconciler: Arc::clone(reconciler),
         }
     }
 
@@ -125,7 +122,7 @@ impl CopyInstaller {
         }
 
         parts.retain(|part| part.is_visible);
-        Box::pin(self.key_copies.take_key_copies(session, &mut parts)).await?;
+        Box::pin(self.reconciler.take_key_copies(session, &mut parts)).await?;
         if parts.is_empty() {
             return Ok(());
         }
@@ -133,15 +130,9 @@ impl CopyInstaller {
         let copied = Vec::from_iter(parts.iter().map(|part| (part.table, part.stream)));
         for replica in session.iter_mut() {
             replica.forget_missing_rows(&copied).await?;
-
-            // These tables may have been dropped and created again since their OIDs were recorded.
-            for part in &parts {
-                replica.relations.remove(&part.table);
-            }
         }
+        session.expect_copies(parts.iter().map(|part| part.table).collect());
 
-        // A user may have changed a column's type and requested the recopy for that reason.
-        self.tables.clear_cache();
         let mut hidden = TableParts::clone(&self.incomplete.hidden());
         hidden.extend(copied);
         let parts = self.sort_for_loading(session, parts).await?;
@@ -228,7 +219,7 @@ impl CopyInstaller {
             let transfer =
                 Transfer { table, position, policy, put_mode: PutMode::Merge, may_overlap: false };
             let is_written = self
-                .copy_writer
+                .reconciler
                 .replace_rows(session, &info, &transfer, &[None], &Scope::All)
                 .await?;
             if !is_written {
@@ -300,15 +291,12 @@ impl CopyInstaller {
         let has_own_rows = session.first().is_writer(table, stream).await?;
         // The other streams' rows must stay, so this stream's old rows are found by their keys.
         if has_other_rows && has_own_rows && self.history.is_upsert(part) {
-            Box::pin(self.upserts.upsert_part(session, &transfer, stream)).await?;
+            Box::pin(self.reconciler.replace_by_keys(session, &transfer, stream)).await?;
             return Ok(swapped);
         }
 
-        if newest(&self.tables.cache(), table).is_none() {
-            let Some(version) = self.version_for(part).await? else { return Ok(swapped) };
-            self.tables.look_up(session, &[(table, version)], policy).await?;
-        }
-        let Some(info) = &newest(&self.tables.cache(), table).cloned() else { return Ok(swapped) };
+        let Some(version) = self.version_for(part).await? else { return Ok(swapped) };
+        let info = &self.tables.any_info(session, table, version, policy).await?;
 
         // Old rows can be replaced if no others must stay, or if a source column tells them apart.
         // A table that no stream has written to must be empty.
@@ -324,7 +312,7 @@ impl CopyInstaller {
 
         let scope = replaced_scope(info, streams, has_other_rows);
         let is_written = has_old_rows
-            && self.copy_writer.replace_rows(session, info, &transfer, streams, &scope).await?;
+            && self.reconciler.replace_rows(session, info, &transfer, streams, &scope).await?;
 
         // Choose the parts that remain to be written. With a source column, the old rows of all
         // `streams` were just deleted. Their copies are written together, because a call for the

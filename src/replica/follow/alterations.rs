@@ -1,5 +1,6 @@
 //! Applies alterations: the schema changes that the transaction leader has chosen to follow without
-//! a copy, such as renames and added columns. `alter_table` runs the statements.
+//! a copy, such as renames and added columns. [`untorn_schema::alterations`] plans and runs the
+//! statements, and this module updates untorn's own records.
 //!
 //! Mappings map both the old and the new names in rows to the altered table (rule "column IDs"). So
 //! a transaction can make all alterations of a hold first, and then apply all its rows. If an
@@ -7,14 +8,19 @@
 //! copy of that table has arrived.
 
 use super::Follower;
-use super::alter_table::TableAlterer;
+
 use super::unaltered::UnalteredTables;
 use crate::error::ReplicaError;
+use crate::error::is_transient;
 use crate::sessions::all_servers::Sessions;
+use crate::sessions::session::ReplicaSession;
 use crate::shared::Shared;
 use crate::state::history::{Span, TableHistory};
 use crate::state::table_parts::visible_tables;
-use crate::state::tables::ReplicaTables;
+use crate::statements::shared_keys;
+use crate::tables::cache::Change;
+use crate::tables::layout::forget_layouts;
+use crate::tables::names::quoted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tracing::info;
@@ -22,15 +28,31 @@ use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Alteration, Step};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
+use untorn_core::record::TableId;
+use untorn_pg_client::Failure;
+use untorn_schema::alterations::{Altered, Refusal, RefusedStep, Request, TakenStep, alter};
 use untorn_schema::{Describer, Stage};
 use untorn_store::staging::Staging;
+
+/// Returns the OIDs to which the tables $1 were written, and the tables that have displaced rows.
+const RECORDS: &str = "
+    SELECT ARRAY(SELECT relation::oid FROM untorn.relations WHERE table_id = ANY ($1)) AS oids,
+        ARRAY(SELECT DISTINCT table_name FROM untorn.displaced_rows) AS displaced";
+
+/// Renames the table with the ID $1 from $2 to $3, which is $4 if quoted.
+const RENAME_TABLE: &str = "
+    WITH relations AS (UPDATE untorn.relations SET name = $4 WHERE table_id = $1),
+        overlaps_ AS (UPDATE untorn.key_overlaps SET name = $3 WHERE table_id = $1),
+        missing AS (UPDATE untorn.missing_rows SET name = $3 WHERE table_id = $1),
+        shared AS (UPDATE untorn.shared_keys SET table_name = $3 WHERE table_id = $1)
+    UPDATE untorn.displaced_rows SET table_name = $3 WHERE table_name = $2";
 
 /// Alters tables in place, in the transaction that ends a hold or makes the first cut.
 pub(crate) struct Alterations {
     staging: Arc<dyn Staging>,
     follower: Option<Arc<Follower>>,
     history: Arc<TableHistory>,
-    tables: Arc<ReplicaTables>,
+
     unaltered: Arc<UnalteredTables>,
 }
 
@@ -40,7 +62,7 @@ impl Alterations {
             staging: Arc::clone(&shared.staging),
             follower: shared.follower.clone(),
             history: Arc::clone(&shared.history),
-            tables: Arc::clone(&shared.tables),
+
             unaltered: Arc::clone(&shared.unaltered),
         }
     }
@@ -104,29 +126,18 @@ impl Alterations {
         let kept = schemas
             .iter()
             .filter(|schema| visible.contains(&schema.table) && !replaced.contains(&schema.table));
-        let mut alterer = TableAlterer {
-            kept: kept.map(|schema| (schema.table, schema.name.clone())).collect(),
-            mappings: self.staging.mappings(),
-            describer: Describer::of_replica(),
-        };
+        let kept = BTreeMap::from_iter(kept.map(|schema| (schema.table, schema.name.clone())));
 
-        let mut failures = BTreeMap::new();
+        let mut failures = Failures::new();
         for server in 0..session.count() {
-            if let Some(follower) = &self.follower {
-                alterer.describer = follower.servers[server].describer();
-            }
-            session.at(server).forget_statements();
-            failures = alterer.run(session.at(server), alterations).await?;
-            // A failure does not matter for a table whose rows this transaction replaces anyway.
-            failures.retain(|table, _| alterer.kept.contains_key(table));
+            failures = self.alter_server(session, server, alterations, &kept).await?;
             if !failures.is_empty() {
                 break;
             }
         }
 
-        self.tables.clear_cache();
         if let Some((table, (_, cause))) = failures.first_key_value() {
-            let name = &alterer.kept[table];
+            let name = &kept[table];
             let problem = Problem::new(Kind::TableDefinition, cause).with_table(name);
             let prepared =
                 self.follower.as_ref().map(|follower| follower.state.lock().prerequisites_through);
@@ -135,13 +146,98 @@ impl Alterations {
                 // the types for its position have been created.
                 let had_prerequisites = prepared.is_none_or(|through| *position <= through);
                 if is_retry && had_prerequisites {
-                    self.unaltered.copy_instead((*table, *position), &alterer.kept[table], cause);
+                    self.unaltered.copy_instead((*table, *position), &kept[table], cause);
                 }
             }
             return Err(TabletError::Refused(problem.at(session.label())).into());
         }
         Ok(())
     }
+
+    /// Alters one server. `kept` has the tables whose rows stay, with their final names.
+    async fn alter_server(
+        &self,
+        sessions: &mut Sessions,
+        server: usize,
+        alterations: &[(LogPosition, Alteration)],
+        kept: &BTreeMap<TableId, String>,
+    ) -> Result<Failures, ReplicaError> {
+        let session = sessions.at(server);
+        let ids = Vec::from_iter(kept.keys().map(|table| i64::from(table.0)));
+        let records = session.sql.query_cached(RECORDS, &[&ids]).await?;
+        let mappings = self.staging.mappings();
+        let request = Request {
+            alterations,
+            mappings: &mappings,
+            kept,
+            kept_oids: records.iter().flat_map(|row| row.get::<_, Vec<u32>>("oids")).collect(),
+            with_displaced_rows: records
+                .first()
+                .map(|row| row.get("displaced"))
+                .unwrap_or_default(),
+        };
+        let describer = match &self.follower {
+            Some(follower) => follower.servers[server].describer(),
+            None => Describer::of_replica(),
+        };
+        session.forget_statements();
+        let Altered { taken, refused } =
+            Box::pin(alter(&mut session.sql, describer, &request)).await?;
+        let changed = update_records(session, taken).await?;
+        sessions.note_change(&Change::Objects(changed.iter().map(|name| quoted(name)).collect()));
+
+        let mut failures = Failures::new();
+        for (table, RefusedStep { position, step, cause }) in refused {
+            match (cause, step) {
+                (Refusal::Server(failure), _) if is_transient(&failure) => {
+                    return Err(failure.into());
+                }
+                (cause @ Refusal::OwnObject, Step::RenameTable { from, to, .. }) => {
+                    let message = format!(
+                        "the source renamed table {} to {}, but {cause}",
+                        quoted(from),
+                        quoted(to)
+                    );
+                    let problem =
+                        sessions.label().problem(Kind::TableNotEmpty, message).with_table(to);
+                    return Err(TabletError::Refused(
+                        problem.with_remedy("rename or drop that object"),
+                    )
+                    .into());
+                }
+                (cause, _) if kept.contains_key(&table) => {
+                    failures.insert(table, (position, format!("could not {step}: {cause}")));
+                }
+                // This transaction replaces the table's rows anyway.
+                _ => {}
+            }
+        }
+        Ok(failures)
+    }
+}
+
+/// The first step that failed for each table: its position, and the cause.
+type Failures = BTreeMap<TableId, (LogPosition, String)>;
+
+/// Gives tables and columns their new names in untorn's own tables. Returns the old and new names
+/// of all changed tables.
+async fn update_records(
+    session: &mut ReplicaSession,
+    taken: Vec<TakenStep<'_>>,
+) -> Result<Vec<String>, Failure> {
+    let mut changed = Vec::new();
+    for TakenStep { table, step, affected } in taken {
+        if let Step::RenameTable { from, to, .. } = step {
+            session.execute(RENAME_TABLE, &[&i64::from(table.0), from, to, &quoted(to)]).await?;
+            changed.extend([from.clone(), to.clone()]);
+        } else if let Step::RenameColumn { from, to } | Step::SetColumnAside { from, to } = step {
+            shared_keys::rename_column(&mut session.sql, &affected, (from, to)).await?;
+        }
+        changed.extend(affected);
+        session.are_findings_known = false;
+    }
+    forget_layouts(&session.sql, &changed).await?;
+    Ok(changed)
 }
 
 /// Logs the changes that the server has committed.

@@ -106,7 +106,7 @@ impl SchemaFollower for CatchUp {
         // Notes may arrive before the first reading of the catalog, and must not continue the known
         // schema then.
         let is_known =
-            self.follower.notes.lock().timeline(server).is_some_and(|timeline| timeline.is_known());
+            self.follower.notes.lock().schema(server).is_some_and(|schema| schema.is_known());
         if is_known && !are_reliable {
             self.forget_notes(
                 server,

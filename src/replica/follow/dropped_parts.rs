@@ -8,7 +8,7 @@
 //! it, only the dropping server's rows are deleted.
 
 use super::Follower;
-use super::alter_table::attempt;
+
 use crate::error::ReplicaError;
 use crate::limits::DELETED_TABLE_BYTES_MAX;
 use crate::options::ReplicaOptions;
@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_core::record::TableId;
 use untorn_pg_client::{Failure, Sql, literal};
+use untorn_schema::attempt;
 use untorn_schema::{SourceCatalogs, vanished_tables};
 use untorn_store::staging::Staging;
 
@@ -56,7 +57,7 @@ async fn empty(sql: &mut Sql, table: &str) -> Result<(), Failure> {
     // A foreign key forbids TRUNCATE, and with Citus it would need a trigger.
     if !sql.has_citus() && sql.text(&large).await?.is_some() {
         let truncated = attempt(sql, &format!("TRUNCATE ONLY {table}")).await?;
-        if truncated.is_done() {
+        if truncated.is_ok() {
             return Ok(());
         }
     }

@@ -165,7 +165,7 @@ impl KeyChanges {
         versions: &Versions,
     ) -> Result<(), ReplicaError> {
         let policy = LookupPolicy::for_changes(self.options.missing);
-        self.tables.look_up(session, versions.first().copied().as_slice(), policy).await
+        self.tables.look_up(session, versions.first().copied().as_slice(), policy).await.map(drop)
     }
 
     /// Returns the schema versions of each table's writes in a span, in order and without

@@ -15,7 +15,6 @@
 //! 3. The same transaction writes the rows, and migrates the rest of the schema (`with_rows`).
 //! 4. If the table is large, its index is built afterward in another session (`builds`).
 
-mod alter_table;
 mod alterations;
 mod builds;
 mod catch_up;
@@ -24,7 +23,7 @@ mod dropped_parts;
 mod gaps;
 mod guard;
 mod keys;
-mod labels;
+
 mod locking;
 mod migrator;
 mod moved_rows;
@@ -64,6 +63,7 @@ use crate::promotion::sequences::{self, Readings};
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::state::followed_schema::FollowedSchema;
+use crate::tables::cache::Change;
 use crate::tables::layout::forget_layouts_of;
 use crate::tables::names::quoted;
 use async_trait::async_trait;
@@ -358,8 +358,27 @@ impl Follower {
         settled.version == state.version && is_same_replica && !is_retry_due
     }
 
-    /// Migrates every server in its open transaction.
+    /// Migrates every server in its open transaction, and reports the changes to the cache of
+    /// tables.
     async fn migrate(
+        &self,
+        sessions: &mut Sessions,
+        schemas: &Schemas,
+        stage: &Stage,
+    ) -> Result<Outcomes, Failure> {
+        let migrated = |server: &FollowedServer| Arc::clone(&server.schema.lock().migrated);
+        let earlier = Vec::from_iter(self.servers.iter().map(migrated));
+        let outcomes = self.migrate_servers(sessions, schemas, stage).await?;
+        for ((server, earlier), outcome) in self.servers.iter().zip(earlier).zip(&outcomes.0) {
+            // The first difference is what others have changed since the last migration.
+            sessions.note_change(&Change::between(&earlier, &outcome.initial));
+            sessions.note_change(&Change::between(&outcome.initial, &migrated(server)));
+        }
+        Ok(outcomes)
+    }
+
+    /// Like [`Self::migrate`], without the report.
+    async fn migrate_servers(
         &self,
         sessions: &mut Sessions,
         schemas: &Schemas,

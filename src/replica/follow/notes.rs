@@ -21,7 +21,7 @@ use untorn_api::source::SchemaChange;
 use untorn_api::tablet::schema::{DecidedRows, NotedChange, Readiness};
 use untorn_core::coordinator::SourcePositions;
 use untorn_core::record::LogPosition;
-use untorn_schema::{Effect, Published, SourceCatalogs, Timeline};
+use untorn_schema::{Effect, Published, SourceCatalogs, SourceSchema};
 
 /// The objects that have changed, to which a migration can limit itself. They are stored as a
 /// list, or as null for `All`.
@@ -117,7 +117,7 @@ pub(super) enum Pending {
 /// What one source server's stream has said about its schema.
 #[derive(Default)]
 pub(super) struct Server {
-    pub(super) timeline: Timeline,
+    pub(super) schema: SourceSchema,
     pub(super) pending: Pending,
 }
 
@@ -157,8 +157,8 @@ impl Notes {
     /// Continues from the notes of an earlier process, and keeps the readings of this one.
     pub(super) fn restore(&mut self, mut stored: Self) {
         for (name, server) in &mut self.servers {
-            if let Some(Server { timeline, pending }) = stored.servers.remove(name) {
-                server.timeline.restore(timeline.past().clone());
+            if let Some(Server { schema, pending }) = stored.servers.remove(name) {
+                server.schema.restore(schema.past().clone());
                 server.pending = pending;
             }
         }
@@ -170,17 +170,17 @@ impl Notes {
         };
     }
 
-    pub(super) fn timeline(&mut self, server: &str) -> Option<&mut Timeline> {
-        self.servers.get_mut(server).map(|server| &mut server.timeline)
+    pub(super) fn schema(&mut self, server: &str) -> Option<&mut SourceSchema> {
+        self.servers.get_mut(server).map(|server| &mut server.schema)
     }
 
-    /// Continues a server's timeline from its stream's checkpoint, and returns the change that is
+    /// Continues a server's schema from its stream's checkpoint, and returns the change that is
     /// still pending. See [`untorn_api::tablet::schema::SchemaFollower::restart_notes`].
     pub(super) fn restart(&mut self, server: &str, after: u64) -> Option<NotedChange> {
-        let Server { timeline, pending } = self.servers.get_mut(server)?;
+        let Server { schema, pending } = self.servers.get_mut(server)?;
         self.restarts += 1;
-        timeline.restart(after);
-        if !timeline.is_known() {
+        schema.restart(after);
+        if !schema.is_known() {
             self.names = Names::All;
             return None;
         }
@@ -191,11 +191,11 @@ impl Notes {
         }
     }
 
-    /// See [`Timeline::open`].
+    /// See [`SourceSchema::open`].
     pub(super) fn open(&mut self, server: &str) {
         self.openings += 1;
-        if let Some(timeline) = self.timeline(server) {
-            timeline.open();
+        if let Some(schema) = self.schema(server) {
+            schema.open();
         }
     }
 
@@ -208,19 +208,19 @@ impl Notes {
     pub(super) fn forget(&mut self, server: &str) -> bool {
         self.restarts += 1;
         self.names = Names::All;
-        let Some(timeline) = self.timeline(server) else { return false };
-        let was_known = timeline.is_known();
-        timeline.forget();
+        let Some(schema) = self.schema(server) else { return false };
+        let was_known = schema.is_known();
+        schema.forget();
         was_known
     }
 
-    /// Moves each server's timeline to the position that its stream has reached. See
+    /// Moves each server's schema to the position that its stream has reached. See
     /// [`untorn_api::tablet::schema::SchemaFollower::advance_notes`].
     pub(super) fn advance(&mut self, reached: &SourcePositions) {
         for (name, &position) in reached {
-            let Some(Server { timeline, pending }) = self.servers.get_mut(name) else { continue };
-            timeline.advance(position);
-            if timeline.is_within(position) {
+            let Some(Server { schema, pending }) = self.servers.get_mut(name) else { continue };
+            schema.advance(position);
+            if schema.is_within(position) {
                 *pending = Pending::Nothing;
             }
         }
@@ -233,30 +233,30 @@ impl Notes {
     /// unknown.
     pub(super) fn latest(&self) -> Option<SourceCatalogs> {
         let latest =
-            |(name, server): (&String, &Server)| Some((name.clone(), server.timeline.latest()?));
+            |(name, server): (&String, &Server)| Some((name.clone(), server.schema.latest()?));
         self.servers.iter().map(latest).collect()
     }
 
     /// Whether the last readings have seen all announced changes, or `None` if the notes cannot
-    /// tell. See [`Timeline::is_read`].
+    /// tell. See [`SourceSchema::is_read`].
     pub(super) fn are_read(&self) -> Option<bool> {
         let mut are_read = true;
         for server in self.servers.values() {
-            are_read &= server.timeline.is_read()?;
+            are_read &= server.schema.is_read()?;
         }
         Some(are_read)
     }
 
     /// Whether a source may change its schema without announcing it.
     pub(super) fn relies_on_polling(&self) -> bool {
-        !self.servers.values().all(|server| server.timeline.has_notes())
+        !self.servers.values().all(|server| server.schema.has_notes())
     }
 
     /// Records that a migration has used the readings of the catalogs, which may be ahead of the
     /// notes.
     pub(super) fn mark_readings_used(&mut self) {
         for server in self.servers.values_mut() {
-            server.timeline.mark_used();
+            server.schema.mark_used();
         }
     }
 
@@ -264,10 +264,10 @@ impl Notes {
     /// from a newer reading. If so, the changed objects are carried over to the next due schemas.
     pub(super) fn postpone_if_overtaken(&mut self, noted: &Noted) -> bool {
         let mut overtaken = Names::empty();
-        for (name, Server { timeline, .. }) in &self.servers {
+        for (name, Server { schema, .. }) in &self.servers {
             if let Some((catalog, reached)) = noted.catalogs.get(name).zip(noted.reached.get(name))
             {
-                overtaken.add(timeline.overtaken(catalog, *reached).into());
+                overtaken.add(schema.overtaken(catalog, *reached).into());
             }
         }
         if let Names::Only(overtaken) = &overtaken
@@ -279,7 +279,7 @@ impl Notes {
         true
     }
 
-    /// Adds a server's schema changes to its timeline, which ends the validity of all earlier
+    /// Adds a server's schema changes to its schema, which ends the validity of all earlier
     /// schemas at `position`. Returns what kind of change the transaction leader must expect.
     pub(super) fn announce(
         &mut self,
@@ -294,12 +294,12 @@ impl Notes {
             due.until.get_or_insert(position);
         }
 
-        let Some(Server { timeline, pending }) = self.servers.get_mut(server) else {
+        let Some(Server { schema, pending }) = self.servers.get_mut(server) else {
             return NotedChange::Undescribed;
         };
         let mut result = NotedChange::Definitions;
         for SchemaChange { xid, end, definitions } in changes {
-            match timeline.add_transaction((*xid, *end), definitions.as_deref()) {
+            match schema.add_transaction((*xid, *end), definitions.as_deref()) {
                 Effect::Unknown => {
                     result = NotedChange::Undescribed;
                     self.names = Names::All;
@@ -333,13 +333,13 @@ impl Notes {
         published: Option<Arc<Published>>,
     ) -> Readiness {
         let mut catalogs = SourceCatalogs::new();
-        for (name, Server { timeline, .. }) in &mut self.servers {
+        for (name, Server { schema, .. }) in &mut self.servers {
             let Some(&reached) = reached.get(name) else { return Readiness::Unknown };
-            if !timeline.is_within(reached) {
+            if !schema.is_within(reached) {
                 return Readiness::Undecided;
             }
-            timeline.advance(reached);
-            let Some(catalog) = timeline.catalog() else { return Readiness::Unknown };
+            schema.advance(reached);
+            let Some(catalog) = schema.catalog() else { return Readiness::Unknown };
             catalogs.insert(name.clone(), catalog);
         }
 
@@ -391,7 +391,7 @@ impl Notes {
         }
 
         let read_at =
-            |(name, server): (&String, &Server)| Some((name.clone(), server.timeline.read_at()?));
+            |(name, server): (&String, &Server)| Some((name.clone(), server.schema.read_at()?));
         let reached = self.servers.iter().filter_map(read_at).collect();
         self.read.retain(|read| read.position < position);
         self.read.truncate(NOTED_SCHEMAS_MAX - 1);

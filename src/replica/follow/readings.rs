@@ -59,8 +59,8 @@ impl Follower {
         let mut watches = self.sources.lock().await;
         // A stored reading saves describing a catalog that has not changed since.
         for watch in watches.iter_mut() {
-            if let Some(timeline) = self.notes.lock().timeline(watch.target.name())
-                && let Some((catalog, total)) = timeline.past().last_read()
+            if let Some(schema) = self.notes.lock().schema(watch.target.name())
+                && let Some((catalog, total)) = schema.past().last_read()
             {
                 watch.offer(catalog, total);
             }
@@ -97,12 +97,12 @@ impl Follower {
             let is_early = notes.restarts != restarts;
             if matches!(result, Ok(Ok(_)))
                 && let Some(reading) = &watch.reading()
-                && let Some(timeline) = notes.timeline(watch.target.name())
+                && let Some(schema) = notes.schema(watch.target.name())
             {
                 if is_early {
-                    timeline.add_early_reading(reading);
+                    schema.add_early_reading(reading);
                 } else {
-                    timeline.add_reading(reading);
+                    schema.add_reading(reading);
                 }
             }
         }

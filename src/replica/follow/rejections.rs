@@ -11,9 +11,9 @@
 //! 4. Make a concession, such as storing the column as text (see `concessions`).
 
 use super::concessions::as_text_stage;
-use super::labels::renames_label;
 use super::migrator::Migrator;
 use super::unaltered::UnalteredTables;
+use super::unaltered::renames_label;
 use super::{Follower, Schemas};
 use crate::error::{is_data_exception, sql_state};
 use crate::limits::SCHEMA_ADAPTATIONS_MAX;
@@ -130,7 +130,8 @@ impl Follower {
         schemas.names = Some(BTreeSet::from([quoted(table)]));
         let mut has_changed = false;
         for stage in &stages {
-            has_changed |= self.migrate(session, &schemas, stage).await?.has_changed();
+            // This is part of a lookup, which could never be cached if it started a new version.
+            has_changed |= self.migrate_servers(session, &schemas, stage).await?.has_changed();
         }
         Ok(has_changed)
     }

@@ -11,7 +11,6 @@ use crate::sessions::all_servers::Sessions;
 use crate::shared::Shared;
 use crate::state::history::{Span, TableHistory};
 use crate::state::incomplete::IncompleteTables;
-use crate::state::tables::ReplicaTables;
 use crate::tables::layout::forget_rewritten_layouts;
 use crate::tables::names::quoted;
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,7 +88,6 @@ pub(crate) struct CopyMigrations {
     follower: Option<Arc<Follower>>,
     incomplete: Arc<IncompleteTables>,
     history: Arc<TableHistory>,
-    tables: Arc<ReplicaTables>,
 }
 
 impl CopyMigrations {
@@ -99,7 +97,6 @@ impl CopyMigrations {
             follower: shared.follower.clone(),
             incomplete: Arc::clone(&shared.incomplete),
             history: Arc::clone(&shared.history),
-            tables: Arc::clone(&shared.tables),
         }
     }
 
@@ -169,7 +166,6 @@ impl CopyMigrations {
         };
         if follower.migrate(session, &sources, &stage).await?.has_changed() {
             session.forget_layouts(&replaced).await?;
-            self.tables.clear_cache();
         }
         Ok(())
     }

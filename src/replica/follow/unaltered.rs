@@ -5,7 +5,6 @@
 //! after an attempt has failed. `LostCopyCheck` passes the tables on to the leader, and the replica
 //! stays at its position until their copies have arrived.
 
-use super::labels::renames_label;
 use super::rekeyed::{Rekeyed, rekeyed_tables};
 use crate::limits::COMPARED_TABLES_MAX;
 use crate::servers::{Distribution, Servers};
@@ -187,4 +186,8 @@ impl UnalteredTables {
     pub(crate) fn clear(&self) {
         self.positions.lock().clear();
     }
+}
+
+pub(super) fn renames_label(alteration: &Alteration) -> bool {
+    alteration.steps.iter().any(|step| matches!(step, Step::RenameLabel { .. }))
 }

@@ -4,9 +4,7 @@
 //! key. The rest of the transaction then applies all `Except` those (rule "one key at a time").
 
 use super::coalesce::decode_version;
-use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use untorn_core::record::TableId;
 use untorn_store::format::{StoredOp, StoredWrite};
 use untorn_store::staging::StagedWrites;
@@ -15,7 +13,7 @@ use untorn_store::staging::StagedWrites;
 pub type Versions = BTreeSet<(TableId, u32)>;
 
 /// Which staged writes a run includes.
-#[derive(Default)]
+#[derive(Default, PartialEq)]
 pub enum Selection {
     #[default]
     All,
@@ -50,14 +48,5 @@ impl Selection {
     /// Whether writes with this version are being applied ahead of the others.
     pub fn is_ahead(&self, table: TableId, version: u32) -> bool {
         matches!(self, Self::Only(versions) if versions.contains(&(table, version)))
-    }
-}
-
-/// Selects all writes again when it is dropped, even if its transaction is canceled.
-pub struct SelectionReset<'a>(pub &'a Mutex<Arc<Selection>>);
-
-impl Drop for SelectionReset<'_> {
-    fn drop(&mut self) {
-        *self.0.lock() = Arc::default();
     }
 }

@@ -10,8 +10,10 @@ use super::session::{ReplicaSession, TransactionMode};
 use super::take_over::{Leftovers, Owner, ProgressRow};
 use crate::error::{ReplicaError, StatementError, tablet_error};
 use crate::servers::Servers;
+use crate::tables::cache::{Change, VersionedCache};
 use crate::tables::layout::forget_layouts;
 use futures::future::join_all;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_api::tablet::{JointCommitLog, TabletError};
 use untorn_core::coordinator::JointCommitId;
@@ -23,6 +25,8 @@ use untorn_pg_client::{Failure, literal};
 pub struct Sessions {
     all: Vec<ReplicaSession>,
     servers: Servers,
+    /// What is known about the servers' tables, which includes the open transaction's changes.
+    cache: Arc<VersionedCache>,
     /// The most recently used server, to which a failure is attributed.
     current: usize,
     /// With several servers: the log that decides joint commits.
@@ -42,6 +46,7 @@ impl Sessions {
     /// A session cannot be opened, or the servers' positions differ.
     pub async fn open(
         servers: &Servers,
+        cache: &Arc<VersionedCache>,
         owner: &Owner,
         durable: bool,
         commit_log: Option<Arc<dyn JointCommitLog>>,
@@ -88,6 +93,9 @@ impl Sessions {
 
         let progress =
             common.ok_or_else(|| TabletError::Refused("the replica has no server".into()))?;
+        // The servers have rolled back what earlier sessions left open, and may have lost commits.
+        cache.note(&Change::Anything);
+
         // Continue this epoch's numbering. If a decided ID were reused, recovery would commit an
         // undecided transaction.
         let joint_commit =
@@ -97,6 +105,7 @@ impl Sessions {
             Self {
                 all,
                 servers: servers.clone(),
+                cache: Arc::clone(cache),
                 current: 0,
                 commit_log,
                 joint_commit,
@@ -109,6 +118,7 @@ impl Sessions {
     /// Opens an early session on the only server; see [`ReplicaSession::open_early`].
     pub async fn open_early(
         servers: &Servers,
+        cache: &Arc<VersionedCache>,
         owner: &Owner,
         durable: bool,
     ) -> Result<Option<Self>, Failure> {
@@ -117,6 +127,7 @@ impl Sessions {
         Ok(session.map(|session| Self {
             all: vec![session],
             servers: servers.clone(),
+            cache: Arc::clone(cache),
             current: 0,
             commit_log: None,
             joint_commit: None,
@@ -207,13 +218,28 @@ impl Sessions {
         self.all.iter_mut().all(|session| session.sql.is_alive())
     }
 
-    /// See [`ReplicaSession::have_triggers_changed`].
-    pub async fn have_triggers_changed(&mut self) -> Result<bool, Failure> {
-        let mut has_changed = false;
+    /// Notices a change of the active triggers or rules, whose tables are written differently.
+    pub async fn watch_triggers(&mut self) -> Result<(), Failure> {
         for index in 0..self.all.len() {
-            has_changed |= self.at(index).have_triggers_changed().await?;
+            if self.at(index).have_triggers_changed().await? {
+                self.cache.note(&Change::Anything);
+            }
         }
-        Ok(has_changed)
+        Ok(())
+    }
+
+    /// Records that the open transaction has changed definitions.
+    pub(crate) fn note_change(&self, change: &Change) {
+        self.cache.note(change);
+    }
+
+    /// Forgets what is known about tables whose copies are about to be written. A copy is often
+    /// made because its table was altered, or dropped and created again.
+    pub(crate) fn expect_copies(&mut self, tables: BTreeSet<TableId>) {
+        for session in &mut self.all {
+            session.relations.retain(|table| !tables.contains(table));
+        }
+        self.cache.note(&Change::Tables(tables));
     }
 
     /// Starts a transaction on every server; see [`ReplicaSession::begin`].
@@ -309,6 +335,11 @@ impl Sessions {
     /// A session is lost, or only the log knows the outcome of the joint commit. All sessions must
     /// then be reopened.
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
+        // The rollback may undo DDL, and outdated information may have caused it. An early
+        // transaction runs no DDL, and is routinely abandoned.
+        if !self.all[0].is_early() {
+            self.cache.note(&Change::Anything);
+        }
         if self.has_prepared_parts {
             return Err(Failure::connection(
                 "the outcome of the joint commit must be read from the transaction log",
@@ -318,6 +349,15 @@ impl Sessions {
             session.roll_back().await?;
         }
         Ok(())
+    }
+
+    /// Rolls back to a savepoint, and releases it.
+    pub(crate) async fn roll_back_to(&mut self, savepoint: &str) -> Result<(), Failure> {
+        self.cache.note(&Change::Anything);
+        for session in &mut self.all {
+            session.clear_caches();
+        }
+        self.run_on_all(&format!("ROLLBACK TO {savepoint}; RELEASE {savepoint}")).await
     }
 
     /// Makes everything committed so far durable.

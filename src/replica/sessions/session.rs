@@ -174,11 +174,6 @@ impl ReplicaSession {
         Ok(before.is_none_or(|(_, before)| before != hash))
     }
 
-    /// Changes whenever [`Self::have_triggers_changed`] returns `true`.
-    pub(crate) fn triggers_hash(&self) -> Option<i64> {
-        self.triggers_checked.map(|(_, hash)| hash)
-    }
-
     /// Opens an early session alongside the owner's, and starts its transaction. Returns `None` if
     /// another owner has taken the server over.
     pub async fn open_early(

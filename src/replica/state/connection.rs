@@ -168,6 +168,7 @@ impl Connection {
         let owner = Owner { resets: server.hold.needs_reset, ..server.owner()? };
         let opened = Sessions::open(
             &self.servers,
+            self.tables.versioned(),
             &owner,
             self.options.synchronous_commit,
             self.commit_log()?,
@@ -190,8 +191,6 @@ impl Connection {
         // and the session that writes a large transaction early.
         server.assistants.close();
         self.large_transactions.clear();
-        // The server may have lost commits that created tables.
-        self.tables.clear_cache();
 
         if progress.position < server.progress.position {
             let lost = format!(

@@ -115,7 +115,7 @@ impl TableHistory {
     }
 
     /// Whether the transaction leader has asked that this copy replace only the rows that have its
-    /// keys. See `copies::upsert`.
+    /// keys. See `copies::reconcile`.
     pub(crate) fn is_upsert(&self, part: PartSwitch) -> bool {
         let before = LogPosition(part.position.0.saturating_sub(1));
         let alterations = self.staging.alterations(before, part.position);

@@ -4,6 +4,7 @@
 use super::table_parts::{PartSwitch, TableParts, visible_tables};
 use crate::SharedKeyRules;
 use crate::sessions::all_servers::Sessions;
+use crate::tables::cache::{Change, VersionedCache};
 use crate::tables::unlogged::EmptiedTables;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,8 @@ pub(crate) struct IncompleteTables {
     /// As of the last group.
     findings: Mutex<Arc<RowFindings>>,
     pub(super) rules: Arc<SharedKeyRules>,
+    /// Its entries depend on [`Self::awaits_rows`].
+    pub(super) cache: Arc<VersionedCache>,
 }
 
 impl IncompleteTables {
@@ -54,28 +57,18 @@ impl IncompleteTables {
         is_emptied || self.lacking_rows.lock().contains(&table)
     }
 
-    /// Adds tables that lack rows. If any is new, `on_change` runs before the new value can be
-    /// read.
-    pub(crate) fn add_lacking_rows(
-        &self,
-        tables: impl Iterator<Item = TableId>,
-        on_change: impl FnOnce(),
-    ) {
+    /// Adds tables that lack rows.
+    pub(crate) fn add_lacking_rows(&self, tables: impl Iterator<Item = TableId>) {
         let mut lacking_rows = self.lacking_rows.lock();
-        let known = lacking_rows.len();
-        lacking_rows.extend(tables);
-        if lacking_rows.len() > known {
-            on_change();
-        }
+        self.cache
+            .note(&Change::Tables(tables.filter(|table| lacking_rows.insert(*table)).collect()));
     }
 
-    /// Records that these copies are now visible. Returns whether any of their tables was waiting
-    /// for rows.
-    pub(crate) fn note_visible_copies(&self, switches: &[PartSwitch]) -> bool {
-        let mut lacking_rows = self.lacking_rows.lock();
-        let known = lacking_rows.len();
-        lacking_rows.retain(|table| !switches.iter().any(|part| part.is_copy_of(*table)));
-        lacking_rows.len() < known
+    /// Records that these copies are now visible.
+    pub(crate) fn note_visible_copies(&self, switches: &[PartSwitch]) {
+        let is_copied = |table: &TableId| switches.iter().any(|part| part.is_copy_of(*table));
+        let complete = self.lacking_rows.lock().extract_if(.., is_copied).collect();
+        self.cache.note(&Change::Tables(complete));
     }
 
     /// Forgets the missing rows, because a rebuild replaces every table.
@@ -130,11 +123,10 @@ impl IncompleteTables {
             }
         }
 
-        self.emptied.send_if_modified(|known| {
-            let has_changed = *known != emptied;
-            *known = emptied;
-            has_changed
-        });
+        if *self.emptied.borrow() != emptied {
+            self.emptied.send_replace(emptied);
+            self.cache.note(&Change::Anything);
+        }
         Ok(Ok(()))
     }
 

@@ -13,6 +13,7 @@ use super::key_overlaps::printable;
 use super::sql::existing_keys;
 use crate::error::StatementError;
 use crate::rows::changes::TableChanges;
+use crate::rows::coalesce::Origin;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::tables::info::TableInfo;
@@ -70,6 +71,10 @@ impl ReplicaSession {
             {
                 let exist = self.find_rows(rows, &existing_keys(rows)).await?;
                 let may_be_anywhere = rows.info.sharding.is_outside_key();
+                let is_found = |(origin, exists): (&Origin, &bool)| *exists || !origin.must_exist;
+                if !may_be_anywhere && rows.origins.iter().zip(&exist).all(is_found) {
+                    continue;
+                }
                 for ((key, origin), exists) in rows.keys().zip(&rows.origins).zip(exist) {
                     if origin.must_exist && !exists {
                         lookup.missing.push((&*rows.info, origin.stream, key));

@@ -5,6 +5,7 @@
 //! differences from the source.
 
 pub mod at_all_servers;
+pub mod cache;
 pub mod catalog;
 pub mod catalog_watch;
 pub mod create;

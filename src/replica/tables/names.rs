@@ -4,16 +4,11 @@ use std::borrow::Cow;
 use untorn_core::record::split_table_name;
 use untorn_pg_client::quote;
 
+pub use untorn_pg_client::quote_table as quoted;
+
 /// Splits `schema.table` into its two parts.
 pub(crate) fn parts(name: &str) -> (Cow<'_, str>, &str) {
     split_table_name(name).unwrap_or_else(|| ("public".into(), name))
-}
-
-/// Returns a table's quoted, schema-qualified name.
-#[must_use]
-pub fn quoted(name: &str) -> String {
-    let (schema, table) = parts(name);
-    format!("{}.{}", quote(&schema), quote(table))
 }
 
 /// Returns a quoted table as DML statements name it: with `ONLY`, unless it is partitioned and so

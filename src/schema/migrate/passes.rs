@@ -351,7 +351,7 @@ impl Migration<'_> {
     /// Returns the statements that rename tables or columns.
     fn renames(&self, kind: Kind, stage: &Stage) -> Vec<String> {
         let statement = |(old, new): &(Id, Id)| {
-            let sql = rename_sql(old, &self.replica.0[old], new, &self.merged.wanted.0[new]);
+            let sql = rename_sql(old, new, &self.replica);
             match (kind, stage) {
                 // The copy brings all of the table's rows again, under the new name.
                 (Kind::Table, Stage::Copies { writers, .. }) if writers.contains_key(&old.name) => {

@@ -186,12 +186,7 @@ impl CopyWriter {
             Err(error) => return Err(error),
         }
 
-        session.run_on_all("ROLLBACK TO moved; RELEASE moved").await?;
-        // The caches may describe what the rollback has undone.
-        for replica in session.iter_mut() {
-            replica.clear_caches();
-        }
-        self.tables.clear_cache();
+        session.roll_back_to("moved").await?;
         Ok(false)
     }
 

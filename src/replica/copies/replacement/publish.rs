@@ -19,6 +19,7 @@ use crate::limits::{
 };
 use crate::sessions::all_servers::Sessions;
 use crate::state::table_parts::visible_tables;
+use crate::tables::cache::Change;
 use crate::tables::info::TableInfo;
 use crate::tables::layout::forget_layouts;
 use crate::tables::names::{quoted, relation_expr};
@@ -121,7 +122,6 @@ impl ReplacementPublisher {
         loader.count_attempt_to_replace();
         let _sessions = pool.keep_sessions();
         let result = self.prepare_and_publish(session, cut, &inventory, pool, follower).await;
-        self.tables.clear_cache();
         let Err(error) = result else { return Ok(true) };
 
         // Return the replacements to their loaded state, for the ordinary first cut.
@@ -187,7 +187,6 @@ impl ReplacementPublisher {
 
         let mut attempt = 0;
         loop {
-            self.tables.clear_cache();
             let result = Box::pin(self.publish(session, cut, &contents, follower, attempt)).await;
             session.first().freezes = false;
             let Err(ReplicaError::Server(error)) = &result else { return result };
@@ -274,9 +273,8 @@ impl ReplacementPublisher {
         // table, which must happen before the swap and the truncation.
         let mut wanted = Vec::from_iter(contents.frozen.keys().map(|&table| (table, 0)));
         wanted.extend(contents.prepared.iter().map(|one| (one.info.schema.table, 0)));
-        self.tables.look_up(session, &wanted, cut.policy).await?;
-        for info in self.tables.cache().values() {
-            check_freezable(info)?;
+        for info in self.tables.look_up(session, &wanted, cut.policy).await? {
+            check_freezable(&info)?;
         }
 
         // Repeat the check, because the server may have changed while the indexes were built.
@@ -315,6 +313,7 @@ impl ReplacementPublisher {
         }
 
         follower.first().keep_describer(describer);
+        session.note_change(&Change::Anything);
         self.cut_writer.commit_cut(session, cut).await?;
         // The swap has created new sequences for the identity columns, which must be advanced
         // again.

@@ -140,7 +140,7 @@ impl Records {
             let (versions, loaded) =
                 Versions::<Catalog>::load(name, records, stored.units, wanted)?;
             let server = notes.servers.get_mut(name)?;
-            server.timeline.restore(stored.past.map(|version| loaded.get(version).cloned()));
+            server.schema.restore(stored.past.map(|version| loaded.get(version).cloned()));
             server.pending = stored.pending;
             contents.catalogs.insert(name.clone(), versions);
             catalogs.insert(name.clone(), loaded);

@@ -82,9 +82,9 @@ impl Contents {
             self.add_due(*number, noted, &mut changes);
         }
         let mut servers = BTreeMap::new();
-        for (name, Server { timeline, pending }) in &notes.servers {
+        for (name, Server { schema, pending }) in &notes.servers {
             let versions = self.catalogs_of(name);
-            let past = timeline.past().map(|catalog| Some(versions.add(catalog, &mut changes)));
+            let past = schema.past().map(|catalog| Some(versions.add(catalog, &mut changes)));
             let units = versions.finish(&mut changes);
             servers.insert(name.clone(), StoredServer { past, pending: *pending, units });
         }

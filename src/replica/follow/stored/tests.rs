@@ -94,7 +94,7 @@ impl Process {
         let milestone = json!({"end": position, "catalog": 0, "read_at": position, "recent": [7]});
         let past: Past<u64> =
             serde_json::from_value(json!({"milestones": [milestone], "used_at": 1})).unwrap();
-        self.notes.timeline(SERVER).unwrap().restore(past.map(|_| Some(Arc::clone(&catalog))));
+        self.notes.schema(SERVER).unwrap().restore(past.map(|_| Some(Arc::clone(&catalog))));
 
         // The previous schema is valid only until just before this one.
         for due in self.notes.due.values_mut() {
@@ -151,7 +151,7 @@ fn only_changes_are_written_and_every_due_schema_is_restored() {
         }
 
         let Restored { contents, mut notes, .. } = process.restore().unwrap();
-        assert!(notes.timeline(SERVER).unwrap().catalog().as_deref() == Some(&catalog));
+        assert!(notes.schema(SERVER).unwrap().catalog().as_deref() == Some(&catalog));
         assert!(notes.due.keys().eq(process.notes.due.keys()));
         for (found, expected) in notes.due.values().zip(process.notes.due.values()) {
             assert!(found.catalogs == expected.catalogs && found.published == expected.published);

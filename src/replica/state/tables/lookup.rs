@@ -26,7 +26,8 @@ impl ReplicaTables {
         session: &mut Sessions,
         tables: &[(TableId, u32)],
         policy: LookupPolicy,
-    ) -> Result<(), ReplicaError> {
+    ) -> Result<Vec<Arc<TableInfo>>, ReplicaError> {
+        let began_at = self.version();
         let mut ids: Vec<TableId> = tables.iter().map(|(table, _)| *table).collect();
         ids.sort_unstable();
         let schemas = self
@@ -42,6 +43,7 @@ impl ReplicaTables {
         };
         let policy = LookupPolicy { emptying, ..policy };
 
+        let mut all = Vec::new();
         for &(table, version) in tables {
             // Choose the schema version.
             let versions = schemas.iter().filter(|other| other.table == table);
@@ -93,9 +95,11 @@ impl ReplicaTables {
             self.add_source_details(&mut found, table, policy);
             found.compare_with(versions);
             self.track_row_origins(session, &mut found, table, policy).await?;
-            self.cache_table(found);
+            let found = Arc::new(found);
+            self.cache.insert(&found, began_at);
+            all.push(found);
         }
-        Ok(())
+        Ok(all)
     }
 
     /// Adds what the mappings and the source servers say about a table's rows.
@@ -286,17 +290,31 @@ impl ReplicaTables {
         version: u32,
         policy: LookupPolicy,
     ) -> Result<Arc<TableInfo>, ReplicaError> {
-        if !self.cache().contains_key(&(table, version)) {
-            self.look_up(session, &[(table, version)], policy).await?;
+        if let Some(cached) = self.cache().get(&(table, version)) {
+            return Ok(Arc::clone(cached));
         }
-        let cache = self.cache();
-        let found = cache.get(&(table, version)).or_else(|| newest(&cache, table));
+        let found = self.look_up(session, &[(table, version)], policy).await?.pop();
         let not_found = || {
             TabletError::Poisoned(format!(
                 "the schema of table {table} version {version} is missing"
             ))
         };
-        Ok(Arc::clone(found.ok_or_else(not_found)?))
+        Ok(found.ok_or_else(not_found)?)
+    }
+
+    /// Returns the newest cached information about a table, or else looks up this version.
+    pub(crate) async fn any_info(
+        &self,
+        session: &mut Sessions,
+        table: TableId,
+        version: u32,
+        policy: LookupPolicy,
+    ) -> Result<Arc<TableInfo>, ReplicaError> {
+        let cached = newest(&self.cache(), table).cloned();
+        match cached {
+            Some(cached) => Ok(cached),
+            None => self.info(session, table, version, policy).await,
+        }
     }
 }
 

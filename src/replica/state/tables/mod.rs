@@ -10,9 +10,10 @@ use super::incomplete::IncompleteTables;
 use super::installing::InstallProgress;
 use super::large_transactions::LargeTransactions;
 use super::sources::KnownSources;
-use crate::rows::selection::{Selection, SelectionReset};
+use crate::rows::selection::Selection;
 use crate::servers::Servers;
-use crate::tables::info::{TableCache, TableInfo};
+use crate::tables::cache::{Change, Version, VersionedCache};
+use crate::tables::info::TableCache;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use untorn_store::staging::Staging;
 /// What is known about the servers' tables: their definitions, and which copy of each part they
 /// contain.
 pub(crate) struct ReplicaTables {
-    cache: Mutex<TableCache>,
+    cache: Arc<VersionedCache>,
     pub(crate) installing: InstallProgress,
     /// The statements that create the sources' types, keyed by their names in the transaction log.
     create_types: Mutex<BTreeMap<String, String>>,
@@ -56,7 +57,7 @@ impl ReplicaTables {
         history: &Arc<TableHistory>,
     ) -> Self {
         Self {
-            cache: Mutex::default(),
+            cache: Arc::clone(&incomplete.cache),
             installing: InstallProgress::default(),
             create_types: Mutex::default(),
             partitions: Mutex::default(),
@@ -74,22 +75,16 @@ impl ReplicaTables {
 
     /// Returns a snapshot of the cache, which later lookups do not change.
     pub(crate) fn cache(&self) -> TableCache {
-        Arc::clone(&self.cache.lock())
+        self.cache.snapshot()
     }
 
-    fn cache_table(&self, info: TableInfo) {
-        let mut cache = self.cache.lock();
-        let id = (info.schema.table, info.schema.version);
-        Arc::make_mut(&mut cache).insert(id, Arc::new(info));
+    pub(crate) fn version(&self) -> Version {
+        self.cache.version()
     }
 
-    pub(crate) fn set_cache(&self, cache: TableCache) {
-        *self.cache.lock() = cache;
-    }
-
-    /// Clears the cache, because the servers' tables may have changed.
-    pub(crate) fn clear_cache(&self) {
-        *self.cache.lock() = TableCache::default();
+    /// Returns the cache, for sessions to report their changes to.
+    pub(crate) fn versioned(&self) -> &Arc<VersionedCache> {
+        &self.cache
     }
 
     /// Records what is needed to create these tables and their types.
@@ -109,11 +104,12 @@ impl ReplicaTables {
         }
     }
 
-    /// Restricts which staged writes are applied. The cache is cleared, because the selection
-    /// determines which key a table uses.
+    /// Restricts which staged writes are applied, which also determines the key that a table uses.
     pub(crate) fn select(&self, selection: Selection) {
-        *self.selection.lock() = Arc::new(selection);
-        self.clear_cache();
+        if *self.selection() != selection {
+            *self.selection.lock() = Arc::new(selection);
+            self.cache.note(&Change::Anything);
+        }
     }
 
     /// Records that copies of these parts were requested because rows are missing.
@@ -122,8 +118,7 @@ impl ReplicaTables {
     /// partition or a row filter was widened. Until the copy is visible, changes are applied only
     /// to the rows that exist.
     pub(crate) fn await_rows(&self, parts: &[(TableId, SourceTabletId)]) {
-        self.incomplete
-            .add_lacking_rows(parts.iter().map(|(table, _)| *table), || self.clear_cache());
+        self.incomplete.add_lacking_rows(parts.iter().map(|(table, _)| *table));
     }
 
     /// Records the current source servers, on which the information about tables depends.
@@ -131,7 +126,7 @@ impl ReplicaTables {
         if *self.sources.current() != sources {
             self.sources.replace(sources);
             self.share_mappings();
-            self.clear_cache();
+            self.cache.note(&Change::Anything);
         }
     }
 
@@ -142,7 +137,7 @@ impl ReplicaTables {
 
     /// Returns a guard that undoes [`Self::select`].
     pub(crate) fn reset_selection_on_drop(&self) -> SelectionReset<'_> {
-        SelectionReset(&self.selection)
+        SelectionReset(self)
     }
 
     /// Returns the statements that create the sources' types, keyed by the types' names.
@@ -163,5 +158,14 @@ impl ReplicaTables {
     /// Whether a stream's part of a table is visible on the server.
     pub(crate) fn has_copy_of_part(&self, table: TableId, stream: SourceTabletId) -> bool {
         self.copied_bases.lock().contains_key(&(table, stream))
+    }
+}
+
+/// Selects all staged writes again when it is dropped, even if its transaction is canceled.
+pub(crate) struct SelectionReset<'a>(&'a ReplicaTables);
+
+impl Drop for SelectionReset<'_> {
+    fn drop(&mut self) {
+        self.0.select(Selection::default());
     }
 }

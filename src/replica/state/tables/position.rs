@@ -8,6 +8,7 @@
 use super::ReplicaTables;
 use crate::state::ServerState;
 use crate::state::table_parts::TableParts;
+use crate::tables::cache::Change;
 use crate::tables::names::quoted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,10 +69,10 @@ impl ReplicaTables {
         hidden.extend(replaced);
         bases.retain(|part, _| !hidden.contains(part));
         let former_bases = std::mem::replace(&mut *self.copied_bases.lock(), bases.clone());
-        if former_bases != bases {
-            // A part may have another key now.
-            self.clear_cache();
-        }
+        // A part may have another key now.
+        self.cache.note(&Change::Tables(
+            differing(&former_bases, &bases).map(|(table, _)| table).collect(),
+        ));
 
         // An early transaction may have written rows that are now hidden, or skipped rows that are
         // now visible.
@@ -85,7 +86,7 @@ impl ReplicaTables {
         self.staging.bind_through(position);
         let mappings = self.staging.mappings();
         if !Arc::ptr_eq(&before, &mappings) {
-            self.clear_cache();
+            self.cache.note(&Change::Tables(differing(&before, &mappings).collect()));
         }
         self.share_mappings();
     }
@@ -132,4 +133,12 @@ fn other_names(mapping: &TableMapping, sources: &Sources) -> OtherNames {
         at_servers: at_servers.collect(),
         columns: columns.collect(),
     }
+}
+
+/// Returns the keys for which two maps differ, possibly twice.
+fn differing<'a, K: Ord + Copy, V: PartialEq>(
+    one: &'a BTreeMap<K, V>,
+    other: &'a BTreeMap<K, V>,
+) -> impl Iterator<Item = K> {
+    one.keys().chain(other.keys()).copied().filter(|key| one.get(key) != other.get(key))
 }

@@ -89,7 +89,7 @@ impl ReplicaSession {
 /// Follows the renaming of a column in these tables.
 pub(crate) async fn rename_column(
     sql: &mut Sql,
-    tables: &[&String],
+    tables: &[String],
     (from, to): (&str, &str),
 ) -> Result<(), Failure> {
     let rename = "UPDATE untorn.shared_keys

@@ -2,9 +2,14 @@
 //! unknown (rule "notes"). A simulated server supplies both inputs: *readings* of its catalog, and
 //! transactions whose *notes* give the definitions that they have changed.
 
+use super::notes::NotedObjects;
 use super::*;
+use crate::object::{Id, Kind, Object};
 use proptest::collection::vec;
 use proptest::prelude::*;
+use std::collections::{BTreeMap, VecDeque};
+use untorn_core::record::XidSnapshot;
+use untorn_core::timeline::{self, Note};
 
 // Whether a transaction's notes give its definitions.
 const DESCRIBED: bool = true;
@@ -31,6 +36,17 @@ fn catalog(tables: &Tables) -> Arc<Catalog> {
     Arc::new(catalog)
 }
 
+struct Migration {
+    xid: u32,
+    notes: Option<Arc<[Note<NotedObjects>]>>,
+}
+
+impl Migration {
+    fn ending_at(&self, end: u64) -> Transaction<'_, Catalog> {
+        Transaction { xid: self.xid, end, notes: self.notes.as_ref() }
+    }
+}
+
 /// A server on which each transaction adds an index that is named after it.
 struct Server {
     tables: Tables,
@@ -38,9 +54,9 @@ struct Server {
     wal: u64,
     next_xid: u32,
     /// The running transactions, oldest first, each with the OID of the table that it changes.
-    open: Vec<(u32, Transaction)>,
+    open: Vec<(u32, Migration)>,
     /// What the stream has yet to send, with each end in the WAL and the tables after it.
-    committed: VecDeque<(u64, Transaction, Tables)>,
+    committed: VecDeque<(u64, Migration, Tables)>,
 }
 
 impl Server {
@@ -57,9 +73,14 @@ impl Server {
     }
 
     fn read(&self) -> Reading {
-        let catalog = catalog(&self.tables);
-        let snapshot = self.snapshot();
-        Reading { catalog, snapshot, wal: self.wal, has_notes: true, total: None }
+        Arc::new(timeline::Reading {
+            definitions: catalog(&self.tables),
+            snapshot: self.snapshot(),
+            position: self.wal,
+            wal_end: self.wal,
+            has_notes: true,
+            details: None,
+        })
     }
 
     /// Begins a transaction that adds an index to a table. Its note is written at once, and so
@@ -69,9 +90,15 @@ impl Server {
         let mut indexes = self.tables[&table].clone();
         indexes.insert(xid);
         let objects = objects(&[(table, indexes)].into());
-        let note = Note { began: self.wal, snapshot: self.snapshot(), units: vec![table], objects };
-        let notes = is_described.then(|| vec![note]);
-        self.open.push((table, Transaction { xid, notes, bytes: 0 }));
+        let note = Note {
+            began: self.wal,
+            snapshot: self.snapshot(),
+            units: vec![table],
+            contents: NotedObjects(objects),
+            bytes: 0,
+        };
+        let notes = is_described.then(|| Arc::from([note]));
+        self.open.push((table, Migration { xid, notes }));
         self.next_xid += 1;
         self.wal += 2;
     }
@@ -85,17 +112,17 @@ impl Server {
     }
 
     /// Begins and commits a transaction, and passes it straight to the timeline.
-    fn run(&mut self, timeline: &mut Timeline, table: u32, is_described: bool) -> Effect {
+    fn run(&mut self, timeline: &mut SourceSchema, table: u32, is_described: bool) -> Effect {
         self.begin(table, is_described);
         self.commit(self.open.len() - 1);
         let (end, transaction, _) = self.committed.pop_back().unwrap();
-        timeline.add(end, transaction)
+        timeline.add(transaction.ending_at(end))
     }
 }
 
 /// Returns the timeline of a new process, whose stream continues after a position.
-fn opened(past: Past, after: u64) -> Timeline {
-    let mut timeline = Timeline::default();
+fn opened(past: Past, after: u64) -> SourceSchema {
+    let mut timeline = SourceSchema::default();
     timeline.restore(past);
     timeline.restart(after);
     timeline.open();
@@ -136,7 +163,9 @@ fn a_transaction_without_definitions_needs_a_later_reading() {
     assert_eq!(server.run(&mut timeline, 3, DESCRIBED), changed("t3"));
 
     // If changes may go unannounced, no schema can be tied to a position.
-    timeline.add_reading(&Reading { has_notes: false, ..server.read() });
+    let mut unannounced = server.read();
+    Arc::get_mut(&mut unannounced).unwrap().has_notes = false;
+    timeline.add_reading(&unannounced);
     assert_eq!(server.run(&mut timeline, 3, DESCRIBED), Effect::Unknown);
 }
 
@@ -209,15 +238,18 @@ fn a_note_must_have_seen_the_commits_before_a_restart() {
     let before_commit = server.snapshot();
     server.commit(0);
     let (end, first, _) = server.committed.pop_front().unwrap();
-    timeline.add(end, first);
+    timeline.add(first.ending_at(end));
 
     // That commit is in the WAL, but still waits for a standby.
     server.begin(1, DESCRIBED);
     let (_, mut second) = server.open.remove(0);
-    second.notes.as_mut().unwrap()[0].snapshot = before_commit;
+    second.notes.as_mut().and_then(Arc::get_mut).unwrap()[0].snapshot = before_commit;
 
     // The second note has not seen the first transaction, so a new process must not trust it.
-    assert_eq!(opened(timeline.past().clone(), end).add(end + 9, second), Effect::Unknown);
+    assert_eq!(
+        opened(timeline.past().clone(), end).add(second.ending_at(end + 9)),
+        Effect::Unknown
+    );
 }
 
 #[test]
@@ -287,7 +319,7 @@ proptest! {
                 // The stream sends the next transaction.
                 _ => if let Some((end, transaction, _)) = server.committed.get(sent) {
                     sent += 1;
-                    let effect = timeline.add(*end, transaction.clone());
+                    let effect = timeline.add(transaction.ending_at(*end));
                     prop_assert!(effect == Effect::Unknown || timeline.is_known());
                 },
             }

@@ -1,7 +1,6 @@
 -- The versions in a table whose servers do not have their keys in untorn.kept_keys. An anonymous
 -- version belongs to the server that has the key without a version of its own.
-SELECT coalesce(s.stream, {anonymous})::int8 AS stream, false AS is_inserted, {texts} AS texts
-FROM {relation} AS t JOIN untorn.shared_keys AS s ON {is_version}
+JOIN untorn.shared_keys AS s ON {is_version}
 WHERE NOT EXISTS (
     SELECT FROM untorn.kept_keys AS k
     WHERE k.key = {key} AND (k.stream = s.stream OR s.stream IS NULL AND NOT EXISTS (

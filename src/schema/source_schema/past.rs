@@ -1,4 +1,4 @@
-//! The part of a source's `Timeline` that survives a restart of the stream or the process.
+//! The part of a source's `SourceSchema` that survives a restart of the stream or the process.
 //!
 //! A stream resumes after its checkpoint, and after a failover the server may send different
 //! transactions from there. So the schema after each transaction is kept, as a *milestone*, until a
@@ -8,6 +8,7 @@ use crate::catalog::Catalog;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Arc;
+use untorn_core::timeline::Place;
 
 /// How many schemas are kept of transactions that the stream may repeat.
 const MILESTONES_MAX: usize = 256;
@@ -15,14 +16,11 @@ const MILESTONES_MAX: usize = 256;
 /// The schema from one transaction until the next.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Milestone<C> {
-    /// The WAL position at which the transaction that led to this schema ends.
-    pub(super) end: u64,
+    #[serde(flatten)]
+    pub(super) place: Place,
     /// The schema, if it is known.
     pub(super) catalog: Option<C>,
-    /// A note can be applied to this schema only if it was begun at or after this WAL position.
-    pub(super) read_at: u64,
-    /// The XIDs of the transactions that such a note must also have seen.
-    pub(super) recent: Vec<u32>,
+
     /// The total of the fingerprints of a reading that showed the same schema.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) total: Option<i64>,
@@ -46,14 +44,11 @@ impl<C> Past<C> {
     /// Converts each catalog, for example to its stored form. A schema for which `replace` returns
     /// `None` becomes unknown.
     pub fn map<D>(&self, mut replace: impl FnMut(&C) -> Option<D>) -> Past<D> {
-        let convert =
-            |Milestone { end, catalog, read_at, recent, total }: &Milestone<C>| Milestone {
-                end: *end,
-                catalog: catalog.as_ref().and_then(&mut replace),
-                read_at: *read_at,
-                recent: recent.clone(),
-                total: *total,
-            };
+        let convert = |Milestone { place, catalog, total }: &Milestone<C>| Milestone {
+            place: place.clone(),
+            catalog: catalog.as_ref().and_then(&mut replace),
+            total: *total,
+        };
         Past { milestones: self.milestones.iter().map(convert).collect(), used_at: self.used_at }
     }
 
@@ -70,7 +65,7 @@ impl<C> Past<C> {
 
     /// Adds a milestone, or replaces the one of the same transaction.
     pub(super) fn push(&mut self, milestone: Milestone<C>) {
-        self.milestones.pop_back_if(|last| last.end == milestone.end);
+        self.milestones.pop_back_if(|last| last.place.end == milestone.place.end);
         // A schema that was unknown and stays so needs no milestone.
         if milestone.catalog.is_none() && self.last().is_none_or(|last| last.catalog.is_none()) {
             return;
@@ -83,14 +78,14 @@ impl<C> Past<C> {
 
     /// Forgets the schemas before the one at this WAL position.
     pub(super) fn forget_before(&mut self, position: u64) {
-        let reached = self.milestones.partition_point(|milestone| milestone.end <= position);
+        let reached = self.milestones.partition_point(|milestone| milestone.place.end <= position);
         // The last milestone that was reached is still the schema at `position`.
         self.milestones.drain(..reached.saturating_sub(1));
     }
 
     /// Keeps only the schema at this WAL position.
     pub(super) fn rewind(&mut self, position: u64) {
-        self.milestones.retain(|milestone| milestone.end <= position);
+        self.milestones.retain(|milestone| milestone.place.end <= position);
         self.forget_before(position);
     }
 

@@ -1,0 +1,301 @@
+//! Makes some of a table's rows equal to a copy, which `load` puts into a table of its own.
+
+use super::keys::{WRITTEN, count, encoded_key};
+use super::load::{COPY, Loaded, STREAM, column_list};
+use super::{Outcome, Reconciler, RecopyCause};
+use crate::copies::direct::scan;
+use crate::copies::shared_keys::Selection;
+use crate::copies::transfer::Transfer;
+use crate::error::{ReplicaError, is_refusal};
+use crate::limits::{COMPARED_ROWS_MIN, COMPARED_TABLES_MAX};
+use crate::sessions::all_servers::Sessions;
+use crate::sessions::session::ReplicaSession;
+use crate::statements::shared_keys::is_shared;
+use crate::statements::source_column::Scope;
+use crate::statements::sql::{key_condition, key_of};
+use crate::tables::info::TableInfo;
+use std::collections::BTreeSet;
+use untorn_core::record::SourceTabletId;
+use untorn_pg_client::quote;
+
+/// The columns of table $1 that are not generated.
+const STORED_COLUMNS: &str = "SELECT attname::text AS name FROM pg_catalog.pg_attribute
+    WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
+
+/// The rows that a copy replaces.
+#[derive(Clone, Copy)]
+enum Replaced<'a> {
+    Scope(&'a TableInfo, &'a Scope),
+    /// Those that have a key of this stream's copy.
+    Keys(SourceTabletId),
+}
+
+/// How one server compares its table with [`COPY`].
+struct Comparison {
+    /// The condition for the old rows, whose alias is `t`.
+    old_rows: String,
+    /// The columns that the copy lacks, and that must be NULL in a row that stays.
+    emptied: Vec<String>,
+    /// Whether rows of the copy were set aside, to become versions of shared keys.
+    has_versions: bool,
+}
+
+impl Reconciler {
+    /// Replaces or deletes the old rows in `scope`, in the open transaction. `streams` selects the
+    /// copied parts; an entry of `None` stands for all streams.
+    ///
+    /// Returns `true` if the copy has been written. Otherwise the old rows were only deleted. The
+    /// caller then writes the copy in the usual way, which also finds the cause of any rejection.
+    pub(crate) async fn replace_rows(
+        &self,
+        session: &mut Sessions,
+        info: &TableInfo,
+        transfer: &Transfer,
+        streams: &[Option<SourceTabletId>],
+        scope: &Scope,
+    ) -> Result<bool, ReplicaError> {
+        if is_worth_comparing(session, info).await? {
+            session.run_on_all("SAVEPOINT compared").await?;
+            match Box::pin(self.reconcile(session, transfer, streams, Replaced::Scope(info, scope)))
+                .await
+            {
+                Ok(Ok(())) => {
+                    session.run_on_all("RELEASE compared").await?;
+                    return Ok(true);
+                }
+                Ok(Err(_)) => {}
+                Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => {}
+                Err(error) => return Err(error),
+            }
+            session.roll_back_to("compared").await?;
+        }
+        delete_scope(session, info, scope, &BTreeSet::new()).await?;
+        Ok(false)
+    }
+
+    /// Writes a stream's copy in place of the rows that have its keys (rule "kept keys").
+    /// [`Self::begin_upserts`] has deleted its other rows.
+    pub(crate) async fn replace_by_keys(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        stream: SourceTabletId,
+    ) -> Result<(), ReplicaError> {
+        let outcome =
+            self.reconcile(session, transfer, &[Some(stream)], Replaced::Keys(stream)).await;
+        session.first().compared_tables += 1;
+        self.require(session, (transfer.table, transfer.position), outcome)
+    }
+
+    async fn reconcile(
+        &self,
+        session: &mut Sessions,
+        transfer: &Transfer,
+        streams: &[Option<SourceTabletId>],
+        replaced: Replaced<'_>,
+    ) -> Outcome {
+        if session.first().sql.has_citus() {
+            return Ok(Err(RecopyCause::Citus));
+        }
+        let Some(loaded) = self.copy_writer.load_copy(session, transfer, streams).await? else {
+            return Ok(Err(RecopyCause::ColumnsChanged));
+        };
+        let Loaded { info: Some(info), writers, has_streams } = &loaded else {
+            // The copy is empty, and so has no keys.
+            if let Replaced::Scope(info, scope) = replaced {
+                delete_scope(session, info, scope, &loaded.writers).await?;
+            }
+            return Ok(Ok(()));
+        };
+
+        for &server in info.sharding.servers() {
+            let replica = session.at(server);
+            let comparison = match replaced {
+                Replaced::Scope(info_now, scope) => {
+                    forget_scope(replica, info_now, scope, writers).await?;
+                    if *has_streams {
+                        replica.set_aside(info, later_versions(info)).await?;
+                    }
+                    Comparison {
+                        old_rows: scope.condition(),
+                        emptied: Vec::new(),
+                        has_versions: *has_streams,
+                    }
+                }
+                Replaced::Keys(stream) => match match_keys(replica, info, stream).await? {
+                    Ok(comparison) => comparison,
+                    Err(cause) => return Ok(Err(cause)),
+                },
+            };
+            scan(&mut replica.sql, &comparison.statements(info)).await?;
+            if comparison.has_versions {
+                Box::pin(replica.write_set_aside(info)).await?;
+            }
+        }
+        Ok(Ok(()))
+    }
+}
+
+/// Deletes untorn's records about the rows in `scope`, and records who writes the new ones.
+async fn forget_scope(
+    replica: &mut ReplicaSession,
+    info: &TableInfo,
+    scope: &Scope,
+    writers: &BTreeSet<SourceTabletId>,
+) -> Result<(), ReplicaError> {
+    let table = info.schema.table;
+    let mut kept = replica.all_writers_of(table).await?;
+    kept.retain(|writer| !scope.includes(info, *writer));
+    replica.clear_writers_of(table).await?;
+    replica.note_writers(info, &kept.iter().chain(writers).copied().collect()).await?;
+    replica.forget_displaced(info, scope).await?;
+    Ok(replica.forget_shared_keys(table).await?)
+}
+
+/// Like [`forget_scope`], and deletes the rows too, on all servers.
+async fn delete_scope(
+    session: &mut Sessions,
+    info: &TableInfo,
+    scope: &Scope,
+    writers: &BTreeSet<SourceTabletId>,
+) -> Result<(), ReplicaError> {
+    for &server in info.sharding.servers() {
+        forget_scope(session.at(server), info, scope, writers).await?;
+        session.at(server).delete_scope(info, scope).await?;
+    }
+    Ok(())
+}
+
+/// Checks that the keys of a stream's copy identify its old rows. A key that its skipped changes
+/// did not write must be in the table. One that they wrote must not be, unless another server has
+/// it.
+async fn match_keys(
+    replica: &mut ReplicaSession,
+    info: &TableInfo,
+    stream: SourceTabletId,
+) -> Result<Result<Comparison, RecopyCause>, ReplicaError> {
+    if info.key.is_empty() {
+        return Ok(Err(RecopyCause::TableWithoutKey));
+    }
+    let table = &info.relation_expr;
+    let copied_key = key_of(info, "c");
+    let same_key =
+        key_condition(info, &Vec::from_iter(info.key.iter().copied().zip(copied_key.clone())));
+    let written = format!(
+        "LEFT JOIN (SELECT DISTINCT key FROM {}) AS w",
+        WRITTEN.of(info.schema.table, &[stream])
+    );
+    let strays = format!(
+        "{COPY} AS c LEFT JOIN {table} AS t ON {same_key} {written} ON w.key = {}
+         WHERE (t.ctid IS NULL) = (w.key IS NULL)",
+        encoded_key(copied_key.into_iter())
+    );
+
+    let has_versions = replica.has_shared_keys(info.schema.table).await?
+        || count(&mut replica.sql, &strays).await? > 0;
+    if has_versions {
+        let key = key_of(info, "t");
+        let is_shared = is_shared(info.schema.table, &key);
+        let encoded = encoded_key(key.into_iter());
+        let shared = Selection {
+            rows: format!(
+                "USING {table} AS t {written} ON w.key = {encoded}
+                 WHERE {same_key} AND (w.key IS NOT NULL OR {is_shared})"
+            ),
+            stream: stream.0.to_string(),
+            // The stream's version of such a key has been deleted.
+            is_inserted: "w.key IS NOT NULL".to_owned(),
+        };
+        replica.set_aside(info, shared).await?;
+        if !info.keeps_versions() || count(&mut replica.sql, &strays).await? > 0 {
+            return Ok(Err(RecopyCause::KeysChanged));
+        }
+    }
+
+    // The server may have dropped a column that the other servers still have.
+    let stored = replica.sql.query(STORED_COLUMNS, &[&info.quoted]).await?;
+    let mut emptied: Vec<String> = stored.iter().map(|row| quote(row.get("name"))).collect();
+    emptied.retain(|name| info.columns.iter().all(|column| column.name != *name));
+    let old_rows = format!("EXISTS (SELECT FROM {COPY} AS c WHERE {same_key})");
+    Ok(Ok(Comparison { old_rows, emptied, has_versions }))
+}
+
+impl Comparison {
+    /// Builds the statements that make the old rows equal to the copy, and drop [`COPY`].
+    ///
+    /// Rows are compared by their text, because not every type has `=`. Identical rows are
+    /// numbered, and paired by their numbers. The INSERT depends on the DELETE's result, so that
+    /// the old row of a key is gone first.
+    fn statements(&self, info: &TableInfo) -> String {
+        let names = column_list(info, "");
+        let values = column_list(info, "t.");
+        let table = &info.relation_expr;
+        let name = &info.quoted;
+        let numbered = |from: &str, further: &str, condition: &str| {
+            format!(
+                "SELECT *, row_number() OVER (PARTITION BY digest) AS nth FROM (
+                    SELECT t.tableoid AS part, t.ctid AS at,
+                        pg_catalog.sha256(pg_catalog.textsend(ROW({values}{further})::text)) AS digest
+                    FROM {from} AS t WHERE {condition}) AS t"
+            )
+        };
+        let emptied = String::from_iter(self.emptied.iter().map(|column| format!(", t.{column}")));
+        let old = numbered(table, &emptied, &self.old_rows);
+        let new = numbered(COPY, &", NULL::text".repeat(self.emptied.len()), "true");
+        format!(
+            "WITH different AS MATERIALIZED (
+                SELECT o.part, o.at AS old_at, n.at AS new_at
+                FROM ({old}) AS o FULL JOIN ({new}) AS n USING (digest, nth)
+                WHERE o.at IS NULL OR n.at IS NULL),
+            deleted AS (
+                DELETE FROM {table} AS t USING different AS d
+                WHERE t.tableoid = d.part AND t.ctid = d.old_at RETURNING 1)
+            INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE
+            SELECT {values} FROM {COPY} AS t JOIN different AS d ON t.ctid = d.new_at
+            WHERE (SELECT pg_catalog.count(*) FROM deleted) >= 0;
+            DROP TABLE {COPY}"
+        )
+    }
+}
+
+/// Selects the rows whose keys an earlier stream has too.
+fn later_versions(info: &TableInfo) -> Selection {
+    let key = key_of(info, "t").join(", ");
+    Selection {
+        rows: format!(
+            "WHERE c.ctid = ANY (ARRAY(SELECT at FROM (
+                 SELECT t.ctid AS at,
+                        row_number() OVER (PARTITION BY {key} ORDER BY {STREAM}) AS nth
+                 FROM {COPY} AS t) AS numbered WHERE nth > 1))"
+        ),
+        stream: STREAM.to_owned(),
+        is_inserted: "true".to_owned(),
+    }
+}
+
+/// Whether a table can be compared, and has enough rows to make that worthwhile. If so, the table
+/// is counted toward the transaction's limit of compared tables.
+async fn is_worth_comparing(
+    session: &mut Sessions,
+    info: &TableInfo,
+) -> Result<bool, ReplicaError> {
+    // A comparison on each server would miss a key that two sources have put on different ones.
+    if info.columns.is_empty() || info.may_hide_overlap() {
+        return Ok(false);
+    }
+    // Citus cannot match rows by `ctid`, and rules are not allowed in a WITH query.
+    if info.has_citus || info.is_order_sensitive {
+        return Ok(false);
+    }
+
+    let Some(&server) = info.sharding.servers().first() else { return Ok(false) };
+    let replica = session.at(server);
+    let has_many =
+        format!("SELECT true FROM {} OFFSET {COMPARED_ROWS_MIN} LIMIT 1", info.relation_expr);
+    let is_worth = replica.compared_tables < COMPARED_TABLES_MAX
+        && replica.sql.text(&has_many).await?.is_some();
+    if is_worth {
+        replica.compared_tables += 1;
+    }
+    Ok(is_worth)
+}

@@ -1,0 +1,117 @@
+//! How the notes of a source's event triggers change its [`Catalog`].
+
+use crate::catalog::{Catalog, Unit};
+use crate::describe::Described;
+use crate::object::{Id, Kind, Object};
+use serde::Deserialize;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use untorn_core::timeline::{Definitions, Note};
+use untorn_pg_client::triggers::DEFINITIONS_FORMAT;
+
+/// The objects in a note, each preceded by the OID of its unit.
+pub struct NotedObjects(pub(super) Vec<(u32, Id, Object)>);
+
+#[derive(Deserialize)]
+struct Fields {
+    format: String,
+    objects: Vec<Described>,
+}
+
+/// Parses a note. Returns `None` if it has another format, or if an object was dropped while it
+/// was described.
+pub(super) fn parse(json: &[u8]) -> Option<Note<NotedObjects>> {
+    Note::parse(json, |Fields { format, objects }| {
+        if format != DEFINITIONS_FORMAT {
+            return None;
+        }
+        objects.into_iter().map(Described::into_object).collect::<Option<_>>().map(NotedObjects)
+    })
+}
+
+impl Definitions for Catalog {
+    type Noted = NotedObjects;
+    /// The total of the catalog's fingerprints.
+    type Details = Option<i64>;
+    const NOTED_MAX: usize = 100_000;
+
+    fn after(self: &Arc<Self>, notes: &[Note<NotedObjects>]) -> Option<Arc<Self>> {
+        let mut catalog = Self::clone(self);
+        for Note { units, contents, .. } in notes {
+            catalog.update(Some(units), contents.0.iter().cloned());
+        }
+        Some(Arc::new(catalog))
+    }
+
+    /// A unit mentions others only by their names.
+    fn dependencies(_: &NotedObjects) -> Vec<u32> {
+        Vec::new()
+    }
+
+    fn affects_all_units(&self, noted: &NotedObjects) -> bool {
+        noted.0.iter().any(|object| is_renamed(self, object))
+    }
+
+    fn with_units_of(self: &Arc<Self>, other: &Self, units: &BTreeSet<u32>) -> Arc<Self> {
+        let mut catalog = Self::clone(self);
+        for &oid in units {
+            catalog.take_unit_of(other, oid);
+        }
+        Arc::new(catalog)
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        self == other
+    }
+}
+
+/// Whether a note renames a top-level object or a column, or changes an enum's labels. The
+/// definitions in other units may mention any of these.
+fn is_renamed(before: &Catalog, (unit, id, object): &(u32, Id, Object)) -> bool {
+    let Some(Unit { objects: known, .. }) = before.unit(*unit) else { return false };
+    let has_other_name = |(old, known): (&Id, &Object)| {
+        old.kind == id.kind
+            && known.origin == object.origin
+            && (old.name != id.name || id.kind == Kind::Type && known.parts != object.parts)
+    };
+    (id.parent.is_empty() || id.kind == Kind::Column) && known.iter().any(has_other_name)
+}
+
+/// Whether the transaction leader may have to copy, alter, add or remove a table because of a
+/// change.
+pub(super) fn affects_rows(before: &Catalog, after: &Catalog) -> bool {
+    let mut changed = before.differing_from(after).chain(after.differing_from(before));
+    changed.any(|(oid, _)| match (before.unit(oid), after.unit(oid)) {
+        // A value of a type such as `regclass` may name the renamed object.
+        (Some(old), Some(new)) if old.name != new.name => true,
+        (None, Some(new)) if !is_table(new) => false,
+        (old, new) => old.into_iter().flat_map(row_format).ne(new.into_iter().flat_map(row_format)),
+    })
+}
+
+fn is_table(unit: &Unit) -> bool {
+    unit.objects.of_kind("", Kind::Table).next().is_some()
+}
+
+/// Returns the objects that decide which rows a unit sends, or what its values look like.
+fn row_format(unit: &Unit) -> impl Iterator<Item = (&Id, &Object)> {
+    let has = |kind, name: &str| {
+        unit.objects.ids().any(|id| id.kind == kind && id.name.starts_with(name))
+    };
+
+    // An unlogged table sends no rows. It still counts if it is a partition or a child.
+    let is_sent = !has(Kind::Property, "UNLOGGED") || has(Kind::Parent, "");
+    unit.objects.iter().filter(move |(id, _)| is_sent && is_part_of_row_format(id))
+}
+
+fn is_part_of_row_format(id: &Id) -> bool {
+    match id.kind {
+        Kind::Type | Kind::Table | Kind::Column | Kind::Generated | Kind::Parent => true,
+        // These may identify the row of an update or a deletion.
+        Kind::Key | Kind::UniqueIndex => true,
+        // NOT NULL counts, but a domain's named constraints do not.
+        Kind::Restriction => !id.name.starts_with("CONSTRAINT"),
+        Kind::Property => matches!(&*id.name, "REPLICA IDENTITY" | "UNLOGGED"),
+        _ => false,
+    }
+}
