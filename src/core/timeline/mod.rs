@@ -145,6 +145,8 @@ impl<D: Definitions> Timeline<D> {
         self.has_notes = definitions.is_some();
         self.definitions = definitions;
         self.progress = Progress::at(place);
+        // A place has too little information to keep an older reading from undoing a note.
+        self.ahead.clear();
     }
 
     /// Uses no notes until the next reading.

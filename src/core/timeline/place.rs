@@ -119,13 +119,18 @@ impl Progress {
             place.seen = has_notes.then(|| Seen { snapshot: snapshot.clone(), until: *position });
         }
 
+        let unseen: BTreeSet<u32> = place.applied.iter().map(|applied| applied.xid).collect();
+        // After two billion transactions, a writer's XID seems to be in the future.
+        let mut writers = self.writers.values().chain(&self.writers_of_all);
+        let has_wrapped = writers.any(|xid| !snapshot.contains(*xid) && !unseen.contains(xid));
+
         // Starting afresh rejects the notes of every transaction that ran during the reading, so it
         // is avoided where possible.
-        if is_confirmed && self.writers.len() < WRITERS_MAX {
+        if is_confirmed && self.writers.len() < WRITERS_MAX && !has_wrapped {
             return;
         }
         place.notes_from = place.notes_from.max(*wal_end);
-        let unseen: BTreeSet<u32> = place.applied.iter().map(|applied| applied.xid).collect();
+
         place.recent.retain(|xid| unseen.contains(xid));
         self.writers.retain(|_, xid| unseen.contains(xid));
         self.writers_of_all.retain(|xid| unseen.contains(xid));

@@ -142,7 +142,7 @@ fn run(seed: u64) -> usize {
             }
             13 if timeline.current().is_some() => {
                 let stored = serde_json::to_vec(&timeline.place()).unwrap();
-                let definitions = std::mem::take(&mut timeline).definitions;
+                let definitions = timeline.definitions.take();
                 timeline.restore(definitions, serde_json::from_slice(&stored).unwrap());
                 for repeated in &server.committed[sent.saturating_sub(2)..sent] {
                     send(&mut timeline, repeated);
@@ -183,4 +183,23 @@ fn run(seed: u64) -> usize {
 fn current_definitions_are_those_at_the_position_of_the_stream() {
     let noted: usize = (0..2000).map(run).sum();
     assert!(noted > 3000, "only {noted} transactions were taken from their notes");
+}
+
+#[test]
+fn a_writer_is_forgotten_when_the_xids_wrap_around() {
+    let mut server = Server::default();
+    let mut timeline = Timeline::default();
+    for _ in 0..2 {
+        timeline.add_reading(server.read());
+        timeline.pass(server.wal);
+        server.begin(0, true);
+        server.advance(0);
+        server.advance(0);
+        send(&mut timeline, server.committed.last().unwrap());
+        assert_eq!(timeline.current(), Some(&Arc::new(server.visible.clone())));
+
+        timeline.add_reading(server.read());
+        timeline.pass(server.wal);
+        server.last_xid = 3 << 30;
+    }
 }

@@ -39,6 +39,7 @@ use crate::state::table_parts::PartSwitch;
 use crate::state::tables::ReplicaTables;
 use crate::state::{ServerState, Skip};
 use crate::statements::change::PutMode;
+use crate::tables::cache::Change;
 use crate::tables::policy::LookupPolicy;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
@@ -319,6 +320,8 @@ impl GroupWriter {
             // Retry as if nothing had been written. The progress row shows whether the early
             // transaction really did not commit.
             Err(ReplicaError::Server(_)) if early.roll_back().await.is_ok() => {
+                // The lookups for the rest of the group may have altered tables.
+                session.note_change(&Change::Anything);
                 let commit = GroupCommit::new(server, to, switches)?;
                 self.commit_group(session, group, None, commit, PutMode::Merge).await
             }

@@ -44,6 +44,7 @@ use crate::state::table_parts::{PartSwitch, TableParts};
 use crate::state::tables::ReplicaTables;
 use crate::statements::change::PutMode;
 use crate::statements::source_column::Scope;
+use crate::tables::info::newest;
 use crate::tables::info::{StreamKey, TableInfo};
 use crate::tables::policy::{CURRENT_VERSION, Incoming, LookupPolicy};
 use std::collections::{BTreeMap, BTreeSet};
@@ -295,8 +296,14 @@ impl CopyInstaller {
             return Ok(swapped);
         }
 
-        let Some(version) = self.version_for(part).await? else { return Ok(swapped) };
-        let info = &self.tables.any_info(session, table, version, policy).await?;
+        let cached = newest(&self.tables.cache(), table).cloned();
+        let info = &match cached {
+            Some(cached) => cached,
+            None => {
+                let Some(version) = self.version_for(part).await? else { return Ok(swapped) };
+                self.tables.info(session, table, version, policy).await?
+            }
+        };
 
         // Old rows can be replaced if no others must stay, or if a source column tells them apart.
         // A table that no stream has written to must be empty.

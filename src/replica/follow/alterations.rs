@@ -35,9 +35,16 @@ use untorn_schema::{Describer, Stage};
 use untorn_store::staging::Staging;
 
 /// Returns the OIDs to which the tables $1 were written, and the tables that have displaced rows.
+/// The recursion takes one index lookup for each of those, whereas DISTINCT would read every row.
 const RECORDS: &str = "
     SELECT ARRAY(SELECT relation::oid FROM untorn.relations WHERE table_id = ANY ($1)) AS oids,
-        ARRAY(SELECT DISTINCT table_name FROM untorn.displaced_rows) AS displaced";
+        ARRAY(WITH RECURSIVE names (name) AS (
+                  SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
+                  UNION ALL
+                  SELECT (SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
+                          WHERE table_name > name)
+                  FROM names WHERE name IS NOT NULL)
+              SELECT name FROM names WHERE name IS NOT NULL) AS displaced";
 
 /// Renames the table with the ID $1 from $2 to $3, which is $4 if quoted.
 const RENAME_TABLE: &str = "
@@ -181,10 +188,11 @@ impl Alterations {
             None => Describer::of_replica(),
         };
         session.forget_statements();
-        let Altered { taken, refused } =
+        let Altered { taken, refused, has_changed_types } =
             Box::pin(alter(&mut session.sql, describer, &request)).await?;
         let changed = update_records(session, taken).await?;
-        sessions.note_change(&Change::Objects(changed.iter().map(|name| quoted(name)).collect()));
+        let objects = Change::Objects(changed.iter().map(|name| quoted(name)).collect());
+        sessions.note_change(if has_changed_types { &Change::Anything } else { &objects });
 
         let mut failures = Failures::new();
         for (table, RefusedStep { position, step, cause }) in refused {

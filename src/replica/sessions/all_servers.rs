@@ -336,7 +336,7 @@ impl Sessions {
     /// then be reopened.
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
         // The rollback may undo DDL, and outdated information may have caused it. An early
-        // transaction runs no DDL, and is routinely abandoned.
+        // transaction runs no DDL until it is decided, and is routinely abandoned.
         if !self.all[0].is_early() {
             self.cache.note(&Change::Anything);
         }

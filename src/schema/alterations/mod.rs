@@ -67,6 +67,8 @@ pub struct Altered<'a> {
     pub taken: Vec<TakenStep<'a>>,
     /// The first step of each table that was refused. Its later steps were not tried.
     pub refused: BTreeMap<TableId, RefusedStep<'a>>,
+    /// Whether a type has another name or label now, which concerns other tables too.
+    pub has_changed_types: bool,
 }
 
 /// Takes the steps in the open transaction.
@@ -96,10 +98,11 @@ pub async fn alter<'a>(
         runner.alter_columns(entry, request).await?;
     }
 
-    let Runner { altered, .. } = runner;
+    let Runner { mut altered, .. } = runner;
     if steps().any(plan::renames) {
         let after = describer.describe(sql).await?;
         renaming::move_entries(sql, &before, &after).await?;
+        altered.has_changed_types = before.has_other_types_than(&after);
     }
     Ok(altered)
 }

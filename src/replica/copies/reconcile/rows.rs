@@ -32,10 +32,9 @@ enum Replaced<'a> {
 
 /// How one server compares its table with [`COPY`].
 struct Comparison {
-    /// The condition for the old rows, whose alias is `t`.
-    old_rows: String,
-    /// The columns that the copy lacks, and that must be NULL in a row that stays.
-    emptied: Vec<String>,
+    /// Makes the old rows equal to the copy. Rows are compared as text, because not every type has
+    /// `=`.
+    statements: String,
     /// Whether rows of the copy were set aside, to become versions of shared keys.
     has_versions: bool,
 }
@@ -116,18 +115,15 @@ impl Reconciler {
                     if *has_streams {
                         replica.set_aside(info, later_versions(info)).await?;
                     }
-                    Comparison {
-                        old_rows: scope.condition(),
-                        emptied: Vec::new(),
-                        has_versions: *has_streams,
-                    }
+                    Comparison { statements: by_content(info, scope), has_versions: *has_streams }
                 }
                 Replaced::Keys(stream) => match match_keys(replica, info, stream).await? {
                     Ok(comparison) => comparison,
                     Err(cause) => return Ok(Err(cause)),
                 },
             };
-            scan(&mut replica.sql, &comparison.statements(info)).await?;
+            scan(&mut replica.sql, &format!("{}; DROP TABLE {COPY}", comparison.statements))
+                .await?;
             if comparison.has_versions {
                 Box::pin(replica.write_set_aside(info)).await?;
             }
@@ -212,50 +208,59 @@ async fn match_keys(
         }
     }
 
-    // The server may have dropped a column that the other servers still have.
+    // A row is also written again if it has a value in a column that its server has dropped.
     let stored = replica.sql.query(STORED_COLUMNS, &[&info.quoted]).await?;
     let mut emptied: Vec<String> = stored.iter().map(|row| quote(row.get("name"))).collect();
     emptied.retain(|name| info.columns.iter().all(|column| column.name != *name));
-    let old_rows = format!("EXISTS (SELECT FROM {COPY} AS c WHERE {same_key})");
-    Ok(Ok(Comparison { old_rows, emptied, has_versions }))
+    let has_values = String::from_iter(
+        emptied.iter().map(|name| format!(" OR pg_catalog.num_nulls(t.{name}) = 0")),
+    );
+    let [names, old, new] = ["", "t.", "c."].map(|prefix| column_list(info, prefix));
+    let statements = format!(
+        "DELETE FROM {table} AS t USING {COPY} AS c
+         WHERE {same_key} AND (ROW({old})::text <> ROW({new})::text{has_values});
+         INSERT INTO {} ({names}) OVERRIDING SYSTEM VALUE SELECT {new} FROM {COPY} AS c
+         WHERE NOT EXISTS (SELECT FROM {table} AS t WHERE {same_key})",
+        info.quoted
+    );
+    Ok(Ok(Comparison { statements, has_versions }))
 }
 
-impl Comparison {
-    /// Builds the statements that make the old rows equal to the copy, and drop [`COPY`].
-    ///
-    /// Rows are compared by their text, because not every type has `=`. Identical rows are
-    /// numbered, and paired by their numbers. The INSERT depends on the DELETE's result, so that
-    /// the old row of a key is gone first.
-    fn statements(&self, info: &TableInfo) -> String {
-        let names = column_list(info, "");
-        let values = column_list(info, "t.");
-        let table = &info.relation_expr;
-        let name = &info.quoted;
-        let numbered = |from: &str, further: &str, condition: &str| {
-            format!(
-                "SELECT *, row_number() OVER (PARTITION BY digest) AS nth FROM (
-                    SELECT t.tableoid AS part, t.ctid AS at,
-                        pg_catalog.sha256(pg_catalog.textsend(ROW({values}{further})::text)) AS digest
-                    FROM {from} AS t WHERE {condition}) AS t"
-            )
-        };
-        let emptied = String::from_iter(self.emptied.iter().map(|column| format!(", t.{column}")));
-        let old = numbered(table, &emptied, &self.old_rows);
-        let new = numbered(COPY, &", NULL::text".repeat(self.emptied.len()), "true");
+/// Builds the statements for rows that may lack a unique key. They cost two sorts more than a join
+/// on the key.
+///
+/// Identical rows are numbered, and paired by their numbers. The INSERT depends on the DELETE's
+/// result, so that the old row of a key is gone first. Nested loops find a few rows by their
+/// `ctid`.
+fn by_content(info: &TableInfo, scope: &Scope) -> String {
+    let names = column_list(info, "");
+    let values = column_list(info, "t.");
+    let table = &info.relation_expr;
+    let name = &info.quoted;
+    let scope = scope.condition();
+    let numbered = |from: &str| {
         format!(
-            "WITH different AS MATERIALIZED (
-                SELECT o.part, o.at AS old_at, n.at AS new_at
-                FROM ({old}) AS o FULL JOIN ({new}) AS n USING (digest, nth)
-                WHERE o.at IS NULL OR n.at IS NULL),
-            deleted AS (
-                DELETE FROM {table} AS t USING different AS d
-                WHERE t.tableoid = d.part AND t.ctid = d.old_at RETURNING 1)
-            INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE
-            SELECT {values} FROM {COPY} AS t JOIN different AS d ON t.ctid = d.new_at
-            WHERE (SELECT pg_catalog.count(*) FROM deleted) >= 0;
-            DROP TABLE {COPY}"
+            "SELECT *, row_number() OVER (PARTITION BY digest) AS nth FROM (
+                SELECT t.tableoid AS part, t.ctid AS at,
+                    pg_catalog.sha256(pg_catalog.textsend(ROW({values})::text)) AS digest
+                FROM {from} AS t WHERE {scope}) AS t"
         )
-    }
+    };
+    let old = numbered(table);
+    let new = numbered(COPY);
+    format!(
+        "SET LOCAL enable_nestloop = DEFAULT; SET LOCAL enable_mergejoin = DEFAULT;
+         WITH different AS MATERIALIZED (
+            SELECT o.part, o.at AS old_at, n.at AS new_at
+            FROM ({old}) AS o FULL JOIN ({new}) AS n USING (digest, nth)
+            WHERE o.at IS NULL OR n.at IS NULL),
+         deleted AS (
+            DELETE FROM {table} AS t USING different AS d
+            WHERE t.tableoid = d.part AND t.ctid = d.old_at RETURNING 1)
+         INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE
+         SELECT {values} FROM {COPY} AS t JOIN different AS d ON t.ctid = d.new_at
+         WHERE (SELECT pg_catalog.count(*) FROM deleted) >= 0"
+    )
 }
 
 /// Selects the rows whose keys an earlier stream has too.
