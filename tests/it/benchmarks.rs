@@ -83,5 +83,5 @@ fn changes_counts_the_rows_of_a_rewrite() {
 fn changes_runs_all_parts() {
     let lines = bench("changes --servers 2 --rows 100 --tables 3 --seconds 1 --transactions 10");
     // pg_repack adds two lines where it is installed.
-    assert!(matches!(lines.len(), 45 | 47), "{lines:?}");
+    assert!(matches!(lines.len(), 48 | 50), "{lines:?}");
 }

@@ -37,6 +37,8 @@ const SCHEMA: &str = "
     CREATE VIEW v1 AS SELECT tenant, balance FROM keyless;
     CREATE VIEW v2 AS SELECT tenant, balance FROM parted";
 
+const ROLES: &str = "CREATE ROLE app; CREATE ROLE admin LOGIN SUPERUSER IN ROLE app;
+    GRANT CREATE ON SCHEMA public TO app";
 const TOTAL: &str =
     "SELECT sum(balance) FROM (TABLE v0 UNION ALL TABLE v1 UNION ALL TABLE v2) AS rows";
 
@@ -49,7 +51,7 @@ struct Cluster {
     trace: bool,
 }
 
-/// Who owns the shards' tables and event triggers, and runs the migrations.
+/// Who owns the shards' event triggers, and runs the migrations.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Administrator {
     Superuser,
@@ -110,11 +112,9 @@ pub async fn play(
 
 async fn start_shard(number: usize) -> Postgres {
     let shard = Postgres::start_with(&[&format!("cluster_name=shard{number}")]).await;
-    shard
-        .execute("CREATE ROLE admin LOGIN SUPERUSER; ALTER DATABASE postgres OWNER TO admin")
-        .await;
+    shard.execute(ROLES).await;
     let first_id = (number + 1) * 10_000_000;
-    shard.execute(&format!("SET ROLE admin; {SCHEMA}; SELECT setval('ids', {first_id})")).await;
+    shard.execute(&format!("SET ROLE app; {SCHEMA}; SELECT setval('ids', {first_id})")).await;
     for table in Schema::default().tables {
         let rows = "SELECT n, 0, 'l1', 'b' || n, n FROM generate_series(0, 9) n";
         shard
