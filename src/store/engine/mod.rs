@@ -30,6 +30,8 @@ mod operations;
 mod parts;
 #[cfg(test)]
 mod removal_tests;
+#[cfg(test)]
+mod repeated_copy_tests;
 mod staging;
 mod state;
 mod worker;

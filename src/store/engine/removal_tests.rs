@@ -44,7 +44,7 @@ struct Scenario {
 }
 
 /// Returns the test table's schema without its key.
-fn keyless() -> TableSchema {
+pub(super) fn keyless() -> TableSchema {
     let mut schema = schema();
     for column in schema.columns.iter_mut() {
         column.key = false;
@@ -58,11 +58,11 @@ fn cells(content: u8) -> Vec<Cell> {
 
 /// Returns the key that a delete of this row names. A stored row's key adds its origin, which tells
 /// equal rows apart.
-fn content(content: u8) -> Key {
+pub(super) fn content(content: u8) -> Key {
     Key::of_content("a", &keyless().columns, &cells(content))
 }
 
-fn row(value: u8) -> Row {
+pub(super) fn row(value: u8) -> Row {
     Row { schema_version: 1, cells: cells(value) }
 }
 

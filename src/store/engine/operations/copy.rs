@@ -212,6 +212,11 @@ impl<S: Store> TabletState<S> {
         match base {
             // Cells that were filled from the old visible rows must now agree with the copy.
             Some(base) if self.copies.base(part) == Some(base) => {
+                // If the next copy's rows also overtook this one's start, its completion is not
+                // recorded.
+                if self.copies.is_partial(part) {
+                    self.resolve_removals(step, part)?;
+                }
                 self.refill_from_copy(step, part, base, (time, position))?;
             }
             Some(_) => {}

@@ -245,6 +245,12 @@ impl<S: Store> Lookup<'_, S> {
         let truncations = self.shared.truncations();
         let at = ReadPoint { position: LogPosition(u64::MAX), time: at };
 
+        // An earlier copy may still be stored, and have the same rows under other keys. Removing
+        // one of those would leave the row in this copy.
+        let base = match self.view((table, stream)) {
+            LookupView::Copy => self.copies.base((table, stream)),
+            LookupView::Visible => None,
+        };
         // The row whose newest effective version has been found.
         let mut resolved: Vec<u8> = Vec::new();
         for entry in self.shared.store.scan(Space::Versions, from, below) {
@@ -256,7 +262,8 @@ impl<S: Store> Lookup<'_, S> {
             let version: StoredVersion<'_> = decode("a version", value.as_ref())?;
             let stamp = version.stamp(parsed.time, stream);
             let visibility = self.visibility_in_copy(&truncations, table, &stamp, at);
-            if visibility == VersionStatus::Superseded {
+            let is_replaced = base.is_some_and(|base| !stamp.is_in_or_after_copy(base));
+            if is_replaced || visibility == VersionStatus::Superseded {
                 continue;
             }
             if !stamp.deleted && visibility == VersionStatus::Valid {
