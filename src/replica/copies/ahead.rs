@@ -59,6 +59,8 @@ impl AheadCopies {
             Err(ReplicaError::Server(error)) if is_refusal(&error.failure) => {}
             Err(ReplicaError::Copy(copy)) if is_refusal(&copy.failure) => {}
             Err(ReplicaError::Tablet(TabletError::Refused(_))) => {}
+            // Their own migration may need locks, which are taken together only in the usual order.
+            Err(ReplicaError::Server(error)) if error.failure.is_lock_conflict() => {}
             Err(error) => return Err(error),
         }
         session.roll_back().await?;

@@ -6,12 +6,14 @@ WITH own AS (
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
     WHERE c.oid >= 16384 AND relkind IN ('r', 'p', 'v') AND relpersistence <> 't' AND nspname <> 'untorn'
         AND pg_catalog.pg_has_role(relowner, 'USAGE')
-), affected (oid) AS (
+), named (oid) AS (
     SELECT oid FROM own
-    WHERE $1::text[] IS NULL OR name IN (SELECT pg_catalog.unnest($1))
+    WHERE name IN (SELECT pg_catalog.unnest($1::text[]))
         OR oid IN (SELECT relation FROM untorn.relations WHERE table_id = ANY ($2))
+), affected (oid) AS (
+    TABLE named UNION SELECT oid FROM own WHERE $1 IS NULL
 )
-SELECT oid, name, oid IN (TABLE affected) AND $1 IS NOT NULL AS is_named
+SELECT oid, name, oid IN (TABLE named) AS is_named
 FROM own
 -- Dropping a foreign key also locks the table that it references.
 WHERE oid IN (TABLE affected UNION SELECT confrelid FROM pg_catalog.pg_constraint WHERE conrelid IN (TABLE affected))

@@ -4,10 +4,11 @@
 //! another order. On a busy replica, that happens at every attempt. `together.sql` takes the locks
 //! without any work in between, but many clients still leave it no free moment.
 //!
-//! So each busy table gets a *gate*: another session that requests an exclusive lock, and cannot get
-//! it, because the worker holds a weak one. New queries queue behind the gates, and hold nothing. A
-//! query that already holds a table is let through the other gates, because the server resolves a
-//! deadlock by reordering its queues if it can. The tables thus drain, and no query fails.
+//! So each busy table gets a *gate*: another session that requests an exclusive lock, and cannot
+//! get it, because the worker holds a weak one. New queries queue behind the gates, and hold
+//! nothing. A query that already holds a table is let through the other gates, because the server
+//! resolves a deadlock by reordering its queues if it can. The tables thus drain, and no query
+//! fails.
 
 use crate::limits::{
     LOCK_GATES_MAX, LOCK_OBSERVE_INTERVAL, LOCK_SAMPLES_MIN, WRITE_LOCK_TIMEOUT_MS,
@@ -41,7 +42,7 @@ pub(crate) struct Affected<'a> {
 
 struct Relation {
     name: String,
-    /// Otherwise it is locked only if queries use it.
+    /// Otherwise it is at first locked only if queries use it.
     is_named: bool,
     /// How often a query was seen to hold it.
     uses: usize,
@@ -55,7 +56,12 @@ pub(crate) async fn lock_together(
     affected: Affected<'_>,
     budget_ms: u64,
 ) -> Result<(), Failure> {
-    let relations = obtainable(sql, affected).await?;
+    let mut relations = obtainable(sql, affected).await?;
+    // Sampling misses brief queries, and one of those can still arrive during every attempt. So the
+    // attempts with the longest timeout lock everything that may be affected.
+    if budget_ms < WRITE_LOCK_TIMEOUT_MS {
+        relations.retain(|relation| relation.is_named || relation.uses > 0);
+    }
     if relations.len() < 2 {
         return Ok(());
     }
@@ -123,7 +129,6 @@ async fn obtainable(sql: &mut Sql, affected: Affected<'_>) -> Result<Vec<Relatio
     }
 
     let mut relations: Vec<_> = relations.into_values().collect();
-    relations.retain(|relation| relation.is_named || relation.uses > 0);
     relations.sort_by_key(|relation| Reverse(relation.uses));
     Ok(relations)
 }

@@ -97,3 +97,33 @@ async fn a_blocked_migration_names_the_reader_and_advises_no_ddl() {
 fn assert_no_ddl(status: &str) {
     assert!(!status.contains("ADD COLUMN") && !status.contains("CREATE TABLE"), "{status}");
 }
+
+/// After a start, the affected tables are unknown, and no sample catches so brief a query.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_that_replaces_a_type_arrives_under_brief_queries() {
+    let schema = "CREATE TYPE state AS ENUM ('old');
+        CREATE TABLE a (id int PRIMARY KEY, s state); INSERT INTO a VALUES (inet_server_port(), 'old');
+        CREATE TABLE b (LIKE a INCLUDING ALL); INSERT INTO b TABLE a; CREATE TABLE c AS TABLE a";
+    let mut site = Site::start(2, schema).await;
+    site.daemon.kill();
+    for source in &site.sources {
+        source
+            .execute("ALTER TABLE c ADD t text; ALTER TABLE c DROP s; ALTER TABLE c RENAME t TO s")
+            .await;
+        source.execute("ALTER TYPE state RENAME VALUE 'old' TO 'new'").await;
+    }
+
+    let session = site.replica.connect().await;
+    let (stop, stopped) = watch::channel(false);
+    let reader = tokio::spawn(async move {
+        while !*stopped.borrow() {
+            assert_eq!(execute(&session, "SELECT count(*) FROM a, b, c").await, ["8"]);
+            tokio::time::sleep(Duration::from_millis(40)).await;
+        }
+    });
+    site.daemon.start();
+    site.daemon.until_green();
+    stop.send_replace(true);
+    reader.await.unwrap();
+    site.run("verify");
+}
