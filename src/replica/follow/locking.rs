@@ -35,6 +35,7 @@ impl Follower {
         tables: &[TableId],
         budget_ms: u64,
     ) -> Result<(), Failure> {
+        let is_everything = sessions.first().locks_all_tables;
         for server in &self.servers {
             let sql = &mut sessions.at(server.index).sql;
             // Citus sends each lock to its workers, where the coordinator sees no deadlock.
@@ -44,8 +45,8 @@ impl Follower {
             let (sources, baseline) = self.inputs(server, catalogs);
             let extent = names.as_ref().map_or(Extent::Changed(baseline.as_deref()), Extent::Named);
             let names = affected_names(extent, &sources, server.describer().catalog());
-            Box::pin(lock_together(sql, &server.target, Affected { names, tables }, budget_ms))
-                .await?;
+            let affected = Affected { names, tables, is_everything };
+            Box::pin(lock_together(sql, &server.target, affected, budget_ms)).await?;
         }
         Ok(())
     }

@@ -506,4 +506,8 @@ impl FollowedSchema for Follower {
     fn lock_timeout_ms(&self) -> u64 {
         self.migration_locks.timeout_ms()
     }
+
+    fn is_lock_timeout_exhausted(&self) -> bool {
+        self.migration_locks.is_exhausted()
+    }
 }

@@ -94,6 +94,8 @@ struct Conflict {
     blockers: Vec<Vec<Blocker>>,
     /// The lock timeout of the next attempt.
     timeout_ms: u64,
+    /// Whether short queries have defeated even an attempt with the longest timeout.
+    is_exhausted: bool,
     /// Until then, an attempt fails without asking the servers.
     check_at: Instant,
     /// When to try again even if the blockers remain, because the work may no longer need their
@@ -121,6 +123,11 @@ impl LockWait {
     /// How long the next attempt's DDL may wait for a lock.
     pub(crate) fn timeout_ms(&self) -> u64 {
         self.current().map_or(BRIEF_LOCK_TIMEOUT_MS, |conflict| conflict.timeout_ms)
+    }
+
+    /// Whether short queries have defeated even an attempt with the longest timeout.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.current().is_some_and(|conflict| conflict.is_exhausted)
     }
 
     /// Records that the work is no longer needed.
@@ -152,6 +159,7 @@ impl LockWait {
                 problem: problem.clone(),
                 blockers: vec![Vec::new(); self.targets.len()],
                 timeout_ms: BRIEF_LOCK_TIMEOUT_MS,
+                is_exhausted: false,
                 check_at: Instant::now(),
                 retry_at: Instant::now(),
             });
@@ -221,11 +229,13 @@ impl LockWait {
             // waiting longer would not have helped: `until_released` fails, and the timeout is
             // brief again.
             let waited = std::mem::replace(&mut known.timeout_ms, BRIEF_LOCK_TIMEOUT_MS);
+            known.is_exhausted = false;
             let deadline = Instant::now() + Duration::from_millis(WRITE_LOCK_TIMEOUT_MS - waited);
             for observer in &mut observers {
                 observer.until_released(deadline).await?;
             }
             known.timeout_ms = (2 * waited).min(WRITE_LOCK_TIMEOUT_MS);
+            known.is_exhausted = waited == WRITE_LOCK_TIMEOUT_MS;
         }
         result
     }

@@ -38,11 +38,14 @@ pub(crate) struct Affected<'a> {
     /// The quoted names of objects, or `None` if they are unknown.
     pub(crate) names: Option<BTreeSet<String>>,
     pub(crate) tables: &'a [TableId],
+    /// The last resort. A migration can reach tables that it does not name, for example through a
+    /// type, and sampling misses brief queries.
+    pub(crate) is_everything: bool,
 }
 
 struct Relation {
     name: String,
-    /// Otherwise it is at first locked only if queries use it.
+    /// Otherwise it is locked only if queries use it.
     is_named: bool,
     /// How often a query was seen to hold it.
     uses: usize,
@@ -56,12 +59,7 @@ pub(crate) async fn lock_together(
     affected: Affected<'_>,
     budget_ms: u64,
 ) -> Result<(), Failure> {
-    let mut relations = obtainable(sql, affected).await?;
-    // Sampling misses brief queries, and one of those can still arrive during every attempt. So the
-    // attempts with the longest timeout lock everything that may be affected.
-    if budget_ms < WRITE_LOCK_TIMEOUT_MS {
-        relations.retain(|relation| relation.is_named || relation.uses > 0);
-    }
+    let relations = obtainable(sql, affected).await?;
     if relations.len() < 2 {
         return Ok(());
     }
@@ -104,7 +102,7 @@ pub(crate) async fn lock_together(
 /// Returns the affected relations, the busiest first. It leaves out those that a long transaction
 /// holds, because the migration may well not need them.
 async fn obtainable(sql: &mut Sql, affected: Affected<'_>) -> Result<Vec<Relation>, Failure> {
-    let names = affected.names.map(Vec::from_iter);
+    let names = affected.names.filter(|_| !affected.is_everything).map(Vec::from_iter);
     let tables: Vec<i64> = affected.tables.iter().map(|table| i64::from(table.0)).collect();
     let mut relations = BTreeMap::<u32, Relation>::new();
     for row in sql.query(include_str!("lockable.sql"), &[&names, &tables]).await? {
@@ -129,6 +127,7 @@ async fn obtainable(sql: &mut Sql, affected: Affected<'_>) -> Result<Vec<Relatio
     }
 
     let mut relations: Vec<_> = relations.into_values().collect();
+    relations.retain(|relation| affected.is_everything || relation.is_named || relation.uses > 0);
     relations.sort_by_key(|relation| Reverse(relation.uses));
     Ok(relations)
 }

@@ -85,6 +85,8 @@ pub struct ReplicaSession {
     pub(crate) updated_tables: BTreeSet<TableId>,
     /// The value of [`DDL_LOCK_TIMEOUT`].
     pub(crate) ddl_lock_timeout_ms: u64,
+    /// Whether a migration locks all tables in advance, because the expected ones did not suffice.
+    pub(crate) locks_all_tables: bool,
 }
 
 /// The maximum number of cached prepared statements. Patches need one per set of columns. When the
@@ -154,6 +156,7 @@ impl ReplicaSession {
             citus: None,
             updated_tables: BTreeSet::new(),
             ddl_lock_timeout_ms: BRIEF_LOCK_TIMEOUT_MS,
+            locks_all_tables: false,
         }
     }
 

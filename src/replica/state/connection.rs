@@ -155,7 +155,10 @@ impl Connection {
         let migration_timeout =
             self.follower.as_ref().map_or(0, |follower| follower.lock_timeout_ms());
         let timeout = self.locks.timeout_ms().max(migration_timeout);
+        let is_exhausted = self.locks.is_exhausted()
+            || self.follower.as_ref().is_some_and(|follower| follower.is_lock_timeout_exhausted());
         for index in 0..sessions.count() {
+            sessions.at(index).locks_all_tables = is_exhausted;
             let result = sessions.at(index).set_ddl_lock_timeout(timeout).await;
             result.map_err(|failure| sessions.tablet_error(&failure))?;
         }

@@ -25,4 +25,7 @@ pub(crate) trait FollowedSchema: Send + Sync + 'static {
 
     /// Returns how long the next migration may wait for a lock.
     fn lock_timeout_ms(&self) -> u64;
+
+    /// Whether a migration has failed even with the longest lock timeout.
+    fn is_lock_timeout_exhausted(&self) -> bool;
 }

@@ -98,7 +98,7 @@ fn assert_no_ddl(status: &str) {
     assert!(!status.contains("ADD COLUMN") && !status.contains("CREATE TABLE"), "{status}");
 }
 
-/// After a start, the affected tables are unknown, and no sample catches so brief a query.
+/// The migration reaches tables through their type, and no sample catches so brief a query.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backlog_that_replaces_a_type_arrives_under_brief_queries() {
     let schema = "CREATE TYPE state AS ENUM ('old');
