@@ -1,5 +1,5 @@
-//! The ledger's part in a rename. It knows objects by name, so unless their entries move too,
-//! renamed objects would count as the replica's own.
+//! Updates the ledger when an object is renamed. The ledger identifies objects by name, so a
+//! renamed object would otherwise count as the replica's own.
 
 use crate::catalog::{Catalog, Unit};
 use crate::ledger::{Ledger, PROVISIONAL_COMMENT};
