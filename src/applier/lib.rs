@@ -18,6 +18,7 @@
 
 mod backup_cut;
 mod exit;
+mod first_rows;
 mod host;
 mod inspector;
 pub mod leader;
@@ -25,6 +26,7 @@ mod leader_task;
 pub mod limits;
 pub mod local;
 mod noted_changes;
+mod pace;
 mod positions;
 mod promotion;
 mod pull;
@@ -55,6 +57,8 @@ pub use table_check::{StreamCheck, TableCheck, TableChecks};
 pub use tablets::{ApplyFailure, NamedTablet, Tablets};
 
 use crate::limits::APPLIER_DRAIN_MS;
+use crate::pace::SharedPace;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use leader::LeaderCommand;
 use leader_task::LocalLeader;
@@ -69,6 +73,7 @@ use untorn_api::leader::TransactionLeader;
 use untorn_api::source::Source;
 use untorn_api::txn_log::TransactionLog;
 use untorn_core::coordinator::{Settings, StreamLifecycle};
+use untorn_core::limits::BUILT_IN_BATCH_INTERVAL;
 
 /// Which process is the transaction leader.
 pub enum Leadership {
@@ -162,7 +167,28 @@ impl Applier {
             let backlog = ApplyBacklog::of(
                 local_leader.as_ref().map_or(&[], |local_leader| &local_leader.view.queues),
             );
+            let pace = match &local_leader {
+                Some(local_leader) => Arc::clone(&local_leader.view.leader.pace),
+                None => Arc::new(SharedPace::new(BUILT_IN_BATCH_INTERVAL)),
+            };
             let all_streams = Streams::new(&streams);
+
+            // Checking tables needs the catalog of a PostgreSQL source, and the coordinator's state.
+            let has_postgres_source = streams.iter().any(|stream| stream.source.tables().is_some());
+            let checked = local_leader
+                .as_ref()
+                .map(|local| local.view.clone())
+                .filter(|_| has_postgres_source);
+            let may_poll = {
+                let (view, streams) = (checked.clone().filter(|_| pull.is_none()), streams.clone());
+                async move {
+                    if let Some(view) = view {
+                        first_rows::until_applied(&view, &streams).await;
+                    }
+                }
+                .boxed()
+                .shared()
+            };
 
             // Each stream gets a puller, a copier, and a task that starts both for any further streams
             // that its CDC service announces.
@@ -181,6 +207,8 @@ impl Applier {
                     tablets: tablets.clone(),
                     budget: Arc::clone(&budget),
                     backlog: Arc::clone(&backlog),
+                    pace: Arc::clone(&pace),
+                    may_poll: may_poll.clone(),
                     draining: drain.clone(),
                     puller: owner.clone(),
                     clock: host.clock.clone(),
@@ -207,11 +235,9 @@ impl Applier {
                 pullers.spawn(limit_staging(view, inspector.streams.clone(), drain.clone()));
             }
 
-            // Checking tables needs the catalog of a PostgreSQL source, and the coordinator's state.
-            let has_postgres_source = streams.iter().any(|stream| stream.source.tables().is_some());
-            if has_postgres_source && let Some(view) = inspector.local_leader.clone() {
+            if let Some(view) = checked {
                 let checker = TableChecker::new(view, streams, inspector.clock.clone(), checks);
-                pullers.spawn(run_checks(checker, inspector.clone(), drain));
+                pullers.spawn(run_checks(checker, inspector.clone(), may_poll, drain));
             }
             Ok(Self { leader, local_leader, inspector, draining, pullers })
         })
@@ -311,8 +337,13 @@ async fn limit_staging(
 async fn run_checks(
     checker: TableChecker,
     inspector: Inspector,
+    may_poll: impl Future<Output = ()>,
     mut draining: watch::Receiver<bool>,
 ) -> Result<(), ExitReason> {
+    tokio::select! {
+        () = may_poll => {}
+        () = drain_requested(&mut draining) => return Ok(()),
+    }
     tokio::select! {
         () = checker.run() => Ok(()),
         () = inspector.watch_sequences() => Ok(()),

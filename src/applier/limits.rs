@@ -243,3 +243,13 @@ pub const REVERSAL_EXPECTED: Duration = Duration::from_secs(60);
 /// How long writing the positions may fail before that is logged. It fails briefly whenever the
 /// replica changes its owner.
 pub const POSITIONS_FAILURE_LOGGED_AFTER: Duration = Duration::from_secs(30);
+/// How long the first stream of a cycle waits for the others, before a sync that they can share.
+pub const CYCLE_SPREAD: Duration = Duration::from_millis(1);
+/// How long no run waits for its cycle after somebody has waited for the replica.
+pub const PACE_SUSPENDED_FOR: Duration = Duration::from_millis(250);
+/// A stream that brings more than this in a cycle is read all the time, because its socket's buffer
+/// would limit its throughput.
+pub const CYCLE_BUFFERED_BYTES: usize = 64 << 10;
+/// The longest that a restart's backlog delays the first poll of the sources' catalogs.
+pub const FIRST_ROWS_WAIT: Duration = Duration::from_secs(4);
+pub const FIRST_ROWS_POLL: Duration = Duration::from_millis(20);

@@ -73,10 +73,10 @@ impl Inspector {
         differences: impl Future<Output = Vec<String>>,
         limit: Duration,
     ) -> Result<Report, Problem> {
-        self.leader_view()?;
+        let pace = &self.leader_view()?.leader.pace;
         let replica = self.promotable().ok_or("only a PostgreSQL replica can be promoted")?;
-        let mut report =
-            Box::pin(self.account_for_rows(replica, request, differences, limit)).await?;
+        let accounted = Box::pin(self.account_for_rows(replica, request, differences, limit));
+        let mut report = pace.suspended(accounted).await?;
         let is_promoted = !report.promoted_at.is_empty();
         if is_promoted && request.is_switchover {
             for context in self.streams.iter() {

@@ -54,13 +54,14 @@ pub const ORPHAN_CHECK_MAX: usize = 1000;
 /// How many branches per stream are remembered after their Applying record was processed, to
 /// recognize duplicates. A source repeats only what it sent recently.
 pub const APPLIED_BRANCHES_REMEMBERED: usize = 1 << 14;
-/// How late a source's commits may arrive before its stream's runs are delayed. A walsender wakes
-/// up and sends within this time.
-pub const LATE_AFTER: Duration = Duration::from_millis(4);
-/// The longest that a stream's runs are delayed, to make each one larger, while its source lags. A
-/// backlog is then applied in transactions of thousands of rows. Commits that are late by less than
-/// twice this are delayed less.
-pub const LINGER_MAX: Duration = Duration::from_millis(60);
+/// The default of `replica.batch_interval`. Under load, a commit waits for half of it on average.
+pub const BATCH_INTERVAL: Duration = Duration::from_millis(80);
+/// The interval for the built-in store, whose runs cost much less.
+pub const BUILT_IN_BATCH_INTERVAL: Duration = Duration::from_millis(4);
+/// The writes of a span with several transactions. A replica cannot commit a part of a span.
+pub const SPAN_WRITES: usize = 2_000;
+/// With more transactions than this in memory, discovery also uses the evidence of later ones.
+pub const BACKLOG_TRANSACTIONS: usize = 4_096;
 /// Maximum decisions in flight to one replica tablet, that is, handed out but not durably applied.
 /// Each takes about 200 bytes; later decisions are stored only once, in the coordinator's state.
 /// More than a tablet applies between two syncs.
@@ -72,9 +73,9 @@ pub const TRANSACTIONS_HELD: usize = 1 << 20;
 pub const TRANSACTION_BUDGET_BYTES: u64 = 3 << 10;
 /// The average number of transactions examined per tick. A larger backlog is scanned less often.
 pub const BACKLOG_SCANNED_PER_TICK: usize = 1 << 15;
-/// Decisions in one log entry, if they are made in the order of commit times. A replica cannot
-/// split an entry, and overlaps its groups only if there are several.
-pub const TIME_ORDER_DECISIONS: usize = 2_048;
+/// The decisions after which a log entry is closed. A replica cannot split an entry, and overlaps
+/// its groups only if there are several.
+pub const ENTRY_DECISIONS: usize = 2_048;
 /// How many safe points are remembered, so that the time of a lagging replica's rows can be looked
 /// up.
 pub const SAFE_POINTS_KEPT: usize = 16_384;

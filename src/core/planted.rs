@@ -137,6 +137,10 @@ pub enum Bug {
     TruncateToOneTablet,
     /// The third write of a branch is lost, but still counted, if it goes to the second tablet.
     SecondTabletsWritesLost,
+    /// The last transaction of a span is never decided.
+    SpanLosesItsLast,
+    /// A span is acknowledged, but a snapshot keeps only its first transaction.
+    SnapshotWithoutSpans,
     /// An interrupted copy counts as complete.
     InterruptedCopyCounts,
     /// An unchanged value is filled in as empty.
@@ -277,6 +281,8 @@ impl Bug {
         Self::KeepaliveConfirms,
         Self::TruncateToOneTablet,
         Self::SecondTabletsWritesLost,
+        Self::SpanLosesItsLast,
+        Self::SnapshotWithoutSpans,
         Self::InterruptedCopyCounts,
         Self::UnchangedIsEmpty,
         Self::CopyVisibleTooEarly,

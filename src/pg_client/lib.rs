@@ -31,6 +31,7 @@ mod password;
 pub mod pool;
 pub mod published;
 pub mod raw;
+pub mod read_gate;
 mod require_auth;
 pub mod row_security;
 mod server_message;

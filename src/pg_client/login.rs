@@ -15,6 +15,7 @@ use super::silence::Place;
 use super::socket::{AttemptError, Socket, Wire};
 use super::timeline::TIMELINE;
 use super::tls::{Tls, Transport};
+use crate::read_gate::ReadGate;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -81,7 +82,7 @@ pub trait Session: Sized + Send {
     const IS_ORDINARY: bool = false;
 
     /// Wraps a TCP connection in the socket that this kind of session reads from.
-    fn wrap_tcp(tcp: TcpStream) -> Box<dyn Socket> {
+    fn wrap_tcp(tcp: TcpStream, _gate: &Arc<ReadGate>) -> Box<dyn Socket> {
         Box::new(tcp)
     }
 
@@ -127,9 +128,12 @@ impl Target {
     /// Opens a session with the first host that accepts one, beginning with the one that did last
     /// time. If there are several hosts, it must be the primary.
     /// Returns the session and its backend process ID.
-    pub async fn open<S: Session>(&self) -> Result<(S, i32), Failure> {
+    ///
+    /// `settings` is a query with one column. It runs in the login's last round trip, but only if
+    /// the returned ID is the one reported at login, which shows that there is no pooler.
+    pub async fn open<S: Session>(&self, settings: Option<&str>) -> Result<(S, i32), Failure> {
         let (host, Opened { session, backend_pid, timeline, place }) =
-            self.log_in(self.last_host.load(Ordering::Relaxed)).await?;
+            self.log_in(self.last_host.load(Ordering::Relaxed), settings).await?;
         self.last_host.store(host, Ordering::Relaxed);
 
         // This activates the silence watch.
@@ -148,12 +152,14 @@ impl Target {
     pub(crate) async fn log_in<S: Session>(
         &self,
         first: usize,
+        settings: Option<&str>,
     ) -> Result<(usize, Opened<S>), Failure> {
         let password = async {
             Sha256::digest(self.password(&self.hosts[first]).await.unwrap_or_default()).into()
         };
-        let login =
-            async { self.search(first).await.map_err(|failures| self.combine_failures(failures)) };
+        let login = async {
+            self.search(first, settings).await.map_err(|failures| self.combine_failures(failures))
+        };
         Reporter::of::<S>(self).log_in(Box::pin(password), Box::pin(login)).await
     }
 
@@ -161,12 +167,13 @@ impl Target {
     pub(crate) async fn search<S: Session>(
         &self,
         first: usize,
+        settings: Option<&str>,
     ) -> Result<(usize, Opened<S>), BTreeMap<usize, Failure>> {
         let tls = self.tls();
         let count = self.hosts.len();
         let repeat_for = self.connect_timeout;
         let search = Search { count, first, next_after: NEXT_HOST_AFTER, repeat_for };
-        search.run(|index| self.open_host(&self.hosts[index], &tls), is_not_ready).await
+        search.run(|index| self.open_host(&self.hosts[index], &tls, settings), is_not_ready).await
     }
 
     /// Tries the transports that `sslmode` allows. A failure has the messages of all attempts.
@@ -174,11 +181,12 @@ impl Target {
         &self,
         host: &HostAddress,
         tls: &Tls,
+        settings: Option<&str>,
     ) -> Result<Opened<S>, Failure> {
         let login = self.login::<S>(host).await;
         let mut first: Option<Failure> = None;
         for transport in tls.transports.iter() {
-            let connecting = self.attempt(host, *transport, tls, &login);
+            let connecting = self.attempt(host, *transport, tls, settings, &login);
             let result = tokio::time::timeout(self.connect_timeout, connecting).await;
             let AttemptError { failure, try_next_transport } = match result {
                 Ok(Ok(opened)) => return Ok(opened),
@@ -207,9 +215,12 @@ impl Target {
         host: &HostAddress,
         transport: Transport,
         tls: &Tls,
+        settings: Option<&str>,
         login: &Login,
     ) -> Result<Opened<S>, AttemptError> {
-        let mut wire = Wire::connect(host, transport, tls, S::wrap_tcp).await?;
+        let gate = Arc::default();
+        let mut wire = Wire::connect(host, transport, tls, &|tcp| S::wrap_tcp(tcp, &gate)).await?;
+        wire.gate = gate;
         wire.require_auth =
             self.parameters.text("require_auth").and_then(|text| RequireAuth::parse(text).ok());
 
@@ -223,7 +234,13 @@ impl Target {
             AttemptError { failure, try_next_transport: is_rejected && is_requested_transport }
         })?;
 
-        let backend = session.query_value(IDENTIFY_BACKEND).await?.unwrap_or_default();
+        let query = format!(
+            "{IDENTIFY_BACKEND}, CASE pg_catalog.pg_backend_pid() WHEN {} THEN (
+                 SELECT pg_catalog.count(value) FROM ({}) AS settings (value)) END",
+            session.backend_pid(),
+            settings.unwrap_or("SELECT NULL")
+        );
+        let backend = session.query_value(&query).await?.unwrap_or_default();
         if self.require_primary && backend.ends_with("standby") {
             let failure = Failure::connection("the server is a standby");
             return Err(failure.with_rejection(Rejection::Standby).into());

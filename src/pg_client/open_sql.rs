@@ -4,6 +4,7 @@ use super::connect::Target;
 use super::error::Failure;
 use super::sql::Sql;
 use super::{pool, settings};
+use crate::login::Session;
 use futures::future::BoxFuture;
 
 impl Target {
@@ -18,10 +19,13 @@ impl Target {
         overrides: &'a [(&'a str, &'a str)],
     ) -> BoxFuture<'a, Result<Sql, Failure>> {
         Box::pin(async move {
-            let (mut sql, pid) = self.open::<Sql>().await?;
-            // This check must come first, or the settings could leak to a pooler's other clients.
-            pool::reject_transaction_pooler(self, &mut sql, pid).await?;
-            sql.text(&settings::statement(overrides)).await?;
+            let settings = settings::statement(overrides);
+            let (mut sql, pid) = self.open::<Sql>(Some(&settings)).await?;
+            if sql.backend_pid() != pid {
+                // This check must come first, or the settings could leak to a pooler's other clients.
+                pool::reject_transaction_pooler(self, &mut sql).await?;
+                sql.text(&settings).await?;
+            }
             if let Some(timeline) = &self.timeline {
                 timeline.check(&sql).await?;
             }

@@ -20,23 +20,13 @@ const REJECTION_MESSAGE: &str = "the URL points to a connection pooler (PgBounce
     They would write with foreign keys and triggers disabled, as untorn does; specify the server's \
     own address, or that of a pool with pool_mode = session";
 
-/// Rejects a pooler that shares this session with other clients. `pid` is the backend that serves
-/// the session now; on a direct connection it equals the one reported at login.
+/// Rejects a pooler that shares this session with other clients.
 ///
 /// # Errors
 /// The URL leads to such a pooler, or the check itself failed.
-pub async fn reject_transaction_pooler(
-    target: &Target,
-    sql: &mut Sql,
-    pid: i32,
-) -> Result<(), Failure> {
-    if sql.backend_pid() == pid {
-        return Ok(());
-    }
-
-    // There is a pooler. In session mode, this session keeps its backend, and a second session
-    // never gets that backend.
-    let (mut other, _) = target.open::<Sql>().await.map_err(|failure| Failure {
+pub async fn reject_transaction_pooler(target: &Target, sql: &mut Sql) -> Result<(), Failure> {
+    // In session mode, this session keeps its backend, and a second session never gets it.
+    let (mut other, _) = target.open::<Sql>(None).await.map_err(|failure| Failure {
         message: format!(
             "{} (from a connection pooler, which must allow several sessions)",
             failure.message

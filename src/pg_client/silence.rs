@@ -118,7 +118,7 @@ async fn lost_backend(place: &Place) -> io::Error {
 
 async fn examine_backend(place: &Place, terminates: bool) -> Result<Backend, Failure> {
     let Place { target, host, backend_pid, opened_at, .. } = place;
-    let (found, mut opened) = target.log_in::<Sql>(*host).await?;
+    let (found, mut opened) = target.log_in::<Sql>(*host, None).await?;
     if found != *host {
         return Err(Failure::connection("another host has responded"));
     }
@@ -140,7 +140,7 @@ async fn examine_backend(place: &Place, terminates: bool) -> Result<Backend, Fai
 async fn successor(Place { target, host, timeline, .. }: &Place) -> io::Error {
     loop {
         // A former primary that has woken up also accepts writes, but has an older timeline.
-        if let Ok((found, opened)) = target.search::<Sql>(*host).await
+        if let Ok((found, opened)) = target.search::<Sql>(*host, None).await
             && found != *host
             && opened.timeline >= *timeline
         {

@@ -10,10 +10,12 @@ use super::require_auth::RequireAuth;
 use super::silence::SilenceWatch;
 use super::tls::{Tls, Transport};
 use crate::limits::CONNECTION_DEAD_AFTER;
+use crate::read_gate::ReadGate;
 use postgres_protocol::message::frontend;
 use rustls::pki_types::ServerName;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
@@ -42,6 +44,8 @@ impl From<Failure> for AttemptError {
 pub struct Wire {
     socket: Box<dyn Socket>,
     pub encrypted: bool,
+    /// The gate that the session's `wrap_tcp` was given.
+    pub gate: Arc<ReadGate>,
     /// The channel binding data: see `chain::server_end_point`.
     pub server_end_point: Option<Vec<u8>>,
     /// The authentication methods that the server may request, if they are restricted.
@@ -57,7 +61,7 @@ impl Wire {
         host: &HostAddress,
         transport: Transport,
         tls: &Tls,
-        wrap_tcp: fn(TcpStream) -> Box<dyn Socket>,
+        wrap_tcp: &(dyn Fn(TcpStream) -> Box<dyn Socket> + Sync),
     ) -> Result<Self, AttemptError> {
         let tcp = match (&host.host, host.address) {
             // As in libpq, a Unix socket never uses TLS.
@@ -94,6 +98,7 @@ impl Wire {
             server_end_point: None,
             require_auth: None,
             silence,
+            gate: Arc::default(),
             is_blocked: false,
         }
     }

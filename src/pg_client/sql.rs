@@ -184,6 +184,12 @@ impl Sql {
             && !self.client.is_closed()
     }
 
+    /// Whether an earlier request has found the session closed.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.client.is_closed()
+    }
+
     /// Prepares the session for DDL if the server is a Citus coordinator.
     pub async fn adapt_to_citus(&mut self) -> Result<(), Failure> {
         self.has_citus = crate::citus_version(self).await?.is_some();

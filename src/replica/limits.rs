@@ -186,9 +186,9 @@ pub const ASSISTANTS_PAUSE: Duration = Duration::from_secs(5);
 pub const ASSISTANTS_IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// Minimum number of applied decisions for which a batch starts a cleanup of staged records. Fewer
-/// are left to the next sync, which comes within a second. A lone commit would otherwise wake the
+/// are left to the next sync, which comes within a second. A light load would otherwise wake the
 /// store's writer once more, and cause another entry in the transaction log.
-pub const CLEANUP_DECISIONS_MIN: usize = 16;
+pub const CLEANUP_DECISIONS_MIN: usize = 1_024;
 
 /// How often a transaction that writes many copies logs its progress, and after how long the status
 /// shows that.

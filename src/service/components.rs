@@ -19,7 +19,7 @@ use untorn_api::source::Source;
 use untorn_applier::leader::grpc::GrpcLeader;
 use untorn_applier::{Components, CopyOptions, Leadership, NamedTablet, Tablets};
 use untorn_core::coordinator::Settings;
-use untorn_core::limits::{APPLY_WINDOW, TRANSACTION_BUDGET_BYTES};
+use untorn_core::limits::{APPLY_WINDOW, BUILT_IN_BATCH_INTERVAL, TRANSACTION_BUDGET_BYTES};
 use untorn_core::record::Key;
 use untorn_daemon::config::{
     CdcTabletConfig, DaemonConfig, LeaderConfig, PostgresReplicaConfig, PostgresSourceConfig,
@@ -34,7 +34,7 @@ use untorn_replica::servers::Servers;
 use untorn_replica::{self as replica, PostgresReplica};
 use untorn_source::limits::SLOT_LOCK_TIMEOUT;
 use untorn_source::postgres::{
-    GidPattern, GidWatch, LastResponse, PostgresSource, ReplicaStandby, SourceOptions,
+    CatalogSession, GidPattern, GidWatch, PostgresSource, ReplicaStandby, SourceOptions,
 };
 use untorn_store::embedded::{self, Storage};
 use untorn_store::engine::TabletOptions;
@@ -65,14 +65,13 @@ pub(crate) fn candidacy(
         None => tablets(config, keys)?,
     };
 
-    // The candidate pings the source servers, through sources of its own. Each shares a
-    // `LastResponse` with the applier's source for the same server, so that no extra session is
-    // needed while that server responds to the applier.
-    let mut responses = Vec::new();
+    // The candidate pings the source servers, through sources of its own. Each shares its
+    // session with the applier's source for the same server.
+    let mut sessions = Vec::new();
     let pinged_sources = sources(config, keys, |_, source| {
-        let response = LastResponse::default();
-        responses.push(response.clone());
-        source.relying_on(response)
+        let session = CatalogSession::default();
+        sessions.push(session.clone());
+        source.relying_on(session)
     })?;
 
     // The candidate calls this function at the start of each term.
@@ -80,7 +79,7 @@ pub(crate) fn candidacy(
         let config = config.clone();
         move |leadership, tablets| {
             let sources = sources(&config, &mut Keyring::default(), |index, source| {
-                source.reporting_to(responses.get(index).cloned().unwrap_or_default())
+                source.reporting_to(sessions.get(index).cloned().unwrap_or_default())
             });
             Ok(assemble(&config, tablets, leadership, sources.map_err(|error| error.to_string())?))
         }
@@ -212,6 +211,8 @@ pub fn settings(config: &DaemonConfig) -> Settings {
         clock_skew_micros: u64::try_from(clock_skew.as_micros()).unwrap_or(u64::MAX),
         parts_within: config.parts_within,
         discovery_interval: postgres_source.and_then(|source| source.discovery_interval),
+        batch_interval: postgres_replica
+            .map_or(BUILT_IN_BATCH_INTERVAL, |replica| replica.batch_interval),
         holds: config.hold,
         follows_schema: postgres_replica.is_some_and(|replica| replica.follow_schema),
         max_transactions: transactions_in_budget.max(APPLY_WINDOW),

@@ -67,8 +67,12 @@ pub const BURST_BYTES_PER_MS: usize = 2 << 10;
 /// transactions per second, and negligible compared to a durable commit.
 pub const BURST_PAUSE: Duration = Duration::from_millis(2);
 /// Bytes of WAL by which a stream must lag for the WAL to be read in blocks, and the minimum size
-/// of a block. At this size the fixed cost of a query is negligible.
-pub const BLOCK_BYTES_MIN: u64 = 4 << 20;
+/// of a block. At this size, a block saves more than copying the slot costs.
+pub const BLOCK_BYTES_MIN: u64 = 512 << 10;
+/// The WAL that a backlog's first block covers. Later blocks are larger.
+pub const BLOCK_BYTES_FIRST: u64 = 4 << 20;
+/// How long streaming waits for the last block to be stored, so that the slot can skip its WAL.
+pub const BLOCKS_STORED_WAIT: Duration = Duration::from_millis(500);
 /// Bytes of WAL up to which blocks grow automatically. A block's first rows arrive only after all
 /// of it is decoded.
 pub const BLOCK_BYTES: u64 = 64 << 20;

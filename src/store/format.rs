@@ -1,13 +1,12 @@
 //! The values that a tablet persists, each wrapped in the envelope of
 //! [`untorn_core::record::codec`].
 //!
-//! A row passes through a tablet as bytes: it is encoded once when its provisional record is
-//! written, copied into its version when it is applied, and decoded when it is read.
+//! A row passes through a tablet as bytes: it arrives encoded, is copied into its version when it
+//! is applied, and is decoded when it is read.
 //!
 //! `keys.rs` defines the key under which each value is stored. The encoding (postcard) has no
 //! names, so the order of fields and variants is part of the stored format.
 
-use crate::limits::VALUE_UNSPLIT_BYTES_MAX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use untorn_api::tablet::TableSwitch;
 use untorn_api::tablet::TabletError;
@@ -376,51 +375,22 @@ pub fn decode_row(bytes: &[u8]) -> Result<Row, TabletError> {
     postcard::from_bytes(bytes).map_err(|e| TabletError::Poisoned(format!("a row: {e}")))
 }
 
-/// Encodes the row of each write, with an empty result for a write that has none. The text cells of
-/// large rows are freed along the way and become NULL. That includes their small cells, which may
-/// keep the whole receive buffer alive.
-pub fn encoded_rows(writes: &mut [Write]) -> Result<Vec<Vec<u8>>, TabletError> {
-    let mut rows = Vec::with_capacity(writes.len());
-    for write in writes {
-        match &mut write.op {
-            WriteOp::Put { row, .. } | WriteOp::Remove(row) => {
-                rows.push(encode_row(row)?);
-                free_text_if_large(row);
-            }
-            WriteOp::Delete | WriteOp::Truncate => rows.push(Vec::new()),
-        }
-    }
-    Ok(rows)
+/// Returns the stored form of the writes.
+pub fn stored_writes(writes: &[Write]) -> Vec<StoredWrite<'_>> {
+    writes.iter().map(stored_write).collect()
 }
 
-fn free_text_if_large(row: &mut Row) {
-    let is_large =
-        |cell: &Cell| matches!(cell, Cell::Text(text) if text.len() > VALUE_UNSPLIT_BYTES_MAX);
-    if !row.cells.iter().any(is_large) {
-        return;
-    }
-    for cell in &mut row.cells {
-        if matches!(cell, Cell::Text(_)) {
-            *cell = Cell::Null;
-        }
-    }
-}
-
-/// Returns the stored form of the writes, given their encoded rows.
-pub fn stored_writes<'a>(writes: &'a [Write], rows: &'a [Vec<u8>]) -> Vec<StoredWrite<'a>> {
-    writes.iter().zip(rows).map(|(write, row)| stored_write(write, Raw(row))).collect()
-}
-
-fn stored_write<'a>(write: &'a Write, encoded: Raw<'a>) -> StoredWrite<'a> {
+fn stored_write(write: &Write) -> StoredWrite<'_> {
     let op = match &write.op {
-        WriteOp::Put { row, fill_from, .. } if row.cells.contains(&Cell::Unchanged) => {
-            StoredOp::Fill { row: encoded, from: fill_from.as_ref().map(|key| Raw(&key.0)) }
-        }
-        WriteOp::Put { is_insert: true, .. } => StoredOp::Insert(encoded),
-        WriteOp::Put { .. } => StoredOp::Put(encoded),
+        WriteOp::Put { row, fill_from, .. } if row.has_unchanged() => StoredOp::Fill {
+            row: Raw(row.bytes()),
+            from: fill_from.as_ref().map(|key| Raw(&key.0)),
+        },
+        WriteOp::Put { row, is_insert: true, .. } => StoredOp::Insert(Raw(row.bytes())),
+        WriteOp::Put { row, .. } => StoredOp::Put(Raw(row.bytes())),
         WriteOp::Delete => StoredOp::Delete,
         WriteOp::Truncate => StoredOp::Truncate,
-        WriteOp::Remove(_) => StoredOp::Remove(encoded),
+        WriteOp::Remove(row) => StoredOp::Remove(Raw(row.bytes())),
     };
     StoredWrite { table: write.table, key: Raw(&write.key.0), op }
 }
@@ -531,22 +501,19 @@ mod tests {
 
     #[test]
     fn decoded_writes_borrow_their_bytes() {
-        let put = |fill_from| WriteOp::Put {
-            row: Row { schema_version: 1, cells: vec![Cell::Unchanged] },
-            fill_from,
-            is_insert: false,
-        };
-        let mut writes = vec![Write {
+        let row = Row { schema_version: 1, cells: vec![Cell::Unchanged] };
+        let put = |fill_from| WriteOp::Put { row: row.clone().into(), fill_from, is_insert: false };
+        let writes = vec![Write {
             at: OpId::ZERO,
             table: TableId(1),
             key: Key::default(),
             op: put(Some(Key::default())),
         }];
-        let rows = encoded_rows(&mut writes).unwrap();
-        let bytes = encode(&ProvisionalRecord::Writes(stored_writes(&writes, &rows))).unwrap();
+        let row = encode_row(&row).unwrap();
+        let bytes = encode(&ProvisionalRecord::Writes(stored_writes(&writes))).unwrap();
         let ProvisionalRecord::Writes(decoded) = decode("a record", &bytes).unwrap() else {
             panic!("writes")
         };
-        assert_eq!(decoded[0].op, StoredOp::Fill { row: Raw(&rows[0]), from: Some(Raw(b"")) });
+        assert_eq!(decoded[0].op, StoredOp::Fill { row: Raw(&row), from: Some(Raw(b"")) });
     }
 }

@@ -48,7 +48,10 @@ pub fn for_bug(bug: Bug, seed: u64) -> RunConfig {
                 ..drawn
             };
         }
-        Bug::SnapshotWithoutUnproved => (&[CrashLeader, LeaderChange, SilentServer], Some(Ordered)),
+        Bug::SpanLosesItsLast => (&[], Some(Ordered)),
+        Bug::SnapshotWithoutSpans | Bug::SnapshotWithoutUnproved => {
+            (&[CrashLeader, LeaderChange, SilentServer], Some(Ordered))
+        }
         Bug::LostChunksUnnoticed => (&[CrashTablet, ReorderStreams], Some(Ordered)),
         Bug::CutWithoutPrepares | Bug::SourceClocksTrusted => {
             (&[ReorderStreams, ManagerDies], Some(Ordered))

@@ -29,9 +29,32 @@ fn clusters_compares_sources_and_replicas() {
 
 #[test]
 fn servers_compares_with_subscriptions() {
-    let lines = bench("servers --servers 2 --rows 100 --transfers 20 --turns 1");
-    assert_eq!(lines.len(), 9, "{lines:?}");
+    let lines = bench(
+        "servers --servers 2 --rows 100 --transfers 20 --turns 1 --workloads items --seconds 2",
+    );
+    assert_eq!(lines.len(), 12, "{lines:?}");
+    let steady = lines.iter().find(|line| line["measure"] == "steady load").unwrap();
+    for process in ["daemon", "replica", "log", "sources"] {
+        assert!(steady["untorn_cpu_ms"][process].as_f64() > Some(0.0), "{steady}");
+    }
+    // A steady load is batched. The constant allows for the burst at its beginning.
+    let seconds = steady["untorn_ms"].as_f64().unwrap() / 1e3;
+    assert!(steady["untorn_commits"].as_f64().unwrap() <= 60.0 * seconds + 40.0, "{steady}");
+    assert!(steady["subscriptions_commits"].as_u64() >= Some(1_000), "{steady}");
     assert!(lines.iter().all(|line| line["speed"].as_f64() > Some(0.0)), "{lines:?}");
+}
+
+#[test]
+#[ignore = "another benchmark: tests/prove long"]
+fn servers_draws_the_other_workloads() {
+    let dir = tempfile::tempdir().unwrap();
+    let chart = dir.path().join("chart.svg");
+    let size = "--servers 2 --rows 100 --transfers 200 --turns 1";
+    let lines =
+        bench(&format!("servers {size} --workloads tpcb,tables --chart {}", chart.display()));
+    assert_eq!(lines.len(), 4, "{lines:?}");
+    let speed = format!("{:.2}×", lines[0]["speed"].as_f64().unwrap());
+    assert!(std::fs::read_to_string(chart).unwrap().contains(&speed));
 }
 
 #[test]

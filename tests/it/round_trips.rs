@@ -189,6 +189,25 @@ async fn unchanged_tables_are_not_described_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restart_opens_three_sessions_at_a_source() {
+    let mut site = Site::new(1, ITEMS).await;
+    site.start();
+    site.insert_and_wait(1).await;
+    site.daemon.until_green();
+    assert!(site.daemon.terminate().success());
+
+    let source = &site.sources[0];
+    source.execute("ALTER SYSTEM SET log_connections = on").await;
+    source.execute("SELECT pg_reload_conf(); INSERT INTO items VALUES (2, 2)").await;
+    site.start();
+    site.insert_and_wait(3).await;
+    let log = site.sources[0].log();
+    let logins =
+        Vec::from_iter(log.lines().filter(|line| line.contains("authorized: user=untorn")));
+    assert!((2..=3).contains(&logins.len()), "{logins:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_old_prepared_transaction_does_not_lower_a_servers_position() {
     let mut site = Site::new(1, ITEMS).await;
     site.start();

@@ -277,9 +277,13 @@ impl Replay {
             self.pending.entry(adopted.transaction).or_default().extend(writes);
         }
 
-        for (at, record) in
-            batch.records.into_iter().filter(|(_, record)| !matches!(record, Record::Schema(_)))
-        {
+        let stream = self.resume.stream;
+        let records = batch.records.into_iter().flat_map(|(at, record)| match record {
+            Record::Schema(_) => Vec::new(),
+            Record::Ordinary(ordinary) => ordinary.into_records(stream),
+            record => vec![(at, record)],
+        });
+        for (at, record) in records {
             let line = self.record(at, record);
             self.transcript.push(line);
             self.positions.push(at);
@@ -295,15 +299,19 @@ impl Replay {
                 let name = self.catalog.newest(write.table).name;
                 let what = match &write.op {
                     WriteOp::Put { row, fill_from: None, .. } => {
-                        format!("put {name}{:?} {}", write.key, text(&row.cells))
+                        format!("put {name}{:?} {}", write.key, text(&row.decode().cells))
                     }
                     WriteOp::Put { row, fill_from: Some(from), .. } => {
-                        format!("put {name}{:?} {} from {from:?}", write.key, text(&row.cells))
+                        format!(
+                            "put {name}{:?} {} from {from:?}",
+                            write.key,
+                            text(&row.decode().cells)
+                        )
                     }
                     WriteOp::Delete => format!("delete {name}{:?}", write.key),
                     WriteOp::Truncate => format!("truncate {name}"),
                     WriteOp::Remove(row) => {
-                        format!("remove {name}{:?} {}", write.key, text(&row.cells))
+                        format!("remove {name}{:?} {}", write.key, text(&row.decode().cells))
                     }
                 };
                 let line = format!("{} {what}", stable_name(&transaction));
@@ -365,10 +373,13 @@ impl Replay {
             WriteOp::Put { row, fill_from, .. } => {
                 let from = fill_from.unwrap_or_else(|| write.key.clone());
                 let old = self.rows.get(&(table.clone(), from)).cloned();
-                let cells = row.cells.into_iter().enumerate().map(|(index, cell)| match cell {
-                    Cell::Unchanged => old.as_ref().expect("the row to fill from")[index].clone(),
-                    other => other,
-                });
+                let cells =
+                    row.decode().cells.into_iter().enumerate().map(|(index, cell)| match cell {
+                        Cell::Unchanged => {
+                            old.as_ref().expect("the row to fill from")[index].clone()
+                        }
+                        other => other,
+                    });
                 let cells = cells.collect();
                 self.rows.insert((table, write.key), cells);
             }

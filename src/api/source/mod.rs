@@ -117,11 +117,23 @@ impl SourceError {
 /// is dropped.
 pub type ConnectionTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
+/// How a stream receives from its source.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Reading {
+    #[default]
+    Continuously,
+    /// It receives what has arrived, and then nothing until it is told to read again.
+    Once,
+}
+
 /// An open change stream of one source tablet.
 #[async_trait]
 pub trait Stream: Send {
     /// Waits for the next event. Cancel-safe.
     async fn next(&mut self) -> Result<StreamEvent, SourceError>;
+
+    /// Saves wakeups while the caller has no use for events. A stream may ignore this.
+    fn read(&mut self, _reading: Reading) {}
 
     /// Whether a canceled `next` has left work in progress. Other tasks may wait for that work, so
     /// the caller must call `next` again, even if it wants no more events for now.
@@ -297,6 +309,11 @@ pub trait Probe: Send + Sync {
 pub trait Source: Probe {
     /// The source tablet's name in the configuration.
     fn name(&self) -> &str;
+
+    /// Whether commits at the source may wait for the stream's acknowledgments.
+    fn delays_commits(&self) -> bool {
+        false
+    }
 
     /// Returns a description of the stream's slot, if it exists. A slot that the transaction log
     /// never requested belongs to someone else.

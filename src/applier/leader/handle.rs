@@ -5,6 +5,8 @@
 //! the reply, which is usually sent only once the command's effect is durable.
 
 use crate::local::LocalCommand;
+use crate::pace::SharedPace;
+use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 use untorn_api::leader::{
     CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
@@ -38,7 +40,10 @@ pub(crate) type Query = Box<dyn FnOnce(&Coordinator, HybridTime) + Send>;
 /// A handle to this process's transaction leader. It implements
 /// [`untorn_api::leader::TransactionLeader`].
 #[derive(Clone)]
-pub struct LeaderHandle(mpsc::Sender<LeaderCommand>);
+pub struct LeaderHandle {
+    commands: mpsc::Sender<LeaderCommand>,
+    pub(crate) pace: Arc<SharedPace>,
+}
 
 /// An input of the leader's task.
 pub(crate) enum LeaderCommand {
@@ -132,18 +137,18 @@ pub(crate) enum LeaderCommand {
 }
 
 impl LeaderHandle {
-    pub(crate) fn new(sender: mpsc::Sender<LeaderCommand>) -> Self {
-        Self(sender)
+    pub(crate) fn new(commands: mpsc::Sender<LeaderCommand>, pace: Arc<SharedPace>) -> Self {
+        Self { commands, pace }
     }
 
     /// Sends a command. If the leader has exited, the command is dropped.
     pub(crate) async fn send(&self, input: LeaderCommand) {
-        self.0.send(input).await.ok();
+        self.commands.send(input).await.ok();
     }
 
     /// Sends a command without waiting. It is dropped if the leader's queue is full.
     pub(crate) fn try_send(&self, input: LeaderCommand) {
-        self.0.try_send(input).ok();
+        self.commands.try_send(input).ok();
     }
 
     /// Reports a replica tablet's progress.

@@ -15,6 +15,7 @@ use crate::inspector::LeaderView;
 use crate::leader::{LeaderCommand, LeaderHandle};
 use crate::limits::{DOUBTFUL_LISTED, LEADER_INPUTS};
 use crate::local::{LocalShared, LocalTables};
+use crate::pace::SharedPace;
 use crate::positions;
 use crate::pull::StreamContext;
 use crate::read_state::{FinishedCounts, PullerStates, ReadState};
@@ -84,6 +85,7 @@ impl LocalLeader {
         let mut background = JoinSet::new();
         let entry_overhead = log.entry_overhead();
         let local_settings = settings.local.clone();
+        let pace = Arc::new(SharedPace::new(settings.batch_interval));
         let OwnedLog { recovered, commands, events, stall } =
             take_over(host, log, settings, succession, owner, &mut background).await?;
         let snapshots =
@@ -99,7 +101,7 @@ impl LocalLeader {
         remove_unconfigured_streams(&mut coordinator, streams, now);
 
         let (sender, inputs) = mpsc::channel(LEADER_INPUTS);
-        let leader = LeaderHandle::new(sender);
+        let leader = LeaderHandle::new(sender, Arc::clone(&pace));
         let mut executors = JoinSet::new();
         let mut outboxes = BTreeMap::new();
         let mapped = tablets
@@ -156,6 +158,8 @@ impl LocalLeader {
             accepts_new_streams: streams.is_empty(),
             waiting: BTreeMap::new(),
             appending_bytes: None,
+            pace,
+            append_at: None,
             snapshots,
             wait_meter: WaitMeter::new(),
             marker_errors: Default::default(),

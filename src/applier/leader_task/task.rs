@@ -18,16 +18,18 @@ use crate::host::Clock;
 use crate::leader::{LeaderCommand, RecopyResult, Reply};
 use crate::limits::{COUNTED_TRANSACTIONS, TICK_MS};
 use crate::local::LocalShared;
+use crate::pace::SharedPace;
 use crate::read_state::{FinishedCounts, PullerStates, ReadState};
 use crate::tablets::ApplyQueue;
 use ::metrics::counter;
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior, sleep_until};
 use tracing::{debug, info};
 use untorn_api::leader::{CopyFinished, CreatedSlot, PullerId, StreamState};
 use untorn_api::metrics::{CAUSE, STATUS, STREAM, TRANSACTIONS_FINISHED, WAITED};
@@ -78,6 +80,9 @@ pub(crate) struct LeaderTask {
     pub(crate) waiting: BTreeMap<LogPosition, Vec<Box<dyn FnOnce() + Send>>>,
     /// The size of the entry that is being appended, if there is one.
     pub(crate) appending_bytes: Option<usize>,
+    pub(crate) pace: Arc<SharedPace>,
+    /// Until when the next append waits for the other reports of a cycle.
+    pub(crate) append_at: Option<Instant>,
     pub(crate) snapshots: SnapshotSchedule,
     pub(crate) wait_meter: WaitMeter,
     pub(super) marker_errors: MarkerErrorLog,
@@ -107,7 +112,7 @@ impl LeaderTask {
 
             // `advance` starts an append whenever an entry is pending. So if no append is in
             // flight, the effects of all commands so far are durable.
-            if self.appending_bytes.is_none() {
+            if self.may_append() {
                 for waiter in self.flush_waiters.drain(..) {
                     waiter.send(()).ok();
                 }
@@ -126,7 +131,13 @@ impl LeaderTask {
                     Some(LogEvent::Exited(exit)) => return exit,
                     None => return log_thread_exited(),
                 },
+                Some(()) = OptionFuture::from(self.append_at.map(sleep_until)) => {
+                    self.append_at = None;
+                }
                 _ = tick.tick() => {
+                    if self.coordinator.state().is_held() {
+                        self.pace.suspend();
+                    }
                     self.coordinator.handle_tick(self.clock.now());
                     self.tick_local();
                     if self.wait_meter.is_due() {
@@ -149,9 +160,20 @@ impl LeaderTask {
         }
     }
 
+    fn may_append(&self) -> bool {
+        self.appending_bytes.is_none() && self.append_at.is_none()
+    }
+
+    /// Delays the next append briefly, if other streams are about to report too (rule "pace").
+    fn await_other_reports(&mut self) {
+        if self.may_append() && !self.pace.spread().is_zero() && self.pace.cycle().is_some() {
+            self.append_at = Some(Instant::now() + self.pace.spread());
+        }
+    }
+
     /// Starts the next append if none is in flight, and executes all outputs.
     async fn advance(&mut self) -> Result<(), ExitReason> {
-        if self.appending_bytes.is_none() {
+        if self.may_append() {
             self.snapshot_if_due().await?;
             self.append_next_entry().await?;
         }
@@ -393,7 +415,10 @@ impl LeaderTask {
     fn handle(&mut self, input: LeaderCommand) {
         let now = self.clock.now();
         match input {
-            LeaderCommand::Report { report, reply } => self.report(now, report, reply),
+            LeaderCommand::Report { report, reply } => {
+                self.await_other_reports();
+                self.report(now, report, reply);
+            }
             LeaderCommand::Notify { puller, notice, reply } => {
                 let promised =
                     self.coordinator.handle_notice(now, (puller.stream, puller.epoch), notice);
@@ -485,7 +510,8 @@ impl LeaderTask {
                 self.coordinator.handle_fence_resolved(now, stream, transactions, position);
             }
             LeaderCommand::Round { started_after, positions } => {
-                self.coordinator.handle_round(now, started_after, positions)
+                self.pace.restart_cycle();
+                self.coordinator.handle_round(now, started_after, positions);
             }
             LeaderCommand::Flush { reply } => self.flush_waiters.push(reply),
             LeaderCommand::Query(query) => query(&self.coordinator, now),

@@ -106,6 +106,7 @@ async fn keep_current(
 
         // Keep polling fast for a while after a reader has left, so that the next is noticed soon.
         if is_awaited {
+            leader.pace.suspend();
             poll_fast_until = now + POSITIONS_WRITE_EVERY;
         }
 

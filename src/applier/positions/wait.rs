@@ -57,9 +57,10 @@ impl Inspector {
         let server = context.name.clone();
         let Some(wal) = context.source.wal() else { return Err(WaitError::NoWal { server }) };
 
+        let visible = view.leader.pace.suspended(until_visible(view, &context.name, position));
         tokio::select! {
             biased;
-            result = until_visible(view, &context.name, position) => Ok(result?),
+            result = visible => Ok(result?),
             end = wal_ends_before(wal, position) => {
                 Err(WaitError::BeyondWal { server, end, position })
             }

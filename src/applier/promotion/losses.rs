@@ -3,6 +3,7 @@
 //! `promotion` runs `received` as a query on the coordinator, and passes the result to the replica.
 //! Each possible loss is added to the report as a *risk*.
 
+use std::borrow::Cow;
 use untorn_api::promotion::{PromotedSource, Received, Report};
 use untorn_api::tablet::Sources;
 use untorn_core::coordinator::{CommitOrder, Coordinator, CopyState, TransactionStatus};
@@ -84,7 +85,7 @@ pub(super) fn received(coordinator: &Coordinator, read: &[String], mut report: R
     let last_copy =
         copies.max_by_key(|copy| copy.visible_at).map(|copy| (copy.visible_at, copy.table.clone()));
     Received {
-        transactions: open.cloned().collect(),
+        transactions: open.flat_map(|record| record.singles()).map(Cow::into_owned).collect(),
         last_copy,
         sources: Sources::of(state),
         report,

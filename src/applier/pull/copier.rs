@@ -13,7 +13,7 @@ use crate::exit::{ExitReason, SessionError};
 use crate::host::{Clock, retry_backoff};
 use crate::limits::{PUBLICATION_POLL_MS, STOPPED_RETRY_MS};
 use crate::tablets::Tablets;
-use futures::future::{BoxFuture, FutureExt};
+use futures::future::{BoxFuture, FutureExt, Shared};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -43,6 +43,8 @@ pub(crate) struct Copier {
     pub(super) options: CopyOptions,
     draining: watch::Receiver<bool>,
     pub(super) clock: Clock,
+    /// See [`Puller::may_poll`].
+    pub(super) may_poll: Shared<BoxFuture<'static, ()>>,
 }
 
 /// A pending call to the leader.
@@ -57,8 +59,8 @@ enum NextRound {
 
 impl Copier {
     pub(crate) fn for_puller(puller: &Puller, options: CopyOptions) -> Self {
-        let Puller { context, leader, tablets, draining, clock, .. } = puller.clone();
-        Self { context, leader, tablets, options, draining, clock }
+        let Puller { context, leader, tablets, draining, clock, may_poll, .. } = puller.clone();
+        Self { context, leader, tablets, options, draining, clock, may_poll }
     }
 
     /// Runs the requested copies until a drain is requested or the applier must exit.
@@ -77,6 +79,7 @@ impl Copier {
 
     /// Runs one round after another, with a pause that depends on how the last one ended.
     async fn run_rounds(&self, seed: u64) -> Result<(), ExitReason> {
+        self.may_poll.clone().await;
         let mut backoff = retry_backoff(seed);
         loop {
             let round = self.round().await;

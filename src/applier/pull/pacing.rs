@@ -2,62 +2,89 @@
 //! it is idle.
 //!
 //! These types only compute deadlines, on which the loop in `stream` sleeps. A *run* is the records
-//! that are stored and reported together. Each run costs syncs, so the runs of a lagging source
-//! *linger* to collect more records.
+//! that are stored and reported together.
 
-use crate::limits::{AHEAD_BYTES_PER_SECOND, REPORT_IDLE_MS};
+use crate::limits::{AHEAD_BYTES_PER_SECOND, CYCLE_BUFFERED_BYTES, REPORT_IDLE_MS};
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
-use untorn_core::flow::{Linger, RateLimiter};
-use untorn_core::record::{OpId, SourceBatch};
+use untorn_api::source::{Reading, Stream};
+use untorn_core::flow::RateLimiter;
+use untorn_core::record::OpId;
 
-/// Lets a run accumulate briefly before it is stored, and throttles a stream that is far ahead.
-pub(crate) struct Pacing {
-    /// The origin of the times that are passed to `pace`.
-    started_at: Instant,
-    pace: RateLimiter,
-    /// When the stream may pull again, if it is throttled.
-    pub(crate) paced_until: Instant,
-    linger: Linger,
-    /// When the accumulating run has waited long enough to be stored.
-    pub(crate) linger_until: Instant,
+/// One stream's part in the cycles of the shared pace (rule "pace").
+#[derive(Default)]
+pub(crate) struct Turn {
+    cycle: Option<Range<Instant>>,
+    /// When the stream may store its run of this cycle, unless it has done so.
+    store_at: Option<Instant>,
+    /// The bytes received in the previous cycle, and in this one.
+    bytes: [usize; 2],
+    reading: Reading,
 }
 
-impl Pacing {
-    pub(crate) fn new() -> Self {
-        let started_at = Instant::now();
-        let pace = RateLimiter::new(Some(AHEAD_BYTES_PER_SECOND));
-        Self {
-            started_at,
-            pace,
-            paced_until: started_at,
-            linger: Linger::default(),
-            linger_until: started_at,
+impl Turn {
+    /// Moves to the current cycle, and tells the stream how to read its source meanwhile.
+    pub(crate) fn follow(
+        &mut self,
+        cycle: Option<Range<Instant>>,
+        spread: Duration,
+        stream: &mut dyn Stream,
+    ) {
+        let is_new = cycle != self.cycle;
+        if is_new {
+            self.store_at = cycle.as_ref().map(|cycle| cycle.start + spread);
+            self.bytes = [if self.cycle.is_some() { self.bytes[1] } else { 0 }, 0];
+            self.cycle = cycle;
+        }
+        let is_light = self.bytes.iter().all(|bytes| *bytes < CYCLE_BUFFERED_BYTES);
+        let reading =
+            if self.cycle.is_some() && is_light { Reading::Once } else { Reading::Continuously };
+        if is_new || reading != self.reading {
+            self.reading = reading;
+            stream.read(reading);
         }
     }
 
-    pub(crate) fn is_lingering(&self) -> bool {
-        Instant::now() < self.linger_until
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
+        self.cycle.is_none() || self.store_at.is_some_and(|at| at <= now)
     }
 
-    /// Whether the stream has exceeded the throttled rate. That matters only while a replica tablet
-    /// has a long backlog.
-    pub(crate) fn is_paced(&self) -> bool {
-        Instant::now() < self.paced_until
+    /// Returns when the turn becomes due, or else when the cycle ends.
+    pub(crate) fn changes_at(&self, now: Instant) -> Option<Instant> {
+        self.store_at.filter(|at| *at > now).or(self.cycle.as_ref().map(|cycle| cycle.end))
     }
 
-    /// Starts the time for which the next run accumulates.
-    pub(crate) fn begin_run(&mut self) {
-        self.linger_until = Instant::now() + self.linger.interval();
-    }
-
-    pub(crate) fn record_batch(&mut self, batch: &SourceBatch) {
-        self.linger.observe(batch);
-        self.record_bytes(batch.bytes);
+    pub(crate) fn record_run(&mut self) {
+        self.store_at = None;
     }
 
     pub(crate) fn record_bytes(&mut self, bytes: usize) {
-        self.paced_until = Instant::now() + self.pace.consume(bytes, self.started_at.elapsed());
+        self.bytes[1] = self.bytes[1].saturating_add(bytes);
+    }
+}
+
+/// Limits the rate of a stream while a replica tablet has a long backlog.
+pub(crate) struct Throttle {
+    /// The origin of the times that are passed to `limiter`.
+    started_at: Instant,
+    limiter: RateLimiter,
+    /// When the stream may pull again, if it is throttled.
+    pub(crate) until: Instant,
+}
+
+impl Throttle {
+    pub(crate) fn new() -> Self {
+        let started_at = Instant::now();
+        Self {
+            started_at,
+            limiter: RateLimiter::new(Some(AHEAD_BYTES_PER_SECOND)),
+            until: started_at,
+        }
+    }
+
+    pub(crate) fn record_bytes(&mut self, bytes: usize) {
+        self.until = Instant::now() + self.limiter.consume(bytes, self.started_at.elapsed());
     }
 }
 

@@ -178,7 +178,7 @@ impl Copier {
                 opened.slot_exists && opened.commit_order != CommitOrder::CommonClock
             });
 
-            let is_due = is_requested || is_late;
+            let is_due = is_requested || is_late && self.may_poll.clone().now_or_never().is_some();
             if is_due && let Some(opened) = opened {
                 match self.report_publication(&opened).await {
                     Err(SessionError::Exit(exit)) => return exit,

@@ -5,7 +5,9 @@ use super::backlog::ApplyBacklog;
 use super::budget::SharedBudget;
 use super::context::StreamContext;
 use crate::host::Clock;
+use crate::pace::SharedPace;
 use crate::tablets::Tablets;
+use futures::future::{BoxFuture, Shared};
 use std::sync::Arc;
 use tokio::sync::watch;
 use untorn_api::leader::{LeaderError, PullerId, StreamOpened, StreamState, TransactionLeader};
@@ -21,6 +23,9 @@ pub(crate) struct Puller {
     pub(crate) budget: Arc<SharedBudget>,
     /// The replica tablets' queues, whose length can throttle the stream.
     pub(crate) backlog: Arc<ApplyBacklog>,
+    pub(crate) pace: Arc<SharedPace>,
+    /// Completes when the source's catalog may be polled; see `first_rows`.
+    pub(crate) may_poll: Shared<BoxFuture<'static, ()>>,
     /// Becomes `true` when the applier begins a clean shutdown.
     pub(crate) draining: watch::Receiver<bool>,
     /// The human-readable name of this process.

@@ -12,16 +12,16 @@
 //! arrive in *chunks* before it ends. Those bypass the run, and are *staged* at the tablets at
 //! once, so that the transaction need not fit in memory.
 
-use super::pacing::{IdleReports, Pacing};
+use super::pacing::{IdleReports, Throttle, Turn};
 use super::puller::{Puller, SessionEnd, drain_requested, puller_id};
 use super::work::{ReservedBytes, Staging, Storing, ToStage, store};
 use crate::exit::SessionError;
 use crate::limits::REPORTS_IN_FLIGHT;
 use crate::tablets::Tablet;
 use ::metrics::counter;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{FuturesOrdered, StreamExt};
-use tokio::time::sleep_until;
+use tokio::time::{Instant, sleep_until};
 use tracing::info;
 use untorn_api::leader::{LeaderError, Reported, StreamOpened, StreamState};
 use untorn_api::limits::BATCH_BYTES;
@@ -50,7 +50,8 @@ pub(crate) struct Pull<'a> {
     staging: Staging<'a>,
     /// The reports that await the leader's reply, oldest first.
     reports: FuturesOrdered<BoxFuture<'a, Result<Reported, LeaderError>>>,
-    pacing: Pacing,
+    turn: Turn,
+    throttle: Throttle,
     idle: IdleReports,
     /// The tablet or stream for which the leader has paused this stream.
     paused_for: Option<String>,
@@ -76,7 +77,8 @@ impl<'a> Pull<'a> {
             storing: Storing::default(),
             staging: Staging::default(),
             reports: FuturesOrdered::new(),
-            pacing: Pacing::new(),
+            turn: Turn::default(),
+            throttle: Throttle::new(),
             idle: IdleReports::new(),
             paused_for: None,
             reserved: ReservedBytes::new(puller),
@@ -86,16 +88,19 @@ impl<'a> Pull<'a> {
 
     /// Pulls until the stream fails or a requested drain completes.
     pub(crate) async fn run(mut self) -> Result<SessionEnd, SessionError> {
-        let Puller { context, budget, backlog, index, .. } = self.puller;
+        let Puller { context, budget, backlog, pace, index, .. } = self.puller;
         let mut draining = self.puller.draining.clone();
         loop {
             self.follow_leader().await?;
             let drain = *draining.borrow();
 
-            // Lingering delays a run so that it collects more records. That is useless if the run
-            // is full or the stream is draining.
-            let lingers = !drain && self.can_accept_event() && self.pacing.is_lingering();
-            if !lingers {
+            // A run waits for its turn so that it collects more records. That is useless if it is
+            // full, and harmful if a shutdown or the source's commits wait for it.
+            let pace_changed = pace.changed();
+            let cycle = pace.cycle().filter(|_| !drain && !context.source.delays_commits());
+            self.turn.follow(cycle, pace.spread(), &mut *self.stream);
+            let now = Instant::now();
+            if self.turn.is_due(now) || !self.can_accept_event() {
                 self.store_next();
             }
 
@@ -111,7 +116,7 @@ impl<'a> Pull<'a> {
             let freed = budget.freed();
             let stalls = self.storing.stalls();
             let paused = self.paused_for.is_some();
-            let throttled = backlog.is_long() && self.pacing.is_paced();
+            let throttled = backlog.is_long() && now < self.throttle.until;
             let is_held_back = drain || paused || throttled;
             let may_pull = !is_held_back && self.can_accept_event() && budget.may_pull(*index);
             let is_idle = self.window.is_empty() && (may_pull || paused);
@@ -143,10 +148,11 @@ impl<'a> Pull<'a> {
                     }
                 },
                 // The empty branches wake the loop when a condition above may have changed.
-                () = sleep_until(self.pacing.linger_until), if lingers => {}
+                Some(()) = OptionFuture::from(self.turn.changes_at(now).map(sleep_until)) => {}
+                () = pace_changed => {}
                 () = freed, if !may_pull => {}
                 () = backlog.shortened(), if throttled => {}
-                () = sleep_until(self.pacing.paced_until), if throttled => {}
+                () = sleep_until(self.throttle.until), if throttled => {}
                 () = context.woken() => {}
                 () = drain_requested(&mut draining), if !drain => {}
                 () = stalls, if self.storing.is_busy() => {
@@ -197,7 +203,7 @@ impl<'a> Pull<'a> {
         if let Some(run) = self.router.take() {
             self.window.received(run.report.upto);
             self.window.storing(run.report.upto, run.bytes);
-            self.pacing.begin_run();
+            self.turn.record_run();
             self.storing.begin(store(self.tablets, run));
         }
     }
@@ -267,8 +273,6 @@ impl<'a> Pull<'a> {
             StreamEvent::Chunk(chunk) => {
                 self.count(chunk.writes.len(), chunk.bytes);
                 let bytes = chunk.bytes;
-                self.reserved.acquire(bytes);
-                self.pacing.record_bytes(bytes);
                 let routed =
                     self.router.chunk(chunk).map_err(|cause| SessionError::Stop(cause.into()))?;
                 Some(ToStage::Chunk(routed, bytes))
@@ -282,9 +286,8 @@ impl<'a> Pull<'a> {
     /// Adds a batch to the accumulating run. Returns the staged chunks that must be dropped because
     /// the batch shows them to be repeats.
     fn add_batch(&mut self, batch: SourceBatch) -> Result<Option<ToStage>, SessionError> {
-        self.count(batch.records.len(), batch.bytes);
-        self.reserved.acquire(batch.bytes);
-        self.pacing.record_batch(&batch);
+        self.count(batch.record_count(), batch.bytes);
+        self.puller.pace.record(batch.commit_times().count());
         self.window.received(batch.upto);
 
         self.router.push(batch).map_err(SessionError::Stop)?;
@@ -357,8 +360,11 @@ impl<'a> Pull<'a> {
         async move { puller.report_state(puller_id(opened), state).await }
     }
 
-    /// Adds a received batch or chunk to the progress and the metrics.
-    fn count(&self, records: usize, bytes: usize) {
+    /// Adds a received batch or chunk to the memory budget, the progress and the metrics.
+    fn count(&mut self, records: usize, bytes: usize) {
+        self.reserved.acquire(bytes);
+        self.turn.record_bytes(bytes);
+        self.throttle.record_bytes(bytes);
         let name = || self.puller.context.name.clone();
         self.puller.context.update_progress(|progress| progress.records += records as u64);
         counter!(STREAM_BATCHES, STREAM => name()).increment(1);

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::warn;
 use untorn_api::leader::StreamState;
-use untorn_api::tablet::schema::ReplicaSchema;
+use untorn_api::tablet::schema::{Freshness, ReplicaSchema};
 use untorn_core::coordinator::{Coordinator, Mappings, TableCopy, TableIncident};
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::{Kind, Problem};
@@ -245,6 +245,12 @@ impl TableChecker {
     }
 
     async fn check_periodically(mut self) {
+        // The first cut needs the sources' schemas, so they are read while the slots are created.
+        if self.view.reader.safe().is_err()
+            && let Some(follower) = self.replica().and_then(ReplicaSchema::follower)
+        {
+            follower.version(Freshness::Now).await.ok();
+        }
         loop {
             tokio::time::sleep(TABLE_CHECK_TICK).await;
             if self.may_rest().await {

@@ -248,11 +248,12 @@ impl Executor {
                 continue;
             } else if !queued.closing {
                 // The tablet has received everything, but not durably. The sync waits briefly,
-                // because more decisions may follow.
+                // because more decisions may follow, at the latest with the next cycle.
+                let pause = Duration::from_millis(SYNC_AFTER_MS) + self.leader.pace.interval;
                 tokio::select! {
                     biased;
                     () = self.queue.changed() => continue,
-                    () = sleep(Duration::from_millis(SYNC_AFTER_MS)) => {}
+                    () = sleep(pause) => {}
                 }
             }
             synced_at = Instant::now();

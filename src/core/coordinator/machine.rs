@@ -16,7 +16,7 @@ use super::transactions::source_queries::SourceQueries;
 use super::transactions::staging_limit::StagingLimit;
 use super::transactions::state::{CommitState, Refused};
 use super::{Output, State};
-use crate::limits::{APPLY_WINDOW, TRANSACTIONS_HELD};
+use crate::limits::{APPLY_WINDOW, BUILT_IN_BATCH_INTERVAL, TRANSACTIONS_HELD};
 use crate::record::codec::CodecError;
 use crate::record::{Epoch, LogPosition, SourceTabletId, TableId, TableSchema};
 use std::collections::VecDeque;
@@ -34,6 +34,8 @@ pub struct Settings {
     pub parts_within: Option<Duration>,
     /// See [`Coordinator::discovery_interval`].
     pub discovery_interval: Option<Duration>,
+    /// The interval of the pullers' [`crate::flow::Pace`].
+    pub batch_interval: Duration,
     /// `false` only in `untorn demo --without-gate`, where the first Applying record opens the
     /// gate.
     pub gate: bool,
@@ -72,6 +74,7 @@ impl Default for Settings {
             clock_skew_micros: 500_000,
             parts_within: None,
             discovery_interval: None,
+            batch_interval: BUILT_IN_BATCH_INTERVAL,
             gate: true,
             apply_window: APPLY_WINDOW,
             max_transactions: TRANSACTIONS_HELD,

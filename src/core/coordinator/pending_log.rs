@@ -9,7 +9,8 @@ use super::log::{Awaited, CommitOrder, Entry, Fact, HoldItem, Involvement, Item,
 use super::tables::TableItem;
 use super::transactions::state::{Agenda, CommitState};
 use super::{Promise, Settings, State};
-use crate::limits::ENTRY_BYTES;
+use crate::coordinator::Transaction;
+use crate::limits::{ENTRY_BYTES, ENTRY_DECISIONS};
 use crate::record::codec::CodecError;
 use crate::record::{Epoch, HybridTime, LogPosition, Marker};
 use std::collections::VecDeque;
@@ -25,6 +26,8 @@ pub(super) struct PendingLog {
     open: Entry,
     /// The estimated size of `open` when it is encoded.
     open_bytes: usize,
+    /// The number of transactions that `open` decides.
+    open_decisions: usize,
     /// See [`Settings::holds`].
     holds: bool,
     /// See [`Settings::read_directly`].
@@ -39,6 +42,7 @@ impl PendingLog {
             closed: VecDeque::new(),
             open: Entry::default(),
             open_bytes: 0,
+            open_decisions: 0,
             holds: settings.holds,
             read_directly: settings.read_directly,
         }
@@ -141,7 +145,7 @@ impl PendingLog {
     }
 
     fn close_entry_if_full(&mut self) {
-        if self.open_bytes >= ENTRY_BYTES {
+        if self.open_bytes >= ENTRY_BYTES || self.open_decisions >= ENTRY_DECISIONS {
             self.close_entry();
         }
     }
@@ -158,9 +162,14 @@ impl PendingLog {
                 items: Vec::new(),
             };
             self.open_bytes = 0;
+            self.open_decisions = 0;
             self.state.commits.begin_entry(position, now);
         }
 
+        if let Item::Decision { transaction, .. } = item {
+            self.open_decisions +=
+                self.commits().transactions.get(transaction).map_or(1, Transaction::count);
+        }
         self.state.apply(&item);
         self.open_bytes += estimated_bytes(&item);
         self.open.items.push(item);
@@ -199,6 +208,7 @@ fn estimated_bytes(item: &Item) -> usize {
         Item::Report(report) => {
             let listed = |fact: &Fact| match fact {
                 Fact::Commit { involved: Involvement::Listed(listed), .. } => listed.len() * 8,
+                Fact::Span { commits, .. } => commits.len() * 20,
                 Fact::NotRunning { transactions } => transactions.len() * 24,
                 Fact::Marked {
                     marker: Marker::Part { id: text, .. } | Marker::Unreadable(text),

@@ -124,12 +124,14 @@ impl Coordinator {
             match transaction.status() {
                 TransactionStatus::Created | TransactionStatus::Pending => counts.pending += 1,
                 TransactionStatus::WaitingToCommit => {
-                    counts.waiting_to_commit += 1;
+                    counts.waiting_to_commit += transaction.count() as u64;
                     if counts.oldest_waiting.is_none_or(|oldest| transaction.since < oldest) {
                         counts.oldest_waiting = Some(transaction.since);
                     }
                 }
-                TransactionStatus::Committed => counts.committed_not_applied += 1,
+                TransactionStatus::Committed => {
+                    counts.committed_not_applied += transaction.count() as u64
+                }
                 TransactionStatus::Applied | TransactionStatus::Aborted => {}
             }
         }

@@ -18,7 +18,7 @@ pub struct SourceBatch {
     /// end.
     pub adopted: Vec<ChunkOrigin>,
     /// The xids of the other transactions whose branches open in this batch, sorted by opening
-    /// position. Empty for sources that are never copied.
+    /// position, except for [`Record::Ordinary`]. Empty for sources that are never copied.
     pub xids: Vec<(OpId, u32)>,
     /// The position to resume after once this batch is durable: at or after the last record's.
     pub upto: OpId,
@@ -36,14 +36,30 @@ pub struct SourceBatch {
 }
 
 impl SourceBatch {
+    /// Returns the time of each commit.
+    pub fn commit_times(&self) -> impl DoubleEndedIterator<Item = HybridTime> {
+        self.records.iter().filter_map(|(_, record)| match record {
+            Record::Commit { time, .. } => Some(*time),
+            Record::Ordinary(ordinary) => Some(ordinary.commit.time),
+            _ => None,
+        })
+    }
+
+    /// Counts the records, including those that an ordinary transaction stands for.
+    #[must_use]
+    pub fn record_count(&self) -> usize {
+        let count = |(_, record): &(OpId, Record)| match record {
+            Record::Ordinary(ordinary) => ordinary.writes.len() + 2,
+            _ => 1,
+        };
+        self.records.iter().map(count).sum()
+    }
+
     /// Returns the age of the batch's newest commit when the source sent its last record, by the
     /// source's clock; `None` if the batch has no commit.
     #[must_use]
     pub fn lateness(&self) -> Option<Duration> {
-        let committed = self.records.iter().rev().find_map(|(_, record)| match record {
-            Record::Commit { time, .. } => Some(*time),
-            _ => None,
-        })?;
+        let committed = self.commit_times().next_back()?;
         Some(Duration::from_micros(self.sent_at.micros().saturating_sub(committed.micros())))
     }
 }

@@ -5,7 +5,8 @@
 //! *branch* of the transaction. A Commit or Aborted record gives the outcome.
 
 use super::{
-    BranchId, HybridTime, Key, Marker, OpId, Row, SourceTransactionId, TableId, TableSchema,
+    BranchId, EncodedRow, HybridTime, Key, Marker, OpId, OrdinaryTransaction, SourceTransactionId,
+    TableId, TableSchema,
 };
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +23,7 @@ pub enum WriteOp {
     /// has the old key. Any other write is filled when its transaction is applied, so both keys
     /// must be on the same tablet.
     Put {
-        row: Row,
+        row: EncodedRow,
         /// The key that unchanged cells are filled from, if it differs from the write's key.
         fill_from: Option<Key>,
         /// Whether the key did not exist at the source before. Also `false` if that is unknown.
@@ -40,7 +41,7 @@ pub enum WriteOp {
     ///
     /// With an ordinary key, the row has no cells. Its schema version then says which columns the
     /// key consists of (rule "one key at a time").
-    Remove(Row),
+    Remove(EncodedRow),
 }
 
 /// One write of a transaction.
@@ -78,6 +79,8 @@ pub enum Involved {
 /// One record of a stream.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Record {
+    /// A whole transaction, at the position of its commit.
+    Ordinary(OrdinaryTransaction),
     /// The source began a transaction, and this stream will carry its Commit or Aborted record.
     Created { transaction: SourceTransactionId },
     /// The transaction was still running when this record was written.

@@ -17,8 +17,9 @@
 //! `n` identical rows are `n` keys.
 
 use super::key::COLUMN_TERMINATOR;
-use super::{Cell, Column, Key};
+use super::{Cell, CellRef, Column, Key, KeyBytes};
 use sha2::{Digest, Sha256};
+use smallvec::SmallVec;
 
 /// The prefix of a content part. No column's text starts like this in a key, where 0x00 is always
 /// followed by 0xFF or 0x01.
@@ -33,14 +34,24 @@ impl Key {
     /// Returns the content part of the key for a row of a table without a key.
     #[must_use]
     pub fn of_content(stream: &str, columns: &[Column], cells: &[Cell]) -> Self {
-        let mut values: Vec<(&str, &[u8])> = columns
+        Self(Self::encode_content(stream, columns, cells.iter().map(CellRef::from)).to_vec().into())
+    }
+
+    /// Returns the bytes of [`Self::of_content`].
+    #[must_use]
+    pub fn encode_content<'a>(
+        stream: &str,
+        columns: &[Column],
+        cells: impl Iterator<Item = CellRef<'a>>,
+    ) -> KeyBytes {
+        let mut values: SmallVec<[(&str, &[u8]); 16]> = columns
             .iter()
             .zip(cells)
             .filter_map(|(column, cell)| match cell {
-                Cell::Null => None,
-                Cell::Text(text) => Some((column.name.as_str(), &text[..])),
+                CellRef::Null => None,
+                CellRef::Text(text) => Some((column.name.as_str(), text)),
                 // No real value looks like this, because text contains no zero bytes.
-                Cell::Unchanged => Some((column.name.as_str(), &[0][..])),
+                CellRef::Unchanged => Some((column.name.as_str(), &[0][..])),
             })
             .collect();
         // Sorting by name makes the hash independent of the order of the columns.
@@ -53,21 +64,28 @@ impl Key {
             hash_with_length(&mut hasher, value);
         }
 
-        let mut hash = 0_u128;
-        for &byte in hasher.finalize().iter().take(HASH_BYTES) {
-            hash = (hash << 8) | u128::from(byte);
-        }
-        let text = format!("{hash:0width$x}", width = 2 * HASH_BYTES);
-        Self([&CONTENT_PREFIX[..], text.as_bytes(), &COLUMN_TERMINATOR].concat().into())
+        let mut key = KeyBytes::from_slice(&CONTENT_PREFIX);
+        push_hex(&mut key, &hasher.finalize()[..HASH_BYTES]);
+        key.extend_from_slice(&COLUMN_TERMINATOR);
+        key
     }
 
     /// Returns the key of the `nth` row with this content from WAL position `lsn`. Copied rows use
     /// position 0, and so come first. Keys with the same content sort by position.
     #[must_use]
     pub fn with_origin(&self, lsn: u64, nth: u64) -> Self {
+        let mut key = KeyBytes::from_slice(&self.0);
+        Self::append_origin(&mut key, lsn, nth);
+        Self(key.to_vec().into())
+    }
+
+    /// Turns a content part into the bytes of [`Self::with_origin`].
+    pub fn append_origin(key: &mut KeyBytes, lsn: u64, nth: u64) {
         // Numbers of a fixed width sort as text in the order of their values.
-        let origin = format!("{lsn:016x}/{nth:016x}");
-        Self([&self.0[..], origin.as_bytes(), &COLUMN_TERMINATOR].concat().into())
+        push_hex(key, &lsn.to_be_bytes());
+        key.push(b'/');
+        push_hex(key, &nth.to_be_bytes());
+        key.extend_from_slice(&COLUMN_TERMINATOR);
     }
 
     /// Returns the part of a key that determines routing and conflicts: the content part if there
@@ -101,6 +119,11 @@ impl Key {
     pub fn strip_content_prefix(key: &[u8]) -> &[u8] {
         key.strip_prefix(&CONTENT_PREFIX).unwrap_or(key)
     }
+}
+
+fn push_hex(key: &mut KeyBytes, bytes: &[u8]) {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    key.extend(digits.map(|digit| b"0123456789abcdef"[usize::from(digit)]));
 }
 
 /// Hashes the length of `bytes` before them, so that `ab`, `c` and `a`, `bc` hash differently.

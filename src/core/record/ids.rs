@@ -117,6 +117,11 @@ impl SourceTransactionId {
         candidates.into_iter().filter(move |candidate| candidate.to_string() == name)
     }
 
+    /// Given the ID of an ordinary transaction, returns that of another one of the same tablet.
+    pub(crate) fn with_xid(&self, xid: u32) -> Self {
+        Self::ordinary(self.as_ordinary().map_or("", |(tablet, _)| tablet), xid)
+    }
+
     /// Returns the tablet and xid of an ordinary transaction.
     fn as_ordinary(&self) -> Option<(&str, u32)> {
         let (tablet, xid) = std::str::from_utf8(&self.id).ok()?.split_once('\0')?;

@@ -14,6 +14,9 @@ const END_OF_COLUMN: u8 = 1;
 /// The bytes that follow each column. They sort before any continuation of the column's text.
 pub(super) const COLUMN_TERMINATOR: [u8; 2] = [0, END_OF_COLUMN];
 
+/// The bytes of a key that is being built. Most keys fit without an allocation.
+pub type KeyBytes = SmallVec<[u8; 96]>;
+
 /// The encoded key columns of a row. Equal rows of equal tables have equal bytes, whichever stream
 /// carries them; a router hashes or compares these bytes and nothing else.
 ///
@@ -46,8 +49,13 @@ impl Key {
     /// Builds a key from these column texts, in key order.
     #[must_use]
     pub fn from_columns<'a>(columns: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        // Keys are usually short, in which case only the final copy is allocated.
-        let mut out = SmallVec::<[u8; 64]>::new();
+        Self(Bytes::copy_from_slice(&Self::encode(columns)))
+    }
+
+    /// Returns the bytes of [`Self::from_columns`].
+    #[must_use]
+    pub fn encode<'a>(columns: impl IntoIterator<Item = &'a [u8]>) -> KeyBytes {
+        let mut out = KeyBytes::new();
         for column in columns {
             let mut rest = column;
             while let Some(zero) = memchr(0, rest) {
@@ -59,7 +67,7 @@ impl Key {
             out.extend_from_slice(rest);
             out.extend_from_slice(&COLUMN_TERMINATOR);
         }
-        Self(Bytes::copy_from_slice(&out))
+        out
     }
 
     /// Returns the key's column texts, or `None` if the bytes are not a valid key.

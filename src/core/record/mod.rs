@@ -9,6 +9,7 @@ mod batch;
 mod change;
 pub mod codec;
 mod content;
+mod encoded;
 mod hybrid_time;
 mod ids;
 mod key;
@@ -16,6 +17,7 @@ mod last_commit;
 mod local;
 mod marker;
 mod op_id;
+mod ordinary;
 mod packed;
 mod provisional;
 mod row;
@@ -24,18 +26,20 @@ mod xid_snapshot;
 
 pub use batch::{ChunkOrigin, DroppedChunks, SourceBatch, StagedChunk};
 pub use change::{Involved, InvolvedTablet, Record, Write, WriteOp};
+pub use encoded::{CellRef, EncodedRow, RowEncoder, read_cells};
 pub use hybrid_time::HybridTime;
 pub use ids::{
     BranchId, Epoch, LogPosition, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableId,
     TransactionId,
 };
-pub use key::Key;
+pub use key::{Key, KeyBytes};
 pub use last_commit::LastCommit;
 pub use local::{
     LocalBatch, LocalColumn, LocalHorizon, LocalTable, LocalTransactionId, LocalWrite,
 };
 pub use marker::Marker;
 pub use op_id::OpId;
+pub use ordinary::{OrdinaryCommit, OrdinaryTransaction};
 pub use packed::{PackedCells, PackedRow, PackedRows, pack_row};
 pub use provisional::{
     Adopt, BranchWrites, ChunkBatch, Conflict, DropChunks, FillRequest, ProvisionalBatch,

@@ -6,26 +6,28 @@
 //! numbers are varints, with seven bits per byte and the high bit set on all bytes but the last.
 
 use super::{Cell, HybridTime, Row};
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use std::sync::Arc;
 
 /// The tags of the variants of [`Cell`], as postcard writes them.
-const NULL: u8 = 0;
-const TEXT: u8 = 1;
+pub(super) const NULL: u8 = 0;
+pub(super) const TEXT: u8 = 1;
+pub(super) const UNCHANGED: u8 = 2;
 
 /// Writes a varint as postcard does. Varints are handled by hand, because a scan reads several per
 /// row.
-fn put_varint(mut number: usize, out: &mut Vec<u8>) {
+#[inline]
+pub(super) fn put_varint(mut number: usize, out: &mut impl BufMut) {
     while number >= 0x80 {
-        out.push(number as u8 | 0x80);
+        out.put_u8(number as u8 | 0x80);
         number >>= 7;
     }
-    out.push(number as u8);
+    out.put_u8(number as u8);
 }
 
 /// Removes a varint of up to five bytes from the start of `bytes`, and returns its value.
 #[inline]
-fn take_varint(bytes: &mut &[u8]) -> Option<usize> {
+pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<usize> {
     let mut number = 0;
     for shift in [0, 7, 14, 21, 28] {
         let byte = *bytes.split_off_first()?;

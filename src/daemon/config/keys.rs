@@ -240,6 +240,13 @@ pub const KEYS: &[ConfigKey] = &[
         "Sessions that write a backlog to a single server, at most 8 (postgres)",
     ),
     key(
+        "replica.batch_interval",
+        Duration,
+        "`80ms`",
+        "How long changes accumulate under load, at most 1s. A shorter interval means less delay \
+         and more CPU time (postgres)",
+    ),
+    key(
         "replica.standby_readers",
         Flag,
         "true",

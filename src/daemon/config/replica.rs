@@ -59,6 +59,8 @@ pub struct PostgresReplicaConfig {
     pub direct_copy_from: u64,
     /// The staged bytes above which streams pause.
     pub staging_limit: Option<u64>,
+    /// How long changes accumulate under load before they are applied.
+    pub batch_interval: Duration,
     /// Whether anybody reads on a physical standby during the first copy.
     pub standby_readers: bool,
     /// How many sessions write a backlog to a single server.

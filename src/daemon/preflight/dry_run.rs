@@ -366,6 +366,14 @@ impl TabletSample {
                 Record::Write { .. } => "Write",
                 Record::Applying { .. } => "Applying",
                 Record::Commit { .. } => "Commit",
+                Record::Ordinary(transaction) => {
+                    if !transaction.writes.is_empty() {
+                        *self.kinds.entry("Write").or_default() +=
+                            u64::from(transaction.commit.writes);
+                    }
+                    *self.kinds.entry("Applying").or_default() += 1;
+                    "Commit"
+                }
                 Record::Aborted { .. } => "Aborted",
                 Record::Split { .. } => "Split",
                 Record::Schema(schema) => {

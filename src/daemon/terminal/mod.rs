@@ -6,7 +6,7 @@ mod format;
 pub mod rows;
 pub mod screen;
 mod status;
-mod table;
+pub mod table;
 pub mod top;
 mod top_view;
 pub mod verify;

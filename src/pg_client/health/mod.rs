@@ -65,7 +65,7 @@ impl LoginHealth {
 
     /// Logs in, only to update the record.
     pub async fn probe(&self) {
-        Box::pin(self.target.open::<Sql>()).await.ok();
+        Box::pin(self.target.open::<Sql>(None)).await.ok();
     }
 }
 

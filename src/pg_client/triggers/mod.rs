@@ -193,11 +193,11 @@ impl Triggers {
 
     /// Reads the token and the key that identify the triggers' notes. The session must belong to
     /// untorn's role.
-    pub async fn signer(&self, sql: &mut Sql) -> Result<Signer, Failure> {
+    pub async fn signer(&self, sql: &Sql) -> Result<Signer, Failure> {
         let mut signer = Signer { token: self.token(sql).await?, key: None };
         if self.has_definitions {
             let query = format!("SELECT {}.signing_key() AS key", quote(&self.schema()));
-            if let Some(row) = sql.query(&query, &[]).await?.first() {
+            if let Some(row) = sql.query_typed(&query, &[]).await?.first() {
                 signer.key = row.try_get("key")?;
             }
         }
@@ -205,12 +205,12 @@ impl Triggers {
     }
 
     /// Returns the token. Outdated triggers keep it in the view `secret`.
-    async fn token(&self, sql: &mut Sql) -> Result<Option<String>, Failure> {
+    async fn token(&self, sql: &Sql) -> Result<Option<String>, Failure> {
         if self.state != State::Outdated {
             return Ok(self.token.clone());
         }
         let schema = quote(&self.schema());
-        sql.text(&format!("SET LOCAL lock_timeout = '100ms'; TABLE {schema}.secret")).await
+        sql.shared_text(&format!("SET LOCAL lock_timeout = '100ms'; TABLE {schema}.secret")).await
     }
 
     /// Returns the SQL with which the session's user creates or replaces the triggers. The name of

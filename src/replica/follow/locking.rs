@@ -45,7 +45,11 @@ impl Follower {
             let (sources, baseline) = self.inputs(server, catalogs);
             let extent = names.as_ref().map_or(Extent::Changed(baseline.as_deref()), Extent::Named);
             let names = affected_names(extent, &sources, server.describer().catalog());
-            let affected = Affected { names, tables, is_everything };
+            let affected = match names {
+                _ if is_everything => Affected::Everything,
+                Some(names) => Affected::Named(names, tables),
+                None => Affected::Unknown(tables),
+            };
             Box::pin(lock_together(sql, &server.target, affected, budget_ms)).await?;
         }
         Ok(())

@@ -33,14 +33,15 @@ const FREE_CONNECTIONS: &str = "
         - pg_catalog.sum(numbackends)
     FROM pg_catalog.pg_stat_database";
 
-/// What a migration may change.
-pub(crate) struct Affected<'a> {
-    /// The quoted names of objects, or `None` if they are unknown.
-    pub(crate) names: Option<BTreeSet<String>>,
-    pub(crate) tables: &'a [TableId],
+/// The relations that a migration may change.
+pub(crate) enum Affected<'a> {
+    /// These objects, by their quoted names, and these tables.
+    Named(BTreeSet<String>, &'a [TableId]),
+    /// These tables, and any relation that queries are seen to use.
+    Unknown(&'a [TableId]),
     /// The last resort. A migration can reach tables that it does not name, for example through a
     /// type, and sampling misses brief queries.
-    pub(crate) is_everything: bool,
+    Everything,
 }
 
 struct Relation {
@@ -102,8 +103,13 @@ pub(crate) async fn lock_together(
 /// Returns the affected relations, the busiest first. It leaves out those that a long transaction
 /// holds, because the migration may well not need them.
 async fn obtainable(sql: &mut Sql, affected: Affected<'_>) -> Result<Vec<Relation>, Failure> {
-    let names = affected.names.filter(|_| !affected.is_everything).map(Vec::from_iter);
-    let tables: Vec<i64> = affected.tables.iter().map(|table| i64::from(table.0)).collect();
+    let is_everything = matches!(affected, Affected::Everything);
+    let (names, tables) = match affected {
+        Affected::Named(names, tables) => (Some(Vec::from_iter(names)), tables),
+        Affected::Unknown(tables) => (None, tables),
+        Affected::Everything => (None, &[][..]),
+    };
+    let tables: Vec<i64> = tables.iter().map(|table| i64::from(table.0)).collect();
     let mut relations = BTreeMap::<u32, Relation>::new();
     for row in sql.query(include_str!("lockable.sql"), &[&names, &tables]).await? {
         let relation = Relation { name: row.get("name"), is_named: row.get("is_named"), uses: 0 };
@@ -127,7 +133,7 @@ async fn obtainable(sql: &mut Sql, affected: Affected<'_>) -> Result<Vec<Relatio
     }
 
     let mut relations: Vec<_> = relations.into_values().collect();
-    relations.retain(|relation| affected.is_everything || relation.is_named || relation.uses > 0);
+    relations.retain(|relation| is_everything || relation.is_named || relation.uses > 0);
     relations.sort_by_key(|relation| Reverse(relation.uses));
     Ok(relations)
 }

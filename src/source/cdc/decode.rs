@@ -282,7 +282,7 @@ impl CdcDecoder {
         let (key, op) = match write.operation.ok_or(RecordError::Unknown("a write"))? {
             pb::write::Operation::Put(row) => {
                 let (key, row, fill_from) = table.row(&write.key, row)?;
-                (key, WriteOp::Put { row, fill_from, is_insert: false })
+                (key, WriteOp::Put { row: row.into(), fill_from, is_insert: false })
             }
             pb::write::Operation::Delete(pb::Delete {}) => {
                 (table.deleted_key(&write.key)?, WriteOp::Delete)

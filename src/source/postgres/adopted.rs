@@ -60,9 +60,14 @@ impl StartingPoint {
 
     /// Creates the slot, which replaces an inactive slot of the same name.
     pub async fn create(source: Arc<PostgresSource>) -> Result<Self, SourceError> {
+        let sessions = slot::CreationSessions {
+            sql: source.target.session().await?,
+            replication: source.target.identified(STARTING_POINT_TIMEOUT).await,
+        };
         // With `u64::MAX`, an existing slot is never mistaken for that of a successor.
         let slot = slot::create(
             &source.target,
+            sessions,
             &source.options.publication,
             &source.options.slot,
             u64::MAX,

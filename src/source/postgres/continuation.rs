@@ -18,7 +18,7 @@ use std::ops::Range;
 use untorn_api::source::{Resume, SourceError};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{LastCommit, OpId};
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::Failure;
 
 impl PostgresSource {
     /// Decodes the WAL between the slot and the checkpoint again, and compares it with the logged
@@ -62,7 +62,6 @@ impl PostgresSource {
     /// It does not. The error has the reason and a remedy.
     pub(super) async fn check_continuation(
         &self,
-        sql: &mut Sql,
         session: &mut ReplicationSession,
         server: &ServerInfo,
         identity: &ServerIdentity,
@@ -116,13 +115,12 @@ impl PostgresSource {
                 start: None,
             });
         }
-        self.check_upgraded(sql, server, identity, logged, resume).await
+        self.check_upgraded(server, identity, logged, resume).await
     }
 
     /// Checks that a server with another system identifier is the `logged` one after `pg_upgrade`.
     async fn check_upgraded(
         &self,
-        sql: &mut Sql,
         server: &ServerInfo,
         identity: &ServerIdentity,
         logged: ServerIdentity,
@@ -138,6 +136,7 @@ impl PostgresSource {
 
         // If this process has read the old server, it knows more about it than the log does.
         let logged = last_read.unwrap_or(logged);
+        let sql = &mut self.target.session().await?;
         let upgrade_history = UpgradeHistory::query(sql, logged.xmin).await.map_err(to_error)?;
         let after = resume.after.term;
         if let Err(error) = upgrade::check_upgrade(

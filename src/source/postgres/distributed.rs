@@ -1,6 +1,7 @@
 //! The checks that precede a copy or a stream of a Citus node.
 
 use super::server::citus;
+use super::server::session::SourceSessions;
 use super::source::{PostgresSource, SourceOptions};
 use super::stream::citus::CitusStream;
 use super::tables::published::PublishedRelation;
@@ -30,9 +31,10 @@ impl PostgresSource {
     /// that were copied under a different placement.
     pub(super) async fn open_citus(
         &self,
-        sql: &mut Sql,
         catalog: &dyn Catalog,
     ) -> Result<CitusStream, SourceError> {
+        // The catalog may wait for a reading of the publication, which needs the shared session.
+        let sql = &mut self.target.session().await?;
         let stream = CitusStream::load(sql).await.map_err(|failure| self.source_error(&failure))?;
         for table in self.distributed_tables(sql).await? {
             // The identity changes whenever a shard moves, so registering it reveals a move.

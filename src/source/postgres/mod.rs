@@ -37,7 +37,7 @@ pub use decoding::gid_watch::GidWatch;
 pub use ownership::{LoggedSlot, SlotOwner};
 pub use replica_standby::ReplicaStandby;
 pub use retention::DropOutcome;
-pub use server::last_response::LastResponse;
+pub use server::catalog_session::CatalogSession;
 pub use server::managed::{ManagedService, how_to_set};
 pub use server::session::SourceSessions;
 pub use source::{PostgresSource, SourceOptions};

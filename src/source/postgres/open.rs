@@ -4,6 +4,7 @@
 use super::decoding::assemble::TransactionAssembler;
 use super::decoding::charset::Charset;
 use super::decoding::commit_watch::CommitWatch;
+use super::error::transient;
 use super::server::failover::ServerIdentity;
 use super::server::inspect;
 use super::server::inspect::ServerInfo;
@@ -12,6 +13,7 @@ use super::server::stream_session::StreamSessions;
 use super::server::tracker::Continuation;
 use super::server::wire::ReplicationSession;
 use super::source::{PostgresSource, SourceOptions};
+use super::stream::citus::CitusStream;
 use super::stream::connection::{Connection, Positions};
 use super::stream::decoded::{DecodeState, StreamDecoder};
 use super::stream::delivery::{Opening, PostgresStream};
@@ -19,7 +21,7 @@ use super::stream::schema_changes::read_signer;
 use super::tables::publication_watch::are_notes_reliable;
 use crate::limits::FRAME_GROUPS;
 use crate::postgres::server::session::SourceSessions;
-use futures::future::{join, try_join};
+use futures::future::{join3, try_join3};
 use rand::{RngCore, SeedableRng};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,9 +39,10 @@ struct NoteSupport {
     signer: Option<Signer>,
 }
 
-/// The two sessions with which a stream begins, and what they have found out about the server.
-struct Sessions {
-    sql: Sql,
+/// The session with which a stream begins, and what it must know about the server.
+struct Connected {
+    notes: NoteSupport,
+    citus: CitusStream,
     server: ServerInfo,
     session: ReplicationSession,
     identity: ServerIdentity,
@@ -85,21 +88,23 @@ impl PostgresSource {
         let to_error = |failure| self.source_error(&failure);
 
         // Check that this server and its slot continue where the transaction log ends.
-        let Sessions { mut sql, server, mut session, identity } = self.connect_for_stream().await?;
+        let Connected { notes, mut citus, server, mut session, identity } =
+            self.connect_for_stream(catalog.as_ref()).await?;
         let Continuation { encoded_identity, start } =
-            self.check_continuation(&mut sql, &mut session, &server, &identity, &resume).await?;
+            self.check_continuation(&mut session, &server, &identity, &resume).await?;
         let resumes_at = start.unwrap_or(resume.after);
         // Checked after the server's identity, because a changed server explains a missing slot or
         // a lost position.
         server.check_resumable(&label, slot, resumes_at.term)?;
 
-        let NoteSupport { has_notes, signer } =
-            self.prepare_for_schema_changes(&mut sql, catalog.as_ref()).await.map_err(to_error)?;
+        let NoteSupport { has_notes, signer } = notes;
         let catalog = self.renaming_catalog(catalog);
-        let citus = self.open_citus(&mut sql, catalog.as_ref()).await?;
+        if citus.has_citus() {
+            citus = self.open_citus(catalog.as_ref()).await?;
+        }
 
         let ResumePoint { after, confirmed, resumed_at } = ResumePoint::new(resumes_at, &server);
-        let (read_options, charset) = self.choose_format(&mut sql, &mut session).await?;
+        let (read_options, charset) = self.choose_format(&mut session).await?;
         let in_binary = read_options.in_binary;
 
         // A slot that is behind the transaction log can decode the WAL in between again, which
@@ -156,7 +161,7 @@ impl PostgresSource {
             gids: gids.clone(),
             gid_watch: self.options.gid_watch.clone(),
             reports: Arc::clone(&self.reports),
-            sql: Some(sql),
+            sql: None,
             sessions,
             assembler: TransactionAssembler::new(
                 self.target.name(),
@@ -178,48 +183,62 @@ impl PostgresSource {
         Ok((Box::new(PostgresStream::new(decoder, opening)), task))
     }
 
-    /// Opens an SQL session and a replication session, and checks that the server can be a source.
-    async fn connect_for_stream(&self) -> Result<Sessions, SourceError> {
+    /// Opens a replication session, and checks that its server can be a source.
+    async fn connect_for_stream(&self, catalog: &dyn Catalog) -> Result<Connected, SourceError> {
         let SourceOptions { publication, slot, slot_lock_timeout, .. } = &self.options;
         let label = self.target.label();
         let to_error = |failure| self.source_error(&failure);
 
-        // Each session takes many round trips, so they are opened concurrently.
-        let inspected = async {
-            let mut sql = self.target.session().await?;
-            let server = inspect::inspect(&mut sql, publication, slot).await.map_err(to_error)?;
-            server.check_usable(&label, publication)?;
-            Ok::<_, SourceError>((sql, server))
-        };
-        let identified = async {
-            let mut session = self.target.replication(*slot_lock_timeout).await?;
-            let identity = ServerIdentity::identify(&mut session).await.map_err(to_error)?;
-            Ok::<_, SourceError>((session, identity))
-        };
+        let identified = Box::pin(self.target.identified(*slot_lock_timeout)).await;
 
-        // Both are awaited, so that the more helpful error of the inspection takes precedence.
-        let (inspected, identified) = join(Box::pin(inspected), Box::pin(identified)).await;
-        let (sql, server) = inspected?;
+        // After a failover, the shared session may still be connected to the old primary.
+        let is_same_server = |other: &ServerIdentity| match &identified {
+            Ok((_, identity)) if !identity.is_same_server(other) => Err(transient(
+                &label,
+                format!("connected to different servers: {identity} and {other}"),
+            )),
+            _ => Ok(()),
+        };
+        let inspected = self.query_checked(is_same_server, async |sql| {
+            let notes = self.prepare_for_schema_changes(sql, catalog);
+            let (server, notes, citus) =
+                join3(inspect::inspect(sql, publication, slot), notes, CitusStream::load(sql))
+                    .await;
+            Ok((server?, notes, citus))
+        });
+
+        // The errors of the inspection are the most helpful, so they take precedence.
+        let (server, notes, citus) = Box::pin(inspected).await?;
+        server.check_usable(&label, publication)?;
         let (session, identity) = identified?;
-        Ok(Sessions { sql, server, session, identity })
+        Ok(Connected {
+            notes: notes.map_err(to_error)?,
+            citus: citus.map_err(to_error)?,
+            server,
+            session,
+            identity,
+        })
     }
 
     /// Restarts the search for new tables, and finds out whether the stream can rely on notes.
     async fn prepare_for_schema_changes(
         &self,
-        sql: &mut Sql,
+        sql: &Sql,
         catalog: &dyn Catalog,
     ) -> Result<NoteSupport, Failure> {
         let restart = self.reports.new_tables.restart(sql, &self.options.publication);
         let check_notes = async { Ok(catalog.follows_schema() && are_notes_reliable(sql).await?) };
-        let ((), has_notes) = try_join(restart, check_notes).await?;
 
         // With the signer, the stream can verify notes without a query, even if the server is lost
         // after it has sent them.
-        let mut signer = None;
-        if catalog.follows_schema() {
-            signer = Some(read_signer(sql, &self.target).await?);
-        }
+        let signer = async {
+            if catalog.follows_schema() {
+                read_signer(sql, &self.target).await.map(Some)
+            } else {
+                Ok(None)
+            }
+        };
+        let ((), has_notes, signer) = try_join3(restart, check_notes, signer).await?;
         Ok(NoteSupport { has_notes, signer })
     }
 
@@ -227,11 +246,14 @@ impl PostgresSource {
     /// connection has failed on a value that is too long for text, or has no UTF-8 equivalent.
     async fn choose_format(
         &self,
-        sql: &mut Sql,
         session: &mut ReplicationSession,
     ) -> Result<(SlotReadOptions, Option<Charset>), SourceError> {
         let in_binary = self.has_long_value.load(Ordering::Relaxed);
-        let charset = if in_binary { None } else { Charset::load(&self.target, sql).await? };
+        let charset = if in_binary || !self.target.reads_raw_text() {
+            None
+        } else {
+            Charset::load(&self.target, &mut self.target.session().await?).await?
+        };
         if charset.is_some() {
             // This encoding makes the server send text unconverted.
             session

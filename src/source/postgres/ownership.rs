@@ -41,7 +41,7 @@ impl PostgresSource {
         let publication = &self.options.publication;
         let name = &self.options.slot;
         let mut sql = self.target.session().await?;
-        let server = inspect::inspect(&mut sql, publication, name).await;
+        let server = inspect::inspect(&sql, publication, name).await;
         let server = server.map_err(|failure| self.source_error(&failure))?;
         if server.is_standby {
             return Err(super::error::transient(&self.target.label(), inspect::STANDBY_MESSAGE));

@@ -2,6 +2,7 @@
 //! which transactions are open or prepared, and why its changes are delayed.
 
 use super::error::held_for_standby;
+use super::server::session::SourceSessions;
 use super::source::PostgresSource;
 use super::wal::EMIT_MESSAGE;
 use async_trait::async_trait;
@@ -21,16 +22,14 @@ impl Probe for PostgresSource {
     }
 
     async fn ping(&self) -> Result<(), SourceError> {
-        if !self.applier_response.is_recent() {
-            return self.flushed().await.map(drop);
+        if self.applier_response.is_recent() {
+            return Ok(());
         }
-
-        // The server has recently answered the applier, so no query is needed. If this source's own
-        // session is idle, it is closed to free a connection.
-        if !self.last_response.is_recent() {
-            *self.sql.lock().await = None;
+        // A long query of the applier must not make the server seem unreachable.
+        if self.sql.try_lock().is_err() {
+            return self.target.session().await.map(drop);
         }
-        Ok(())
+        self.flushed().await.map(drop)
     }
 
     fn tables(&self) -> Option<&dyn SourceTables> {
@@ -77,7 +76,7 @@ impl Probe for PostgresSource {
         let query = "SELECT gid, (EXTRACT(EPOCH FROM prepared) * 1000000)::int8 AS prepared_micros
             FROM pg_catalog.pg_prepared_xacts
             WHERE database = pg_catalog.current_database() ORDER BY prepared";
-        let rows = self.query_followed(async |sql| sql.query_cached(query, &[]).await).await?;
+        let rows = self.query_followed(async |sql| sql.query_typed(query, &[]).await).await?;
         let to_prepared = |row: &tokio_postgres::Row| {
             let gid: String = row.get("gid");
             let micros: i64 = row.get("prepared_micros");
@@ -100,7 +99,9 @@ impl Probe for PostgresSource {
 
     async fn retention(&self) -> Result<Option<Retention>, SourceError> {
         // While tables are being copied, nothing else samples the flush position.
-        self.flushed().await.ok();
+        if self.positions().reached() > 0 {
+            self.flushed().await.ok();
+        }
         self.slot_retention().await
     }
 

@@ -1,5 +1,6 @@
 //! Reports the WAL that a slot retains, and drops slots.
 
+use super::server::standbys::SynchronousStandbys;
 use super::source::PostgresSource;
 use crate::postgres::error::{SourceFailure, fatal};
 use crate::postgres::server::inspect::{self, Slot};
@@ -8,6 +9,7 @@ use crate::postgres::server::slot;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
 use untorn_api::source::SourceError;
 use untorn_core::flow::Retention;
 use untorn_pg_client::triggers::{self, Triggers};
@@ -63,7 +65,7 @@ impl PostgresSource {
         let to_error = |failure: Failure| failure.to_source_error(&label);
         let mut sql = self.target.session().await?;
         for _ in 0..DROP_ATTEMPTS {
-            let found = inspect::inspect(&mut sql, &self.options.publication, name)
+            let found = inspect::inspect(&sql, &self.options.publication, name)
                 .await
                 .map_err(to_error)?
                 .slot;
@@ -150,7 +152,12 @@ impl PostgresSource {
     pub(super) async fn slot_retention(&self) -> Result<Option<Retention>, SourceError> {
         let query = include_str!("retention.sql");
         let name = self.options.slot.clone();
-        let rows = self.query(async |sql| sql.query(query, &[&name]).await).await?;
+        let rows =
+            self.query(async |sql| sql.query_typed(query, &[(&name, Type::NAME)]).await).await?;
+        if let Some(row) = rows.first() {
+            let standbys = SynchronousStandbys::parse(row.get("standby_names"));
+            self.is_synchronous.store(standbys.includes_untorn(), Ordering::Relaxed);
+        }
         let to_retention = |row: &tokio_postgres::Row| {
             let retained: Option<i64> = row.get("retained");
             let safe: Option<i64> = row.get("safe_wal_size");

@@ -9,8 +9,8 @@ use super::decoding::gid_watch::GidWatch;
 use super::lag::FlushHistory;
 use super::replica_standby::ReplicaStandby;
 use super::rows::ComparingSession;
+use super::server::catalog_session::{CatalogSession, LastResponse};
 use super::server::failover::ServerIdentity;
-use super::server::last_response::LastResponse;
 use super::server::stream_session::CachedSession;
 use super::server::tracker::ServerTracker;
 use super::server::{inspect, slot, slot_sessions};
@@ -26,6 +26,7 @@ use crate::limits::WRITERS_TIMEOUT;
 use crate::postgres::error::{SourceFailure, transient};
 use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
+use futures::future::{join3, try_join};
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -91,6 +92,8 @@ pub struct PostgresSource {
     /// Whether this process created a slot, or may have, whose copy is not yet recorded in the
     /// transaction log.
     pub(super) has_unfinished_slot: AtomicBool,
+    /// Whether the server may choose the stream as its synchronous standby.
+    pub(super) is_synchronous: AtomicBool,
     /// The end of the WAL before this process took over the stream. A slot that starts here or
     /// later may belong to a successor, and is never dropped. `u64::MAX` if no other process can
     /// take over.
@@ -150,6 +153,7 @@ impl PostgresSource {
             replica_standby: None,
             guards: ReadGuards::default(),
             comparing: IdleSession::default(),
+            is_synchronous: AtomicBool::new(false),
         })
     }
 
@@ -165,16 +169,16 @@ impl PostgresSource {
         Self { replica_standby, ..self }
     }
 
-    /// Records the server's responses for a source that is [relying on](Self::relying_on) them.
+    /// Uses a shared session as the applier's source, and records the server's responses there.
     #[must_use]
-    pub fn reporting_to(self, last_response: LastResponse) -> Self {
-        Self { last_response, ..self }
+    pub fn reporting_to(self, session: CatalogSession) -> Self {
+        Self { sql: session.sql, last_response: session.applier_response, ..self }
     }
 
-    /// Lets pings succeed without a query while the server responds to the applier's source.
+    /// Uses a shared session, and needs no query for a ping while the server answers the applier.
     #[must_use]
-    pub fn relying_on(self, applier_response: LastResponse) -> Self {
-        Self { applier_response, ..self }
+    pub fn relying_on(self, CatalogSession { sql, applier_response }: CatalogSession) -> Self {
+        Self { sql, applier_response, ..self }
     }
 
     pub(super) fn source_error(&self, failure: &Failure) -> SourceError {
@@ -270,17 +274,24 @@ impl PostgresSource {
     /// Wraps the snapshot of a session's transaction, for the tables of these OIDs or for all.
     pub(super) async fn wrap_snapshot(
         &self,
-        mut session: Sql,
+        session: Sql,
         position: u64,
         oids: Option<&[u32]>,
     ) -> Result<Box<PostgresSnapshot>, SourceError> {
         let SourceOptions { publication, tables, .. } = &self.options;
         let target = self.target.clone();
         let rules = Arc::clone(tables);
-        let guard = self.guards.start(&target, &mut session, "copy").await?;
         Ok(Box::new(
-            PostgresSnapshot::new(target, session, guard, publication, rules, position, oids)
-                .await?,
+            PostgresSnapshot::new(
+                target,
+                session,
+                &self.guards,
+                publication,
+                rules,
+                position,
+                oids,
+            )
+            .await?,
         ))
     }
 
@@ -300,6 +311,10 @@ impl PostgresSource {
 impl Source for PostgresSource {
     fn name(&self) -> &str {
         self.target.name()
+    }
+
+    fn delays_commits(&self) -> bool {
+        self.is_synchronous.load(Ordering::Relaxed)
     }
 
     async fn describe_slot(&self) -> Result<Option<String>, SourceError> {
@@ -327,12 +342,15 @@ impl Source for PostgresSource {
     async fn slot_sessions(&self) -> Result<Vec<SlotSession>, SourceError> {
         // Until the end of the WAL is known, any slot may belong to a successor.
         self.successor_lsn.store(0, Ordering::Relaxed);
-        let end = self
-            .query(async |sql| sql.text("SELECT pg_catalog.pg_current_wal_insert_lsn()").await)
+        let (end, sessions) = self
+            .query(async |sql| {
+                let end = sql.shared_text("SELECT pg_catalog.pg_current_wal_insert_lsn()");
+                try_join(end, slot_sessions::find(sql, &self.options.slot)).await
+            })
             .await?;
         self.successor_lsn
             .store(end.as_deref().and_then(parse_lsn).unwrap_or_default(), Ordering::Relaxed);
-        self.query(async |sql| slot_sessions::find(sql, &self.options.slot).await).await
+        Ok(sessions)
     }
 
     async fn terminate_sessions(&self, sessions: &[SlotSession]) -> Result<(), SourceError> {
@@ -348,11 +366,22 @@ impl Source for PostgresSource {
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
         let SourceOptions { publication, slot, .. } = &self.options;
         // Check Citus's requirements first, so that a failure leaves no slot behind.
-        self.distributed_tables(&mut self.target.session().await?).await?;
+        let checked = async {
+            let mut sql = self.target.session().await?;
+            self.distributed_tables(&mut sql).await?;
+            Ok::<_, SourceError>(sql)
+        };
+        let (sql, locked, replication) = join3(
+            Box::pin(checked),
+            Box::pin(slot::try_lock_creation(&self.target, slot)),
+            Box::pin(self.target.identified(self.creation_timeout.current())),
+        )
+        .await;
+        let sessions = slot::CreationSessions { sql: sql?, replication };
 
         // The caller keeps this lock. Until the slot is read, another process could mistake it for
         // a leftover and drop it.
-        let Some(lock_session) = slot::try_lock_creation(&self.target, slot).await? else {
+        let Some(lock_session) = locked? else {
             let message = format!("another process is creating slot {slot:?}");
             return Err(transient(&self.target.label(), message));
         };
@@ -361,6 +390,7 @@ impl Source for PostgresSource {
         let successor_lsn = self.successor_lsn.load(Ordering::Relaxed);
         let created = slot::create(
             &self.target,
+            sessions,
             publication,
             slot,
             successor_lsn,

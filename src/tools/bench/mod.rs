@@ -58,8 +58,8 @@ pub enum Bench {
     /// Replicate two-phase transfers between several servers with native subscriptions and with
     /// untorn, and count the replica reads that see a partial transfer
     Torn(TornArgs),
-    /// Time the first copy of several servers, a lone commit, and a backlog of two-phase transfers,
-    /// with native subscriptions and with untorn
+    /// Measure the elapsed and CPU time of the first copy, backlogs and a steady load from several
+    /// servers, with native subscriptions and with untorn
     Servers(servers::ServersArgs),
     /// Time a backlog that is already staged, with one session at the replica and with several
     Sessions(sessions::SessionsArgs),

@@ -34,6 +34,35 @@ pub fn cpu_seconds(pid: u32) -> f64 {
     }
 }
 
+/// Returns the CPU seconds of a process's children that have exited.
+pub(super) fn exited_children_seconds(pid: u32) -> f64 {
+    stat(pid).map_or(0.0, |fields| ticks(&fields, EXITED_CHILDREN_TIME) / TICKS_PER_SECOND)
+}
+
+/// Returns the CPU seconds of a process with one thread, or `None` if it has exited. Ticks are too
+/// coarse for a sum over many processes, so the scheduler's count is preferred.
+pub(super) fn thread_seconds(pid: u32) -> Option<f64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/schedstat")).unwrap_or_default();
+    let nanoseconds = text.split(' ').next().and_then(|field| field.parse::<f64>().ok());
+    nanoseconds
+        .map(|time| time / 1e9)
+        .or_else(|| Some(ticks(&stat(pid)?, OWN_TIME) / TICKS_PER_SECOND))
+}
+
+/// Returns the children of a process with one thread. Where the kernel lists them, this is much
+/// faster than examining every process.
+pub(super) fn thread_children(pid: u32) -> Vec<u32> {
+    match fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")) {
+        Ok(list) => list.split_whitespace().filter_map(|child| child.parse().ok()).collect(),
+        Err(_) => children(pid),
+    }
+}
+
+/// Returns the command line of a process, where PostgreSQL describes what the process does.
+pub(super) fn title(pid: u32) -> String {
+    fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default()
+}
+
 /// Returns a process's resident private memory in bytes, excluding mapped files and shared memory.
 #[must_use]
 pub fn memory_bytes(pid: u32) -> u64 {

@@ -474,6 +474,7 @@ impl Universe {
                 apply_window: self.plan.windows.apply,
                 max_transactions: self.plan.windows.transactions,
                 staging_limit: self.plan.windows.staged,
+                batch_interval: self.plan.windows.interval,
                 ..Settings::default()
             };
             let leadership = Leadership::Local { log: Box::new(log), settings };

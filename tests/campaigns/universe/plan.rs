@@ -60,6 +60,8 @@ pub struct Windows {
     pub batch: usize,
     /// The staged bytes above which streams pause.
     pub staged: Option<u64>,
+    /// The interval of the pace. A long one makes long spans.
+    pub interval: Duration,
 }
 
 impl Windows {
@@ -74,6 +76,7 @@ impl Windows {
             transactions: window(TRANSACTIONS_HELD, 1, 1_000),
             batch: window(APPLY_BATCH_DECISIONS, 1, 100),
             staged: Some(window(0, 1, 100_000) as u64).filter(|bytes| *bytes > 0),
+            interval: Duration::from_millis(window(0, 1, 200) as u64),
         }
     }
 }

@@ -1,30 +1,35 @@
 //! The commands of the scenario scripts.
 //!
 //! ```text
-//! open ordered: streams a b, tablets r0 r1[, clock-skew 10][, without-gate][, read-directly][,
-//! started][, window 2][, held 4][, parts-within 2] a: RECORD; RECORD; ...      one report of
-//! stream a; each record gets the next position, 1, 2, 3, ... a#1: ...                    the same
-//! from the puller with epoch 1 a again | a gap             a repeated report | a report that
-//! leaves a gap slot a 0 [of t@7 u]         a slot exists; the copies of its snapshot's tables
-//! start (t@7: relation 7) look a at 9: t@7 u          the published tables, read before the server
-//! had flushed 9 (t@7/half: half of it) begin a: t u                copies start copied a t 5 rows
-//! as of 9   a copy is durable, from a snapshot at 9 speaks a t@7 [by name]      the stream is
-//! about to send changes of a table whose key is `id`, or the given column recopy [a] [table t]
-//! an operator requests new copies restart with a c            a restart with other streams
-//! configured fence a=5 b=6 [prepared b:T] [before a=4 b=5] | gone b T at 9 round a=5 b=6 | round
-//! failed | round nothing asked after p4 a=5 b=6 applied r0 | applied all    the tablet has durably
-//! applied everything that was sent to it has r0 5                    it reports that up to entry
-//! 5, without a tick that would append it to the log refuses r0 4 CAUSE          it rejects the
-//! decisions of entry 4 wanted a                    whether the puller of a must stop, pause or
-//! continue ack a                       everything up to the checkpoint is acknowledged to the
-//! source hold | release [N]          entries are not synced | N of them are synced, or all no-poll
-//! | poll              entries are not polled from the coordinator | they are crash |
-//! unknown-append did | unknown-append did-not | snapshot subscribe a 5 since 100     with a common
-//! clock: a starts after 5, and is complete after time 100 adopt a: a1 a2              its service
-//! reports child streams tables a: t u               its tables at the time of the copy skip T
-//! an operator skips T dispute                     the dispute of the last refused report is
-//! appended to the log reopen a | join c | stopped a CAUSE | tick 100ms | clock 500 | read | read t
-//! at 500 | explain T
+//! open ordered: streams a b, tablets r0 r1[, clock-skew 10][, without-gate][, read-directly]
+//!     [, started][, window 2][, held 4][, parts-within 2]
+//! a: RECORD; RECORD; ...      one report of stream a; the records get the positions 1, 2, 3, ...
+//! a#1: ...                    the same from the puller with epoch 1
+//! a again | a gap             a repeated report | a report that leaves a gap
+//! slot a 0 [of t@7 u]         a slot exists, and its tables' copies start (t@7: relation 7)
+//! look a at 9: t@7 u          the published tables, read before the server had flushed 9
+//!                             (t@7/half: half of it)
+//! begin a: t u                copies start
+//! copied a t 5 rows as of 9   a copy is durable, from a snapshot at 9
+//! speaks a t@7 [by name]      the stream is about to send a table whose key is `id`, or `name`
+//! recopy [a] [table t]        an operator requests new copies
+//! restart with a c            a restart with other streams configured
+//! fence a=5 b=6 [prepared b:T] [before a=4 b=5] | gone b T at 9
+//! round a=5 b=6 | round failed | round nothing asked after p4 a=5 b=6
+//! applied r0 | applied all    the tablet has durably applied everything that was sent to it
+//! has r0 5                    it reports that up to entry 5, without a tick that would log it
+//! refuses r0 4 CAUSE          it rejects the decisions of entry 4
+//! wanted a                    whether the puller of a must stop, pause or continue
+//! ack a                       everything up to the checkpoint is acknowledged to the source
+//! hold | release [N]          entries are not synced | N of them are synced, or all
+//! no-poll | poll              entries are not polled from the coordinator | they are
+//! crash | unknown-append did | unknown-append did-not | snapshot
+//! subscribe a 5 since 100     with a common clock: a starts after 5, and is complete after 100
+//! adopt a: a1 a2              its service reports child streams
+//! tables a: t u               its tables at the time of the copy
+//! skip T                      an operator skips T
+//! dispute                     the dispute of the last refused report is appended to the log
+//! reopen a | join c | stopped a CAUSE | tick 100ms | clock 500 | read | read t at 500 | explain T
 //! ```
 //!
 //! Records with a common clock: `created T`, `pending T`, `wrote T 2 r0,r1` (`fills T 2 r0`: with
@@ -36,6 +41,7 @@
 //! transaction), `late T 2 r0 @50 at 140` (a PREPARE from before the slot, sent with its commit).
 //! Writes may end with `after T,U` (the branches of this stream that wrote one of the keys
 //! earlier). `marked M 1/2 T 2 r0 at 130` is a `commit-one` that is part 1 of 2 of M.
+//! `span a:7 3 r0 at 130` is three ordinary transactions, with the xids 7 to 9 and one write each.
 //!
 //! Both kinds: `to 50` advances to position 50, `head 50` is a keepalive, and `acknowledge 9` sets
 //! the position that was acknowledged to the source. `prepared T 1 r0 @50` is the PREPARE of a
@@ -49,7 +55,7 @@ use untorn_core::coordinator::{
 };
 use untorn_core::limits::ENTRY_BYTES;
 use untorn_core::record::{
-    BranchId, Column, Epoch, HybridTime, LogPosition, Marker, OpId, SourceTabletId,
+    BranchId, Column, Epoch, HybridTime, LogPosition, Marker, OpId, OrdinaryCommit, SourceTabletId,
     SourceTransactionId,
 };
 
@@ -613,6 +619,16 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             let mut facts = fact(world, stream, &format!("commit-one {name} {}", rest.join(" ")))?;
             facts.insert(1, Fact::Marked { transaction: source(name), at, marker });
             return Ok(facts);
+        }
+        ["span", first, count, into, "at", time] => {
+            let (server, xid) = first.split_once(':').ok_or("span SERVER:XID")?;
+            let (xid, time) = (number(xid)? as u32, micros(time)?);
+            let commit =
+                |n| OrdinaryCommit { end: at.term + n, xid: xid + n as u32, time, writes: 1 };
+            let commits = Vec::from_iter((0..number(count)?).map(commit));
+            stream.checkpoint = commits.last().map_or(at, OrdinaryCommit::position);
+            let first = SourceTransactionId::ordinary(server, xid);
+            return Ok(vec![Fact::Span { first, tablets: tablets(into)?, commits }]);
         }
         ["to", upto] => {
             stream.checkpoint = position(upto)?;

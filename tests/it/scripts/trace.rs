@@ -80,10 +80,10 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
             let position = decided.position;
             match &decided.work {
                 Work::Commit { transaction, time: at, branches: parts, tablets: all } => {
-                    let name = state
-                        .commits
-                        .transactions
-                        .get(*transaction)
+                    let mut all_singles =
+                        state.commits.transactions.iter().flat_map(|t| t.singles());
+                    let name = all_singles
+                        .find(|t| t.id == *transaction)
                         .map(|t| t.source.to_string())
                         .unwrap_or_default();
                     let parts = branches(state, parts);

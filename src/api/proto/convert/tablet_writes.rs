@@ -34,12 +34,12 @@ impl From<Write> for pb::Write {
     fn from(write: Write) -> Self {
         let operation = match write.op {
             WriteOp::Put { row, fill_from, .. } => pb::write::Operation::Put(pb::Put {
-                row: Some(row.into()),
+                row: Some(row.decode().into()),
                 fill_from: fill_from.map(|key| key.0),
             }),
             WriteOp::Delete => pb::write::Operation::Delete(cdc::Delete {}),
             WriteOp::Truncate => pb::write::Operation::Truncate(cdc::Truncate {}),
-            WriteOp::Remove(row) => pb::write::Operation::Remove(row.into()),
+            WriteOp::Remove(row) => pb::write::Operation::Remove(row.decode().into()),
         };
         Self {
             at: Some(write.at.into()),
@@ -57,13 +57,13 @@ impl TryFrom<pb::Write> for Write {
         let op = match required("write.operation", write.operation)? {
             // The message does not carry `is_insert`, for which `false` also means unknown.
             pb::write::Operation::Put(put) => WriteOp::Put {
-                row: required("put.row", put.row)?.try_into()?,
+                row: Row::try_from(required("put.row", put.row)?)?.into(),
                 fill_from: put.fill_from.map(Key),
                 is_insert: false,
             },
             pb::write::Operation::Delete(cdc::Delete {}) => WriteOp::Delete,
             pb::write::Operation::Truncate(cdc::Truncate {}) => WriteOp::Truncate,
-            pb::write::Operation::Remove(row) => WriteOp::Remove(row.try_into()?),
+            pb::write::Operation::Remove(row) => WriteOp::Remove(Row::try_from(row)?.into()),
         };
         Ok(Self {
             at: op_id("write.at", write.at)?,

@@ -6,7 +6,8 @@
 //! applies them.
 
 use crate::record::{
-    BranchId, Epoch, HybridTime, Marker, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
+    BranchId, Epoch, HybridTime, Marker, OpId, OrdinaryCommit, ReplicaTabletId, SourceTabletId,
+    SourceTransactionId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -107,6 +108,15 @@ pub enum Fact {
     },
     /// The last commit at or before the report's checkpoint.
     LastCommit(crate::record::LastCommit),
+    /// Consecutive ordinary transactions have committed, and all their writes are durable
+    /// (rule "spans").
+    Span {
+        /// The ID of the first transaction.
+        first: SourceTransactionId,
+        /// The replica tablets that each of them wrote to.
+        tablets: Vec<ReplicaTabletId>,
+        commits: Vec<OrdinaryCommit>,
+    },
 }
 
 impl Fact {
@@ -126,6 +136,7 @@ impl Fact {
             | Self::SafeTime { .. }
             | Self::NotRunning { .. }
             | Self::Split { .. }
+            | Self::Span { .. }
             | Self::LastCommit(_) => None,
         }
     }

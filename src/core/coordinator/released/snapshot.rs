@@ -14,11 +14,13 @@ use crate::coordinator::log::{Adoption, JointCommitId, PartNote};
 use crate::coordinator::parts::state::{Absence, Holds, Removals, TableIncidents};
 use crate::coordinator::tables::{ColumnHistory, Mappings, Scope, SourceTable};
 use crate::coordinator::transactions::state::{
-    Disputes, Generation, Incidents, LocalState, Markers, OpenBranchName, PartialTransactions,
+    Disputes, Generation, Incidents, LocalState, Markers, OpenBranchName, PartialTransactions, Span,
 };
 use crate::planted::{Bug, planted};
 use crate::record::codec::{self, CodecError};
-use crate::record::{LastCommit, LogPosition, ReplicaTabletId, SourceTabletId, TableId};
+use crate::record::{
+    LastCommit, LogPosition, ReplicaTabletId, SourceTabletId, TableId, TransactionId,
+};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -107,7 +109,8 @@ struct Version13<'a> {
     histories: BTreeMap<(SourceTabletId, String), bindings::ColumnHistory>,
 }
 
-/// Adds to version 12 the IDs of columns, and the names of several partially visible transactions.
+/// Adds to version 12 the IDs of columns, the names of several partially visible transactions, and
+/// spans.
 #[derive(Serialize, Deserialize)]
 struct Version14<'a> {
     base: Version12<'a>,
@@ -116,6 +119,7 @@ struct Version14<'a> {
     notes: Cow<'a, BTreeMap<(SourceTabletId, String), PartNote>>,
     earlier_partials: Cow<'a, VecDeque<(String, String)>>,
     left_relations: Cow<'a, BTreeMap<(SourceTabletId, String), u32>>,
+    spans: BTreeMap<TransactionId, Cow<'a, Span>>,
 }
 
 impl<'a> Version8<'a> {
@@ -252,6 +256,7 @@ impl<'a> Version14<'a> {
         state.tables.mappings != Mappings::default()
             || !by_source(state, |source| &source.history).is_empty()
             || !state.parts.notes.is_empty()
+            || state.commits.transactions.spans().next().is_some()
             || !state.parts.incidents.relations.is_empty()
             || !state.commits.incidents.earlier_partials.is_empty()
     }
@@ -262,6 +267,12 @@ impl<'a> Version14<'a> {
             mappings: Cow::Borrowed(&state.tables.mappings),
             histories: by_source(state, |source| &source.history),
             notes: Cow::Borrowed(&state.parts.notes),
+            spans: state
+                .commits
+                .transactions
+                .spans()
+                .map(|(id, span)| (id, Cow::Borrowed(span)))
+                .collect(),
             left_relations: Cow::Borrowed(&state.parts.incidents.relations),
             earlier_partials: Cow::Borrowed(&state.commits.incidents.earlier_partials),
         }
@@ -274,6 +285,9 @@ impl<'a> Version14<'a> {
         state.parts.notes = self.notes.into_owned();
         state.parts.incidents.relations = self.left_relations.into_owned();
         state.commits.incidents.earlier_partials = self.earlier_partials.into_owned();
+        for (id, span) in self.spans.into_iter().filter(|_| !planted(Bug::SnapshotWithoutSpans)) {
+            state.commits.transactions.set_span(id, span.into_owned());
+        }
         state
     }
 }

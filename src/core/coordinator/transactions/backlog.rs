@@ -18,6 +18,7 @@ use super::staging_limit::Pause;
 use super::state::{CommitState, Round, StartPhase, Transaction};
 use crate::coordinator::Coordinator;
 use crate::coordinator::log::Item;
+use crate::coordinator::transactions::state::Span;
 use crate::limits::CLOCKS_ALONE_MARGIN_MICROS;
 use crate::record::{HybridTime, OpId, SourceTabletId, TransactionId};
 use std::time::Duration;
@@ -50,17 +51,19 @@ fn progress(state: &CommitState) -> Vec<Progress> {
         undecided: 0,
     };
     let mut all = vec![none; state.streams.len()];
-    for Transaction { branches, commit, decision, .. } in state.transactions.iter() {
+    for transaction @ Transaction { branches, commit, decision, .. } in state.transactions.iter() {
         for branch in branches {
             let progress = &mut all[branch.stream.0 as usize];
-            progress.branches += 1;
+            progress.branches += transaction.count();
             if decision.is_none() {
-                progress.undecided += 1;
+                progress.undecided += transaction.count();
             }
 
             // With several branches, the commit time may come from another server's clock.
             let time = match commit {
-                Some(commit) if branch.ended && branches.len() == 1 => commit.time,
+                Some(commit) if branch.ended && branches.len() == 1 => {
+                    transaction.span.as_deref().and_then(Span::last_time).unwrap_or(commit.time)
+                }
                 _ => branch.prepared_at,
             };
             progress.time = progress.time.max(time);
@@ -261,7 +264,9 @@ impl Coordinator {
         // Backpressure ends at half the limit. Each stream gets an equal share of that half.
         let share = self.settings.max_transactions / state.live_streams().count().max(1) / 2;
         // If most transactions are decided, they wait only for the replica.
-        let are_most_decided = state.undecided.len() * 2 < state.transactions.len();
+        let undecided = state.undecided.iter().filter_map(|(_, id)| state.transactions.get(*id));
+        let are_most_decided =
+            undecided.map(Transaction::count).sum::<usize>() * 2 < state.transactions.len();
         let needed = match oldest {
             Some((round, oldest)) if !are_most_decided => {
                 backlog.needed_stream(round, oldest, share)

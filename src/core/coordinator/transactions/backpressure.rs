@@ -13,7 +13,7 @@ use super::delivery::Delivery;
 use super::source_queries::SourceQueries;
 use super::state::{CommitState, StartPhase, StreamRecord};
 use crate::coordinator::log::CommitOrder;
-use crate::limits::BACKLOG_SCANNED_PER_TICK;
+use crate::limits::{BACKLOG_SCANNED_PER_TICK, BACKLOG_TRANSACTIONS};
 use crate::record::{HybridTime, LogPosition, SourceTabletId};
 
 #[derive(Clone, Debug, Hash, PartialEq)]
@@ -65,7 +65,7 @@ impl Backpressure {
 
     /// Counts a tick, and returns whether to scan the backlog now.
     pub(crate) fn is_scan_due(&mut self, transactions: usize) -> bool {
-        let is_large = transactions > self.limit / 2;
+        let is_large = transactions > BACKLOG_TRANSACTIONS.min(self.limit / 2);
         // A scan visits every transaction, so a larger backlog is scanned less often.
         let is_due = is_large && self.ticks >= transactions / BACKLOG_SCANNED_PER_TICK;
         if is_large && !is_due {

@@ -226,6 +226,9 @@ impl Decider<'_> {
         if planted(Bug::SourceClocksTrusted) {
             return source_time;
         }
+        if let Some(span) = &transaction.span {
+            return span.commit_time(self.log.commits().last_time, now);
+        }
         match self.log.commits().commit_order {
             CommitOrder::CommonClock => source_time,
             // The servers' clocks may disagree, but commit times must increase in log order. The

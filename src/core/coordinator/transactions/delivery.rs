@@ -6,7 +6,7 @@
 //! is held back, and catches up from the state when it accepts them again. So a stalled tablet
 //! costs only its window, however far the others advance (rule "bounded").
 
-use super::state::{Applied, CommitState, Decided, Work, WorkItem};
+use super::state::{Applied, CommitState, Decided, WorkItem};
 use crate::coordinator::log::Item;
 use crate::coordinator::pending_log::PendingLog;
 use crate::coordinator::{Coordinator, Output, Promise};
@@ -62,13 +62,13 @@ impl DeliveryWindow {
         (position, item): &(LogPosition, WorkItem),
         outputs: &mut VecDeque<Output>,
     ) {
-        if self.applied < *position
-            && let Some(work) = state.work_for(*position, item, tablet)
-        {
-            self.outstanding.push_back(*position);
-            outputs.push_back(Output::Apply {
-                tablet,
-                decided: Decided { position: *position, work },
+        if self.applied < *position {
+            state.work_for(*position, item, tablet, |work| {
+                self.outstanding.push_back(*position);
+                outputs.push_back(Output::Apply {
+                    tablet,
+                    decided: Decided { position: *position, work },
+                });
             });
         }
     }
@@ -202,9 +202,9 @@ impl Coordinator {
         let state = self.log.commits();
         let mut streams = BTreeSet::new();
         for (_, item) in state.work.at(position) {
-            if transaction.is_none_or(|refused| item.transaction() == Some(refused)) {
-                streams
-                    .extend(state.work_for(position, item, tablet).iter().flat_map(Work::streams));
+            let record = item.transaction().and_then(|id| state.transactions.get(id));
+            if transaction.is_none_or(|refused| record.is_some_and(|it| it.includes(refused))) {
+                state.work_for(position, item, tablet, |work| streams.extend(work.streams()));
             }
         }
 

@@ -4,7 +4,7 @@
 //! The answer comes from the same check as the decisions do (`state/gate.rs`). This module follows
 //! it to the stream that causes the wait, and puts it into words.
 
-use super::naming::find_by_name;
+use super::naming::{Found, find_by_name};
 use super::state::{CommitState, CutEvent, Missing, Transaction, TransactionStatus};
 use crate::coordinator::Coordinator;
 use crate::coordinator::log::{CommitOrder, Outcome};
@@ -172,13 +172,17 @@ impl Coordinator {
         waiting.sort_unstable();
         waiting
             .into_iter()
-            .filter_map(|(_, id)| Some(self.explain_one(self.commits().transactions.get(id)?)))
+            .filter_map(|(_, id)| self.commits().transactions.get(id))
+            .flat_map(Found::all_of)
+            .take(limit)
+            .map(|found| self.explain_one(found))
             .collect()
     }
 
-    fn explain_one(&self, transaction: &Transaction) -> TransactionView {
+    fn explain_one(&self, Found { record, single }: Found<'_>) -> TransactionView {
         let state = self.commits();
-        let waits_for = self.wait(transaction);
+        let transaction = &*single;
+        let waits_for = self.wait(record);
         let mut status = transaction.status();
         // The state runs ahead of the log, and a decision counts only once it is durable.
         if waits_for == Some(Wait::Log) {
@@ -187,7 +191,7 @@ impl Coordinator {
 
         let commit = transaction.commit.as_ref();
         let text = match waits_for {
-            Some(wait) => self.describe(transaction, wait),
+            Some(wait) => self.describe(record, wait),
             None => "it is not waiting for anything".to_owned(),
         };
         let decided = transaction.decision.and_then(|d| match d.outcome {
@@ -204,7 +208,8 @@ impl Coordinator {
             involved: involved_views(transaction),
             text,
             waits_for,
-            blocked_count: count_blocked(state, transaction),
+            blocked_count: count_blocked(state, record)
+                .saturating_sub(transaction.id.0 - record.id.0),
         }
     }
 
@@ -488,7 +493,8 @@ fn count_blocked(state: &CommitState, transaction: &Transaction) -> u64 {
             _ => None,
         }));
     }
-    blocked.len() as u64
+    let count = |id| state.transactions.get(id).map_or(1, Transaction::count);
+    (blocked.into_iter().map(count).sum::<usize>() + transaction.count() - 1) as u64
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ impl Coordinator {
     pub fn handle_skip(&mut self, now: HybridTime, name: &str) -> Promise<Option<SkipResult>> {
         let mut candidates: Vec<_> = find_by_name(self.commits(), name)
             .into_iter()
-            .map(|found| found.source.clone())
+            .map(|found| found.single.source.clone())
             .collect();
         if !candidates.iter().any(|source| self.is_blocking(source)) {
             // The name may be the ID itself or its bytes in hex, and only the stream's puller has

@@ -37,11 +37,11 @@ impl Coordinator {
 
         // A stream is visible only up to just before its first undecided commit.
         let undecided = state.undecided.iter().filter_map(|(_, id)| state.transactions.get(*id));
-        for branch in
-            undecided.flat_map(|transaction| &transaction.branches).filter(|branch| branch.ended)
-        {
-            if let Some(limit) = visible.get_mut(branch.stream.0 as usize) {
-                *limit = branch.last_position.term.saturating_sub(1).min(*limit);
+        for transaction in undecided {
+            for branch in transaction.branches.iter().filter(|branch| branch.ended) {
+                if let Some(limit) = visible.get_mut(branch.stream.0 as usize) {
+                    *limit = transaction.first_commit(branch).term.saturating_sub(1).min(*limit);
+                }
             }
         }
         let live = state.streams.iter().zip(visible).filter(|(record, _)| !record.left);

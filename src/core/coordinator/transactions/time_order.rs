@@ -11,7 +11,7 @@ use super::state::{CommitState, Missing, ReadPoint, StreamRecord, Transaction};
 use crate::coordinator::Coordinator;
 use crate::coordinator::log::{CommitOrder, Item, Outcome};
 use crate::coordinator::pending_log::PendingLog;
-use crate::limits::TIME_ORDER_DECISIONS;
+use crate::limits::ENTRY_DECISIONS;
 use crate::record::{HybridTime, TransactionId};
 
 /// Returns the stream that has promised the least.
@@ -47,7 +47,7 @@ fn next_commits(
     let mut commits: Vec<(HybridTime, TransactionId)> = Vec::new();
     for &(time, id) in state.undecided.iter().take_while(|(time, _)| *time <= complete) {
         // A batch may exceed its limit in order to finish the transactions of one commit time.
-        let is_full = commits.len() >= TIME_ORDER_DECISIONS
+        let is_full = commits.len() >= ENTRY_DECISIONS
             && commits.last().is_some_and(|(last, _)| *last < time);
         let is_ready = state
             .transactions
@@ -75,7 +75,6 @@ pub(super) fn decide(log: &mut PendingLog, read_points: &mut ReadPoints, now: Hy
         // A joining generation's decisions apply to a copy that is still hidden, so they do not
         // advance safe time.
         let is_visible = !log.commits().generation.is_joining();
-        let is_full = commits.len() >= TIME_ORDER_DECISIONS;
         let decisions = commits.into_iter().map(|(time, transaction)| Item::Decision {
             transaction,
             outcome: Outcome::Commit(time),
@@ -85,11 +84,6 @@ pub(super) fn decide(log: &mut PendingLog, read_points: &mut ReadPoints, now: Hy
             read_points.establish(ReadPoint { position: log.commits().position, time });
         } else {
             log.add_unsplit(now, decisions);
-        }
-
-        // The replica never splits an entry, so closing it limits how much must be applied at once.
-        if is_full {
-            log.close_entry();
         }
     }
 }

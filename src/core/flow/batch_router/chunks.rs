@@ -31,7 +31,7 @@ impl RoutedChunk {
         let write =
             self.parts.get_mut(self.first_part).and_then(|(_, part)| part.writes.first_mut());
         if let Some(Write { op: WriteOp::Put { row, fill_from, .. }, .. }) = write {
-            *row = filled;
+            *row = filled.into();
             *fill_from = None;
         }
     }
@@ -156,7 +156,7 @@ impl BatchRouter {
             schemas,
             table: *table,
             from,
-            row: row.clone(),
+            row: row.decode(),
         };
         Ok(Some((tablet, request)))
     }

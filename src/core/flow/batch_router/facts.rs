@@ -13,6 +13,7 @@ impl BatchRouter {
     /// Adds one record to the current run.
     pub(super) fn push_record(&mut self, at: OpId, record: Record) -> Result<(), Problem> {
         match record {
+            Record::Ordinary(ordinary) => self.push_ordinary(ordinary)?,
             Record::Write { transaction, write } => self.push_write(transaction, write)?,
             Record::Applying { transaction, records, prepared_at, label } => {
                 // A prepared transaction's gid may be reused, so its ID does not show that a record

@@ -16,6 +16,7 @@ mod chunks;
 mod counts;
 mod error;
 mod facts;
+mod spans;
 mod writes;
 
 pub use chunks::RoutedChunk;
@@ -156,6 +157,8 @@ struct GatheringRun {
     /// Whether there is anything to report, even if it is only a new position.
     has_content: bool,
     facts: Vec<Fact>,
+    /// The number of writes in the last span among the facts.
+    span_writes: usize,
     /// Transactions with records that no fact covers yet, in the order of their first record.
     unreported: Vec<SourceTransactionId>,
     schemas: Vec<TableSchema>,

@@ -9,9 +9,10 @@
 
 use super::*;
 use crate::coordinator::{Involvement, MappedTablet};
+use crate::limits::SPAN_WRITES;
 use crate::record::{
-    Cell, ChunkOrigin, DroppedChunks, Involved, InvolvedTablet, Key, Row, StagedChunk, Write,
-    WriteOp,
+    Cell, ChunkOrigin, DroppedChunks, Involved, InvolvedTablet, Key, OrdinaryCommit,
+    OrdinaryTransaction, Row, StagedChunk, Write, WriteOp,
 };
 use proptest::prelude::*;
 
@@ -515,4 +516,45 @@ fn a_schema_goes_to_every_tablet_with_the_run_that_carries_it() {
         [schema],
         "it is also sent with a staged chunk"
     );
+}
+
+/// Returns an ordinary transaction whose commit ends at `end`.
+fn ordinary(end: u64, writes: usize) -> (OpId, Record) {
+    let commit =
+        OrdinaryCommit { end, xid: end as u32, time: HybridTime::MIN, writes: writes as u32 };
+    let write = |index| Write { at: OpId::new(end, index), ..put(0, index) };
+    let writes = (1..=writes as u64).map(write).collect();
+    (
+        commit.position(),
+        Record::Ordinary(OrdinaryTransaction { server: "a".into(), commit, writes }),
+    )
+}
+
+/// Returns the number of transactions in each span of a run.
+fn span_sizes(opening: Opening, records: Vec<(OpId, Record)>) -> Vec<usize> {
+    let mut router = BatchRouter::new(opening);
+    router.push(batch(records)).unwrap();
+    let size = |fact| match fact {
+        Fact::Span { commits, .. } => Some(commits.len()),
+        _ => None,
+    };
+    router.take().unwrap().report.facts.into_iter().filter_map(size).collect()
+}
+
+#[test]
+fn a_span_ends_at_any_other_fact_or_when_it_is_full() {
+    let opening = || opening(1, vec![(ReplicaTabletId(0), OpId::ZERO)]);
+    let prepare = (OpId::new(4, 1), applying(0, 1, 0).1);
+    let records = vec![
+        ordinary(2, 1),
+        ordinary(3, 2),
+        prepare,
+        ordinary(5, 1),
+        ordinary(6, SPAN_WRITES - 2),
+        ordinary(7, 1),
+        ordinary(8, 1),
+        ordinary(9, SPAN_WRITES + 1),
+    ];
+    assert_eq!(span_sizes(opening(), records.clone()), [2, 3, 1, 1]);
+    assert!(span_sizes(Opening { report_conflicts: true, ..opening() }, records).is_empty());
 }

@@ -9,7 +9,7 @@ use super::{BatchRouter, RoutedTablet, RoutingError};
 use crate::planted::{Bug, planted};
 use crate::problem::Problem;
 use crate::record::{
-    BranchId, BranchWrites, Cell, Key, OpId, SourceTransactionId, TableId, Write, WriteOp,
+    BranchId, BranchWrites, Key, OpId, SourceTransactionId, TableId, Write, WriteOp,
 };
 use std::collections::hash_map::Entry;
 
@@ -60,7 +60,7 @@ impl BatchRouter {
             // Unchanged cells are filled from the key's previous write, which any earlier branch
             // may contain.
             if let WriteOp::Put { row, .. } = &write.op {
-                branch.follows_all |= row.cells.contains(&Cell::Unchanged);
+                branch.follows_all |= row.has_unchanged();
             }
         }
         if planted(Bug::SecondTabletsWritesLost)
@@ -71,21 +71,7 @@ impl BatchRouter {
         }
 
         let id = BranchId { stream: self.stream, opened: branch.opened };
-        let is_already_stored = match target {
-            Target::Tablet(index) => {
-                self.tablets[index].add_write(index, id, branch, write);
-                at <= self.tablets[index].watermark
-            }
-            Target::AllTablets => {
-                for (index, tablet) in self.tablets.iter_mut().enumerate() {
-                    tablet.add_write(index, id, branch, write.clone());
-                    if planted(Bug::TruncateToOneTablet) {
-                        break;
-                    }
-                }
-                self.tablets.iter().any(|tablet| at <= tablet.watermark)
-            }
-        };
+        let is_already_stored = distribute(&mut self.tablets, target, id, branch, write);
         // A tablet reports conflicts only for the writes that it is sent. Without that report, the
         // branch must assume that it conflicts with every earlier one.
         if is_already_stored && self.report_conflicts {
@@ -106,7 +92,7 @@ impl BatchRouter {
         if let WriteOp::Put { row, fill_from, .. } = &mut write.op
             && let Some(old_key) = fill_from
         {
-            if !row.cells.contains(&Cell::Unchanged) {
+            if !row.has_unchanged() {
                 *fill_from = None;
             } else if self.tablet_index(write.table, old_key)? != tablet {
                 // A tablet can fill in cells only from the rows that it stores itself.
@@ -122,10 +108,39 @@ impl BatchRouter {
     }
 
     fn tablet_index(&self, table: TableId, key: &Key) -> Result<usize, RoutingError> {
+        if self.tablets.len() == 1 {
+            return Ok(0);
+        }
         let tablet = self.router.route(table, key);
         match tablet.and_then(|id| self.tablet_indexes.get(&id)) {
             Some(&index) => Ok(index),
             None => Err(RoutingError::NoTablets),
+        }
+    }
+}
+
+/// Gives a branch's write to its tablets. Returns whether one of them has stored it before.
+pub(super) fn distribute(
+    tablets: &mut [RoutedTablet],
+    target: Target,
+    id: BranchId,
+    branch: &mut RoutedBranch,
+    write: Write,
+) -> bool {
+    let at = write.at;
+    match target {
+        Target::Tablet(index) => {
+            tablets[index].add_write(index, id, branch, write);
+            at <= tablets[index].watermark
+        }
+        Target::AllTablets => {
+            for (index, tablet) in tablets.iter_mut().enumerate() {
+                tablet.add_write(index, id, branch, write.clone());
+                if planted(Bug::TruncateToOneTablet) {
+                    break;
+                }
+            }
+            tablets.iter().any(|tablet| at <= tablet.watermark)
         }
     }
 }

@@ -24,6 +24,7 @@ const POSTGRES_KEYS: &[&str] = &[
     "staging_limit",
     "standby_readers",
     "apply_sessions",
+    "batch_interval",
     "staging",
     "follow_schema",
     "include_schemas",

@@ -11,7 +11,9 @@ use crate::config::replica::{PostgresReplicaConfig, PostgresServerConfig};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 use untorn_api::access::Secret;
+use untorn_core::limits::BATCH_INTERVAL;
 use untorn_core::record::split_table_name;
 use untorn_replica::Selection;
 use untorn_replica::SharedKeyRules;
@@ -168,6 +170,7 @@ impl ConfigBuilder<'_> {
             ),
             cancel_readers_after: self.optional_duration(section, "cancel_readers_after"),
             staging_limit: self.staging_limit(section),
+            batch_interval: self.batch_interval(section),
             adopts_rows: false,
             source_column: section.flag("source_column"),
             add_columns: self.one_of(section, "missing_columns", &[("stop", false), ("add", true)]),
@@ -199,6 +202,15 @@ impl ConfigBuilder<'_> {
             section.text("staging").is_some_and(|text| text.eq_ignore_ascii_case("log"));
         let default = if is_on_server { crate::limits::STAGING_LIMIT_BYTES } else { 0 };
         Some(self.size(section, "staging_limit", default)).filter(|limit| *limit > 0)
+    }
+
+    fn batch_interval(&mut self, section: &Section<'_>) -> Duration {
+        let interval = self.duration(section, "batch_interval", BATCH_INTERVAL);
+        // A stream that is not read for longer would count as silent.
+        if interval > Duration::from_secs(1) {
+            self.errors.push(&section.key("batch_interval"), "is too long", "use at most \"1s\"");
+        }
+        interval
     }
 
     /// Reads the entries of the servers into `config`, and records their tables in `listed`.

@@ -152,6 +152,7 @@ fn table_changes(
         }
     }
 
+    let mut put = RowRef::default();
     for KeyChange { key, effect, origin } in keys {
         if !selection.select_next() {
             continue;
@@ -164,7 +165,7 @@ fn table_changes(
         }
         for builder in &mut shards[info.sharding.shards_of_key(key)] {
             match effect {
-                RowEffect::Put(bytes) => builder.put(&decode_row(bytes)?, origin)?,
+                RowEffect::Put(bytes) => builder.put(put.read(bytes)?, origin)?,
                 RowEffect::Merged(row) => builder.put(row, origin)?,
                 RowEffect::Patch(row) => builder.patch(row, origin)?,
                 RowEffect::Moved { row, from } => builder.move_here(row, from, origin)?,

@@ -15,43 +15,32 @@
 mod key_writers;
 
 pub use key_writers::KeyWriters;
+pub use untorn_core::record::CellRef;
 
 use crate::tables::info::{TableCache, TableInfo, newest};
 use indexmap::IndexMap;
 use indexmap::map::Entry;
 use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
-use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::TabletError;
-use untorn_core::record::{Key, SourceTabletId, TableId};
+use untorn_core::record::{Key, SourceTabletId, TableId, read_cells};
 use untorn_store::format::{StoredOp, StoredWrite};
 use untorn_store::staging::StagedWrites;
 
 /// A borrowed view of a stored row; see [`untorn_core::record::Row`].
-#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RowRef<'a> {
     /// The schema version.
     pub version: u32,
-    #[serde(borrow)]
     pub cells: Vec<CellRef<'a>>,
 }
 
-/// A cell; see [`untorn_core::record::Cell`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
-pub enum CellRef<'a> {
-    Null,
-    Text(#[serde(borrow)] &'a [u8]),
-    Unchanged,
-}
-
-impl<'a> CellRef<'a> {
-    /// Converts a value, where `None` is NULL.
-    pub fn of(text: Option<&'a [u8]>) -> Self {
-        text.map_or(Self::Null, Self::Text)
-    }
-
-    pub fn of_texts(texts: &'a [Option<String>]) -> Vec<Self> {
-        texts.iter().map(|text| Self::of(text.as_deref().map(str::as_bytes))).collect()
+impl<'a> RowRef<'a> {
+    /// Replaces this row with a stored one, and reuses its allocation.
+    pub fn read(&mut self, bytes: &'a [u8]) -> Result<&Self, RunError> {
+        self.version = read_cells(bytes, &mut self.cells)
+            .ok_or_else(|| corrupt("its cells are incomplete"))?;
+        Ok(self)
     }
 }
 
@@ -364,7 +353,9 @@ pub(super) fn corrupt(cause: impl std::fmt::Display) -> RunError {
 
 /// Decodes a stored row.
 pub fn decode_row(bytes: &[u8]) -> Result<RowRef<'_>, RunError> {
-    postcard::from_bytes(bytes).map_err(corrupt)
+    let mut row = RowRef::default();
+    row.read(bytes)?;
+    Ok(row)
 }
 
 /// Fills a row's unchanged cells from an earlier row. Cells that the earlier row lacks too remain

@@ -11,7 +11,7 @@
 //!
 //! | message | records, all in the term of its end position |
 //! |---|---|
-//! | COMMIT | the Writes, Applying, its markers, Commit: a transaction of one tablet |
+//! | COMMIT | Ordinary; with markers or chunks: the Writes, Applying, its markers, Commit |
 //! | PREPARE | the Writes, Applying: a branch opens |
 //! | COMMIT PREPARED | Commit, which names the branch that it ends |
 //! | ROLLBACK PREPARED | Aborted, for that branch only |
@@ -48,14 +48,15 @@ use super::transaction::{KnownRelation, OpenTransaction, UnreplicableChange};
 use super::tuple::TableLayout;
 use crate::limits::CHECKPOINT_IDLE_MS;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
+use rustc_hash::FxHashMap;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use untorn_api::limits::BATCH_BYTES;
 use untorn_api::source::{Resume, StreamEvent};
 use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{
-    BranchId, HybridTime, Involved, Marker, OpId, Record, SourceBatch, SourceTabletId,
-    SourceTransactionId, StagedChunk, TableSchema,
+    BranchId, HybridTime, Involved, Marker, OpId, OrdinaryCommit, OrdinaryTransaction, Record,
+    RowEncoder, SourceBatch, SourceTabletId, SourceTransactionId, StagedChunk, TableSchema,
 };
 
 /// An open branch, keyed by its full gid.
@@ -83,7 +84,8 @@ pub struct Change {
 /// Assembles one connection's messages. Feed them in order, and collect the results with
 /// [`TransactionAssembler::poll`].
 pub struct TransactionAssembler {
-    name: String,
+    name: Arc<str>,
+    encoder: RowEncoder,
     stream: SourceTabletId,
     /// Tags the chunks, to tell them from those that another connection emitted for the same XID.
     connection: u64,
@@ -102,7 +104,7 @@ pub struct TransactionAssembler {
     /// The streamed transaction whose block is being sent.
     block: Option<u32>,
     /// Every relation that was sent.
-    relations: HashMap<u32, KnownRelation>,
+    relations: FxHashMap<u32, KnownRelation>,
     /// The number of RELATION messages received.
     relation_messages: u64,
     /// Schemas that have not been emitted as records yet. The next branch emits them, because
@@ -140,7 +142,8 @@ impl TransactionAssembler {
         }
 
         Self {
-            name: name.to_owned(),
+            name: name.into(),
+            encoder: RowEncoder::default(),
             stream: resume.stream,
             connection,
             gids,
@@ -150,7 +153,7 @@ impl TransactionAssembler {
             current: None,
             streamed: HashMap::new(),
             block: None,
-            relations: HashMap::new(),
+            relations: FxHashMap::default(),
             relation_messages: 0,
             unsent_schemas: Vec::new(),
             batch: SourceBatch { upto: resume.after, ..SourceBatch::default() },
@@ -233,24 +236,24 @@ impl TransactionAssembler {
         &mut self,
         change: Change,
         sent_at: HybridTime,
-        message: Message,
+        message: &Message,
     ) -> Result<(), ProtocolError> {
         self.batch.sent_at = self.batch.sent_at.max(sent_at);
-        match message {
+        match *message {
             Message::Begin { xid, .. } | Message::BeginPrepare { xid, .. } => self.begin(xid)?,
             Message::Commit { end_lsn, timestamp, .. } => {
                 let transaction = self.take_current("COMMIT")?;
                 self.commit(transaction, end_lsn, frame::time(timestamp));
             }
-            Message::Prepare { end_lsn, timestamp, gid, .. } => {
+            Message::Prepare { end_lsn, timestamp, ref gid, .. } => {
                 let transaction = self.take_current("PREPARE")?;
-                self.prepare(transaction, end_lsn, frame::time(timestamp), gid);
+                self.prepare(transaction, end_lsn, frame::time(timestamp), gid.clone());
             }
-            Message::CommitPrepared { end_lsn, timestamp, gid, .. } => {
-                self.commit_prepared(end_lsn, frame::time(timestamp), &gid);
+            Message::CommitPrepared { end_lsn, timestamp, ref gid, .. } => {
+                self.commit_prepared(end_lsn, frame::time(timestamp), gid);
             }
-            Message::RollbackPrepared { rollback_end_lsn, gid, .. } => {
-                self.rollback_prepared(rollback_end_lsn, &gid);
+            Message::RollbackPrepared { rollback_end_lsn, ref gid, .. } => {
+                self.rollback_prepared(rollback_end_lsn, gid);
             }
 
             Message::StreamStart { xid, .. } => self.start_block(xid)?,
@@ -259,25 +262,26 @@ impl TransactionAssembler {
                 let transaction = self.take_streamed(xid, "STREAM COMMIT")?;
                 self.commit(transaction, end_lsn, frame::time(timestamp));
             }
-            Message::StreamPrepare { xid, end_lsn, timestamp, gid, .. } => {
+            Message::StreamPrepare { xid, end_lsn, timestamp, ref gid, .. } => {
                 let transaction = self.take_streamed(xid, "STREAM PREPARE")?;
-                self.prepare(transaction, end_lsn, frame::time(timestamp), gid);
+                self.prepare(transaction, end_lsn, frame::time(timestamp), gid.clone());
             }
             Message::StreamAbort { xid, subtransaction_xid, .. } => {
                 self.abort_streamed(xid, subtransaction_xid);
             }
 
-            Message::Insert { relation_id, tuple } => self.insert(change, relation_id, tuple)?,
-            Message::Update { relation_id, old_tuple, new_tuple, .. } => {
-                self.update(change, relation_id, old_tuple, new_tuple)?;
+            Message::Insert { relation_id, ref tuple } => {
+                self.insert(change, relation_id, tuple)?
             }
-            Message::Delete { relation_id, old_tuple, .. } => {
+            Message::Update { relation_id, ref old_tuple, ref new_tuple, .. } => {
+                self.update(change, relation_id, old_tuple.as_ref(), new_tuple)?;
+            }
+            Message::Delete { relation_id, ref old_tuple, .. } => {
                 self.delete(change, relation_id, old_tuple)?;
             }
-            Message::Truncate { relation_ids, .. } => self.truncate(change, &relation_ids)?,
-
-            Message::Message { flags, prefix, content, .. } => {
-                if let Some(marker) = marker(&prefix, &content) {
+            Message::Truncate { ref relation_ids, .. } => self.truncate(change, relation_ids)?,
+            Message::Message { flags, ref prefix, ref content, .. } => {
+                if let Some(marker) = marker(prefix, content) {
                     self.add_marker(marker, flags);
                 }
             }
@@ -382,6 +386,12 @@ impl TransactionAssembler {
             return;
         }
 
+        if transaction.is_ordinary() {
+            self.push_ordinary(transaction, end, time);
+            self.advance(end);
+            return;
+        }
+
         // With Citus, an ordinary COMMIT can be a branch of a two-phase transaction. See `join`.
         let (id, involved) = match transaction.branch_of.take() {
             Some(id) => (id, Involved::Discovered),
@@ -411,6 +421,24 @@ impl TransactionAssembler {
             self.batch.records.push((OpId::new(end, index), commit));
         }
         self.advance(end);
+    }
+
+    fn push_ordinary(&mut self, transaction: OpenTransaction, end: u64, time: HybridTime) {
+        self.push_schemas(end);
+        self.batch.bytes += transaction.bytes();
+        let xid = transaction.xid();
+        let writes = transaction.into_writes(end);
+        // A transaction with more writes than fit into a chunk is not ordinary.
+        let commit = OrdinaryCommit { end, xid, time, writes: writes.len() as u32 };
+        let ordinary = OrdinaryTransaction { server: Arc::clone(&self.name), commit, writes };
+        self.batch.records.push((commit.position(), Record::Ordinary(ordinary)));
+    }
+
+    fn push_schemas(&mut self, end: u64) {
+        // Writes are numbered from 1, so index 0 puts the schemas before them.
+        for schema in self.unsent_schemas.drain(..) {
+            self.batch.records.push((OpId::new(end, 0), Record::Schema(schema)));
+        }
     }
 
     /// Handles a PREPARE, which opens a branch unless it is late or a duplicate.
@@ -514,10 +542,7 @@ impl TransactionAssembler {
             }
         }
 
-        // Writes are numbered from 1, so index 0 puts the schemas before them.
-        for schema in self.unsent_schemas.drain(..) {
-            self.batch.records.push((OpId::new(end, 0), Record::Schema(schema)));
-        }
+        self.push_schemas(end);
 
         let xid = transaction.xid();
         let ended = transaction.end(end, self.connection, id.clone());

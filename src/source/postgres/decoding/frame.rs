@@ -13,7 +13,7 @@
 
 use super::charset::Charset;
 use super::error::ProtocolError;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use pg_walstream::protocol::{
     LogicalReplicationMessage, LogicalReplicationParser, parse_keepalive_message,
 };
@@ -35,6 +35,7 @@ const KEEPALIVE_REPLY: usize = 17;
 
 /// One frame of the stream.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each row")]
 pub enum Frame {
     /// Everything that ends at or before `end` has been sent.
     Keepalive {
@@ -51,7 +52,7 @@ pub enum Frame {
         /// The (sub)transaction that a change within a streamed block belongs to. Zero outside a
         /// block.
         sub_xid: u32,
-        message: Box<LogicalReplicationMessage>,
+        message: LogicalReplicationMessage,
     },
 }
 
@@ -99,7 +100,7 @@ impl Decoder {
                     .map_err(|error| ProtocolError::Unparsable { cause: error.to_string() })?;
                 Ok(Frame::Keepalive { end: keepalive.wal_end, sent_at: time(keepalive.timestamp) })
             }
-            Some(b'w') if frame.len() > DATA_MESSAGE => self.decode_data(&frame),
+            Some(b'w') if frame.len() > DATA_MESSAGE => self.decode_data(frame),
             Some(b'w') => Err(ProtocolError::ShortFrame { bytes: frame.len() }),
             Some(tag) => Err(ProtocolError::UnknownFrame { tag: char::from(*tag) }),
             None => Err(ProtocolError::EmptyFrame),
@@ -107,10 +108,10 @@ impl Decoder {
     }
 
     /// Decodes a data frame that is longer than its header.
-    fn decode_data(&mut self, frame: &Bytes) -> Result<Frame, ProtocolError> {
-        let wal_at = read_u64(frame, DATA_START);
-        let sent_at = time(read_u64(frame, DATA_CLOCK).cast_signed());
-        let mut payload = frame.slice(DATA_MESSAGE..);
+    fn decode_data(&mut self, mut payload: Bytes) -> Result<Frame, ProtocolError> {
+        let wal_at = read_u64(&payload, DATA_START);
+        let sent_at = time(read_u64(&payload, DATA_CLOCK).cast_signed());
+        payload.advance(DATA_MESSAGE);
         let sub_xid = self.sub_xid(&payload)?;
         if let Some(charset) = &self.charset {
             payload = charset.convert_message(payload, self.in_block);
@@ -118,14 +119,14 @@ impl Decoder {
 
         let is_logical_message = payload.first() == Some(&b'M');
         let message = match self.parser.parse_wal_message_bytes(payload) {
-            Ok(parsed) => Box::new(parsed.message),
+            Ok(parsed) => parsed.message,
             // Another program may write a message whose prefix is not UTF-8. It only shows that
             // the server is alive.
             Err(_) if is_logical_message => return Ok(Frame::Keepalive { end: 0, sent_at }),
             Err(error) => return Err(ProtocolError::Unparsable { cause: error.to_string() }),
         };
 
-        match *message {
+        match message {
             LogicalReplicationMessage::StreamStart { .. } => self.in_block = true,
             LogicalReplicationMessage::StreamStop => self.in_block = false,
             _ => {}

@@ -47,7 +47,7 @@ impl ReadAhead {
             let Ok(Frame::Message { message, .. }) = Decoder::new().decode(frame.clone()) else {
                 continue;
             };
-            if let Message::Commit { end_lsn, .. } = *message {
+            if let Message::Commit { end_lsn, .. } = message {
                 self.end = Some(end_lsn);
             }
             match note_of(&message, role) {

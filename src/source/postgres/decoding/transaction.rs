@@ -6,22 +6,23 @@
 //! savepoint can drop whole chunks.
 
 use super::tuple::{RowOrigin, TableLayout};
-use std::collections::HashMap;
+use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
 use std::sync::Arc;
 use untorn_core::problem::Problem;
 use untorn_core::record::{
-    Cell, ChunkOrigin, DroppedChunks, Key, Marker, OpId, SourceTransactionId, StagedChunk, Write,
-    WriteOp,
+    ChunkOrigin, DroppedChunks, Key, Marker, OpId, SourceTransactionId, StagedChunk, Write, WriteOp,
 };
 
 /// The approximate size of a write, excluding its key and cells.
-const WRITE_OVERHEAD: usize = 96;
+const WRITE_OVERHEAD: usize = size_of::<Write>();
 
 /// Consecutive writes of one subtransaction that are still in memory.
+#[derive(Default)]
 struct SubtransactionWrites {
     sub_xid: u32,
     /// The tables that they write to.
-    layouts: Vec<Arc<TableLayout>>,
+    layouts: SmallVec<[Arc<TableLayout>; 4]>,
     writes: Vec<Write>,
     bytes: usize,
 }
@@ -42,7 +43,7 @@ pub struct OpenTransaction {
     xid: u32,
     /// The writes in memory. They stay in write order instead of being grouped by subtransaction,
     /// because several subtransactions may write the same key.
-    parts: Vec<SubtransactionWrites>,
+    parts: SmallVec<[SubtransactionWrites; 1]>,
     bytes: usize,
     /// The number of the latest write, starting at 1. Writes that were rolled back are counted.
     last_index: u64,
@@ -52,11 +53,11 @@ pub struct OpenTransaction {
     /// The origin of the latest inserted row.
     last_origin: RowOrigin,
     /// How many writes were emitted in chunks, by subtransaction.
-    staged: HashMap<u32, u64>,
+    staged: FxHashMap<u32, u64>,
     /// The subtransactions that were rolled back after they had emitted chunks.
     rolled_back: Vec<u32>,
     /// Relations as only this transaction has seen them so far. It may have altered them itself.
-    pub relations: HashMap<u32, KnownRelation>,
+    pub relations: FxHashMap<u32, KnownRelation>,
     /// The first unreplicable change of each table, by subtransaction.
     left_out: Vec<(u32, UnreplicableChange)>,
     /// The markers that declare it a part of marked transactions.
@@ -130,20 +131,15 @@ impl OpenTransaction {
             Write { at: OpId::new(0, self.last_index), table: layout.schema.table, key, op };
         self.bytes += bytes;
 
-        match self.parts.last_mut().filter(|part| part.sub_xid == sub_xid) {
-            Some(part) => {
-                part.writes.push(write);
-                part.bytes += bytes;
-                if !part.layouts.iter().any(|known| Arc::ptr_eq(known, layout)) {
-                    part.layouts.push(Arc::clone(layout));
-                }
+        if self.parts.last().is_none_or(|part| part.sub_xid != sub_xid) {
+            self.parts.push(SubtransactionWrites { sub_xid, ..SubtransactionWrites::default() });
+        }
+        if let Some(part) = self.parts.last_mut() {
+            part.writes.push(write);
+            part.bytes += bytes;
+            if !part.layouts.iter().any(|known| Arc::ptr_eq(known, layout)) {
+                part.layouts.push(Arc::clone(layout));
             }
-            None => self.parts.push(SubtransactionWrites {
-                sub_xid,
-                layouts: vec![Arc::clone(layout)],
-                writes: vec![write],
-                bytes,
-            }),
         }
     }
 
@@ -249,19 +245,32 @@ impl OpenTransaction {
             };
         }
 
+        let bytes = self.bytes;
+        let writes = self.into_writes(term);
+        let records = writes.len() as u64;
+        FinishedTransaction { writes, adopted: None, records, next_index: records + 1, bytes }
+    }
+
+    /// Whether it has writes, all of them in memory, and belongs to no larger transaction.
+    #[must_use]
+    pub fn is_ordinary(&self) -> bool {
+        !self.parts.is_empty()
+            && !self.is_staged()
+            && self.markers.is_empty()
+            && self.branch_of.is_none()
+    }
+
+    /// Returns the writes of a transaction that is not staged, with their positions in `term`.
+    #[must_use]
+    pub fn into_writes(self, term: u64) -> Vec<Write> {
+        let mut parts = self.parts.into_iter().map(|part| part.writes);
+        let mut writes = parts.next().unwrap_or_default();
+        writes.extend(parts.flatten());
         // Nothing has been emitted yet, so the writes can be renumbered without gaps.
-        let mut writes: Vec<Write> = self.parts.into_iter().flat_map(|part| part.writes).collect();
         for (write, index) in writes.iter_mut().zip(1..) {
             write.at = OpId::new(term, index);
         }
-        let records = writes.len() as u64;
-        FinishedTransaction {
-            writes,
-            adopted: None,
-            records,
-            next_index: records + 1,
-            bytes: self.bytes,
-        }
+        writes
     }
 }
 
@@ -274,9 +283,5 @@ pub fn begins_chunk(op: &WriteOp) -> bool {
 
 fn op_bytes(op: &WriteOp) -> usize {
     let (WriteOp::Put { row, .. } | WriteOp::Remove(row)) = op else { return 0 };
-    let cell_bytes = |cell: &Cell| match cell {
-        Cell::Text(text) => size_of::<Cell>() + text.len(),
-        Cell::Null | Cell::Unchanged => size_of::<Cell>(),
-    };
-    row.cells.iter().map(cell_bytes).sum()
+    row.bytes().len()
 }

@@ -7,10 +7,11 @@
 //! row.
 
 use bytes::Bytes;
-use pg_walstream::protocol::{ColumnData, TupleData};
+use pg_walstream::protocol::TupleData;
+use smallvec::SmallVec;
 use untorn_api::limits::KEY_BYTES_MAX;
 use untorn_core::problem::Problem;
-use untorn_core::record::{Cell, Key, Row, TableSchema, WriteOp};
+use untorn_core::record::{Cell, CellRef, Key, KeyBytes, Row, RowEncoder, TableSchema, WriteOp};
 
 /// What the updates and deletes of a published table carry of the old row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -58,6 +59,9 @@ impl From<&str> for UnreadableChange {
     }
 }
 
+/// The cells of a tuple, which stay in its frame.
+type Cells<'a> = SmallVec<[CellRef<'a>; 16]>;
+
 /// A key and the operation on it.
 pub(super) type KeyedOp = (Key, WriteOp);
 
@@ -95,10 +99,10 @@ pub struct TableLayout {
 
 impl TableLayout {
     /// Returns the operation that deletes a row by its key.
-    fn delete_op(&self) -> WriteOp {
+    fn delete_op(&self, out: &mut RowEncoder) -> WriteOp {
         if self.versions_deletes {
             // The empty row only carries the schema version (rule "one key at a time").
-            WriteOp::Remove(Row { schema_version: self.schema.version, cells: Vec::new() })
+            WriteOp::Remove(out.row(self.schema.version, &[]))
         } else {
             WriteOp::Delete
         }
@@ -116,32 +120,34 @@ impl TableLayout {
     /// The tuple does not match the table's columns.
     pub fn insert(
         &self,
-        tuple: TupleData,
+        tuple: &TupleData,
         stream: &str,
         origin: RowOrigin,
+        out: &mut RowEncoder,
     ) -> Result<KeyedOp, UnreadableChange> {
         let cells = self.cells(tuple, None)?;
-        let key = self.row_key(&cells, stream, origin)?;
-        let row = Row { schema_version: self.schema.version, cells };
+        let key = out.key(&self.row_key(&cells, stream, origin)?);
+        let row = out.row(self.schema.version, &cells);
         Ok((key, WriteOp::Put { row, fill_from: None, is_insert: !self.is_keyless() }))
     }
 
     /// Returns a row's key, real or synthetic.
     fn row_key(
         &self,
-        cells: &[Cell],
+        cells: &[CellRef<'_>],
         stream: &str,
         origin: RowOrigin,
-    ) -> Result<Key, UnreadableChange> {
-        if self.is_keyless() {
-            Ok(self.content_key(cells, stream).with_origin(origin.wal_at, origin.ordinal))
-        } else {
-            self.key(cells)
+    ) -> Result<KeyBytes, UnreadableChange> {
+        if !self.is_keyless() {
+            return self.key(cells);
         }
+        let mut key = self.content_key(cells, stream);
+        Key::append_origin(&mut key, origin.wal_at, origin.ordinal);
+        Ok(key)
     }
 
-    fn content_key(&self, cells: &[Cell], stream: &str) -> Key {
-        Key::of_content(stream, &self.schema.columns, cells)
+    fn content_key(&self, cells: &[CellRef<'_>], stream: &str) -> KeyBytes {
+        Key::encode_content(stream, &self.schema.columns, cells.iter().copied())
     }
 
     /// Checks that old rows are sent in full, for a table whose rows cannot be identified
@@ -167,10 +173,17 @@ impl TableLayout {
     }
 
     /// Returns the write that removes one keyless row with this content.
-    fn remove(&self, old: Vec<Cell>, stream: &str) -> Result<KeyedOp, UnreadableChange> {
+    fn remove(
+        &self,
+        old: &[CellRef<'_>],
+        stream: &str,
+        out: &mut RowEncoder,
+    ) -> Result<KeyedOp, UnreadableChange> {
         self.check_old_rows()?;
-        let key = self.content_key(&old, stream);
-        Ok((key, WriteOp::Remove(Row { schema_version: self.schema.version, cells: old })))
+        Ok((
+            out.key(&self.content_key(old, stream)),
+            WriteOp::Remove(out.row(self.schema.version, old)),
+        ))
     }
 
     /// Returns the writes for an UPDATE: the removal of the old key if the key changed, and the new
@@ -181,10 +194,11 @@ impl TableLayout {
     /// A tuple does not match the table's columns.
     pub fn update(
         &self,
-        old: Option<TupleData>,
-        new: TupleData,
+        old: Option<&TupleData>,
+        new: &TupleData,
         stream: &str,
         origin: RowOrigin,
+        out: &mut RowEncoder,
     ) -> Result<UpdateWrites, UnreadableChange> {
         if self.is_keyless() {
             self.check_old_rows()?;
@@ -192,9 +206,9 @@ impl TableLayout {
                 old.ok_or("an UPDATE of a table without a key does not include the old row")?;
             let old = self.cells(old, None)?;
             let cells = self.cells(new, Some(&old))?;
-            let key = self.row_key(&cells, stream, origin)?;
-            let old = Some(self.remove(old, stream)?);
-            let row = Row { schema_version: self.schema.version, cells };
+            let key = out.key(&self.row_key(&cells, stream, origin)?);
+            let old = Some(self.remove(&old, stream, out)?);
+            let row = out.row(self.schema.version, &cells);
             let op = WriteOp::Put { row, fill_from: None, is_insert: false };
             return Ok(UpdateWrites { old, new: (key, op) });
         }
@@ -205,28 +219,33 @@ impl TableLayout {
         let old_key = old.as_deref().map(|cells| self.key(cells)).transpose()?;
         let cells = self.cells(new, old.as_deref())?;
         let key = self.key(&cells)?;
-        let old_key = old_key.filter(|old_key| *old_key != key);
+        let old_key = old_key.filter(|old_key| *old_key != key).map(|old| out.key(&old));
 
         // The server omits unchanged TOAST values, which the replica has under the old key.
-        let mut fill_from = None;
-        if old_key.is_some() && cells.contains(&Cell::Unchanged) {
-            fill_from = old_key.clone();
-        }
-        let row = Row { schema_version: self.schema.version, cells };
+        let row = out.row(self.schema.version, &cells);
+        let fill_from = old_key.clone().filter(|_| row.has_unchanged());
         let op = WriteOp::Put { row, fill_from, is_insert: old_key.is_some() };
-        Ok(UpdateWrites { old: old_key.map(|old| (old, self.delete_op())), new: (key, op) })
+        Ok(UpdateWrites {
+            old: old_key.map(|old| (old, self.delete_op(out))),
+            new: (out.key(&key), op),
+        })
     }
 
     /// Returns the write for a DELETE.
     ///
     /// # Errors
     /// The tuple does not match the table's columns.
-    pub fn delete(&self, old: TupleData, stream: &str) -> Result<KeyedOp, UnreadableChange> {
+    pub fn delete(
+        &self,
+        old: &TupleData,
+        stream: &str,
+        out: &mut RowEncoder,
+    ) -> Result<KeyedOp, UnreadableChange> {
         let cells = self.cells(old, None)?;
         if self.is_keyless() {
-            self.remove(cells, stream)
+            self.remove(&cells, stream, out)
         } else {
-            Ok((self.key(&cells)?, self.delete_op()))
+            Ok((out.key(&self.key(&cells)?), self.delete_op(out)))
         }
     }
 
@@ -243,8 +262,10 @@ impl TableLayout {
         number: u64,
     ) -> Result<(Key, Row), UnreadableChange> {
         self.check_column_count(cells.len())?;
-        let key = self.row_key(&cells, stream, RowOrigin { wal_at: 0, ordinal: number })?;
-        Ok((key, Row { schema_version: self.schema.version, cells }))
+        let origin = RowOrigin { wal_at: 0, ordinal: number };
+        let key =
+            self.row_key(&Cells::from_iter(cells.iter().map(CellRef::from)), stream, origin)?;
+        Ok((Key(Bytes::copy_from_slice(&key)), Row { schema_version: self.schema.version, cells }))
     }
 
     fn check_column_count(&self, found: usize) -> Result<(), UnreadableChange> {
@@ -258,51 +279,57 @@ impl TableLayout {
     /// Returns a tuple's cells. Values that were not sent are taken from the old row if it has
     /// them: all columns under REPLICA IDENTITY FULL, otherwise the key columns (which are always
     /// sent if the key is stored out of line).
-    fn cells(&self, tuple: TupleData, old: Option<&[Cell]>) -> Result<Vec<Cell>, UnreadableChange> {
+    fn cells<'a>(
+        &self,
+        tuple: &'a TupleData,
+        old: Option<&[CellRef<'a>]>,
+    ) -> Result<Cells<'a>, UnreadableChange> {
         let columns = &self.schema.columns;
         self.check_column_count(tuple.columns.len())?;
         // A value is still binary only if `TextConverter` could not convert it.
         if let Some(position) = tuple.columns.iter().position(|column| column.data_type == b'b') {
-            return Err(UnreadableChange::row_specific(too_long_message(self, &tuple, position)));
+            return Err(UnreadableChange::row_specific(too_long_message(self, tuple, position)));
         }
 
         // pgoutput tags each value as NULL (`n`), text (`t`) or an unchanged TOAST value (`u`).
-        let cell = |(index, data): (usize, ColumnData)| match data.data_type {
-            b'n' => Ok(Cell::Null),
-            b't' => Ok(Cell::Text(data.into_bytes())),
-            b'u' => {
-                let is_in_old_row = self.identity == ReplicaIdentity::Full || columns[index].key;
-                match old {
-                    Some(old) if is_in_old_row => Ok(old[index].clone()),
-                    _ => Ok(Cell::Unchanged),
+        let mut cells = Cells::with_capacity(columns.len());
+        for (index, (data, column)) in tuple.columns.iter().zip(columns).enumerate() {
+            cells.push(match (data.data_type, old) {
+                (b'n', _) => CellRef::Null,
+                (b't', _) => CellRef::Text(data.as_bytes()),
+                (b'u', Some(old)) if self.identity == ReplicaIdentity::Full || column.key => {
+                    old[index]
                 }
-            }
-            other => {
-                Err(format!("column {:?} has unknown format {other}", columns[index].name).into())
-            }
-        };
-        tuple.columns.into_iter().enumerate().map(cell).collect()
+                (b'u', _) => CellRef::Unchanged,
+                (other, _) => {
+                    return Err(
+                        format!("column {:?} has unknown format {other}", column.name).into()
+                    );
+                }
+            });
+        }
+        Ok(cells)
     }
 
     /// Builds a row's key from its key columns, in the table's order.
-    fn key(&self, cells: &[Cell]) -> Result<Key, UnreadableChange> {
-        let mut texts: Vec<&Bytes> = Vec::new();
+    fn key(&self, cells: &[CellRef<'_>]) -> Result<KeyBytes, UnreadableChange> {
+        let mut texts = SmallVec::<[&[u8]; 4]>::new();
         for (column, cell) in self.schema.columns.iter().zip(cells) {
             if !column.key {
                 continue;
             }
             let name = &column.name;
             match cell {
-                Cell::Text(text) => texts.push(text),
-                Cell::Null => return Err(format!("the key column {name:?} is NULL").into()),
-                Cell::Unchanged => {
+                CellRef::Text(text) => texts.push(text),
+                CellRef::Null => return Err(format!("the key column {name:?} is NULL").into()),
+                CellRef::Unchanged => {
                     return Err(format!("the key column {name:?} was not sent").into());
                 }
             }
         }
 
-        let key = Key::from_columns(texts.iter().map(|text| &text[..]));
-        if key.0.len() > KEY_BYTES_MAX {
+        let key = Key::encode(texts.iter().copied());
+        if key.len() > KEY_BYTES_MAX {
             let begin = texts
                 .first()
                 .map(|text| String::from_utf8_lossy(&text[..text.len().min(KEY_BYTES_QUOTED)]));
@@ -310,7 +337,7 @@ impl TableLayout {
                 "the key of the row ({}…) has {} bytes, which exceeds the limit of \
                  {KEY_BYTES_MAX}; shorten it",
                 begin.unwrap_or_default(),
-                key.0.len()
+                key.len()
             )));
         }
         Ok(key)
@@ -340,6 +367,7 @@ fn too_long_message(layout: &TableLayout, tuple: &TupleData, index: usize) -> St
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pg_walstream::ColumnData;
     use untorn_core::record::{Column, TableId};
 
     const ORIGIN: RowOrigin = RowOrigin { wal_at: 7, ordinal: 0 };
@@ -371,6 +399,7 @@ mod tests {
 
     fn cells(op: &WriteOp) -> String {
         let WriteOp::Put { row, .. } = op else { panic!("{op:?}") };
+        let row = row.decode();
         assert_eq!(row.schema_version, 4);
         let cell = |cell: &Cell| match cell {
             Cell::Null => "-".to_owned(),
@@ -382,15 +411,22 @@ mod tests {
 
     #[test]
     fn an_update_that_keeps_its_key_is_one_put() {
-        let UpdateWrites { old, new: (at, op) } =
-            layout(ReplicaIdentity::Key).update(None, tuple(["1", "~", "-"]), "a", ORIGIN).unwrap();
+        let UpdateWrites { old, new: (at, op) } = layout(ReplicaIdentity::Key)
+            .update(None, &tuple(["1", "~", "-"]), "a", ORIGIN, &mut RowEncoder::default())
+            .unwrap();
         assert_eq!((old, at, cells(&op)), (None, key("1"), "1 ~ -".into()));
     }
 
     #[test]
     fn a_changed_key_deletes_the_old_one_and_fills_from_it() {
         let UpdateWrites { old, new: (at, op) } = layout(ReplicaIdentity::Key)
-            .update(Some(tuple(["1", "-", "-"])), tuple(["2", "~", "n"]), "a", ORIGIN)
+            .update(
+                Some(&tuple(["1", "-", "-"])),
+                &tuple(["2", "~", "n"]),
+                "a",
+                ORIGIN,
+                &mut RowEncoder::default(),
+            )
             .unwrap();
         assert_eq!(
             (old, at, cells(&op)),
@@ -402,7 +438,13 @@ mod tests {
     #[test]
     fn a_changed_key_without_unchanged_cells_fills_from_nowhere() {
         let UpdateWrites { old, new: (_, op) } = layout(ReplicaIdentity::Key)
-            .update(Some(tuple(["1", "-", "-"])), tuple(["2", "b", "n"]), "a", ORIGIN)
+            .update(
+                Some(&tuple(["1", "-", "-"])),
+                &tuple(["2", "b", "n"]),
+                "a",
+                ORIGIN,
+                &mut RowEncoder::default(),
+            )
             .unwrap();
         assert_eq!(old, Some((key("1"), WriteOp::Delete)));
         assert!(matches!(op, WriteOp::Put { fill_from: None, .. }));
@@ -411,7 +453,13 @@ mod tests {
     #[test]
     fn a_long_key_that_did_not_change_is_taken_from_the_old_one() {
         let UpdateWrites { old, new: (at, op) } = layout(ReplicaIdentity::Key)
-            .update(Some(tuple(["1", "-", "-"])), tuple(["~", "b", "~"]), "a", ORIGIN)
+            .update(
+                Some(&tuple(["1", "-", "-"])),
+                &tuple(["~", "b", "~"]),
+                "a",
+                ORIGIN,
+                &mut RowEncoder::default(),
+            )
             .unwrap();
         assert_eq!(
             (old, at, cells(&op)),
@@ -424,11 +472,17 @@ mod tests {
     fn identity_full_fills_everything_from_the_old_row() {
         let layout = layout(ReplicaIdentity::Full);
         let UpdateWrites { old, new: (at, op) } = layout
-            .update(Some(tuple(["1", "b", "-"])), tuple(["1", "~", "~"]), "a", ORIGIN)
+            .update(
+                Some(&tuple(["1", "b", "-"])),
+                &tuple(["1", "~", "~"]),
+                "a",
+                ORIGIN,
+                &mut RowEncoder::default(),
+            )
             .unwrap();
         assert_eq!((old, at, cells(&op)), (None, key("1"), "1 b -".into()));
         assert_eq!(
-            layout.delete(tuple(["1", "b", "-"]), "a").unwrap(),
+            layout.delete(&tuple(["1", "b", "-"]), "a", &mut RowEncoder::default()).unwrap(),
             (key("1"), WriteOp::Delete)
         );
     }
@@ -438,18 +492,23 @@ mod tests {
         let layout = layout(ReplicaIdentity::Key);
         assert!(
             layout
-                .delete(TupleData::new(vec![]), "a")
+                .delete(&TupleData::new(vec![]), "a", &mut RowEncoder::default())
                 .unwrap_err()
                 .cause
                 .message
                 .contains("found 0")
         );
         assert!(
-            layout.delete(tuple(["-", "b", "c"]), "a").unwrap_err().cause.message.contains("NULL")
+            layout
+                .delete(&tuple(["-", "b", "c"]), "a", &mut RowEncoder::default())
+                .unwrap_err()
+                .cause
+                .message
+                .contains("NULL")
         );
         assert!(
             layout
-                .update(None, tuple(["~", "b", "c"]), "a", ORIGIN)
+                .update(None, &tuple(["~", "b", "c"]), "a", ORIGIN, &mut RowEncoder::default())
                 .unwrap_err()
                 .cause
                 .message
@@ -460,6 +519,13 @@ mod tests {
             ColumnData::null(),
             ColumnData::null(),
         ]);
-        assert!(layout.delete(binary, "a").unwrap_err().cause.message.contains("as text"));
+        assert!(
+            layout
+                .delete(&binary, "a", &mut RowEncoder::default())
+                .unwrap_err()
+                .cause
+                .message
+                .contains("as text")
+        );
     }
 }

@@ -3,16 +3,19 @@
 //! A server sends every change separately, and each packet wakes the task that polls the socket. At
 //! ten thousand transactions per second, the wakeups cost more than the reads, and the server bears
 //! part of that cost. A busy socket is therefore deregistered from the reactor. The kernel buffers
-//! the incoming data, which is read every two milliseconds until the traffic drops.
+//! the incoming data, which is read every two milliseconds until the traffic drops. The same
+//! happens between the cycles of a steady load, for as long as the socket's gate is closed.
 
 use crate::limits::{BURST_BYTES_PER_MS, BURST_PAUSE};
 use std::future::Future;
 use std::io::{self, ErrorKind, Read, Write};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until};
+use untorn_pg_client::read_gate::ReadGate;
 
 /// The socket of a replication connection.
 pub struct BurstSocket {
@@ -20,6 +23,7 @@ pub struct BurstSocket {
     /// Expires when a deregistered socket should be read again.
     pause: Pin<Box<Sleep>>,
     load: Load,
+    gate: Arc<ReadGate>,
     /// An intermediate read buffer. The caller's buffer would have to be zeroed before every read.
     buffer: Box<[u8]>,
 }
@@ -57,7 +61,7 @@ impl Load {
 
 impl BurstSocket {
     #[must_use]
-    pub fn new(socket: TcpStream) -> Self {
+    pub fn new(socket: TcpStream, gate: Arc<ReadGate>) -> Self {
         let since = Instant::now();
         let load = Load { since, bytes: 0, is_high: false };
         let buffer = vec![0; READ_BYTES].into_boxed_slice();
@@ -65,6 +69,7 @@ impl BurstSocket {
             socket: Socket::Registered(socket),
             pause: Box::pin(sleep_until(since)),
             load,
+            gate,
             buffer,
         }
     }
@@ -95,6 +100,9 @@ impl AsyncRead for BurstSocket {
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         loop {
+            if this.gate.is_closed(cx.waker()) {
+                return Poll::Pending;
+            }
             match &mut this.socket {
                 Socket::Registered(socket) => {
                     let before = into.filled().len();
@@ -103,7 +111,7 @@ impl AsyncRead for BurstSocket {
                         return Poll::Ready(read);
                     }
                     // The socket is drained. If it is busy, a timer replaces the reactor's wakeups.
-                    if !this.load.is_high() {
+                    if !this.gate.on_drained() && !this.load.is_high() {
                         return Poll::Pending;
                     }
                     this.deregister()?;
@@ -123,6 +131,7 @@ impl AsyncRead for BurstSocket {
                         Err(error) if error.kind() != ErrorKind::WouldBlock => {
                             return Poll::Ready(Err(error));
                         }
+                        Err(_) if this.gate.on_drained() => {}
                         Err(_) if this.load.is_high() => {
                             this.pause.as_mut().reset(Instant::now() + BURST_PAUSE)
                         }

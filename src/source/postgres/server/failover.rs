@@ -74,13 +74,12 @@ impl ServerIdentity {
 
     /// Reads the server's identity over a replication session.
     pub async fn identify(session: &mut ReplicationSession) -> Result<Self, Failure> {
-        let row = session.command("IDENTIFY_SYSTEM").await?;
-        let [system, timeline, _flushed, database] = first_columns(row);
-
         let query = "SELECT oid, pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()),
                 pg_catalog.current_setting('server_version_num')::int / 10000
              FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()";
-        let [database_oid, xmin, version] = first_columns(session.command(query).await?);
+        let [identified, queried] = session.commands(["IDENTIFY_SYSTEM", query]).await?;
+        let [system, timeline, _flushed, database] = first_columns(identified);
+        let [database_oid, xmin, version] = first_columns(queried);
         Ok(Self {
             system,
             timeline: timeline.parse().unwrap_or(0),

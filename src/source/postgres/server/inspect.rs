@@ -114,7 +114,7 @@ pub fn copy_name(slot: &str) -> String {
 }
 
 /// Reads what a stream needs to know about a server.
-pub async fn inspect(sql: &mut Sql, publication: &str, slot: &str) -> Result<ServerInfo, Failure> {
+pub async fn inspect(sql: &Sql, publication: &str, slot: &str) -> Result<ServerInfo, Failure> {
     let query = format!(
         "SELECT pg_catalog.current_setting('server_version_num'),
             pg_catalog.current_setting('wal_level'),

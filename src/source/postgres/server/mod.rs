@@ -4,12 +4,12 @@
 //! `slot_sessions`).
 
 mod burst_socket;
+pub mod catalog_session;
 pub mod citus;
 pub mod consistency;
 pub mod failover;
 pub mod history;
 pub mod inspect;
-pub mod last_response;
 pub mod managed;
 pub mod session;
 pub mod slot;

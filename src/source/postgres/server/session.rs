@@ -4,6 +4,7 @@
 //! pass on a stream, so its errors are replaced with one that says so.
 
 use super::citus;
+use super::failover::ServerIdentity;
 use super::wire::ReplicationSession;
 use crate::postgres::error::SourceFailure;
 use std::time::Duration;
@@ -37,6 +38,12 @@ pub trait SourceSessions {
     /// Opens a replication session. A command fails if it cannot acquire a lock within
     /// `lock_timeout`.
     async fn replication(&self, lock_timeout: Duration) -> Result<ReplicationSession, SourceError>;
+
+    /// Like [`Self::replication`], and reads the server's identity.
+    async fn identified(
+        &self,
+        lock_timeout: Duration,
+    ) -> Result<(ReplicationSession, ServerIdentity), SourceError>;
 }
 
 impl SourceSessions for Target {
@@ -54,13 +61,25 @@ impl SourceSessions for Target {
             .await
             .map_err(|failure| failure.to_source_error(&self.label()))
     }
+
+    async fn identified(
+        &self,
+        lock_timeout: Duration,
+    ) -> Result<(ReplicationSession, ServerIdentity), SourceError> {
+        let mut session = self.replication(lock_timeout).await?;
+        let identity = ServerIdentity::identify(&mut session).await;
+        Ok((session, identity.map_err(|failure| failure.to_source_error(&self.label()))?))
+    }
 }
 
 async fn open_replication(
     target: &Target,
     lock_timeout: Duration,
 ) -> Result<ReplicationSession, Failure> {
-    let (mut session, process) = match target.open::<ReplicationSession>().await {
+    let lock_timeout = lock_timeout.as_millis().to_string();
+    let settings = [&SOURCE_SETTINGS[..], &[("lock_timeout", &lock_timeout)]].concat();
+    let settings = format!("{} UNION ALL {CAP_SENDER_TIMEOUT}", settings::statement(&settings));
+    let (mut session, process) = match target.open::<ReplicationSession>(Some(&settings)).await {
         // The response of PgBouncer before version 1.23, and of other poolers.
         Err(failure) if failure.message.contains("unsupported startup parameter") => {
             return Err(pooler_error(&format!(" ({})", failure.message)));
@@ -70,15 +89,10 @@ async fn open_replication(
 
     // A pooler may accept the login, but open an ordinary SQL session. It reports a made-up PID at
     // login, and a replication command then shows which kind of session this is.
-    if session.backend_pid() != process && session.command("IDENTIFY_SYSTEM").await.is_err() {
-        return Err(pooler_error(""));
+    if session.backend_pid() != process {
+        session.command("IDENTIFY_SYSTEM").await.map_err(|_| pooler_error(""))?;
+        session.command(&settings).await?;
     }
-
-    let lock_timeout = lock_timeout.as_millis().to_string();
-    let settings = [&SOURCE_SETTINGS[..], &[("lock_timeout", &lock_timeout)]].concat();
-    session
-        .command(&format!("{} UNION ALL {CAP_SENDER_TIMEOUT}", settings::statement(&settings)))
-        .await?;
     citus::use_plain_decoder(&mut session).await?;
     Ok(session)
 }

@@ -6,6 +6,7 @@
 
 use super::failover::ServerIdentity;
 use super::inspect::{Slot, copy_name, inspect};
+use super::wire::ReplicationSession;
 use crate::limits::SLOT_LOCK_TIMEOUT;
 use crate::postgres::decoding::charset::is_unencodable;
 use crate::postgres::decoding::long_values::is_too_long;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
 use untorn_api::source::SourceError;
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
 use untorn_core::problem::Kind;
@@ -37,10 +39,10 @@ pub struct SlotWithSnapshot {
 /// Tries to take the lock for creating the slot or dropping an unfinished one. Returns the session
 /// that holds the lock for its lifetime, or `None` if another session holds it.
 pub async fn try_lock_creation(target: &Target, slot: &str) -> Result<Option<Sql>, SourceError> {
-    let mut sql = target.session().await?;
+    let sql = target.session().await?;
     let query =
         "SELECT pg_catalog.pg_try_advisory_lock(pg_catalog.hashtextextended($1, 0)) AS locked";
-    let locked = sql.query(query, &[&creation_lock_name(slot)]).await;
+    let locked = sql.query_typed(query, &[(&creation_lock_name(slot), Type::TEXT)]).await;
     let locked = locked.map_err(|failure| failure.to_source_error(&target.label()))?;
     Ok(locked.first().is_some_and(|row| row.get("locked")).then_some(sql))
 }
@@ -48,6 +50,13 @@ pub async fn try_lock_creation(target: &Target, slot: &str) -> Result<Option<Sql
 /// Returns the text whose hash is the advisory lock of [`try_lock_creation`].
 pub(super) fn creation_lock_name(slot: &str) -> String {
     format!("untorn makes slot {slot}")
+}
+
+/// The sessions for [`create`], which are opened concurrently.
+pub struct CreationSessions {
+    pub sql: Sql,
+    /// An error is reported only if inspecting the server gives no better one.
+    pub replication: Result<(ReplicationSession, ServerIdentity), SourceError>,
 }
 
 /// Creates the slot.
@@ -63,6 +72,7 @@ pub(super) fn creation_lock_name(slot: &str) -> String {
 /// The slot cannot be created. The error has the reason and a remedy.
 pub async fn create(
     target: &Target,
+    CreationSessions { mut sql, replication }: CreationSessions,
     publication: &str,
     slot: &str,
     successor_lsn: u64,
@@ -71,8 +81,7 @@ pub async fn create(
 ) -> Result<SlotWithSnapshot, SourceError> {
     let label = target.label();
     let to_error = |failure: Failure| failure.to_source_error(&label);
-    let mut sql = target.session().await?;
-    let server = inspect(&mut sql, publication, slot).await.map_err(to_error)?;
+    let server = inspect(&sql, publication, slot).await.map_err(to_error)?;
     server.check_usable(&label, publication)?;
     if let Some(old) = server.slot {
         drop_leftover(target, &mut sql, slot, &old, successor_lsn).await?;
@@ -82,8 +91,8 @@ pub async fn create(
     let failover = if server.version >= FAILOVER_FROM { ", FAILOVER" } else { "" };
     let options = format!("LOGICAL pgoutput (SNAPSHOT 'export', TWO_PHASE{failover})");
     let lock_timeout = timeout.current();
-    let mut session = target.replication(lock_timeout).await?;
-    let identity = ServerIdentity::identify(&mut session).await.map_err(to_error)?.encode();
+    let (mut session, identity) = replication?;
+    let identity = identity.encode();
 
     let command = format!("CREATE_REPLICATION_SLOT {} {options}", quote(slot));
     unfinished.store(true, Ordering::Release);

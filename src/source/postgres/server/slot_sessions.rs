@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const SESSION: &str = "a.pid || ' ' || EXTRACT(EPOCH FROM a.backend_start)";
 
 /// Returns untorn's sessions that are reading the slot or its copy, or are creating it.
-pub async fn find(sql: &mut Sql, slot: &str) -> Result<Vec<SlotSession>, Failure> {
+pub async fn find(sql: &Sql, slot: &str) -> Result<Vec<SlotSession>, Failure> {
     // A creator is found by its advisory lock, whose 64-bit key `pg_locks` shows in two halves.
     let query = format!(
         "SELECT {SESSION} AS session FROM pg_catalog.pg_stat_activity a

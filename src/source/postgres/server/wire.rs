@@ -16,12 +16,14 @@ use postgres_protocol::authentication::sasl::{
 };
 use postgres_protocol::message::backend::{AuthenticationSaslBody, ErrorFields, Message};
 use postgres_protocol::message::frontend;
+use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::fallible_iterator::FallibleIterator;
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_pg_client::login::{BindingMode, Login, Session};
+use untorn_pg_client::read_gate::ReadGate;
 use untorn_pg_client::socket::{Socket, Wire};
 use untorn_pg_client::{Failure, ServerMessage};
 
@@ -58,8 +60,8 @@ pub struct ReplicationSession {
 }
 
 impl Session for ReplicationSession {
-    fn wrap_tcp(tcp: TcpStream) -> Box<dyn Socket> {
-        Box::new(BurstSocket::new(tcp))
+    fn wrap_tcp(tcp: TcpStream, gate: &Arc<ReadGate>) -> Box<dyn Socket> {
+        Box::new(BurstSocket::new(tcp, Arc::clone(gate)))
     }
 
     async fn log_in(wire: Wire, login: &Login) -> Result<Self, Failure> {
@@ -103,6 +105,21 @@ impl ReplicationSession {
     /// Runs a replication command and returns the first row of its result.
     pub async fn command(&mut self, sql: &str) -> Result<Vec<Option<String>>, Failure> {
         self.send_query(sql).await?;
+        self.result().await
+    }
+
+    /// Runs two commands in one round trip, and returns the first row of each.
+    pub async fn commands(
+        &mut self,
+        [first, second]: [&str; 2],
+    ) -> Result<[Vec<Option<String>>; 2], Failure> {
+        self.send_query(first).await?;
+        self.send_query(second).await?;
+        let (first, second) = (self.result().await, self.result().await);
+        Ok([first?, second?])
+    }
+
+    async fn result(&mut self) -> Result<Vec<Option<String>>, Failure> {
         let mut first = None;
         let mut failure = None;
 
@@ -123,6 +140,10 @@ impl ReplicationSession {
                 _ => {}
             }
         }
+    }
+
+    pub fn read_gate(&self) -> Arc<ReadGate> {
+        Arc::clone(&self.socket.gate)
     }
 
     /// Starts verifying that decoding skips nothing after this position.

@@ -7,15 +7,13 @@
 //! the last block ended. The rows are converted to the frames that streaming would have delivered,
 //! so code downstream of the connection task sees no difference.
 //!
-//! Three sessions are involved:
+//! A short backlog needs one session, and a long one three:
 //!
 //! - The connection's own session has **a temporary copy of the slot**, and returns the blocks.
 //!   Such a query consumes changes whether or not they are stored, so the slot itself must not be
-//!   read this way.
-//! - A **control** session reads the server's progress, and lets it remove WAL.
-//! - A **streaming** session uses the slot itself. Only such a session can confirm what is stored,
-//!   so one is opened briefly every two seconds. Another starts while the last blocks are read, and
-//!   continues after them.
+//!   read this way. After the last block, the session advances the slot, and streams from it.
+//! - A **control** session reads the server's progress meanwhile, and lets it remove WAL.
+//! - A **streaming** session is opened briefly every two seconds, to confirm what is stored.
 //!
 //! **Duplicates** are dropped by the assembler: changes that were not confirmed when the slot was
 //! copied, and any branch that was prepared before then and is resent in full with its COMMIT
@@ -30,8 +28,9 @@
 
 use super::connection::{Connection, StatusUpdate, send_status};
 use crate::limits::{
-    BLOCK_BYTES, BLOCK_BYTES_MAX, BLOCK_BYTES_MIN, BLOCK_REREAD_FACTOR, BLOCK_STALL_TIMEOUT,
-    BLOCK_TIMEOUT, BLOCKS_CONFIRM_INTERVAL, BLOCKS_RELEASE_BYTES, SLOT_LOCK_TIMEOUT,
+    BLOCK_BYTES, BLOCK_BYTES_FIRST, BLOCK_BYTES_MAX, BLOCK_BYTES_MIN, BLOCK_REREAD_FACTOR,
+    BLOCK_STALL_TIMEOUT, BLOCK_TIMEOUT, BLOCKS_CONFIRM_INTERVAL, BLOCKS_RELEASE_BYTES,
+    BLOCKS_STORED_WAIT, BURST_PAUSE, SLOT_LOCK_TIMEOUT,
 };
 use crate::postgres::decoding::frame::keepalive;
 use crate::postgres::error::{reconnect, transient};
@@ -40,7 +39,8 @@ use crate::postgres::server::session::SourceSessions;
 use crate::postgres::server::wire::ReplicationSession;
 use bytes::{Buf, Bytes, BytesMut};
 use std::sync::atomic::Ordering;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use untorn_api::source::SourceError;
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::pg_text::lsn::parse_lsn;
@@ -68,19 +68,14 @@ struct Block {
 }
 
 impl SlotProgress {
-    /// Reads the positions. Returns `None` if the slot no longer exists.
-    async fn query(sql: &mut Sql, slot: &str) -> Result<Option<Self>, Failure> {
-        let query = format!(
+    fn query(slot: &str) -> String {
+        format!(
             "SELECT pg_catalog.pg_current_wal_flush_lsn(), confirmed_flush_lsn, restart_lsn,
                     (EXTRACT(EPOCH FROM pg_catalog.clock_timestamp() - '2000-01-01 00:00:00+00')
                         * 1000000)::int8
              FROM pg_catalog.pg_replication_slots WHERE slot_name = {}",
             literal(slot)
-        );
-        let rows = timeout(CONNECT_TIMEOUT, sql.rows(&query)).await;
-        let rows =
-            rows.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")))?;
-        Ok(rows.first().and_then(|row| Self::parse(row)))
+        )
     }
 
     fn parse(row: &[Option<String>]) -> Option<Self> {
@@ -101,7 +96,7 @@ impl SlotProgress {
         let bytes = bytes.max(after.saturating_sub(self.restart) / BLOCK_REREAD_FACTOR);
         // Include a remainder that is too small for a block of its own.
         let upto = after.saturating_add(bytes);
-        let upto = if upto + BLOCK_BYTES_MIN > self.flushed { self.flushed } else { upto };
+        let upto = if upto + BLOCK_BYTES_FIRST > self.flushed { self.flushed } else { upto };
         let is_worth_it = bytes <= BLOCK_BYTES_MAX && self.flushed >= after + BLOCK_BYTES_MIN;
         is_worth_it.then_some(Block { after, upto, clock: self.clock })
     }
@@ -171,25 +166,22 @@ impl Connection {
         // The server buffers all rows of a block.
         let result = self.session.command("SET work_mem = '64MB'").await;
         result.map_err(|failure| self.source_error(&failure))?;
-        let mut control = self.target.session().await?;
-        self.check_same_server(ServerIdentity::query(&mut control).await)?;
         let confirm_at = Instant::now() + BLOCKS_CONFIRM_INTERVAL;
         let mut blocks = BlockReader {
             connection: self,
             copy,
-            control,
-            successor: None,
+            control: None,
+            outstanding: 0,
             confirm_at,
             failed_confirms: 0,
             released_upto: 0,
         };
         blocks.read().await?;
-
-        // Replacing the connection's session also drops the temporary copy of the slot.
-        if let Some(successor) = blocks.successor {
-            self.session = successor;
-            return Ok(());
+        if blocks.outstanding == 0 {
+            return blocks.finish().await;
         }
+
+        // Replacing the session cancels the abandoned block, and drops the slot's copy.
         let streaming = match self.open_streaming(self.received).await {
             Ok(session) => session,
             Err(_) => {
@@ -240,9 +232,9 @@ struct BlockReader<'a> {
     /// The name of the slot's temporary copy.
     copy: String,
     /// A session for other queries while the connection's own session returns a block.
-    control: Sql,
-    /// The session that streams from the end of the last block.
-    successor: Option<ReplicationSession>,
+    control: Option<Sql>,
+    /// The number of blocks that were requested and not delivered.
+    outstanding: usize,
     /// When to confirm the stored position next.
     confirm_at: Instant,
     /// The number of consecutive failed confirmations.
@@ -260,22 +252,15 @@ impl BlockReader<'_> {
         self.released_upto = from;
 
         // Blocks start small and double, because no row arrives until its whole block is decoded.
-        let mut bytes = BLOCK_BYTES_MIN;
+        let mut bytes = BLOCK_BYTES_FIRST;
         let mut empty_blocks = 0;
         let mut next = self.request(progress, from, bytes).await?;
         while let Some(block) = next {
             // The server decodes the next block while this one is delivered.
             bytes = (bytes * 2).min(BLOCK_BYTES);
             next = self.request(progress, block.upto, bytes).await?;
-            let last = next.unwrap_or(block);
-            let reaches_the_end = progress.is_some_and(|progress| progress.flushed == last.upto);
-            if reaches_the_end && self.successor.is_none() {
-                // Start early, because streaming also rereads WAL before it delivers anything.
-                self.successor = self.connection.open_streaming(last.upto).await.ok();
-                self.confirm_at = Instant::now();
-            }
-
             let delivered = self.deliver(block).await?;
+            self.outstanding -= 1;
             self.connection.received = self.connection.received.max(block.upto);
 
             // A block counts as empty if its changes are negligible compared to the WAL that it
@@ -285,9 +270,8 @@ impl BlockReader<'_> {
                 attempts.streaming_limit.reset();
             }
 
-            // The successor starts after the last requested block, so every requested block must be
-            // delivered.
-            if self.successor.is_some() {
+            // The last block is under way, so there is nothing to plan or to abandon.
+            if next.zip(progress).is_some_and(|(next, progress)| next.upto == progress.flushed) {
                 continue;
             }
 
@@ -301,16 +285,81 @@ impl BlockReader<'_> {
             progress = self.progress().await?;
 
             // The server may have written enough for another block in the meantime.
-            if next.is_none() {
+            let has_grown = progress.is_some_and(|it| it.flushed >= block.upto + BLOCK_BYTES_FIRST);
+            if next.is_none() && has_grown {
                 next = self.request(progress, block.upto, bytes).await?;
             }
         }
         Ok(())
     }
 
+    /// Starts streaming after the last block.
+    ///
+    /// A stream rereads the WAL from its slot's restart position, with a system call for each
+    /// record. Advancing the slot first is four times cheaper.
+    async fn finish(mut self) -> Result<(), SourceError> {
+        let Connection { positions, received, resumed_at, .. } = &*self.connection;
+        let deadline = Instant::now() + BLOCKS_STORED_WAIT;
+        while positions.logged().max(*resumed_at) < *received && Instant::now() < deadline {
+            sleep(BURST_PAUSE).await;
+        }
+
+        // The server moves the restart position freely only within WAL that is already confirmed.
+        // Advancing the slot confirms it too, and costs less than a session if there is little WAL.
+        let stored = positions.confirmable();
+        if stored > self.released_upto {
+            let is_long = stored - self.released_upto > BLOCK_BYTES_FIRST;
+            if !(is_long && self.connection.confirm_in_new_session().await) {
+                self.advance(stored).await?;
+            }
+            self.advance(self.connection.positions.confirmable()).await?;
+        }
+
+        let drop_copy =
+            format!("SELECT pg_catalog.pg_drop_replication_slot({})", literal(&self.copy));
+        self.query(&drop_copy, CONNECT_TIMEOUT).await?;
+        let Connection { session, received, resumed_at, .. } = &mut *self.connection;
+        let watched = session.watch_after((*received).max(*resumed_at)).await;
+        watched.map_err(|failure| self.connection.source_error(&failure))?;
+        self.connection.start().await
+    }
+
+    /// Returns a query's first row. It runs in the connection's own session, unless that is busy.
+    async fn query(
+        &mut self,
+        query: &str,
+        limit: Duration,
+    ) -> Result<Vec<Option<String>>, SourceError> {
+        if self.outstanding > 0 && self.control.is_none() {
+            let mut control = self.connection.target.session().await?;
+            self.connection.check_same_server(ServerIdentity::query(&mut control).await)?;
+            self.control = Some(control);
+        }
+        let row = async {
+            match &mut self.control {
+                Some(control) => {
+                    Ok(control.rows(query).await?.into_iter().next().unwrap_or_default())
+                }
+                None => self.connection.session.command(query).await,
+            }
+        };
+        let row = timeout(limit, row)
+            .await
+            .unwrap_or_else(|_| Err(Failure::connection("the server does not respond")));
+        row.map_err(|failure| self.connection.source_error(&failure))
+    }
+
+    /// Returns `None` if the slot's copy no longer exists.
     async fn progress(&mut self) -> Result<Option<SlotProgress>, SourceError> {
-        let progress = SlotProgress::query(&mut self.control, &self.copy).await;
-        progress.map_err(|failure| self.connection.source_error(&failure))
+        let row = self.query(&SlotProgress::query(&self.copy), CONNECT_TIMEOUT).await?;
+        Ok(SlotProgress::parse(&row))
+    }
+
+    async fn advance(&mut self, upto: u64) -> Result<(), SourceError> {
+        self.query(&self.connection.read_options.advance_query(upto), CONNECTION_DEAD_AFTER)
+            .await?;
+        self.released_upto = upto;
+        Ok(())
     }
 
     /// Queues the request for the block that follows `after`, behind the earlier requests. Returns
@@ -328,6 +377,7 @@ impl BlockReader<'_> {
         let statement = format!("COPY ({query}) TO STDOUT (FORMAT binary)");
         let sent = self.connection.session.copy(&statement).await;
         sent.map_err(|failure| self.connection.source_error(&failure))?;
+        self.outstanding += 1;
         Ok(Some(block))
     }
 
@@ -388,17 +438,6 @@ impl BlockReader<'_> {
         if started_at < self.confirm_at {
             return;
         }
-        let Connection { positions, received, feedback_interval, .. } = &*self.connection;
-
-        // Once the successor holds the slot, no other session can confirm. It also needs regular
-        // updates, or the server would time it out.
-        if let Some(session) = &mut self.successor {
-            self.confirm_at = started_at + *feedback_interval;
-            if send_status(session, positions, *received, StatusUpdate::Feedback).await.is_err() {
-                self.successor = None;
-            }
-            return;
-        }
         self.failed_confirms = if self.connection.confirm_in_new_session().await {
             0
         } else {
@@ -415,16 +454,7 @@ impl BlockReader<'_> {
         if confirmed < self.released_upto.saturating_add(BLOCKS_RELEASE_BYTES) {
             return Ok(());
         }
-        let releasing = timeout(
-            CONNECTION_DEAD_AFTER,
-            self.control.text(&self.connection.read_options.advance_query(confirmed)),
-        )
-        .await;
-        let released = releasing
-            .unwrap_or_else(|_| Err(Failure::connection("timed out while advancing the slot")));
-        released.map_err(|failure| self.connection.source_error(&failure))?;
-        self.released_upto = confirmed;
-        Ok(())
+        self.advance(confirmed).await
     }
 }
 
@@ -487,7 +517,7 @@ mod tests {
                 panic!()
             };
             assert_eq!((sent_at.micros(), wal_at), (946_684_800_000_005, 77));
-            assert!(matches!(*message, LogicalReplicationMessage::Insert { relation_id: 5, .. }));
+            assert!(matches!(message, LogicalReplicationMessage::Insert { relation_id: 5, .. }));
         }
         assert_eq!(row_to_frame(BytesMut::from(&[0xff, 0xff][..]), 5), None, "the end of a COPY");
     }

@@ -16,6 +16,7 @@ use crate::postgres::decoding::tuple::UnreadableChange;
 use crate::postgres::tables::relation::Relation;
 use crate::postgres::tables::shards::{CitusNode, TableKind};
 use crate::postgres::tables::snapshot;
+use futures::future::try_join;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
 use rustc_hash::{FxHashMap, FxHashSet};
 use untorn_core::record::XidSnapshot;
@@ -67,16 +68,20 @@ pub struct CitusStream {
 
 impl CitusStream {
     /// Reads the node's Citus metadata.
-    pub async fn load(sql: &mut Sql) -> Result<Self, Failure> {
+    pub async fn load(sql: &Sql) -> Result<Self, Failure> {
         // The snapshot is taken first, so the metadata reflects every transaction in it.
-        let visible_xids = snapshot::current_snapshot(sql).await?;
-        let node = CitusNode::load(sql).await?;
+        let (visible_xids, node) =
+            try_join(snapshot::current_snapshot(sql), CitusNode::load(sql)).await?;
         Ok(Self {
             node,
             visible_xids,
             watched: FxHashMap::default(),
             invalidating_xids: FxHashSet::default(),
         })
+    }
+
+    pub fn has_citus(&self) -> bool {
+        self.node.is_some()
     }
 
     /// Replaces a shard with its distributed table. Returns the ID that identifies the table in the

@@ -20,15 +20,16 @@ use crate::postgres::server::slot::SlotReadOptions;
 use crate::postgres::server::wire::ReplicationSession;
 use bytes::Bytes;
 use futures::future::{BoxFuture, OptionFuture};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
-use untorn_api::source::SourceError;
+use untorn_api::source::{Reading, SourceError};
 use untorn_core::record::HybridTime;
 use untorn_pg_client::growing_timeout::GrowingTimeout;
 use untorn_pg_client::limits::CONNECTION_DEAD_AFTER;
+use untorn_pg_client::read_gate::ReadGate;
 use untorn_pg_client::{Failure, Target, health};
 
 /// The state shared by a stream, its connection task and its source. All positions are end
@@ -59,6 +60,8 @@ pub struct Positions {
     /// it again from the start.
     in_large_transaction: AtomicBool,
     pub(crate) visibility: VisibilityWait,
+    /// The gate of the socket, once it streams. Blocks are always read at once.
+    gate: OnceLock<Arc<ReadGate>>,
     /// Wakes the connection task when there is a position to request or to confirm.
     changed: Notify,
 }
@@ -68,6 +71,15 @@ impl Positions {
     #[must_use]
     pub fn withholding() -> Self {
         Self { durable: Some(AtomicU64::new(0)), ..Self::default() }
+    }
+
+    /// See [`untorn_api::source::Stream::read`].
+    pub fn set_reading(&self, reading: Reading) {
+        let Some(gate) = self.gate.get() else { return };
+        match reading {
+            Reading::Continuously => gate.open(),
+            Reading::Once => gate.drain(),
+        }
     }
 
     /// Returns the highest position that waits for [`Self::release`].
@@ -137,6 +149,12 @@ impl Positions {
     #[must_use]
     pub fn confirmed(&self) -> u64 {
         self.confirmed.load(Ordering::Relaxed)
+    }
+
+    /// Returns the position that may be confirmed to the server.
+    #[must_use]
+    pub fn confirmable(&self) -> u64 {
+        self.confirmable.load(Ordering::Relaxed)
     }
 
     /// Records that the server need not send anything up to `position` again.
@@ -232,6 +250,7 @@ impl Connection {
 
     /// Reads the socket until the stream is dropped or the connection ends.
     pub async fn run(self) {
+        self.positions.gate.get_or_init(|| self.session.read_gate());
         let mut feed = Feed::new(self);
         let Err(error) = feed.run().await else { return };
 

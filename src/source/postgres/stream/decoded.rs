@@ -169,13 +169,15 @@ impl DecodeState {
 
 impl StreamDecoder {
     fn process_frame(&mut self, frame: Bytes) -> Result<(), ProtocolError> {
-        match self.state.decoder.decode(frame)? {
-            Frame::Keepalive { end, sent_at } => self.assembler.keepalive(end, sent_at),
+        // A message is large, so it is borrowed where the decoder has put it.
+        match self.state.decoder.decode(frame) {
+            Err(error) => return Err(error),
+            Ok(Frame::Keepalive { end, sent_at }) => self.assembler.keepalive(end, sent_at),
             // Resolving a layout may need queries, so it is left to `resolve_pending`.
-            Frame::Message { message, .. } if Relation::from_message(&message).is_some() => {
-                self.state.relation = Some(message);
+            Ok(Frame::Message { message: message @ Message::Relation { .. }, .. }) => {
+                self.state.relation = Some(Box::new(message));
             }
-            Frame::Message { sent_at, wal_at, sub_xid, message } => {
+            Ok(Frame::Message { sent_at, wal_at, sub_xid, ref mut message }) => {
                 self.process_message(Change { wal_at, sub_xid }, sent_at, message)?;
             }
         }
@@ -187,15 +189,15 @@ impl StreamDecoder {
         &mut self,
         change: Change,
         sent_at: HybridTime,
-        mut message: Box<Message>,
+        message: &mut Message,
     ) -> Result<(), ProtocolError> {
         self.sessions.note_received();
-        self.state.ignored.remove_from(&mut message);
-        self.commits.observe(&message, change.sub_xid);
-        self.state.ddl.observe(&message, self.target.user());
+        self.state.ignored.remove_from(message);
+        self.commits.observe(message, change.sub_xid);
+        self.state.ddl.observe(message, self.target.user());
 
-        match self.citus.message(change, &mut message, &mut self.assembler)? {
-            MessageAction::Forward => self.observe(&message)?,
+        match self.citus.message(change, message, &mut self.assembler)? {
+            MessageAction::Forward => self.observe(message)?,
             MessageAction::Consume => return Ok(()),
             MessageAction::Reconnect => {
                 self.state.failed = Some(reconnect(&self.target.label(), SHARDS_CHANGE));
@@ -203,22 +205,23 @@ impl StreamDecoder {
             }
         }
 
+        let held = || HeldMessage { change, sent_at, message: Box::new(message.clone()) };
         let is_row = matches!(
             *message,
             Message::Insert { .. } | Message::Update { .. } | Message::Delete { .. }
         );
         if self.state.in_binary.is_some() && is_row {
-            self.state.binary_row = Some(HeldMessage { change, sent_at, message });
+            self.state.binary_row = Some(held());
             return Ok(());
         }
 
         // A transaction with unreplicable changes may end only if the catalog agrees to omit them.
-        let missing = self.assembler.left_out(&message);
+        let missing = self.assembler.left_out(message);
         if !missing.is_empty() {
-            self.state.missing = Some((missing, HeldMessage { change, sent_at, message }));
+            self.state.missing = Some((missing, held()));
             return Ok(());
         }
-        self.assembler.message(change, sent_at, *message)
+        self.assembler.message(change, sent_at, message)
     }
 
     /// Records what the stream itself must remember of a message that goes to the assembler.
@@ -284,7 +287,7 @@ impl StreamDecoder {
 
     /// Passes a held message to the assembler.
     fn release(&mut self, held: HeldMessage) -> Result<(), SourceError> {
-        let result = self.assembler.message(held.change, held.sent_at, *held.message);
+        let result = self.assembler.message(held.change, held.sent_at, &held.message);
         result.map_err(|violation| fatal(&self.target.label(), violation.to_string()))
     }
 

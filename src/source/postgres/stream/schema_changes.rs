@@ -22,13 +22,13 @@ use untorn_pg_client::{Failure, Sql, Target};
 
 /// Reads the `Signer`, which tells genuine notes from forged ones. Only a connection failure is an
 /// error. After any other failure, notes are ignored, and polling finds the changes instead.
-pub async fn read_signer(sql: &mut Sql, target: &Target) -> Result<Signer, Failure> {
+pub async fn read_signer(sql: &Sql, target: &Target) -> Result<Signer, Failure> {
     let read = async {
         let triggers = Triggers::read(sql, target.user()).await?;
         triggers.signer(sql).await
     };
     match read.await {
-        Err(failure) if failure.code.is_empty() || !sql.is_alive() => Err(failure),
+        Err(failure) if failure.code.is_empty() || sql.is_closed() => Err(failure),
         read => Ok(read.unwrap_or_default()),
     }
 }

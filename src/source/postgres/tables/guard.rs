@@ -44,11 +44,11 @@ impl ReadGuards {
     pub async fn start(
         &self,
         target: &Target,
-        sql: &mut Sql,
+        sql: &Sql,
         purpose: &'static str,
     ) -> Result<Arc<ReadGuard>, SourceError> {
         let name = GuardedName::random();
-        sql.text(&name.set_sql())
+        sql.shared_text(&name.set_sql())
             .await
             .map_err(|failure| failure.to_source_error(&target.label()))?;
         let guard = start_loop(target, &name).await?.into();

@@ -7,6 +7,7 @@ use super::copy::read_error;
 use super::exported::SnapshotReader;
 use super::published::PublishedRelation;
 use super::snapshot::PostgresSnapshot;
+use futures::future::join3;
 use std::collections::HashMap;
 use tokio_postgres::types::Type;
 use untorn_api::direct_copy::{RawCopy, RawFormat, RawReader};
@@ -47,7 +48,7 @@ const BLOCKS: &str = "
 /// Returns the tables' sizes by name, in an open transaction. Measuring a table waits for its lock,
 /// so the planner's estimates are used if one is locked.
 pub(super) async fn sizes(
-    sql: &mut Sql,
+    sql: &Sql,
     tables: &[PublishedRelation],
 ) -> Result<HashMap<String, u64>, Failure> {
     let ids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
@@ -65,12 +66,16 @@ pub(super) async fn sizes(
 
     // Rolling back to the savepoint restores the timeout, and keeps the transaction usable if the
     // query fails.
-    sql.text("SAVEPOINT sizes; SET LOCAL lock_timeout = '100ms'").await?;
-    let measured = sql.query(&query("pg_catalog.pg_table_size(part)"), &[&ids]).await;
-    sql.text("ROLLBACK TO sizes; RELEASE sizes").await?;
+    let (begun, measured, ended) = join3(
+        sql.shared_text("SAVEPOINT sizes; SET LOCAL lock_timeout = '100ms'"),
+        sql.query_typed(&query("pg_catalog.pg_table_size(part)"), &[(&ids, Type::OID_ARRAY)]),
+        sql.shared_text("ROLLBACK TO sizes; RELEASE sizes"),
+    )
+    .await;
+    begun.and(ended)?;
     let rows = match measured {
         Ok(rows) => rows,
-        Err(_) => sql.query(&query("relpages * 8192::int8"), &[&ids]).await?,
+        Err(_) => sql.query_cached(&query("relpages * 8192::int8"), &[&ids]).await?,
     };
     let sizes =
         rows.iter().map(|row| u64::try_from(row.get::<_, i64>("bytes")).unwrap_or_default());

@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::{try_join_all, try_join3};
 use std::collections::BTreeMap;
+use tokio_postgres::types::Type;
 use untorn_api::limits::COPY_PAGE_BYTES;
 use untorn_api::source::{Catalog, CopyReader, SourceError};
 use untorn_core::record::{Key, Row, TableSchema};
@@ -47,7 +48,8 @@ fn copy_statement(table: &PublishedRelation) -> String {
 async fn unchanged(sql: &Sql, tables: &[&PublishedRelation]) -> Result<Vec<u32>, Failure> {
     let oids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
     let names: Vec<String> = tables.iter().map(|table| table.relation.quoted()).collect();
-    let rows = sql.query_cached(UNCHANGED, &[&oids, &names]).await?;
+    let rows =
+        sql.query_typed(UNCHANGED, &[(&oids, Type::OID_ARRAY), (&names, Type::TEXT_ARRAY)]).await?;
     Ok(rows.iter().map(|row| row.try_get("oid")).collect::<Result<_, _>>()?)
 }
 

@@ -6,7 +6,7 @@
 
 use super::copy::{TableReader, read_error};
 use super::exported::{Exported, SnapshotReader};
-use super::guard::ReadGuard;
+use super::guard::ReadGuards;
 use super::published::{self, PublishedRelation};
 use super::rules::{RenamingCatalog, TableRules};
 use super::writers::Writers;
@@ -14,6 +14,7 @@ use super::{raw_copy, small_tables};
 use crate::limits::RESUMED_COPY_BYTES_MIN;
 use crate::postgres::error::{SourceFailure, fatal, transient};
 use async_trait::async_trait;
+use futures::future::try_join;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -48,8 +49,8 @@ impl PostgresSnapshot {
     /// Exports the snapshot of a session's transaction, for the tables of these OIDs or for all.
     pub async fn new(
         target: Target,
-        mut exporter: Sql,
-        guard: Arc<ReadGuard>,
+        exporter: Sql,
+        guards: &ReadGuards,
         publication: &str,
         rules: Arc<TableRules>,
         position: u64,
@@ -57,20 +58,29 @@ impl PostgresSnapshot {
     ) -> Result<Self, SourceError> {
         let label = target.label();
         let to_error = |failure: Failure| failure.to_source_error(&label);
-        // Without a savepoint to roll back to, the transaction would keep its locks on the catalog
-        // for as long as the copies take.
-        exporter.text("SAVEPOINT described").await.map_err(to_error)?;
-        let mut published =
-            published::list_among(&exporter, publication, oids).await.map_err(to_error)?;
-        published::retain_replicated(&mut published, &rules)
-            .map_err(|clash| fatal(&label, clash.to_string()))?;
-        let sizes = raw_copy::sizes(&mut exporter, &published).await.map_err(to_error)?;
+        let described = async {
+            // Without a savepoint to roll back to, the transaction would keep its locks on the catalog
+            // for as long as the copies take.
+            let savepoint = exporter.shared_text("SAVEPOINT described");
+            let listed = published::list_among(&exporter, publication, oids);
+            let (_, mut published) = try_join(savepoint, listed).await.map_err(to_error)?;
+            published::retain_replicated(&mut published, &rules)
+                .map_err(|clash| fatal(&label, clash.to_string()))?;
+            let sizes = raw_copy::sizes(&exporter, &published).await.map_err(to_error)?;
 
-        // PostgreSQL cannot export a snapshot from a subtransaction, so the savepoint is released.
-        let export =
-            "ROLLBACK TO described; RELEASE described; SELECT pg_catalog.pg_export_snapshot()";
-        let name = exporter.text(export).await.map_err(to_error)?.unwrap_or_default();
-        let visible_xids = current_snapshot(&mut exporter).await.map_err(to_error)?;
+            // PostgreSQL cannot export a snapshot from a subtransaction, so the savepoint is released.
+            let export =
+                "ROLLBACK TO described; RELEASE described; SELECT pg_catalog.pg_export_snapshot()";
+            let (name, visible_xids) =
+                try_join(exporter.shared_text(export), current_snapshot(&exporter))
+                    .await
+                    .map_err(to_error)?;
+            Ok((published, sizes, name.unwrap_or_default(), visible_xids))
+        };
+
+        // The guard comes first, so that it names the session before the savepoint.
+        let (guard, (published, sizes, name, visible_xids)) =
+            try_join(guards.start(&target, &exporter, "copy"), Box::pin(described)).await?;
 
         let tables = published.iter().map(|table| SnapshotTable {
             published: table.to_published_table(),
@@ -222,8 +232,9 @@ impl PostgresSnapshot {
 }
 
 /// Returns the transactions that are visible to a session.
-pub async fn current_snapshot(sql: &mut Sql) -> Result<XidSnapshot, Failure> {
-    let snapshot = sql.text("SELECT pg_catalog.pg_current_snapshot()").await?.unwrap_or_default();
+pub async fn current_snapshot(sql: &Sql) -> Result<XidSnapshot, Failure> {
+    let snapshot =
+        sql.shared_text("SELECT pg_catalog.pg_current_snapshot()").await?.unwrap_or_default();
     let invalid =
         || Failure::connection(format!("the server returned an invalid snapshot: {snapshot:?}"));
     XidSnapshot::parse(&snapshot).ok_or_else(invalid)

@@ -7,7 +7,7 @@
 use crate::engine::parts::keyspace::check_keys;
 use crate::engine::parts::runs::{Run, RunBuilder};
 use crate::engine::state::TabletState;
-use crate::format::{ProvisionalRecord, Watermark, encode, encoded_rows, stored_writes};
+use crate::format::{ProvisionalRecord, Watermark, encode, stored_writes};
 use crate::keys;
 use crate::store::{Space, Store, StoreBatch};
 use std::ops::Range;
@@ -132,8 +132,7 @@ impl<S: Store> TabletState<S> {
             }
 
             if !writes.is_empty() {
-                let rows = encoded_rows(&mut writes)?;
-                let stored = stored_writes(&writes, &rows);
+                let stored = stored_writes(&writes);
                 branch.count(&stored);
                 let record = match branch.xid {
                     0 => ProvisionalRecord::Writes(stored),
@@ -200,7 +199,7 @@ impl<S: Store> TabletState<S> {
             }
             for write in &part.writes {
                 let version = match &write.op {
-                    WriteOp::Put { row, .. } | WriteOp::Remove(row) => Some(row.schema_version),
+                    WriteOp::Put { row, .. } | WriteOp::Remove(row) => Some(row.schema_version()),
                     WriteOp::Delete | WriteOp::Truncate => None,
                 };
                 // Without the schema, the tablet's WAL could not describe the rows.

@@ -7,9 +7,7 @@
 
 use super::branch::{ProvisionalTotals, StoredBranch};
 use super::keyspace::{damaged, key_hash, scan};
-use crate::format::{
-    Chunk, ProvisionalRecord, StoredWrite, decode, encode, encoded_rows, stored_writes,
-};
+use crate::format::{Chunk, ProvisionalRecord, StoredWrite, decode, encode, stored_writes};
 use crate::keys::{self, KeyKind, KeyReader};
 use crate::limits::STAGED_KEYS_MAX;
 use crate::store::{Space, Store, StoreBatch};
@@ -309,19 +307,17 @@ impl StagedChunks {
 
     /// Stores a chunk, and discards what the stream's other connections left unadopted. Call
     /// [`Self::check_next`] first.
-    pub(crate) fn stage<S: Store>(&mut self, store: &S, mut chunk: ChunkBatch) -> Result {
+    pub(crate) fn stage<S: Store>(&mut self, store: &S, chunk: ChunkBatch) -> Result {
         let ChunkBatch { stream, connection, xid, number, sub_xid, .. } = chunk;
         let mut batch = StoreBatch::default();
         self.keep_only(stream, Some(connection), &mut batch);
-        let rows = encoded_rows(&mut chunk.writes)?;
-        let stored = Chunk { sub_xid, writes: stored_writes(&chunk.writes, &rows) };
+        let stored = Chunk { sub_xid, writes: stored_writes(&chunk.writes) };
         let value = encode(&stored)?;
         let summary = ChunkSummary::new(number, &stored, value.len());
         batch.put(Space::Undecided, keys::chunk(stream, connection, xid, number), value);
         let staged = self.push((stream, connection, xid), summary);
         staged.keys.record(number, &stored.writes);
         // A value may be very large, so free its inputs before writing it.
-        drop(rows);
         drop(chunk.writes);
         Ok(store.write(batch)?)
     }

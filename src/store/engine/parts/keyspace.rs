@@ -68,7 +68,7 @@ pub(crate) fn check_keys<'a>(writes: impl IntoIterator<Item = (&'a Key, &'a Writ
         }
 
         // A `Remove` without cells is an ordinary delete that names its schema version.
-        if matches!(op, WriteOp::Remove(row) if !row.cells.is_empty()) && !Key::is_content(&key.0) {
+        if matches!(op, WriteOp::Remove(row) if row.has_cells()) && !Key::is_content(&key.0) {
             let message = format!(
                 "cannot remove a row by content under {key:?}: expected a content key, found \
                  a row key"

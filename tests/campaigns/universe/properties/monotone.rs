@@ -3,7 +3,7 @@
 
 use crate::universe::world::World;
 use std::collections::{BTreeMap, BTreeSet};
-use untorn_core::coordinator::{Entry, Item, ReadPoint};
+use untorn_core::coordinator::{Entry, Fact, Item, ReadPoint};
 use untorn_core::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId, TransactionId};
 
 /// The notable state that is reached when a stream leaves.
@@ -120,6 +120,10 @@ impl LogWatch {
                     }
                 }
                 Item::Report(report) => {
+                    let is_shared = |fact: &Fact| matches!(fact, Fact::Span { commits, .. } if commits.len() > 1);
+                    if report.facts.iter().any(is_shared) {
+                        world.reached("several transactions form a span");
+                    }
                     if let Some((_, checkpoint, _)) = self.streams.get_mut(&report.stream) {
                         check_increases(
                             "a checkpoint",

@@ -90,7 +90,8 @@ impl Holds {
 
 impl State {
     /// Whether readers are held now.
-    pub(crate) fn is_held(&self) -> bool {
+    #[must_use]
+    pub fn is_held(&self) -> bool {
         self.parts.holds.current().is_some()
     }
 

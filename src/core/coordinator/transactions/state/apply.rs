@@ -242,6 +242,9 @@ impl CommitState {
             return false;
         };
         found.decision = Some(Decision { outcome, position });
+        if let Some(span) = &mut found.span {
+            span.decided_after = self.last_time;
+        }
         let time = found.commit.as_ref().map(|c| c.time);
         let in_first_cut = found.in_first_cut;
         let branches: SmallVec<[BranchId; 4]> = found.branches.iter().map(Branch::id).collect();

@@ -69,6 +69,9 @@ impl CommitState {
             Fact::Aborted { transaction, branch: Some(opened), at } => {
                 self.apply_rolled_back(stream, transaction, *opened, *at);
             }
+            Fact::Span { first, tablets, commits } => {
+                self.apply_span(report, first, tablets, commits)
+            }
             Fact::SafeTime { time } => {
                 if let Some(record) = self.stream_mut(stream) {
                     record.safe_time = record.safe_time.max(*time);

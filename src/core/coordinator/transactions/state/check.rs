@@ -14,7 +14,7 @@ use crate::coordinator::log::{
     ApplyingFact, CommitOrder, Fact, InvolvedStream, Involvement, Outcome, Report,
 };
 use crate::planted::{Bug, planted};
-use crate::record::{HybridTime, OpId, SourceTabletId, SourceTransactionId};
+use crate::record::{HybridTime, OpId, OrdinaryCommit, SourceTabletId, SourceTransactionId};
 use rustc_hash::FxHashMap;
 
 /// A Commit record's time, and the streams that it lists.
@@ -33,6 +33,8 @@ struct ReportSoFar<'r> {
     /// The time and the listed streams of each Commit record.
     commits: FxHashMap<&'r SourceTransactionId, (HybridTime, Option<Vec<InvolvedStream>>)>,
     aborted: Vec<&'r SourceTransactionId>,
+    /// The position of the last commit in a span.
+    span_end: OpId,
     /// The newest SafeTime record.
     safe_time: HybridTime,
 }
@@ -185,6 +187,7 @@ impl CommitState {
                 so_far.safe_time = so_far.safe_time.max(*time);
                 Ok(())
             }
+            Fact::Span { first, commits, .. } => self.check_span(report, first, commits, so_far),
             Fact::Split { children, .. } => self.check_split(stream, children),
             Fact::Created { .. }
             | Fact::Pending { .. }
@@ -192,6 +195,31 @@ impl CommitState {
             | Fact::NotRunning { .. }
             | Fact::LastCommit(_) => Ok(()),
         }
+    }
+
+    /// Checks that a span's commits are in order and within its report, and that it gets a record
+    /// of its own. A use of its ID that has not committed would adopt its branch instead.
+    fn check_span(
+        &self,
+        report: &Report,
+        first: &SourceTransactionId,
+        commits: &[OrdinaryCommit],
+        so_far: &mut ReportSoFar<'_>,
+    ) -> Result<(), Contradiction> {
+        let after = report.follows.max(so_far.span_end);
+        let positions = [after].into_iter().chain(commits.iter().map(OrdinaryCommit::position));
+        so_far.span_end = commits.last().map_or(OpId::MAX, OrdinaryCommit::position);
+        if self.commit_order == CommitOrder::Ordered
+            && positions.is_sorted_by(|one, next| one.term < next.term)
+            && so_far.span_end <= report.upto
+            && self.known(first).is_none_or(|known| known.commit.is_some())
+        {
+            return Ok(());
+        }
+        Err(Contradiction::InvalidSpan {
+            stream: self.stream_name(report.stream).to_owned(),
+            transaction: first.clone(),
+        })
     }
 
     /// Checks a branch's new writes and, if it has arrived, its Applying record.

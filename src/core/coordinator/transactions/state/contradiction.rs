@@ -114,6 +114,8 @@ pub(super) enum Contradiction {
          successor streams"
     )]
     InvalidSplit { stream: String, children: String },
+    #[error("stream {stream} reports the transactions from {transaction} on out of order")]
+    InvalidSpan { stream: String, transaction: SourceTransactionId },
 
     #[error(
         "the Commit record of transaction {transaction} says that stream {stream} carries \

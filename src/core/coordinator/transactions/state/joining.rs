@@ -95,8 +95,8 @@ impl CommitState {
         // The branches of a doomed transaction will be discarded anyway, so they need not be
         // retained.
         let undecided = self.transactions.iter().filter(|t| t.decision.is_none() && !t.doomed);
-        let known = undecided.flat_map(|t| &t.branches).filter(|branch| branch.stream == stream);
-        let mut retained: Vec<_> = known.map(Branch::id).collect();
+        let known = undecided.flat_map(|t| t.branches.iter().flat_map(|b| t.stored_branches(b)));
+        let mut retained: Vec<_> = known.filter(|branch| branch.stream == stream).collect();
         retained.sort_unstable();
         self.work.push(self.position, WorkItem::Left { stream, retained });
     }

@@ -5,6 +5,7 @@
 //! | applying log items to the state | `apply`, `apply_facts` |
 //! | validating reports | `check`, `contradiction`, `refused` |
 //! | transactions and their branches | `transaction`, `transactions` |
+//! | ordinary transactions that are decided together | `span` |
 //! | IDs that a source uses again | `uses`, `later_uses` |
 //! | what a transaction still lacks | `gate`, `counts` |
 //! | which streams are involved in it | `discovery`, `fence` |
@@ -42,6 +43,7 @@ mod markers;
 mod names;
 mod recent_ids;
 mod refused;
+mod span;
 mod stream;
 mod transaction;
 mod transactions;
@@ -68,6 +70,7 @@ pub use marked::{Marked, MarkedPart, MarkerError};
 pub(crate) use markers::Markers;
 pub use names::OpenBranchName;
 pub use refused::{ForeignSlot, Refused};
+pub use span::Span;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub(crate) use stream::Undecided;
 pub use stream::{CutEvent, StreamRecord};

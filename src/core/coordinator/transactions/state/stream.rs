@@ -126,8 +126,10 @@ impl CommitState {
         }
 
         let committed = |id: &TransactionId| {
-            let branches = self.transactions.get(*id).map_or(&[][..], |t| &t.branches);
-            branches.iter().any(|b| b.stream == stream && b.ended && b.last_position <= position)
+            self.transactions.get(*id).is_some_and(|found| {
+                let mut ended = found.branches.iter().filter(|b| b.stream == stream && b.ended);
+                ended.any(|branch| found.first_commit(branch) <= position)
+            })
         };
         let found = self.undecided.iter().map(|(_, id)| *id).find(committed);
         found.map_or(Undecided::None, Undecided::Transaction)

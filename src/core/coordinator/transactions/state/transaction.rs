@@ -4,6 +4,7 @@
 //! *Applying record*, which says that the stream has carried all its writes. The writes themselves
 //! are at the replica tablets; this record has only counts and positions.
 
+use super::Span;
 use crate::coordinator::log::{ApplyingFact, InvolvedStream, Outcome};
 use crate::record::{
     BranchId, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
@@ -129,6 +130,10 @@ pub struct Transaction {
     /// Whether it was already committed at the source when the start fence was passed. Nothing is
     /// visible until it is decided.
     pub in_first_cut: bool,
+    /// Set if the record also stands for the transactions that follow it. Snapshots store this
+    /// separately, because the record's format is older.
+    #[serde(skip)]
+    pub span: Option<Box<Span>>,
 }
 
 /// What a stream has carried of a transaction.
@@ -168,6 +173,7 @@ impl Transaction {
             applied: false,
             doomed: false,
             in_first_cut: false,
+            span: None,
         }
     }
 

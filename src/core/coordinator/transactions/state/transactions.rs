@@ -4,7 +4,7 @@
 //! A backlog can have a million transactions. So the records are stored once, in the numbered
 //! *slots* of an arena, and the two hash tables contain only slot numbers instead of keys.
 
-use super::Transaction;
+use super::{Span, Transaction};
 use crate::record::{HybridTime, SourceTransactionId, TransactionId};
 use hashbrown::HashTable;
 use rustc_hash::FxHasher;
@@ -29,6 +29,8 @@ pub struct Transactions {
     by_source: HashTable<u32>,
     /// The last ID that was assigned.
     next: u64,
+    /// The number of transactions in spans that have no record of their own.
+    followers: usize,
 }
 
 fn hash(value: &impl Hash) -> u64 {
@@ -53,9 +55,10 @@ fn source_hash(chunks: &[Vec<Option<Transaction>>], at: u32) -> u64 {
 }
 
 impl Transactions {
+    /// Returns the number of source transactions.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.by_id.len()
+        self.by_id.len() + self.followers
     }
 
     #[must_use]
@@ -105,6 +108,20 @@ impl Transactions {
         id
     }
 
+    /// Makes a record stand for a span, whose other transactions take the IDs after its own. No
+    /// other record may have those IDs.
+    pub(crate) fn set_span(&mut self, id: TransactionId, span: Span) {
+        let Some(record) = self.get_mut(id) else { return };
+        record.span = Some(Box::new(span));
+        let followers = record.count().saturating_sub(1);
+        self.followers += followers;
+        self.next = self.next.max(id.0.saturating_add(followers as u64));
+    }
+
+    pub(crate) fn spans(&self) -> impl Iterator<Item = (TransactionId, &Span)> {
+        self.iter().filter_map(|record| Some((record.id, record.span.as_deref()?)))
+    }
+
     /// Returns the number of an empty slot, and grows the arena if there is none.
     fn take_empty_slot(&mut self) -> u32 {
         if let Some(at) = self.free.pop() {
@@ -144,7 +161,9 @@ impl Transactions {
             entry.remove();
         }
         self.free.push(at);
-        self.chunks[at as usize / CHUNK][at as usize % CHUNK].take()
+        let record = self.chunks[at as usize / CHUNK][at as usize % CHUNK].take()?;
+        self.followers -= record.count().saturating_sub(1);
+        Some(record)
     }
 
     /// Returns every record, in unspecified order. Callers must sort if the order can affect an

@@ -155,16 +155,36 @@ impl CommitState {
         }
     }
 
-    /// Returns a tablet's share of a work item, or `None` if it has none or has durably applied it.
+    /// Passes a tablet's share of a work item to `deliver`, unless it has durably applied it. A
+    /// span yields a decision for each of its transactions.
     pub(crate) fn work_for(
         &self,
         position: LogPosition,
         work_item: &WorkItem,
         tablet: ReplicaTabletId,
-    ) -> Option<Work> {
+        mut deliver: impl FnMut(Work),
+    ) {
         if self.work.applied(tablet).is_some_and(|applied| applied >= position) {
-            return None;
+            return;
         }
+        let Some(work) = self.share_of(work_item, tablet) else { return };
+        let span = work_item.transaction().and_then(|id| self.transactions.get(id)?.span.as_ref());
+        match (work, span) {
+            (Work::Commit { transaction, time, branches, tablets }, Some(span)) => {
+                for ((id, time), branch) in (transaction.0..).zip(span.times(time)).zip(branches) {
+                    deliver(Work::Commit {
+                        transaction: TransactionId(id),
+                        time,
+                        branches: vec![branch],
+                        tablets: tablets.clone(),
+                    });
+                }
+            }
+            (work, _) => deliver(work),
+        }
+    }
+
+    fn share_of(&self, work_item: &WorkItem, tablet: ReplicaTabletId) -> Option<Work> {
         match work_item {
             WorkItem::Discarded { branch, tablets } => {
                 tablets.contains(&tablet).then(|| Work::Discard { branches: vec![*branch] })
@@ -197,8 +217,11 @@ impl CommitState {
         let transaction = self.transactions.get(work_item.transaction()?)?;
         let here =
             |b: &&Branch| b.tablets.contains(&tablet) && late.is_none_or(|late| b.id() == late);
-        let mut branches: Vec<BranchId> =
-            self.branches_of(work_item).filter(here).map(Branch::id).collect();
+        let mut branches: Vec<BranchId> = self
+            .branches_of(work_item)
+            .filter(here)
+            .flat_map(|b| transaction.stored_branches(b))
+            .collect();
         if branches.is_empty() {
             return None;
         }

@@ -77,14 +77,17 @@ impl Harness {
 
     fn send(&mut self, messages: impl IntoIterator<Item = Message>) -> &mut Self {
         for message in messages {
-            self.assembler.message(Change::default(), HybridTime::MIN, message).unwrap();
+            self.assembler.message(Change::default(), HybridTime::MIN, &message).unwrap();
         }
         self
     }
 
     /// Sends a message that must be rejected, and returns the error's text.
     fn fails(&mut self, message: Message) -> String {
-        self.assembler.message(Change::default(), HybridTime::MIN, message).unwrap_err().to_string()
+        self.assembler
+            .message(Change::default(), HybridTime::MIN, &message)
+            .unwrap_err()
+            .to_string()
     }
 
     /// Drains the emitted events in the notation above, and checks that their positions increase.
@@ -129,7 +132,9 @@ impl Harness {
             }
 
             let is_schema = |record: &Record| matches!(record, Record::Schema(_));
-            for (at, record) in batch.records.into_iter().filter(|(_, record)| !is_schema(record)) {
+            for (at, record) in
+                single_records(batch.records).filter(|(_, record)| !is_schema(record))
+            {
                 assert!(at > last && at <= batch.upto, "{at} follows {last}");
                 last = at;
                 output.push(format!("{at} {}", describe(&record)));
@@ -145,14 +150,21 @@ impl Harness {
     }
 }
 
+fn single_records(records: Vec<(OpId, Record)>) -> impl Iterator<Item = (OpId, Record)> {
+    records.into_iter().flat_map(|(at, record)| match record {
+        Record::Ordinary(ordinary) => ordinary.into_records(SourceTabletId(3)),
+        record => vec![(at, record)],
+    })
+}
+
 fn describe(record: &Record) -> String {
     match record {
         Record::Write { transaction, write } => {
             let op = match &write.op {
-                WriteOp::Put { row, .. } => format!("put v{}", row.schema_version),
+                WriteOp::Put { row, .. } => format!("put v{}", row.schema_version()),
                 WriteOp::Delete => "delete".into(),
                 WriteOp::Truncate => "truncate".into(),
-                WriteOp::Remove(row) => format!("remove v{}", row.schema_version),
+                WriteOp::Remove(row) => format!("remove v{}", row.schema_version()),
             };
             format!("{transaction} {op} {:?}{:?}", write.table, write.key)
         }
@@ -715,7 +727,7 @@ fn a_row_without_a_key_has_the_same_one_whenever_it_is_sent() {
             TransactionAssembler::new("a", GidPattern::default(), connection, &Resume::default());
         assembler.relation(EVENTS, layout(EVENTS, 1));
         let mut send = |wal_at, message| {
-            assembler.message(Change { wal_at, sub_xid: 7 }, HybridTime::MIN, message).unwrap();
+            assembler.message(Change { wal_at, sub_xid: 7 }, HybridTime::MIN, &message).unwrap();
         };
         let row = || Message::Insert { relation_id: EVENTS, tuple: tuple("same") };
 
@@ -743,7 +755,7 @@ fn a_row_without_a_key_has_the_same_one_whenever_it_is_sent() {
                     let write = |(_, record)| {
                         if let Record::Write { write, .. } = record { Some(write) } else { None }
                     };
-                    batch.records.into_iter().filter_map(write).collect()
+                    single_records(batch.records).filter_map(write).collect()
                 }
             };
             keys.extend(writes.into_iter().map(|write| write.key));

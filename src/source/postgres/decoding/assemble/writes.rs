@@ -20,11 +20,11 @@ impl TransactionAssembler {
         &mut self,
         change: Change,
         relation: u32,
-        tuple: TupleData,
+        tuple: &TupleData,
     ) -> Result<(), ProtocolError> {
         let Some(layout) = self.layout(relation)? else { return Ok(()) };
         let origin = self.transaction(&layout)?.next_origin(change.wal_at);
-        match layout.insert(tuple, &self.name, origin) {
+        match layout.insert(tuple, &self.name, origin, &mut self.encoder) {
             Ok(inserted) => self.write(change.sub_xid, &layout, inserted, None),
             Err(cause) => self.leave_out(change.sub_xid, &layout, cause),
         }
@@ -34,14 +34,14 @@ impl TransactionAssembler {
         &mut self,
         change: Change,
         relation: u32,
-        old_tuple: Option<TupleData>,
-        new_tuple: TupleData,
+        old_tuple: Option<&TupleData>,
+        new_tuple: &TupleData,
     ) -> Result<(), ProtocolError> {
         let Some(layout) = self.layout(relation)? else { return Ok(()) };
         // Unlike inserts, updates never share a WAL record.
         let origin = RowOrigin { wal_at: change.wal_at, ordinal: 0 };
         let UpdateWrites { old, new } =
-            match layout.update(old_tuple, new_tuple, &self.name, origin) {
+            match layout.update(old_tuple, new_tuple, &self.name, origin, &mut self.encoder) {
                 Ok(updated) => updated,
                 Err(cause) => return self.leave_out(change.sub_xid, &layout, cause),
             };
@@ -62,10 +62,10 @@ impl TransactionAssembler {
         &mut self,
         change: Change,
         relation: u32,
-        old_tuple: TupleData,
+        old_tuple: &TupleData,
     ) -> Result<(), ProtocolError> {
         let Some(layout) = self.layout(relation)? else { return Ok(()) };
-        match layout.delete(old_tuple, &self.name) {
+        match layout.delete(old_tuple, &self.name, &mut self.encoder) {
             Ok(deleted) => self.write(change.sub_xid, &layout, deleted, None),
             Err(cause) => self.leave_out(change.sub_xid, &layout, cause),
         }

@@ -1,12 +1,21 @@
-//! When a server last responded to a source's queries.
+//! The session in which a process queries a server's catalog.
 //!
-//! A process can have two `PostgresSource`s for one server. While the server answers the applier's
-//! source, the other source can answer pings without a connection of its own.
+//! Most of a catalog query's time in a new session is spent on loading caches and on planning. So
+//! the election's pings, the opening of the stream and all polling share one session.
 
+use super::stream_session::CachedSession;
 use crate::limits::RESPONSE_VALID_FOR;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::time::Instant;
+
+/// What the `PostgresSource`s of one server share.
+#[derive(Clone, Default)]
+pub struct CatalogSession {
+    pub(crate) sql: CachedSession,
+    /// When the server last answered the applier's source.
+    pub(crate) applier_response: LastResponse,
+}
 
 /// The time of a server's last response. Clones share it, so that one source can rely on the
 /// queries of another.
