@@ -36,8 +36,9 @@ pub struct RawCopy {
 /// The source's end of a direct copy, for one range of a table.
 #[async_trait]
 pub trait RawReader: Send {
-    /// Returns complete rows without the format's header and trailer, or `None` after the last.
-    async fn next_raw(&mut self) -> Result<Option<Bytes>, SourceError>;
+    /// Returns about this many bytes of complete rows, without the format's header and trailer.
+    /// Returns `None` after the last row.
+    async fn next_raw(&mut self, bytes: usize) -> Result<Option<Bytes>, SourceError>;
 }
 
 /// The tables whose copies were lost, each with the position at which they were to become visible.

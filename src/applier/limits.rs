@@ -101,6 +101,13 @@ pub const ANNOUNCE_AGAIN_MS: u64 = 5_000;
 /// Copy pages that are read ahead while a tablet writes a table file. A row as large as all of them
 /// together is stored before the next one is read.
 pub const COPY_PAGES_AHEAD: usize = 16;
+/// The largest page of a direct copy. Each is a COPY statement, which costs the replica's server
+/// about two milliseconds before its first row.
+pub const DIRECT_PAGE_BYTES_MAX: usize = 4 << 20;
+/// A page of a direct copy that takes longer is followed by a smaller one.
+pub const DIRECT_PAGE_TIME: Duration = Duration::from_millis(200);
+/// The memory that all streams' direct copies share for larger pages.
+pub const DIRECT_PAGES_BYTES: usize = 24 << 20;
 
 /// Interval between polls of a source's publication, which bounds how late an idle table is
 /// noticed. A table whose rows change is noticed at the first change.
@@ -250,6 +257,8 @@ pub const PACE_SUSPENDED_FOR: Duration = Duration::from_millis(250);
 /// A stream that brings more than this in a cycle is read all the time, because its socket's buffer
 /// would limit its throughput.
 pub const CYCLE_BUFFERED_BYTES: usize = 64 << 10;
+/// How long a stream that has lost its server may take to store what it has received.
+pub const LOST_STREAM_DRAIN: Duration = Duration::from_secs(1);
 /// The longest that a restart's backlog delays the first poll of the sources' catalogs.
-pub const FIRST_ROWS_WAIT: Duration = Duration::from_secs(4);
+pub const FIRST_ROWS_WAIT: Duration = Duration::from_secs(8);
 pub const FIRST_ROWS_POLL: Duration = Duration::from_millis(20);

@@ -5,9 +5,13 @@
 
 use super::snapshot_copy::SnapshotCopy;
 use crate::exit::SessionError;
-use crate::limits::COPY_RANGE_BYTES_MIN;
+use crate::limits::{
+    COPY_RANGE_BYTES_MIN, DIRECT_PAGE_BYTES_MAX, DIRECT_PAGE_TIME, DIRECT_PAGES_BYTES,
+};
 use futures::future::try_join_all;
+use tokio::time::Instant;
 use untorn_api::direct_copy::{RawCopy, RawReader, RawWriter};
+use untorn_api::limits::COPY_PAGE_BYTES;
 
 impl SnapshotCopy<'_> {
     /// Copies a table without decoding or staging it. Returns the number of rows, or `None` if the
@@ -46,11 +50,20 @@ impl SnapshotCopy<'_> {
         mut range: Box<dyn RawReader>,
         writer: &dyn RawWriter,
     ) -> Result<u64, SessionError> {
+        let pages_at_once = 2 * self.parallel * self.opened.streams.len().max(1);
+        let bytes_max =
+            (DIRECT_PAGES_BYTES / pages_at_once).clamp(COPY_PAGE_BYTES, DIRECT_PAGE_BYTES_MAX);
+        let mut bytes = COPY_PAGE_BYTES;
         let mut total = 0;
-        let mut next = range.next_raw().await?;
+        let mut next = range.next_raw(bytes).await?;
         while let Some(page) = next {
+            let began_at = Instant::now();
             self.throttle(page.len()).await;
-            let (written, read) = tokio::join!(writer.write(page), range.next_raw());
+            let (written, read) = tokio::join!(writer.write(page), range.next_raw(bytes));
+            // Pages grow while they are quick. A slow copy keeps small ones, so that it stays smooth.
+            let is_quick = began_at.elapsed() < DIRECT_PAGE_TIME;
+            bytes = if is_quick { bytes + bytes / 2 } else { bytes / 2 }
+                .clamp(COPY_PAGE_BYTES, bytes_max);
             let rows = written.map_err(|error| self.tablet_error(&self.tablets[0], &error))?;
             self.add_rows(table, rows);
             total += rows;

@@ -46,7 +46,7 @@ pub(super) struct SnapshotCopy<'a> {
     only_keys: Vec<String>,
     /// The hybrid time at which the rows are stored. It also identifies this attempt to the leader.
     base: HybridTime,
-    opened: Arc<StreamOpened>,
+    pub(super) opened: Arc<StreamOpened>,
     pub(super) tablets: Vec<Tablet>,
     /// The maximum number of connections to the source.
     pub(super) parallel: usize,

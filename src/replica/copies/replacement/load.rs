@@ -252,11 +252,15 @@ async fn create(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), 
     let options = sql.shared_text(&options).await?.unwrap_or_default();
     let rows = replacement.rows();
 
-    // Row security keeps out the members of `pg_read_all_data`.
+    let tag = replacement.tag_function();
+    // The function is declared immutable so that each COPY evaluates it once, and not for every
+    // row. No cached plan uses it. Row security keeps out the members of `pg_read_all_data`.
     let create = format!(
-        "CREATE TABLE {rows} (
+        "CREATE OR REPLACE FUNCTION {tag} RETURNS int IMMUTABLE
+         RETURN nullif(current_setting('untorn.copy', true), '')::int;
+         CREATE TABLE {rows} (
              LIKE {table} INCLUDING GENERATED INCLUDING STORAGE INCLUDING COMPRESSION,
-             {TAG} int DEFAULT nullif(current_setting('untorn.copy', true), '')::int
+             {TAG} int DEFAULT {tag}
          ) USING heap WITH (autovacuum_enabled = off{options});
          ALTER TABLE {rows} ENABLE ROW LEVEL SECURITY;
          CREATE TABLE {} ({TAG} int) WITH (autovacuum_enabled = off)",

@@ -86,9 +86,15 @@ impl Replacement {
         format!("untorn.{}", self.name("outdated"))
     }
 
+    /// The call that is the default of the tag column.
+    fn tag_function(self) -> String {
+        format!("untorn.{}()", self.name("tag"))
+    }
+
     fn drop_sql(self) -> String {
         format!(
-            "DROP TABLE IF EXISTS {}, {}, {}, {}",
+            "DROP FUNCTION IF EXISTS {} CASCADE; DROP TABLE IF EXISTS {}, {}, {}, {}",
+            self.tag_function(),
             self.pages(),
             self.closed(),
             self.rows(),

@@ -338,7 +338,10 @@ async fn build_indexes(
     let mut builds = Vec::new();
     for (index, one) in prepared.iter().enumerate() {
         for statement in &one.create_indexes {
-            builds.push(async move { (index, pool.run(statement).await) }.boxed());
+            // The builds already run side by side. Workers are worth their cost only for large tables.
+            let statement =
+                format!("SET LOCAL min_parallel_table_scan_size = '256MB'; {statement}");
+            builds.push(async move { (index, pool.run(&statement).await) }.boxed());
         }
     }
 
@@ -416,9 +419,11 @@ async fn swap_in(
         let statements = format!(
             "LOCK ONLY {table}; DROP TABLE {}, {};
              ALTER TABLE {rows} DROP {TAG} CASCADE, DISABLE ROW LEVEL SECURITY,
-                 RESET (autovacuum_enabled)",
+                 RESET (autovacuum_enabled);
+             DROP FUNCTION IF EXISTS {}",
             replacement.closed(),
-            replacement.outdated()
+            replacement.outdated(),
+            replacement.tag_function()
         );
         sql.text(&statements).await?;
 

@@ -275,7 +275,7 @@ impl TableReader {
     }
 
     /// Returns complete rows without the format's header and trailer, or `None` after the last.
-    pub(super) async fn next_page(&mut self) -> Result<Option<Bytes>, SourceError> {
+    pub(super) async fn next_page(&mut self, bytes: usize) -> Result<Option<Bytes>, SourceError> {
         if self.rows.is_none() {
             return Ok(None);
         }
@@ -284,8 +284,8 @@ impl TableReader {
         Box::pin(self.resume_if_yielded()).await?;
 
         // The extra capacity is for the row that crosses the limit.
-        let mut page = Vec::with_capacity(COPY_PAGE_BYTES + COPY_PAGE_BYTES / 8);
-        while page.len() < COPY_PAGE_BYTES
+        let mut page = Vec::with_capacity(bytes + COPY_PAGE_BYTES / 8);
+        while page.len() < bytes
             && let Some(rows) = &mut self.rows
         {
             // The server sends one message per row.
@@ -476,7 +476,7 @@ impl CopyReader for TableReader {
     }
 
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {
-        let Some(text) = self.next_page().await? else { return Ok(None) };
+        let Some(text) = self.next_page(COPY_PAGE_BYTES).await? else { return Ok(None) };
         let bytes = text.len();
         let page = self.decoder.decode(&self.target, text)?;
         Ok((!page.is_empty()).then_some((page, bytes)))

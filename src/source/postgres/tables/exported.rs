@@ -112,9 +112,9 @@ impl CopyReader for SnapshotReader {
 
 #[async_trait]
 impl RawReader for SnapshotReader {
-    async fn next_raw(&mut self) -> Result<Option<Bytes>, SourceError> {
+    async fn next_raw(&mut self, bytes: usize) -> Result<Option<Bytes>, SourceError> {
         let Some(reader) = &mut self.reader else { return Ok(None) };
-        let page = reader.next_page().await?;
+        let page = reader.next_page(bytes).await?;
         if page.is_none() {
             self.finish().await;
         }
