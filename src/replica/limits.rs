@@ -174,6 +174,8 @@ pub const READERS_WAIT_MAX: Duration = Duration::from_secs(600);
 /// memory.
 pub const APPLY_SESSIONS: usize = 4;
 pub const APPLY_SESSIONS_MAX: usize = 8;
+/// Planning a table's statements in three more sessions costs as much as a quarter of these rows.
+pub const ASSISTED_ROWS_PER_TABLE: u64 = 2_048;
 
 /// Maximum attempts to overlap the groups of one batch. The first attempt may end merely because a
 /// table was not cached yet. Further attempts after the second would read groups in vain.

@@ -106,7 +106,7 @@ impl GroupWriter {
         if written.is_none() {
             session.watch_triggers().await?;
         }
-        let run = match prefetched.filter(|run| run.version == self.tables.version()) {
+        let mut run = match prefetched.filter(|run| run.version == self.tables.version()) {
             Some(run) => run,
             None => {
                 self.runs.prepare_run(session, work, at, end, KeyWriters::default(), None).await?
@@ -122,15 +122,18 @@ impl GroupWriter {
         if has_only_rows
             && run.next.decision >= end
             && session.count() == 1
-            && session.first().can_pipeline(&run.changes).await?
+            && session.first().needs_no_results(&run.changes).await?
         {
+            let (rows, tables) = (run.changes.row_count(), run.changes.tables.len());
             let (committed, next_run) = tokio::join!(
-                Box::pin(session.first().commit_pipelined(&advance, &run.changes)),
+                Box::pin(session.first().commit_pipelined(&advance, run.changes.tables)),
                 self.runs.prefetch(work, end, next_end)
             );
             if committed? {
-                return Ok(AppliedGroup { rows: run.changes.row_count(), next_run });
+                return Ok(AppliedGroup { rows, tables, next_run });
             }
+            run =
+                self.runs.prepare_run(session, work, at, end, KeyWriters::default(), None).await?;
         }
 
         // The progress row is updated first. If the owner has been replaced, or the group has
@@ -177,6 +180,7 @@ impl GroupWriter {
     ) -> Result<AppliedGroup, ReplicaError> {
         let Group { work, end, next_end, .. } = group;
         let mut rows = 0;
+        let tables = run.changes.tables.len();
         loop {
             let PreparedRun { changes, next, writers, .. } = run;
             rows += changes.row_count();
@@ -190,7 +194,7 @@ impl GroupWriter {
                     self.runs.prefetch(work, end, next_end)
                 );
                 changed?;
-                return Ok(AppliedGroup { rows, next_run });
+                return Ok(AppliedGroup { rows, tables, next_run });
             }
 
             let retry_writers = writers.clone();
@@ -270,6 +274,7 @@ impl GroupWriter {
             let next = batch.next_group(from, end, server.group_size);
             let applied = self.apply_group(server, session, &next, first_run).await?;
             server.group_size.learn(end - from, applied.rows);
+            server.assistants.note_group(applied.rows, applied.tables);
             self.note_group(server, session, &next).await?;
             prefetch = next.group.next_end.map(|end| Prefetch { end, first_run: applied.next_run });
             from = end;
@@ -371,6 +376,8 @@ impl GroupWriter {
 pub(crate) struct AppliedGroup {
     /// The number of changed rows.
     rows: u64,
+    /// The number of tables that its first run has changed.
+    tables: usize,
     /// The next group's first run, prepared while the server executed this group's last run.
     next_run: Option<PreparedRun>,
 }

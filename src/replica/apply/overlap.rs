@@ -68,7 +68,7 @@ async fn write_in_turn(
     successor: oneshot::Sender<()>,
 ) -> Result<bool, Failure> {
     let write = async {
-        session.begin_with(rows.independent).await?;
+        session.begin_with(None, rows.independent).await?;
         if let Some(committed) = predecessor
             && committed.await.is_err()
         {
@@ -125,6 +125,7 @@ impl OverlapWriter {
             && session.count() == 1
             && session.first().may_pipeline()
             && !server.assistants.are_paused()
+            && server.assistants.are_worthwhile()
             && self.large_transactions.find_early(batch.work).is_none()
     }
 

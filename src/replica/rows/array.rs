@@ -106,6 +106,8 @@ impl Array {
     #[must_use]
     pub fn subset(&self, mask: &[bool]) -> Self {
         let mut subset = Self::of(self.element_type.clone());
+        let wanted = mask.iter().filter(|is_wanted| **is_wanted).count();
+        subset.bytes.reserve(self.bytes.len().div_ceil(mask.len().max(1)) * wanted);
         for (value, _) in self.cells().zip(mask).filter(|(_, is_wanted)| **is_wanted) {
             // A value that came from an array cannot be too long.
             let _ = subset.push(value);

@@ -108,7 +108,7 @@ impl WrittenKeys {
             return None;
         }
 
-        let written = rows.subset(&is_written).with_binary();
+        let written = rows.subset(&is_written);
         *rows = rows.without(&is_written);
         Some(written)
     }

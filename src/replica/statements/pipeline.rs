@@ -1,4 +1,4 @@
-//! Commits an ordinary group in one round trip.
+//! Commits an ordinary group in one round trip, or with a COPY in between for many new rows.
 //!
 //! BEGIN, the progress row, the rows and COMMIT are sent together, so nobody looks at a result
 //! before the server commits. Each statement therefore checks its own row count, and raises an
@@ -131,14 +131,8 @@ impl ReplicaSession {
             || table.puts.iter().any(|rows| self.may_be_new(rows))
     }
 
-    /// Whether these changes may be passed to [`Self::commit_pipelined`]. The session usually knows
-    /// that without a query.
-    pub(crate) async fn can_pipeline(&mut self, changes: &Changes) -> Result<bool, Failure> {
-        Ok(!changes.tables.iter().any(|table| self.has_many_new_rows(table))
-            && self.needs_no_results(changes).await?)
-    }
-
-    /// Whether these changes can be written without looking at the result of any statement.
+    /// Whether these changes can be written without looking at the result of any statement. The
+    /// session usually knows that without a query.
     pub(crate) async fn needs_no_results(&mut self, changes: &Changes) -> Result<bool, Failure> {
         if !self.may_pipeline()
             || !changes.row_by_row.is_empty()
@@ -161,7 +155,7 @@ impl ReplicaSession {
             let table = info.schema.table;
             // A pipeline does not maintain untorn's own tables. So the table and its writers must
             // be recorded already, and it must have no shared keys.
-            if !self.relations.contains(&table)
+            if !self.is_relation_noted(info).await?
                 || self.has_shared_keys(table).await.map_err(|error| error.failure)?
             {
                 return Ok(false);
@@ -181,16 +175,24 @@ impl ReplicaSession {
         Ok(true)
     }
 
-    /// Writes and commits a group. Returns `false` if the server has rejected the group, in which
-    /// case nothing has changed.
+    /// Writes and commits a group that [needs no results](Self::needs_no_results). Returns `false`
+    /// if the server has rejected the group, in which case nothing has changed.
     ///
+    /// # Errors
     /// Any other failure. If the connection has failed, the outcome is unknown.
     pub(crate) async fn commit_pipelined(
         &mut self,
         advance: &Advance,
-        changes: &Changes,
+        tables: Vec<TableChanges>,
     ) -> Result<bool, Failure> {
-        match self.send_pipeline(BEGIN, Some(advance), &changes.tables).await {
+        let commit = async {
+            if !tables.iter().any(|table| self.has_many_new_rows(table)) {
+                return self.send_pipeline(BEGIN, Some(advance), &tables, COMMIT).await;
+            }
+            self.begin_with(Some(advance), tables).await?;
+            self.send_pipeline("", None, &[], COMMIT).await
+        };
+        match commit.await {
             Ok(()) => Ok(true),
             Err(failure) if is_refusal(&failure) => self.roll_back().await.map(|()| false),
             Err(failure) => Err(failure),
@@ -200,10 +202,11 @@ impl ReplicaSession {
     /// Begins a transaction with a part of a group that [needs no results](Self::needs_no_results).
     pub(crate) async fn begin_with(
         &mut self,
+        advance: Option<&Advance>,
         mut tables: Vec<TableChanges>,
     ) -> Result<(), Failure> {
         let copied = self.take_rows_to_copy(&mut tables);
-        self.send_pipeline(BEGIN, None, &tables).await?;
+        self.send_pipeline(BEGIN, advance, &tables, "").await?;
 
         for rows in &copied {
             if self.try_copy(rows).await.map_err(|error| error.failure)? {
@@ -254,16 +257,17 @@ impl ReplicaSession {
         advance: &Advance,
         tables: &[TableChanges],
     ) -> Result<(), Failure> {
-        self.send_pipeline("", Some(advance), tables).await
+        self.send_pipeline("", Some(advance), tables, COMMIT).await
     }
 
-    /// Sends `begin` and the statements for these changes together. With an `advance`, it also
-    /// updates the progress row and commits.
+    /// Sends `begin`, the statements for these changes, and `end` together. With an `advance`, it
+    /// first updates the progress row.
     async fn send_pipeline(
         &mut self,
         begin: &str,
         advance: Option<&Advance>,
         tables: &[TableChanges],
+        end: &str,
     ) -> Result<(), Failure> {
         // Updated and inserted rows need different statements. They are split in advance, because
         // the statements borrow them.
@@ -302,7 +306,6 @@ impl ReplicaSession {
             parameters.push(&write.rows);
             statements.push((self.prepared(&write.checked_sql()).await?, parameters));
         }
-        let end = if advance.is_some() { COMMIT } else { "" };
         self.sql.execute_between(begin, &statements, end).await
     }
 }

@@ -57,9 +57,9 @@ impl ColumnValues {
 
     /// Returns the values whose entry in `mask` is true.
     pub(super) fn subset(&self, mask: &[bool]) -> Self {
-        match self.text.get() {
-            Some(text) => Self { text: text.subset(mask).into(), binary: None },
-            None => Self { text: OnceLock::new(), binary: Some(self.parameter().subset(mask)) },
+        Self {
+            text: self.text.get().map_or_else(OnceLock::new, |text| text.subset(mask).into()),
+            binary: self.binary.as_ref().map(|binary| binary.subset(mask)),
         }
     }
 }

@@ -241,17 +241,16 @@ impl ColumnarRows {
             return None;
         }
         let inserted = self.inserted();
-        Some([self.without(&inserted), self.subset(&inserted).with_binary()])
+        Some([self.without(&inserted), self.subset(&inserted)])
     }
 
     /// Returns the rows whose entry in `mask` is false.
     #[must_use]
     pub fn without(&self, mask: &[bool]) -> Self {
-        self.subset(&Vec::from_iter(mask.iter().map(|is_omitted| !is_omitted))).with_binary()
+        self.subset(&Vec::from_iter(mask.iter().map(|is_omitted| !is_omitted)))
     }
 
-    /// Returns the rows whose entry in `mask` is true. Unlike `without`, this omits the binary
-    /// format.
+    /// Returns the rows whose entry in `mask` is true.
     #[must_use]
     pub fn subset(&self, mask: &[bool]) -> Self {
         let mut subset = Self::new(&self.info, self.included.clone());
