@@ -30,6 +30,14 @@ async fn is_flowing(view: &LeaderView, streams: &[Arc<StreamContext>]) -> bool {
         match progress.state {
             StreamState::Waiting { .. } | StreamState::Stopped { .. } => return false,
             StreamState::NotPolled => is_opening = true,
+            // Without notes, only polling shows what has changed.
+            _ if context
+                .source
+                .tables()
+                .is_none_or(|tables| !tables.publication().is_current()) =>
+            {
+                return false;
+            }
             _ => ends.push((context.name.clone(), progress.backlog_end)),
         }
     }

@@ -180,7 +180,10 @@ impl Applier {
                 .map(|local| local.view.clone())
                 .filter(|_| has_postgres_source);
             let may_poll = {
-                let (view, streams) = (checked.clone().filter(|_| pull.is_none()), streams.clone());
+                let pulls_all = pull
+                    .as_ref()
+                    .is_none_or(|names| streams.iter().all(|stream| names.contains(&stream.name)));
+                let (view, streams) = (checked.clone().filter(|_| pulls_all), streams.clone());
                 async move {
                     if let Some(view) = view {
                         first_rows::until_applied(&view, &streams).await;

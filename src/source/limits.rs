@@ -71,8 +71,9 @@ pub const BURST_PAUSE: Duration = Duration::from_millis(2);
 pub const BLOCK_BYTES_MIN: u64 = 512 << 10;
 /// The WAL that a backlog's first block covers. Later blocks are larger.
 pub const BLOCK_BYTES_FIRST: u64 = 4 << 20;
-/// How long streaming waits for the last block to be stored, so that the slot can skip its WAL.
-pub const BLOCKS_STORED_WAIT: Duration = Duration::from_millis(500);
+/// Streaming waits until the last block is stored, so that the slot can skip its WAL. It gives up
+/// after this time without progress.
+pub const BLOCKS_STORED_WAIT: Duration = Duration::from_secs(1);
 /// Bytes of WAL up to which blocks grow automatically. A block's first rows arrive only after all
 /// of it is decoded.
 pub const BLOCK_BYTES: u64 = 64 << 20;

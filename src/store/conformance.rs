@@ -141,7 +141,11 @@ fn write(index: u64, name: &str, op: WriteOp) -> Write {
 }
 
 fn put(index: u64, name: &str, value: &str) -> Write {
-    write(index, name, WriteOp::Put { row: row(name, value), fill_from: None, is_insert: false })
+    write(
+        index,
+        name,
+        WriteOp::Put { row: row(name, value).into(), fill_from: None, is_insert: false },
+    )
 }
 
 fn delete(index: u64, name: &str) -> Write {
@@ -156,7 +160,11 @@ fn truncate(index: u64) -> Write {
 /// changed, `fill_from` is the old key.
 fn unchanged(index: u64, name: &str, fill_from: Option<&str>) -> Write {
     let row = Row { schema_version: 1, cells: vec![text(name), Cell::Unchanged] };
-    write(index, name, WriteOp::Put { row, fill_from: fill_from.map(key), is_insert: false })
+    write(
+        index,
+        name,
+        WriteOp::Put { row: row.into(), fill_from: fill_from.map(key), is_insert: false },
+    )
 }
 
 fn schema() -> TableSchema {

@@ -144,9 +144,11 @@ impl TabletRig {
     /// Stores a transaction with one write. If `value` is `None`, the write is a delete.
     async fn store(&mut self, stream: SourceTabletId, name: &str, value: Option<&str>) -> BranchId {
         let op = match value {
-            Some(value) => {
-                WriteOp::Put { row: self.row(name, value), fill_from: None, is_insert: false }
-            }
+            Some(value) => WriteOp::Put {
+                row: self.row(name, value).into(),
+                fill_from: None,
+                is_insert: false,
+            },
             None => WriteOp::Delete,
         };
         self.store_ops(stream, vec![(name, op)]).await
@@ -480,7 +482,7 @@ async fn what_needs_a_skipped_row_waits_for_a_copy() {
     let mut work = Vec::new();
     for (number, value) in [(1, None), (2, Some(text("refused"))), (3, Some(Cell::Unchanged))] {
         let op = value.map_or(WriteOp::Delete, |value| WriteOp::Put {
-            row: Row { schema_version: 1, cells: vec![text("a"), value] },
+            row: Row { schema_version: 1, cells: vec![text("a"), value] }.into(),
             fill_from: None,
             is_insert: false,
         });
@@ -520,7 +522,7 @@ async fn rows_that_move_while_a_table_is_altered_keep_their_own_values() {
         });
         let row = Row { schema_version: number as u32, cells: cells.collect() };
         let moved = vec![
-            (to, WriteOp::Put { row, fill_from: Some(key(from)), is_insert: false }),
+            (to, WriteOp::Put { row: row.into(), fill_from: Some(key(from)), is_insert: false }),
             (from, WriteOp::Delete),
         ];
         let branch = rig.store_ops(A, moved).await;
@@ -647,7 +649,7 @@ async fn a_column_of_the_server_s_own_outlives_a_refusal() {
         cells: vec![text(name), text(if name == "row 700" { "refused" } else { "1" })],
     };
     let ops = names.iter().map(|name| {
-        (name.as_str(), WriteOp::Put { row: row(name), fill_from: None, is_insert: false })
+        (name.as_str(), WriteOp::Put { row: row(name).into(), fill_from: None, is_insert: false })
     });
     let second = rig.store_ops(A, ops.collect()).await;
     rig.apply(vec![commit(1, 10, first)], None).await.unwrap();

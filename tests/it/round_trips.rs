@@ -208,6 +208,31 @@ async fn a_restart_opens_three_sessions_at_a_source() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_and_a_paced_load_arrive_over_one_connection_although_it_is_lost() {
+    let mut site = Site::new(1, &format!("{ITEMS}; CREATE TABLE wide (pad char(1000))")).await;
+    site.daemon.add_keys("replica", "batch_interval = '1s'");
+    site.start();
+    assert!(site.daemon.terminate().success());
+
+    // This backlog has three blocks, and so needs the control session.
+    let backlog = "DO $$ BEGIN FOR i IN 1..200 LOOP
+        INSERT INTO wide SELECT '' FROM generate_series(1, 100); COMMIT; END LOOP; END $$";
+    site.sources[0].execute(backlog).await;
+    site.start();
+    site.insert_and_wait(0).await;
+    assert!(!site.daemon.log().contains("reopening the stream"), "{}", site.daemon.log());
+
+    // The last commits still wait for their cycle when the server dies.
+    let load = "DO $$ BEGIN FOR i IN 1..150 LOOP
+        INSERT INTO items VALUES (i); COMMIT; PERFORM pg_sleep(0.01); END LOOP; END $$";
+    site.sources[0].execute(load).await;
+    let sent = "SELECT 1 FROM pg_stat_replication WHERE sent_lsn >= pg_current_wal_flush_lsn()";
+    site.sources[0].until_rows(sent).await;
+    site.sources[0].kill();
+    site.replica.until_rows("SELECT 1 FROM items HAVING count(*) = 151").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_old_prepared_transaction_does_not_lower_a_servers_position() {
     let mut site = Site::new(1, ITEMS).await;
     site.start();

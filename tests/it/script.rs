@@ -229,7 +229,8 @@ impl Script {
                         row: Row {
                             schema_version: schema.version,
                             cells: cells.into_iter().map(|text| Cell::Text(text.into())).collect(),
-                        },
+                        }
+                        .into(),
                         fill_from: None,
                         is_insert: false,
                     },

@@ -68,7 +68,8 @@ impl Transaction {
             table: TableId(1),
             key: key(*account),
             op: WriteOp::Put {
-                row: Row { schema_version: 1, cells: vec![text(*account as i64), text(*balance)] },
+                row: Row { schema_version: 1, cells: vec![text(*account as i64), text(*balance)] }
+                    .into(),
                 fill_from: None,
                 is_insert: false,
             },

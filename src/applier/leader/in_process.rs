@@ -229,7 +229,11 @@ impl TransactionLeader for LeaderHandle {
 /// has forgotten it.
 fn record(coordinator: &Coordinator, id: TransactionId) -> Option<TransactionRecord> {
     let state = coordinator.state();
-    let found = state.commits.transactions.get(id)?;
+    let all = &state.commits.transactions;
+    // Within a span, only the first transaction has a record.
+    let record =
+        all.get(id).or_else(|| all.iter().filter(|it| it.id < id).max_by_key(|it| it.id))?;
+    let found = record.singles().into_iter().find(|single| single.id == id)?;
     let mut status = found.status();
     if found.decision.is_some_and(|decision| decision.position > coordinator.durable()) {
         // The decision is not durable yet, so it must not be revealed.

@@ -110,8 +110,8 @@ impl LeaderTask {
                 return exit;
             }
 
-            // `advance` starts an append whenever an entry is pending. So if no append is in
-            // flight, the effects of all commands so far are durable.
+            // `advance` starts or schedules an append whenever an entry is pending. So if there is
+            // no such append, the effects of all commands so far are durable.
             if self.may_append() {
                 for waiter in self.flush_waiters.drain(..) {
                     waiter.send(()).ok();

@@ -16,7 +16,7 @@ use super::pacing::{IdleReports, Throttle, Turn};
 use super::puller::{Puller, SessionEnd, drain_requested, puller_id};
 use super::work::{ReservedBytes, Staging, Storing, ToStage, store};
 use crate::exit::SessionError;
-use crate::limits::REPORTS_IN_FLIGHT;
+use crate::limits::{LOST_STREAM_DRAIN, REPORTS_IN_FLIGHT};
 use crate::tablets::Tablet;
 use ::metrics::counter;
 use futures::future::{BoxFuture, OptionFuture};
@@ -90,9 +90,12 @@ impl<'a> Pull<'a> {
     pub(crate) async fn run(mut self) -> Result<SessionEnd, SessionError> {
         let Puller { context, budget, backlog, pace, index, .. } = self.puller;
         let mut draining = self.puller.draining.clone();
+        // A lost server may never send its records again, so those that have arrived are drained
+        // before its error ends the session.
+        let mut lost: Option<(SourceError, Instant)> = None;
         loop {
             self.follow_leader().await?;
-            let drain = *draining.borrow();
+            let drain = *draining.borrow() || lost.is_some();
 
             // A run waits for its turn so that it collects more records. That is useless if it is
             // full, and harmful if a shutdown or the source's commits wait for it.
@@ -100,7 +103,7 @@ impl<'a> Pull<'a> {
             let cycle = pace.cycle().filter(|_| !drain && !context.source.delays_commits());
             self.turn.follow(cycle, pace.spread(), &mut *self.stream);
             let now = Instant::now();
-            if self.turn.is_due(now) || !self.can_accept_event() {
+            if self.turn.is_due(now) || !self.can_accept_event() || !budget.may_pull(*index) {
                 self.store_next();
             }
 
@@ -108,7 +111,11 @@ impl<'a> Pull<'a> {
             // writes. Such a chunk waits until those writes are stored.
             let is_all_stored = !self.storing.is_busy() && self.router.is_empty();
             self.staging.begin_next(self.tablets, is_all_stored);
-            if drain && self.window.is_empty() && self.staging.is_idle() {
+            let is_drained = drain && self.window.is_empty() && self.staging.is_idle();
+            if let Some((error, _)) = lost.take_if(|(_, deadline)| is_drained || *deadline <= now) {
+                return Err(error.into());
+            }
+            if is_drained {
                 return Ok(SessionEnd::Drained);
             }
 
@@ -122,7 +129,10 @@ impl<'a> Pull<'a> {
             let is_idle = self.window.is_empty() && (may_pull || paused);
 
             // There was room for the event when its decoding began, and only events take room.
-            let awaits_event = may_pull || self.stream.is_decoding();
+            let awaits_event = may_pull || self.stream.is_decoding() && lost.is_none();
+            let wake_at =
+                lost.as_ref().map(|(_, deadline)| *deadline).or(self.turn.changes_at(now));
+            let is_postgres = self.opened.commit_order != CommitOrder::CommonClock;
 
             // Work in flight comes before new records, so that a busy source cannot starve it.
             tokio::select! {
@@ -139,16 +149,14 @@ impl<'a> Pull<'a> {
                         self.router.force_report();
                     }
                 }
-                event = self.stream.next(), if awaits_event => match self.on_event(event) {
-                    Ok(None) => {}
-                    Ok(Some(notice)) => self.notify(notice).await?,
-                    Err(error) => {
-                        self.report_stored().await?;
-                        return Err(error);
+                event = self.stream.next(), if awaits_event => match event {
+                    Err(error @ SourceError::Retry(_)) if is_postgres => {
+                        lost = Some((error, Instant::now() + LOST_STREAM_DRAIN));
                     }
+                    event => self.handle_event(event).await?,
                 },
                 // The empty branches wake the loop when a condition above may have changed.
-                Some(()) = OptionFuture::from(self.turn.changes_at(now).map(sleep_until)) => {}
+                Some(()) = OptionFuture::from(wake_at.map(sleep_until)) => {}
                 () = pace_changed => {}
                 () = freed, if !may_pull => {}
                 () = backlog.shortened(), if throttled => {}
@@ -245,6 +253,20 @@ impl<'a> Pull<'a> {
         self.stream.acknowledge(reported.acknowledge);
         self.publish_positions();
         Ok(())
+    }
+
+    async fn handle_event(
+        &mut self,
+        event: Result<StreamEvent, SourceError>,
+    ) -> Result<(), SessionError> {
+        match self.on_event(event) {
+            Ok(None) => Ok(()),
+            Ok(Some(notice)) => self.notify(notice).await,
+            Err(error) => {
+                self.report_stored().await?;
+                Err(error)
+            }
+        }
     }
 
     /// Adds a source event to the accumulating run, or queues it for staging before anything else

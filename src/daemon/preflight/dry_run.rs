@@ -367,10 +367,7 @@ impl TabletSample {
                 Record::Applying { .. } => "Applying",
                 Record::Commit { .. } => "Commit",
                 Record::Ordinary(transaction) => {
-                    if !transaction.writes.is_empty() {
-                        *self.kinds.entry("Write").or_default() +=
-                            u64::from(transaction.commit.writes);
-                    }
+                    *self.kinds.entry("Write").or_default() += u64::from(transaction.commit.writes);
                     *self.kinds.entry("Applying").or_default() += 1;
                     "Commit"
                 }

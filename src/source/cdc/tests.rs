@@ -300,7 +300,7 @@ async fn records_arrive_as_they_were_sent() {
     };
     let cells = vec![Cell::Text(Bytes::from_static(b"42")), Cell::Unchanged, Cell::Null];
     let op = WriteOp::Put {
-        row: Row { schema_version: 1, cells },
+        row: Row { schema_version: 1, cells }.into(),
         fill_from: Some(Key::from_columns([b"41".as_slice()])),
         is_insert: false,
     };

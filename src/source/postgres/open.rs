@@ -21,7 +21,7 @@ use super::stream::schema_changes::read_signer;
 use super::tables::publication_watch::are_notes_reliable;
 use crate::limits::FRAME_GROUPS;
 use crate::postgres::server::session::SourceSessions;
-use futures::future::{join3, try_join3};
+use futures::future::{join4, try_join3};
 use rand::{RngCore, SeedableRng};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -199,13 +199,22 @@ impl PostgresSource {
             )),
             _ => Ok(()),
         };
-        let inspected = self.query_checked(is_same_server, async |sql| {
-            let notes = self.prepare_for_schema_changes(sql, catalog);
-            let (server, notes, citus) =
-                join3(inspect::inspect(sql, publication, slot), notes, CitusStream::load(sql))
-                    .await;
-            Ok((server?, notes, citus))
-        });
+        let inspected =
+            self.query_within(self.opening_timeout.current(), is_same_server, async |sql| {
+                // The limit is reset only if these queries end within it.
+                self.opening_timeout.grow();
+                let (server, notes, citus, standbys) = join4(
+                    inspect::inspect(sql, publication, slot),
+                    self.prepare_for_schema_changes(sql, catalog),
+                    CitusStream::load(sql),
+                    sql.shared_text("SHOW synchronous_standby_names"),
+                )
+                .await;
+                self.opening_timeout.reset();
+                let server = server?;
+                self.note_standbys(&standbys?.unwrap_or_default());
+                Ok((server, notes, citus))
+            });
 
         // The errors of the inspection are the most helpful, so they take precedence.
         let (server, notes, citus) = Box::pin(inspected).await?;

@@ -147,6 +147,12 @@ impl PostgresSource {
         }
     }
 
+    /// Records the server's `synchronous_standby_names`.
+    pub(super) fn note_standbys(&self, names: &str) {
+        self.is_synchronous
+            .store(SynchronousStandbys::parse(names).includes_untorn(), Ordering::Relaxed);
+    }
+
     /// Returns what the slot retains. Returns `None` before the slot exists and once it is lost,
     /// which stops the stream.
     pub(super) async fn slot_retention(&self) -> Result<Option<Retention>, SourceError> {
@@ -155,8 +161,7 @@ impl PostgresSource {
         let rows =
             self.query(async |sql| sql.query_typed(query, &[(&name, Type::NAME)]).await).await?;
         if let Some(row) = rows.first() {
-            let standbys = SynchronousStandbys::parse(row.get("standby_names"));
-            self.is_synchronous.store(standbys.includes_untorn(), Ordering::Relaxed);
+            self.note_standbys(row.get("standby_names"));
         }
         let to_retention = |row: &tokio_postgres::Row| {
             let retained: Option<i64> = row.get("retained");

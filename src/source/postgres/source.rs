@@ -94,6 +94,8 @@ pub struct PostgresSource {
     pub(super) has_unfinished_slot: AtomicBool,
     /// Whether the server may choose the stream as its synchronous standby.
     pub(super) is_synchronous: AtomicBool,
+    /// Limits the queries with which a stream begins.
+    pub(super) opening_timeout: GrowingTimeout,
     /// The end of the WAL before this process took over the stream. A slot that starts here or
     /// later may belong to a successor, and is never dropped. `u64::MAX` if no other process can
     /// take over.
@@ -154,6 +156,7 @@ impl PostgresSource {
             guards: ReadGuards::default(),
             comparing: IdleSession::default(),
             is_synchronous: AtomicBool::new(false),
+            opening_timeout: GrowingTimeout::new(CONNECT_TIMEOUT),
         })
     }
 
@@ -201,7 +204,7 @@ impl PostgresSource {
         self.query_checked(|identity| self.check_followed(identity), run).await
     }
 
-    pub(super) async fn query_checked<T>(
+    async fn query_checked<T>(
         &self,
         check: impl Fn(&ServerIdentity) -> Result<(), SourceError>,
         run: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,

@@ -124,7 +124,7 @@ fn op(name: &str, value: Option<Vec<u8>>, fill_from: Option<&str>) -> WriteOp {
     let text = |bytes: Vec<u8>| Cell::Text(bytes.into());
     let cells = vec![text(name.into()), value.map_or(Cell::Unchanged, text)];
     WriteOp::Put {
-        row: Row { schema_version: 1, cells },
+        row: Row { schema_version: 1, cells }.into(),
         fill_from: fill_from.map(key),
         is_insert: false,
     }

@@ -113,7 +113,7 @@ mod tests {
             let cells =
                 vec![Cell::Text(key.to_string().into()), Cell::Text(number.to_string().into())];
             let op = WriteOp::Put {
-                row: Row { schema_version: 1, cells },
+                row: Row { schema_version: 1, cells }.into(),
                 fill_from: None,
                 is_insert: false,
             };

@@ -85,7 +85,11 @@ impl Scenario {
                         *bag.entry(value).or_default() += 1;
                         (
                             content(value).with_origin(term, index),
-                            WriteOp::Put { row: row(value), fill_from: None, is_insert: false },
+                            WriteOp::Put {
+                                row: row(value).into(),
+                                fill_from: None,
+                                is_insert: false,
+                            },
                         )
                     }
                     Step::Remove(value) => match bag.get_mut(&value).filter(|count| **count > 0) {

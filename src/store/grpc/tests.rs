@@ -74,7 +74,7 @@ fn schema() -> impl Strategy<Value = TableSchema> {
 fn write() -> impl Strategy<Value = Write> {
     let op = prop_oneof![
         (row(), option::of(key())).prop_map(|(row, fill_from)| WriteOp::Put {
-            row,
+            row: row.into(),
             fill_from,
             is_insert: false
         }),

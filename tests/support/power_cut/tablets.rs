@@ -75,7 +75,7 @@ fn batch(stream_index: u64, number: u64) -> ProvisionalBatch {
         at: OpId::new(number, n as u64),
         table: TABLE,
         key,
-        op: WriteOp::Put { row, fill_from: None, is_insert: false },
+        op: WriteOp::Put { row: row.into(), fill_from: None, is_insert: false },
     };
     let writes = rows(stream_index, number).into_iter().enumerate().map(write).collect();
     ProvisionalBatch {

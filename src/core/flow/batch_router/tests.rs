@@ -59,7 +59,7 @@ fn put(position: u64, key: u64) -> Write {
         at: at(position),
         table: TableId(0),
         key,
-        op: WriteOp::Put { row, fill_from: None, is_insert: false },
+        op: WriteOp::Put { row: row.into(), fill_from: None, is_insert: false },
     }
 }
 
@@ -294,7 +294,7 @@ fn outside_of_chunks_a_fill_from_another_tablet_fails_unless_nothing_is_omitted(
         .unwrap();
     let moved = |cell| {
         let row = Row { schema_version: 1, cells: vec![cell] };
-        let op = WriteOp::Put { row, fill_from: Some(key(other)), is_insert: false };
+        let op = WriteOp::Put { row: row.into(), fill_from: Some(key(other)), is_insert: false };
         let write = Write { at: at(1), table: TableId(0), key: key(0), op };
         batch(vec![(at(1), Record::Write { transaction: id(1), write })])
     };
@@ -315,8 +315,11 @@ fn a_fill_request_goes_to_the_tablet_of_the_old_key() {
     let other = (1..).find(|n| tablet_of(*n) != tablet_of(0)).unwrap();
     let row = |cell| Row { schema_version: 1, cells: vec![cell] };
     let mut moved = put(1, 0);
-    moved.op =
-        WriteOp::Put { row: row(Cell::Unchanged), fill_from: Some(key(other)), is_insert: false };
+    moved.op = WriteOp::Put {
+        row: row(Cell::Unchanged).into(),
+        fill_from: Some(key(other)),
+        is_insert: false,
+    };
     let deleted = Write { at: at(2), table: TableId(0), key: key(other), op: WriteOp::Delete };
     let writes = vec![moved, deleted];
 
@@ -345,7 +348,10 @@ fn a_fill_request_goes_to_the_tablet_of_the_old_key() {
     let ops: Vec<_> =
         routed.parts.iter().map(|(tablet, part)| (*tablet, part.writes[0].op.clone())).collect();
     let mut expected = vec![
-        (tablet_of(0), WriteOp::Put { row: row(Cell::Null), fill_from: None, is_insert: false }),
+        (
+            tablet_of(0),
+            WriteOp::Put { row: row(Cell::Null).into(), fill_from: None, is_insert: false },
+        ),
         (tablet_of(other), WriteOp::Delete),
     ];
     expected.sort_by_key(|(tablet, _)| *tablet);

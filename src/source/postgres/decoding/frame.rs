@@ -249,7 +249,7 @@ mod tests {
             panic!()
         };
         assert_eq!(sub_xid, 11);
-        assert!(matches!(*message, LogicalReplicationMessage::Insert { relation_id: 5, .. }));
+        assert!(matches!(message, LogicalReplicationMessage::Insert { relation_id: 5, .. }));
         decoder.decode(data(b"E")).unwrap();
         let insert = [b'I', 0, 0, 0, 5, b'N', 0, 1, b'n'];
         let Frame::Message { sub_xid, .. } = decoder.decode(data(&insert)).unwrap() else {

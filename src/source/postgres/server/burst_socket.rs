@@ -195,7 +195,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         server.set_nodelay(true).unwrap();
-        (server, BurstSocket::new(listener.accept().await.unwrap().0))
+        (server, BurstSocket::new(listener.accept().await.unwrap().0, Arc::default()))
     }
 
     impl BurstSocket {

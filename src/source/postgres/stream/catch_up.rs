@@ -298,10 +298,16 @@ impl BlockReader<'_> {
     /// A stream rereads the WAL from its slot's restart position, with a system call for each
     /// record. Advancing the slot first is four times cheaper.
     async fn finish(mut self) -> Result<(), SourceError> {
+        // Only the connection's own session can drop the copy, and it is free now.
+        self.control = None;
         let Connection { positions, received, resumed_at, .. } = &*self.connection;
-        let deadline = Instant::now() + BLOCKS_STORED_WAIT;
-        while positions.logged().max(*resumed_at) < *received && Instant::now() < deadline {
+        // The puller still has the end of the last block to store, so this wait costs it nothing.
+        let (mut logged, mut advanced_at) = (*resumed_at, Instant::now());
+        while logged < *received && advanced_at.elapsed() < BLOCKS_STORED_WAIT {
             sleep(BURST_PAUSE).await;
+            if positions.logged() > logged {
+                (logged, advanced_at) = (positions.logged(), Instant::now());
+            }
         }
 
         // The server moves the restart position freely only within WAL that is already confirmed.
@@ -421,7 +427,8 @@ impl BlockReader<'_> {
                 let reason = "a query for changes was abandoned because the applier stalled";
                 return Err(reconnect(&self.connection.target.label(), reason));
             };
-            if ended || sent.is_err() {
+            sent.map_err(|_| reconnect(&self.connection.target.label(), "the stream was closed"))?;
+            if ended {
                 let wal = block.upto - block.after;
                 let ms = started_at.elapsed().as_millis();
                 tracing::debug!(wal, brought, ms, "read a block");

@@ -465,7 +465,7 @@ mod tests {
             let key = Key::from_columns([name.as_bytes()]);
             let cells = vec![Cell::Text(name.into()), Cell::Null];
             let op = WriteOp::Put {
-                row: Row { schema_version: 1, cells },
+                row: Row { schema_version: 1, cells }.into(),
                 fill_from: None,
                 is_insert: false,
             };

@@ -271,7 +271,7 @@ fn block(harness: &mut Harness, xid: u32, changes: &[(u32, &str)]) {
     harness.send([Message::StreamStart { xid, first_segment: true }]);
     for (sub_xid, id) in changes {
         let change = Change { sub_xid: *sub_xid, ..Change::default() };
-        harness.assembler.message(change, HybridTime::MIN, insert(id)).unwrap();
+        harness.assembler.message(change, HybridTime::MIN, &insert(id)).unwrap();
     }
     harness.send([Message::StreamStop]);
 }
@@ -519,7 +519,7 @@ fn a_row_is_not_filled_from_what_was_rolled_back_before_it() {
     block(&mut harness, 7, &[(7, "1"), (8, "2")]);
     harness.send([stream_abort(7, 8), Message::StreamStart { xid: 7, first_segment: false }]);
     let change = Change { sub_xid: 9, ..Change::default() };
-    harness.assembler.message(change, HybridTime::MIN, moved("1", "2")).unwrap();
+    harness.assembler.message(change, HybridTime::MIN, &moved("1", "2")).unwrap();
     harness.send([Message::StreamStop]);
 
     assert_eq!(
@@ -806,7 +806,7 @@ fn unreplicable_changes_are_reported_at_the_end_of_their_transaction() {
     let mut harness = Harness::new();
     harness.send([Message::StreamStart { xid: 7, first_segment: true }]);
     let change = Change { wal_at: 0, sub_xid: 8 };
-    harness.assembler.message(change, HybridTime::MIN, narrow()).unwrap();
+    harness.assembler.message(change, HybridTime::MIN, &narrow()).unwrap();
     harness.send([Message::StreamStop]);
     assert_eq!(harness.assembler.left_out(&stream_commit(7, 200)).len(), 1);
     harness.send([stream_abort(7, 8)]);
