@@ -552,7 +552,11 @@ mod tests {
             Some(1000 * mib + 5),
             "a small remainder is included"
         );
-        assert_eq!(upto(&progress, 999 * mib, 8 * mib), None, "a small backlog is streamed");
+        assert_eq!(
+            upto(&progress, 1000 * mib - mib / 4, 8 * mib),
+            None,
+            "a small backlog is streamed"
+        );
         assert_eq!(
             upto(&progress, 500 * mib, 8 * mib),
             Some(540 * mib),
