@@ -155,7 +155,7 @@ impl ReplicaSession {
             let table = info.schema.table;
             // A pipeline does not maintain untorn's own tables. So the table and its writers must
             // be recorded already, and it must have no shared keys.
-            if !self.is_relation_noted(info).await?
+            if !self.relations.contains(&table)
                 || self.has_shared_keys(table).await.map_err(|error| error.failure)?
             {
                 return Ok(false);
