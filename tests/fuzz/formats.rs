@@ -214,7 +214,7 @@ pub fn tablet_values() -> Vec<Vec<u8>> {
         write(StoredOp::Delete),
         write(StoredOp::Truncate),
     ];
-    let put = WriteOp::Put { row, fill_from: Some(Key::default()), is_insert: false };
+    let put = WriteOp::Put { row: row.into(), fill_from: Some(Key::default()), is_insert: false };
     let full_write = Write { at: OpId::new(1, 1), table: TableId(1), key: Key::default(), op: put };
     let values = [
         format::encode(&Binding {

@@ -30,9 +30,9 @@ pub fn stream(data: &[u8]) {
         match decoder.decode(Bytes::copy_from_slice(frame)) {
             Ok(Frame::Keepalive { end, sent_at }) => assembler.keepalive(end, sent_at),
             Ok(Frame::Message { sent_at, wal_at, sub_xid, message }) => {
-                if let Message::Relation { relation_id, .. } = *message {
-                    assembler.relation(relation_id, Arc::new(shape(*message)));
-                } else if assembler.message(Change { wal_at, sub_xid }, sent_at, *message).is_err()
+                if let Message::Relation { relation_id, .. } = message {
+                    assembler.relation(relation_id, Arc::new(shape(message)));
+                } else if assembler.message(Change { wal_at, sub_xid }, sent_at, &message).is_err()
                 {
                     return;
                 }

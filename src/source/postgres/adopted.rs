@@ -83,7 +83,7 @@ impl StartingPoint {
         self,
         adopted: &BTreeSet<String>,
     ) -> Result<Arc<dyn Source>, SourceError> {
-        let Self { source, slot: SlotWithSnapshot { start, identity, snapshot: mut sql } } = self;
+        let Self { source, slot: SlotWithSnapshot { start, identity, snapshot: sql } } = self;
         let to_error = |failure| source.source_error(&failure);
         let label = source.target.label();
 
@@ -103,7 +103,7 @@ impl StartingPoint {
         };
         let snapshot = EmptySnapshot {
             start,
-            visible_xids: current_snapshot(&mut sql).await.map_err(to_error)?,
+            visible_xids: current_snapshot(&sql).await.map_err(to_error)?,
             tables: relations.iter().map(describe).collect(),
             relations,
             sql: Mutex::new(sql),

@@ -153,7 +153,7 @@ impl PostgresSource {
         // list of keys reads no rows, and needs no guard.
         sql.text("BEGIN").await.map_err(to_error)?;
         if guard.is_none() && keys.is_none_or(|keys| !keys.is_empty()) {
-            let started = self.guards.start(&self.target, &mut sql, "verification").await?;
+            let started = self.guards.start(&self.target, &sql, "verification").await?;
             // The guard runs as long as the session has this name, so it serves later tables too.
             let keep_name = format!("SET application_name = {}", literal(started.name.as_str()));
             sql.text(&keep_name).await.map_err(to_error)?;

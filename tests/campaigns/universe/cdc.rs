@@ -293,7 +293,7 @@ fn write(at: OpId, Change { key: (table, id), op }: &Change, schema: &TableSchem
     let key = Key::from_columns([id.as_bytes()]);
     let cells = |value: &super::history::Value, large: Cell| vec![text(id), text(&value[0]), large];
     let row = |cells| WriteOp::Put {
-        row: Row { schema_version: schema.version, cells },
+        row: Row { schema_version: schema.version, cells }.into(),
         fill_from: None,
         is_insert: false,
     };

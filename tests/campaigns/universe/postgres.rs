@@ -407,7 +407,7 @@ impl SimStream {
 
     fn send(&mut self, from: From, at: HybridTime, message: Message) -> Result<(), SourceError> {
         self.assembler
-            .message(from, at, message)
+            .message(from, at, &message)
             .map_err(|cause| SourceError::Stop(cause.to_string().into()))
     }
 

@@ -174,7 +174,7 @@ async fn sweep(
     let write = |index: u64| {
         let name = index.to_be_bytes();
         let row = Row { schema_version: 1, cells: vec![Cell::Text(name.to_vec().into())] };
-        let op = WriteOp::Put { row, fill_from: None, is_insert: false };
+        let op = WriteOp::Put { row: row.into(), fill_from: None, is_insert: false };
         Write { at: OpId::new(1, index), table, key: Key::from_columns([&name[..]]), op }
     };
     let branch = BranchId { stream, opened: OpId::new(1, 0) };
