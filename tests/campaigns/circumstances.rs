@@ -48,10 +48,16 @@ pub fn for_bug(bug: Bug, seed: u64) -> RunConfig {
                 ..drawn
             };
         }
-        Bug::SpanLosesItsLast => (&[], Some(Ordered)),
-        Bug::SnapshotWithoutSpans | Bug::SnapshotWithoutUnproved => {
-            (&[CrashLeader, LeaderChange, SilentServer], Some(Ordered))
+        Bug::SpanLosesItsLast | Bug::SnapshotWithoutSpans => {
+            return RunConfig {
+                extra_faults: &[CrashLeader, CrashTablet, LeaderChange, SlowTablet],
+                commit_order: Some(Ordered),
+                source_tablets: Some(1 + seed as usize % 2),
+                has_one_replica_tablet: true,
+                ..drawn
+            };
         }
+        Bug::SnapshotWithoutUnproved => (&[CrashLeader, LeaderChange, SilentServer], Some(Ordered)),
         Bug::LostChunksUnnoticed => (&[CrashTablet, ReorderStreams], Some(Ordered)),
         Bug::CutWithoutPrepares | Bug::SourceClocksTrusted => {
             (&[ReorderStreams, ManagerDies], Some(Ordered))

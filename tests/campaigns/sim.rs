@@ -17,6 +17,13 @@ const SEEDS: u64 = 500;
 
 /// Returns the configuration that `sim` uses for a seed.
 pub fn config(seed: u64) -> RunConfig {
+    // Long spans are rare otherwise.
+    if seed % 7 == 6 {
+        return super::circumstances::for_bug(
+            untorn_core::planted::Bug::SnapshotWithoutSpans,
+            seed,
+        );
+    }
     let base = match seed % 4 {
         0 => RunConfig::from_seed(seed),
         2 => RunConfig { extra_faults: &TABLE_FAULTS, ..RunConfig::from_seed(seed) },

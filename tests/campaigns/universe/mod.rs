@@ -90,6 +90,9 @@ pub struct RunConfig {
     pub source_tablets: Option<usize>,
     /// If set, overrides the number of transactions drawn from the seed.
     pub transactions: Option<u64>,
+    /// Whether the replica has one tablet, as a PostgreSQL replica does. Transactions that write to
+    /// different tablets form no span.
+    pub has_one_replica_tablet: bool,
     /// Whether to record a human-readable trace.
     pub tracing: bool,
 }
@@ -105,6 +108,7 @@ impl RunConfig {
             commit_order: None,
             source_tablets: None,
             transactions: None,
+            has_one_replica_tablet: false,
             tracing: false,
         }
     }
@@ -232,6 +236,9 @@ impl Universe {
         let mut plan = world.with_rng(|rng| Plan::draw(rng, Windows::draw(config.seed)));
         plan.commit_order = config.commit_order.unwrap_or(plan.commit_order);
         plan.source_tablets = config.source_tablets.unwrap_or(plan.source_tablets);
+        if config.has_one_replica_tablet {
+            plan.replica_tablets = 1;
+        }
         if let Some(transactions) = config.transactions {
             plan.transactions = transactions;
             // This is the average pace of the plans that are drawn.
