@@ -31,13 +31,7 @@ async fn is_flowing(view: &LeaderView, streams: &[Arc<StreamContext>]) -> bool {
             StreamState::Waiting { .. } | StreamState::Stopped { .. } => return false,
             StreamState::NotPolled => is_opening = true,
             // Without notes, only polling shows what has changed.
-            _ if context
-                .source
-                .tables()
-                .is_none_or(|tables| !tables.publication().is_current()) =>
-            {
-                return false;
-            }
+            _ if !knows_its_tables(context) => return false,
             _ => ends.push((context.name.clone(), progress.backlog_end)),
         }
     }
@@ -51,6 +45,10 @@ async fn is_flowing(view: &LeaderView, streams: &[Arc<StreamContext>]) -> bool {
         !needs_catalogs(coordinator) && (is_opening || is_reading || is_applying)
     });
     query.await == Ok(true)
+}
+
+fn knows_its_tables(context: &StreamContext) -> bool {
+    context.source.tables().is_some_and(|tables| tables.publication().is_current())
 }
 
 /// Whether a copy or a migration is under way.

@@ -179,11 +179,12 @@ impl Applier {
                 .as_ref()
                 .map(|local| local.view.clone())
                 .filter(|_| has_postgres_source);
+            let is_pulled_here = |stream: &Arc<StreamContext>| {
+                pull.as_ref().is_none_or(|names| names.contains(&stream.name))
+            };
             let may_poll = {
-                let pulls_all = pull
-                    .as_ref()
-                    .is_none_or(|names| streams.iter().all(|stream| names.contains(&stream.name)));
-                let (view, streams) = (checked.clone().filter(|_| pulls_all), streams.clone());
+                let view = checked.clone().filter(|_| streams.iter().all(is_pulled_here));
+                let streams = streams.clone();
                 async move {
                     if let Some(view) = view {
                         first_rows::until_applied(&view, &streams).await;
@@ -197,9 +198,7 @@ impl Applier {
             // that its CDC service announces.
             let mut pullers = JoinSet::new();
             for (index, context) in streams.iter().enumerate() {
-                let is_pulled_here =
-                    pull.as_ref().is_none_or(|names| names.contains(&context.name));
-                if !is_pulled_here {
+                if !is_pulled_here(context) {
                     continue;
                 }
 

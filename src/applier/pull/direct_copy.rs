@@ -60,10 +60,10 @@ impl SnapshotCopy<'_> {
             let began_at = Instant::now();
             self.throttle(page.len()).await;
             let (written, read) = tokio::join!(writer.write(page), range.next_raw(bytes));
-            // Pages grow while they are quick. A slow copy keeps small ones, so that it stays smooth.
+            // Pages grow while they are quick. A slow copy keeps small ones, and stays smooth.
             let is_quick = began_at.elapsed() < DIRECT_PAGE_TIME;
-            bytes = if is_quick { bytes + bytes / 2 } else { bytes / 2 }
-                .clamp(COPY_PAGE_BYTES, bytes_max);
+            let wanted = if is_quick { bytes + bytes / 2 } else { bytes / 2 };
+            bytes = wanted.clamp(COPY_PAGE_BYTES, bytes_max);
             let rows = written.map_err(|error| self.tablet_error(&self.tablets[0], &error))?;
             self.add_rows(table, rows);
             total += rows;

@@ -124,7 +124,8 @@ impl GroupWriter {
             && session.count() == 1
             && session.first().needs_no_results(&run.changes).await?
         {
-            let (rows, tables) = (run.changes.row_count(), run.changes.tables.len());
+            let rows = run.changes.row_count();
+            let tables = run.changes.tables.len();
             let (committed, next_run) = tokio::join!(
                 Box::pin(session.first().commit_pipelined(&advance, run.changes.tables)),
                 self.runs.prefetch(work, end, next_end)

@@ -338,7 +338,7 @@ async fn build_indexes(
     let mut builds = Vec::new();
     for (index, one) in prepared.iter().enumerate() {
         for statement in &one.create_indexes {
-            // The builds already run side by side. Workers are worth their cost only for large tables.
+            // The builds already run side by side. Only large tables are worth workers.
             let statement =
                 format!("SET LOCAL min_parallel_table_scan_size = '256MB'; {statement}");
             builds.push(async move { (index, pool.run(&statement).await) }.boxed());

@@ -302,11 +302,13 @@ impl BlockReader<'_> {
         self.control = None;
         let Connection { positions, received, resumed_at, .. } = &*self.connection;
         // The puller still has the end of the last block to store, so this wait costs it nothing.
-        let (mut logged, mut advanced_at) = (*resumed_at, Instant::now());
+        let mut logged = *resumed_at;
+        let mut advanced_at = Instant::now();
         while logged < *received && advanced_at.elapsed() < BLOCKS_STORED_WAIT {
             sleep(BURST_PAUSE).await;
             if positions.logged() > logged {
-                (logged, advanced_at) = (positions.logged(), Instant::now());
+                logged = positions.logged();
+                advanced_at = Instant::now();
             }
         }
 
