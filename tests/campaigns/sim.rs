@@ -17,14 +17,9 @@ const SEEDS: u64 = 500;
 
 /// Returns the configuration that `sim` uses for a seed.
 pub fn config(seed: u64) -> RunConfig {
-    // Long spans are rare otherwise.
-    if seed % 7 == 6 {
-        return super::circumstances::for_bug(
-            untorn_core::planted::Bug::SnapshotWithoutSpans,
-            seed,
-        );
-    }
     let base = match seed % 4 {
+        // Long spans are rare otherwise.
+        _ if seed % 7 == 6 => circumstances::for_bug(Bug::SnapshotWithoutSpans, seed),
         0 => RunConfig::from_seed(seed),
         2 => RunConfig { extra_faults: &TABLE_FAULTS, ..RunConfig::from_seed(seed) },
         _ => circumstances::for_bug(Bug::ALL[(seed / 2) as usize % Bug::ALL.len()], seed),

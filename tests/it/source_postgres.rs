@@ -88,6 +88,38 @@ async fn until_slot_waits_for(postgres: &Postgres, transaction: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_slot_reports_that_a_table_was_published_during_its_creation() {
+    let (postgres, source) = server(ACCOUNTS).await;
+    postgres.execute("DROP PUBLICATION untorn; CREATE PUBLICATION untorn").await;
+    let begin = "BEGIN; SELECT txid_current()";
+    let first = postgres.connect().await;
+    let second = postgres.connect().await;
+    let writer = postgres.connect().await;
+    let first_id = execute(&first, begin).await;
+    let (slot, ()) = tokio::join!(source.create_slot(), async {
+        until_slot_waits_for(&postgres, &first_id[0]).await;
+        let second_id = execute(&second, begin).await;
+        execute(&first, "COMMIT").await;
+        until_slot_waits_for(&postgres, &second_id[0]).await;
+        execute(&writer, "BEGIN; INSERT INTO accounts VALUES (1, 1)").await;
+        postgres.execute("ALTER PUBLICATION untorn ADD TABLE accounts").await;
+        execute(&second, "COMMIT").await;
+    });
+    let slot = slot.unwrap();
+    assert!(slot.snapshot.as_ref().unwrap().may_miss_writes());
+
+    // The first row is indeed in neither the snapshot nor the stream.
+    let mut replay = Replay::new();
+    replay.copy(slot).await;
+    replay.open(&source).await.unwrap();
+    execute(&writer, "COMMIT").await;
+    postgres.execute("BEGIN; INSERT INTO accounts VALUES (2, 2); PREPARE TRANSACTION 'end'").await;
+    postgres.execute("COMMIT PREPARED 'end'").await;
+    replay.until("end commit").await;
+    assert_eq!(replay.table("public.accounts"), ["2|2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn what_was_prepared_while_the_slot_was_created_comes_at_its_commit() {
     let (postgres, source) = server(ACCOUNTS).await;
     let source = Arc::new(source);
@@ -117,6 +149,7 @@ async fn what_was_prepared_while_the_slot_was_created_comes_at_its_commit() {
         .await;
     execute(&second, "COMMIT").await;
     let slot = creating.await.unwrap().unwrap();
+    assert!(!slot.snapshot.as_ref().unwrap().may_miss_writes());
     replay.copy(slot).await;
     assert_eq!(replay.table("public.accounts"), ["1|1", "2|2"]);
     let prepared = source.prepared().await.unwrap();

@@ -35,6 +35,13 @@ pub trait SourceSnapshot: Send + Sync {
     /// The publication's tables as of the snapshot.
     fn tables(&self) -> &[SnapshotTable];
 
+    /// Whether a write may be neither in this snapshot of a new slot, nor in the slot's stream.
+    /// That happens if its table was published after the write, and before its commit. A slot does
+    /// not wait for all transactions that begin during its creation.
+    fn may_miss_writes(&self) -> bool {
+        false
+    }
+
     /// A table's approximate size on disk, or zero if it is unknown.
     fn bytes(&self, _table: &str) -> u64 {
         0

@@ -52,7 +52,10 @@ impl Puller {
         // The log may record the slot even if the call below fails, so it must not be abandoned.
         self.context.source.keep_slot();
         let base = self.leader.slot(puller, CreatedSlot { start, identity, tables }).await?;
-        if let Some(snapshot) = snapshot {
+        // Otherwise the copier takes its own snapshot, which waits for the tables' writers.
+        if let Some(snapshot) = snapshot
+            && !snapshot.may_miss_writes()
+        {
             self.context.put_snapshot(base, snapshot);
         }
         Ok(creation_guard)

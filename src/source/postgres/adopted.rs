@@ -83,7 +83,8 @@ impl StartingPoint {
         self,
         adopted: &BTreeSet<String>,
     ) -> Result<Arc<dyn Source>, SourceError> {
-        let Self { source, slot: SlotWithSnapshot { start, identity, snapshot: sql } } = self;
+        // Nobody could write while the slot was being created, so no write can be missing.
+        let Self { source, slot: SlotWithSnapshot { start, identity, snapshot: sql, .. } } = self;
         let to_error = |failure| source.source_error(&failure);
         let label = source.target.label();
 

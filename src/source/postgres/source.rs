@@ -405,7 +405,8 @@ impl Source for PostgresSource {
         self.follow(ServerIdentity::parse(&created.identity));
         let start = created.start;
         let session = created.snapshot;
-        let snapshot = self.wrap_snapshot(session, start, None).await?;
+        let mut snapshot = self.wrap_snapshot(session, start, None).await?;
+        snapshot.may_miss_writes = created.is_publication_altered;
         Ok(NewSlot {
             start: OpId::end_of_term(start),
             identity: created.identity,

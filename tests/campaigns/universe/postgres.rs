@@ -98,6 +98,7 @@ struct SimSnapshot {
     rows: BTreeMap<RowKey, Value>,
     descriptions: Relations,
     tables: Vec<SnapshotTable>,
+    may_miss_writes: bool,
 }
 
 impl SimSnapshot {
@@ -105,7 +106,7 @@ impl SimSnapshot {
         world: &World,
         server: &Server,
         (position, rows, seen): ServerSnapshot,
-    ) -> Box<dyn SourceSnapshot> {
+    ) -> Box<Self> {
         let table = |published: PublishedTable| SnapshotTable { published, estimate: None };
         let tables = published_tables(server).into_iter().map(table).collect();
         let descriptions = server.state().relations;
@@ -117,6 +118,7 @@ impl SimSnapshot {
             rows,
             descriptions,
             tables,
+            may_miss_writes: false,
         })
     }
 }
@@ -129,6 +131,10 @@ impl SourceSnapshot for SimSnapshot {
 
     fn visible_xids(&self) -> &XidSnapshot {
         &self.seen
+    }
+
+    fn may_miss_writes(&self) -> bool {
+        self.may_miss_writes
     }
 
     fn tables(&self) -> &[SnapshotTable] {
@@ -211,6 +217,8 @@ impl Source for SimPostgres {
 
     async fn create_slot(&self) -> Result<NewSlot, SourceError> {
         self.server.wait_responsive().await;
+        let publication = || self.server.state().relations.map(|table| table.switches);
+        let before = publication();
         let Some((state, making)) = Arc::clone(&self.server).create_slot().await else {
             return Err(SourceError::Retry(
                 "another process is creating or reading the slot".into(),
@@ -218,8 +226,14 @@ impl Source for SimPostgres {
         };
         let start = OpId::end_of_term(state.0);
         let identity = self.server.name.clone();
-        let snapshot = Some(SimSnapshot::capture(&self.world, &self.server, state));
-        Ok(NewSlot { start, identity, snapshot, creation_guard: Some(Box::new(making)) })
+        let mut snapshot = SimSnapshot::capture(&self.world, &self.server, state);
+        snapshot.may_miss_writes = publication() != before;
+        Ok(NewSlot {
+            start,
+            identity,
+            snapshot: Some(snapshot),
+            creation_guard: Some(Box::new(making)),
+        })
     }
 
     async fn snapshot(&self, _tables: &[String]) -> Result<Box<dyn SourceSnapshot>, SourceError> {

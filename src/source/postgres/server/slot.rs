@@ -12,6 +12,7 @@ use crate::postgres::decoding::charset::is_unencodable;
 use crate::postgres::decoding::long_values::is_too_long;
 use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
+use futures::future::join;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -34,6 +35,8 @@ pub struct SlotWithSnapshot {
     pub identity: String,
     /// A session whose transaction sees exactly what had committed at that point.
     pub snapshot: Sql,
+    /// Whether the publication was altered while the slot was being created.
+    pub is_publication_altered: bool,
 }
 
 /// Tries to take the lock for creating the slot or dropping an unfinished one. Returns the session
@@ -81,8 +84,13 @@ pub async fn create(
 ) -> Result<SlotWithSnapshot, SourceError> {
     let label = target.label();
     let to_error = |failure: Failure| failure.to_source_error(&label);
-    let server = inspect(&sql, publication, slot).await.map_err(to_error)?;
+    let read_version =
+        include_str!("publication_version.sql").replace(":publication", &literal(publication));
+    let (server, version_before) =
+        join(inspect(&sql, publication, slot), sql.shared_text(&read_version)).await;
+    let server = server.map_err(to_error)?;
     server.check_usable(&label, publication)?;
+    let version_before = version_before.map_err(to_error)?;
     if let Some(old) = server.slot {
         drop_leftover(target, &mut sql, slot, &old, successor_lsn).await?;
     }
@@ -122,11 +130,12 @@ pub async fn create(
 
     // The session's next command invalidates the snapshot, so import it while the session is idle.
     let begin = format!(
-        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}",
+        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {};\n\
+         {read_version}",
         literal(snapshot)
     );
-    sql.text(&begin).await.map_err(to_error)?;
-    Ok(SlotWithSnapshot { start, identity, snapshot: sql })
+    let is_publication_altered = sql.text(&begin).await.map_err(to_error)? != version_before;
+    Ok(SlotWithSnapshot { start, identity, snapshot: sql, is_publication_altered })
 }
 
 /// Drops the existing slot of this name, unless it is in use, belongs to another application, or

@@ -41,6 +41,8 @@ pub struct PostgresSnapshot {
     /// The writing transactions that were still open when the wait for them timed out. Their tables
     /// cannot be read from this snapshot.
     pub(crate) writers: Writers,
+    /// See [`SourceSnapshot::may_miss_writes`].
+    pub(crate) may_miss_writes: bool,
     /// Keeps the exporting transaction open, so that other sessions can import the snapshot.
     _exporter: Mutex<Sql>,
 }
@@ -92,6 +94,7 @@ impl PostgresSnapshot {
             only_keys: HashSet::new(),
             exported: Arc::new(Exported::new(target, name, position, guard)),
             writers: Writers::default(),
+            may_miss_writes: false,
             visible_xids,
             rules,
             published: published.into_iter().map(|table| (table.name.clone(), table)).collect(),
@@ -109,6 +112,10 @@ impl SourceSnapshot for PostgresSnapshot {
 
     fn visible_xids(&self) -> &XidSnapshot {
         &self.visible_xids
+    }
+
+    fn may_miss_writes(&self) -> bool {
+        self.may_miss_writes
     }
 
     fn tables(&self) -> &[SnapshotTable] {
