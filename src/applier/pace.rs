@@ -3,6 +3,7 @@
 use crate::limits::{CYCLE_SPREAD, PACE_SUSPENDED_FOR};
 use parking_lot::Mutex;
 use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
@@ -14,12 +15,40 @@ pub(crate) struct SharedPace {
     started_at: Instant,
     pub(crate) interval: Duration,
     changed: Notify,
+    awaited_runs: AtomicUsize,
+}
+
+/// A run of a cycle that is being stored. The leader's next log entry waits for its report.
+pub(crate) struct AwaitedRun<'a>(&'a SharedPace);
+
+impl Drop for AwaitedRun<'_> {
+    fn drop(&mut self) {
+        self.0.awaited_runs.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl SharedPace {
     pub(crate) fn new(interval: Duration) -> Self {
         let pace = Mutex::new(Pace::new(interval));
-        Self { pace, started_at: Instant::now(), interval, changed: Notify::new() }
+        Self {
+            pace,
+            started_at: Instant::now(),
+            interval,
+            changed: Notify::new(),
+            awaited_runs: AtomicUsize::new(0),
+        }
+    }
+
+    pub(crate) fn await_run(&self) -> AwaitedRun<'_> {
+        self.awaited_runs.fetch_add(1, Ordering::Relaxed);
+        AwaitedRun(self)
+    }
+
+    /// Whether more reports of this cycle are about to arrive. A stream that needs more than half
+    /// of the cycle does not delay the others.
+    pub(crate) fn expects_reports(&self) -> bool {
+        self.awaited_runs.load(Ordering::Relaxed) > 0
+            && self.cycle().is_some_and(|cycle| cycle.start.elapsed() < self.interval / 2)
     }
 
     /// Returns the current cycle, or `None` if runs need not wait.

@@ -37,11 +37,9 @@ fn servers_compares_with_subscriptions() {
     for process in ["daemon", "replica", "log", "sources"] {
         assert!(steady["untorn_cpu_ms"][process].as_f64() > Some(0.0), "{steady}");
     }
-    // On a busy machine, the two streams may not share their three commits in each cycle of 80 ms.
-    // Heartbeats and the burst before the first cycle come on top.
-    let per_second = 2.0 * 3.0 / 0.08 + 15.0;
+    // A steady load is batched. The constant allows for the burst at its beginning.
     let seconds = steady["untorn_ms"].as_f64().unwrap() / 1e3;
-    assert!(steady["untorn_commits"].as_f64().unwrap() <= per_second * seconds + 40.0, "{steady}");
+    assert!(steady["untorn_commits"].as_f64().unwrap() <= 60.0 * seconds + 40.0, "{steady}");
     assert!(steady["subscriptions_commits"].as_u64() >= Some(1_000), "{steady}");
     assert!(lines.iter().all(|line| line["speed"].as_f64() > Some(0.0)), "{lines:?}");
 }

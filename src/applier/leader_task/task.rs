@@ -133,6 +133,9 @@ impl LeaderTask {
                 },
                 Some(()) = OptionFuture::from(self.append_at.map(sleep_until)) => {
                     self.append_at = None;
+                    if self.pace.expects_reports() {
+                        self.await_other_reports();
+                    }
                 }
                 _ = tick.tick() => {
                     if self.coordinator.state().is_held() {

@@ -55,6 +55,11 @@ impl Turn {
         self.store_at.filter(|at| *at > now).or(self.cycle.as_ref().map(|cycle| cycle.end))
     }
 
+    /// Whether the stream stores only one run per cycle, unlike one that has a backlog.
+    pub(crate) fn is_light(&self) -> bool {
+        self.reading == Reading::Once
+    }
+
     pub(crate) fn record_run(&mut self) {
         self.store_at = None;
     }

@@ -17,6 +17,7 @@ use super::puller::{Puller, SessionEnd, drain_requested, puller_id};
 use super::work::{ReservedBytes, Staging, Storing, ToStage, store};
 use crate::exit::SessionError;
 use crate::limits::{LOST_STREAM_DRAIN, REPORTS_IN_FLIGHT};
+use crate::pace::AwaitedRun;
 use crate::tablets::Tablet;
 use ::metrics::counter;
 use futures::future::{BoxFuture, OptionFuture};
@@ -51,6 +52,7 @@ pub(crate) struct Pull<'a> {
     /// The reports that await the leader's reply, oldest first.
     reports: FuturesOrdered<BoxFuture<'a, Result<Reported, LeaderError>>>,
     turn: Turn,
+    awaited_run: Option<AwaitedRun<'a>>,
     throttle: Throttle,
     idle: IdleReports,
     /// The tablet or stream for which the leader has paused this stream.
@@ -78,6 +80,7 @@ impl<'a> Pull<'a> {
             staging: Staging::default(),
             reports: FuturesOrdered::new(),
             turn: Turn::default(),
+            awaited_run: None,
             throttle: Throttle::new(),
             idle: IdleReports::new(),
             paused_for: None,
@@ -212,6 +215,7 @@ impl<'a> Pull<'a> {
             self.window.received(run.report.upto);
             self.window.storing(run.report.upto, run.bytes);
             self.turn.record_run();
+            self.awaited_run = self.turn.is_light().then(|| self.puller.pace.await_run());
             self.storing.begin(store(self.tablets, run));
         }
     }
@@ -237,6 +241,7 @@ impl<'a> Pull<'a> {
         self.window.acknowledged(acknowledged);
         run.report.acknowledged = acknowledged;
         self.reports.push_back(self.puller.leader.report(run.report));
+        self.awaited_run = None;
         self.idle.record_report(acknowledged);
         self.publish_positions();
         Ok(())
