@@ -92,6 +92,15 @@ pub trait Promotable: Send + Sync {
     /// report.
     async fn find_gaps(&self, report: &mut Report);
 
+    /// Names the removed source servers whose rows remain, and whose last commits are unknown.
+    fn note_removed_servers(&self, servers: Vec<String>);
+
+    /// Returns what [`Self::update_gaps`] has found wrong with the workers of a Citus replica.
+    fn cluster_problems(&self) -> Vec<Problem>;
+
+    /// Returns a warning if the recorded sequences give out the same keys at several sources.
+    fn sequence_warning(&self) -> Option<String>;
+
     /// Updates [`Self::known_gaps`] if anything has changed.
     async fn update_gaps(&self);
 

@@ -119,6 +119,24 @@ impl Inspector {
         self.promotable()?.known_gaps()
     }
 
+    /// See [`Promotable::cluster_problems`].
+    #[must_use]
+    pub fn cluster_problems(&self) -> Vec<Problem> {
+        self.promotable().map(Promotable::cluster_problems).unwrap_or_default()
+    }
+
+    /// See [`Promotable::sequence_warning`].
+    #[must_use]
+    pub fn sequence_warning(&self) -> Option<String> {
+        self.promotable()?.sequence_warning()
+    }
+
+    async fn report_removed_servers(&self, replica: &dyn Promotable) {
+        if let Ok(servers) = self.query(|coordinator, _| coordinator.removed_with_rows()).await {
+            replica.note_removed_servers(servers);
+        }
+    }
+
     /// Waits until everything that the sources have committed so far is visible.
     async fn until_caught_up(&self) {
         let now = self.clock.now();
@@ -144,6 +162,7 @@ impl Inspector {
         let gaps = async {
             loop {
                 let started_at = Instant::now();
+                self.report_removed_servers(replica).await;
                 replica.update_gaps().await;
 
                 // A slow search is repeated less often, which limits the load that it causes.

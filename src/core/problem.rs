@@ -93,6 +93,8 @@ kinds! {
     ReplicaForeign = "replica-foreign",
     /// Replication has ended for good, and applications write to the replica.
     ReplicaPromoted = "replica-promoted",
+    /// The command died after it had closed the old primary, and before it opened the new one.
+    SwitchoverInterrupted = "switchover-interrupted",
     TableMissing = "table-missing",
     TableNotEmpty = "table-not-empty",
     /// The replica's table definition cannot accept the source's rows.

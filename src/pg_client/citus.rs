@@ -5,7 +5,33 @@
 //! in an event trigger, which does not fire under `session_replication_role = replica`. So that
 //! setting is suspended for a `DROP`.
 
-use crate::literal;
+use crate::{Failure, Sql, citus_version, literal};
+
+/// A database's part in a Citus cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CitusNode {
+    Coordinator,
+    Worker { group: i32 },
+}
+
+impl CitusNode {
+    /// Returns `None` without Citus.
+    pub async fn read(sql: &Sql) -> Result<Option<Self>, Failure> {
+        if citus_version(sql).await?.is_none() {
+            return Ok(None);
+        }
+        let group = sql.shared_text("SELECT groupid FROM pg_catalog.pg_dist_local_group").await?;
+        Ok(Some(match group.and_then(|group| group.parse().ok()) {
+            None | Some(0) => Self::Coordinator,
+            Some(group) => Self::Worker { group },
+        }))
+    }
+
+    #[must_use]
+    pub fn is_worker(self) -> bool {
+        self != Self::Coordinator
+    }
+}
 
 /// The settings of a session at a coordinator.
 ///

@@ -51,6 +51,8 @@ pub use sql::Sql;
 
 use untorn_core::record::Key;
 
+pub use citus::CitusNode;
+
 /// Returns the version of Citus in the session's database, if the extension is installed.
 pub async fn citus_version(sql: &Sql) -> Result<Option<String>, Failure> {
     sql.shared_text("SELECT extversion FROM pg_catalog.pg_extension WHERE extname = 'citus'").await

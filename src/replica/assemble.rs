@@ -46,7 +46,7 @@ impl PostgresReplica {
         let Self { staging, servers, mut options, .. } = self;
         options.missing.follows = true;
         let targets = servers.targets().cloned().collect();
-        let follower = Follower::new(targets, (sources, selection), options.cancel_readers_after);
+        let follower = Follower::new(targets, (sources, selection), &options);
         Self::assemble(Shared::new(staging, servers, options, Some(Arc::new(follower))))
     }
 

@@ -10,7 +10,8 @@
 use untorn_pg_client::{Failure, Sql, row_security};
 
 /// untorn's permanent tables that contain replicated values.
-const WITH_VALUES: [&str; 6] = [
+const WITH_VALUES: [&str; 7] = [
+    "untorn.key_holders",
     "untorn.displaced_rows",
     "untorn.shared_keys",
     "untorn.key_overlaps",

@@ -139,9 +139,11 @@ mod statements;
 mod tables;
 
 pub use checks::check::check;
+pub use checks::citus::{WorkerFault, worker_faults};
 pub use limits::{APPLY_SESSIONS, APPLY_SESSIONS_MAX, DIRECT_COPY_FROM_BYTES};
 pub use options::ReplicaOptions;
-pub use promotion::{side, steps, way_back};
+pub use promotion::interleave::Interleaving;
+pub use promotion::{acknowledged, pause, side, steps, way_back};
 pub use statements::shared_keys::rules::SharedKeyRules;
 pub use tables::policy::MissingPolicy;
 pub use tables::types::{Types, types};

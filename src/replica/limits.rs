@@ -145,6 +145,17 @@ pub const WRITERS_WAIT_MAX: Duration = Duration::from_secs(30);
 /// it, a promotion that has just read the values would have to wait for the advance.
 pub const SEQUENCES_ADVANCE_DELAY: Duration = Duration::from_secs(1);
 
+/// The number of values between two sources' sequences from which their ranges count as separate.
+pub const SEQUENCE_RANGES_APART: u64 = 100_000;
+
+/// How often the sources' passwords are compared with those that the replica was given.
+pub const PASSWORDS_READ_EVERY: Duration = Duration::from_secs(300);
+/// How long a source may take to respond to that.
+pub const PASSWORDS_READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often the workers of a Citus replica are probed.
+pub const WORKERS_PROBED_EVERY: Duration = Duration::from_secs(10);
+
 /// How many triggers that reject writes are created in one round trip. `join_all` polls up to 30
 /// futures together, as a session requires.
 pub const GUARDS_PIPELINED: usize = 25;

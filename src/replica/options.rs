@@ -27,6 +27,11 @@ pub struct ReplicaOptions {
     /// are.
     pub cancel_readers_after: Option<Duration>,
     pub shared_keys: Arc<SharedKeyRules>,
+    /// Whether a switchover has moved the application away from these servers, so that it may
+    /// return to them.
+    pub was_primary: bool,
+    /// The names of untorn's own publications and slots at the sources.
+    pub own_consumers: Vec<String>,
 }
 
 impl Default for ReplicaOptions {
@@ -41,6 +46,8 @@ impl Default for ReplicaOptions {
             standby_readers: true,
             cancel_readers_after: None,
             shared_keys: Arc::default(),
+            was_primary: false,
+            own_consumers: Vec::new(),
         }
     }
 }

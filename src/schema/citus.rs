@@ -4,11 +4,14 @@
 //! Citus either *spreads* a table's rows over the workers, or stores a full copy on each worker (a
 //! reference table). A table that Citus does not manage has its rows only on the coordinator.
 
+use crate::differences::{Comparison, Difference};
 use crate::distribution::{Distributed, Place};
+use crate::ledger::Ledger;
 use crate::migrate::attempt;
 use crate::object::{Id, Kind, Schema};
 use crate::scope::Sources;
-use std::collections::BTreeSet;
+use crate::tokens::unquote;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::{Failure, Sql, citus_version, literal};
 
 /// Returns whether each of the tables `$1` is spread, or NULL unless Citus manages it. Partitions
@@ -23,17 +26,80 @@ const PLACES: &str =
 const SMALL_TABLE_ROWS: usize = 5000;
 
 /// A table that is not where its definition would put it.
-pub(crate) struct Misplaced {
-    pub(crate) id: Id,
+struct Misplaced {
+    id: Id,
     /// Whether Citus manages the table already. Moving such a table sends all its rows through the
     /// coordinator, so that is left to an operator.
-    pub(crate) is_managed: bool,
+    is_managed: bool,
     /// The call that distributes the table, or undistributes it if it is managed.
-    pub(crate) statement: String,
+    statement: String,
+}
+
+/// Returns the Citus table that is the relation `$1`, or whose default uses that sequence.
+const MANAGED_TABLE: &str = "
+    SELECT (pg_catalog.pg_identify_object('pg_class'::regclass, logicalrelid, 0)).identity
+    FROM pg_catalog.pg_dist_partition
+    WHERE logicalrelid = pg_catalog.to_regclass($1) OR logicalrelid IN (
+        SELECT adrelid FROM pg_catalog.pg_attrdef d
+        JOIN pg_catalog.pg_depend ON (classid, objid) = (d.tableoid, d.oid)
+        WHERE refobjid = pg_catalog.to_regclass($1))";
+
+const MOVE_REMEDY: &str = "stop untorn, move the table to the coordinator, and start untorn, which \
+    migrates and distributes it again";
+
+fn undistribute_call(table: &str) -> String {
+    format!("undistribute_table({}, cascade_via_foreign_keys => true)", literal(table))
+}
+
+/// Adds the misplaced tables to a comparison, and replaces the statements that Citus has refused
+/// with a remedy that works.
+pub(crate) async fn explain(
+    sql: &Sql,
+    sources: &Sources,
+    replica: &Schema,
+    ledger: &Ledger,
+    comparison: &mut Comparison,
+) -> Result<(), Failure> {
+    if !sources.selection.is_for_citus {
+        return Ok(());
+    }
+    let misplaced = misplaced(sql, sources, replica).await?;
+    for (id, _) in ledger.entries.iter().filter(|(_, entry)| entry.failure.is_some()) {
+        let object = id.to_string();
+        let name = id.top_name();
+        let is_relation = |kind| replica.has(&Id::new("", kind, name));
+        if (is_relation(Kind::Table) || is_relation(Kind::Sequence))
+            && let Some(found) = comparison.differences.iter_mut().find(|it| it.object == object)
+            && let Some(table) = sql.query_cached(MANAGED_TABLE, &[&name]).await?.first()
+        {
+            found.cause = format!("{}; {MOVE_REMEDY}", found.cause);
+            found.sql = Some(format!("SELECT {};", undistribute_call(table.try_get("identity")?)));
+        }
+    }
+
+    for Misplaced { id, is_managed, statement } in misplaced {
+        let refusal = ledger.entries.get(&id).and_then(|entry| entry.failure.as_ref());
+        let cause = match refusal {
+            _ if is_managed => format!("no longer suits its place in the cluster; {MOVE_REMEDY}"),
+            Some(error) => format!(
+                "is only on the coordinator, because Citus has refused to distribute it: {error}; \
+                 untorn tries again, and `untorn check --connect` examines the workers"
+            ),
+            None => "is only on the coordinator so far".to_owned(),
+        };
+        comparison.differences.push(Difference {
+            object: id.to_string(),
+            cause,
+            sql: is_managed.then(|| format!("{statement};")),
+            ..Difference::default()
+        });
+        comparison.open.insert(id.name);
+    }
+    Ok(())
 }
 
 /// Returns the selected tables that are in the wrong place, in the order in which to move them.
-pub(crate) async fn misplaced(
+async fn misplaced(
     sql: &Sql,
     sources: &Sources,
     replica: &Schema,
@@ -41,9 +107,7 @@ pub(crate) async fn misplaced(
     if !sources.selection.is_for_citus {
         return Ok(Vec::new());
     }
-    let Some(column) = &sources.selection.distribution_column else {
-        return Ok(Vec::new());
-    };
+
     if !sql.has_citus() && citus_version(sql).await?.is_none() {
         return Err(Failure::connection(
             "replica.distribution_column needs several replica servers, or Citus on this one",
@@ -85,11 +149,12 @@ pub(crate) async fn misplaced(
     tables.sort_unstable();
     let describe = |(wanted, name, is_managed): (Place, &str, bool)| {
         let table = literal(name);
+        let column = rules.iter().find_map(|rule| rule.column(name)).unwrap_or_default();
         let call = match wanted {
-            _ if is_managed => {
-                format!("undistribute_table({table}, cascade_via_foreign_keys => true)")
+            _ if is_managed => undistribute_call(name),
+            Place::Spread => {
+                format!("create_distributed_table({table}, {})", literal(&unquote(&column)))
             }
-            Place::Spread => format!("create_distributed_table({table}, {})", literal(column)),
             _ => format!("create_reference_table({table})"),
         };
         Misplaced {
@@ -126,7 +191,7 @@ pub(crate) async fn large_tables(
     Ok(large)
 }
 
-/// Distributes the tables that are still on the coordinator.
+/// Distributes the tables that are still on the coordinator, and returns Citus's errors.
 ///
 /// A table that Citus rejects stays on the coordinator, and the next migration tries again. For
 /// example, Citus rejects a table that has a sequence and uses a type or schema created in the same
@@ -135,15 +200,17 @@ pub(crate) async fn distribute(
     sql: &mut Sql,
     sources: &Sources,
     replica: &Schema,
-) -> Result<(), Failure> {
+) -> Result<BTreeMap<Id, String>, Failure> {
+    let mut errors = BTreeMap::new();
     for table in misplaced(sql, sources, replica).await? {
         if table.is_managed {
             continue;
         }
         let name = &table.id.name;
         let has_rows = sql.text(&format!("SELECT true FROM {name} LIMIT 1")).await?.is_some();
-        let is_distributed = attempt(sql, &table.statement).await?.is_ok();
-        if is_distributed && has_rows {
+        if let Err(failure) = attempt(sql, &table.statement).await? {
+            errors.insert(table.id, failure.message);
+        } else if has_rows {
             // Citus has copied the rows to the shards. A later constraint would still be checked
             // against those on the coordinator.
             let truncate = format!(
@@ -153,5 +220,5 @@ pub(crate) async fn distribute(
             attempt(sql, &truncate).await?.ok();
         }
     }
-    Ok(())
+    Ok(errors)
 }

@@ -4,9 +4,10 @@
 //! sources disagree about it, the replica lacks their definition, or only the replica has it.
 
 use crate::catalog::{Catalog, SourceCatalogs};
-use crate::citus::{Misplaced, misplaced};
+use crate::citus;
 use crate::ddl::{create_sql, text_search_change};
 use crate::describe::Describer;
+use crate::distribution::omissions;
 use crate::extensions::Change;
 use crate::goal::Stage;
 use crate::ledger::Ledger;
@@ -78,7 +79,8 @@ pub async fn differences(
     let sources = Sources { catalogs, selection, roles, ..Sources::default() };
     let follower = follows.then(|| replica.user());
     let mut describer = Describer::of_replica();
-    Ok(compare_changed(&mut sql, &mut describer, (&sources, None), follower).await?.differences)
+    let comparison = compare_changed(&mut sql, &mut describer, (&sources, None), follower).await?;
+    Ok([comparison.differences, omissions(&sources.catalogs, &sources.selection)].concat())
 }
 
 /// Compares what may have changed since a baseline. The session must be in no transaction.
@@ -108,22 +110,7 @@ pub(crate) async fn compare_scope(
     let mut ledger = Ledger::load_scope(sql, sources, scope, catalog).await?;
     let replica = ledger.respell(catalog.select(|_, unit| scope.includes(unit)), &[]);
     let mut comparison = compare(sources, scope.of_sources(sources), &replica, &ledger, follower);
-    for Misplaced { id, is_managed, statement } in misplaced(sql, sources, &replica).await? {
-        let cause = if is_managed {
-            "has another key than when it was distributed; stop untorn, and move it to the \
-             coordinator"
-        } else {
-            "is only on the coordinator, because Citus has refused to distribute it"
-        };
-        comparison.differences.push(Difference {
-            object: id.to_string(),
-            cause: cause.to_owned(),
-            sql: Some(format!("{statement};")),
-            harmless: false,
-            ..Difference::default()
-        });
-        comparison.open.insert(id.name);
-    }
+    citus::explain(sql, sources, &replica, &ledger, &mut comparison).await?;
     Ok(comparison)
 }
 

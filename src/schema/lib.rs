@@ -26,6 +26,7 @@ mod access;
 mod builds;
 mod catalog;
 mod citus;
+mod citus_nodes;
 mod ddl;
 mod describe;
 mod differences;
@@ -43,6 +44,7 @@ mod merge;
 mod migrate;
 mod moved_rows;
 mod names;
+pub mod placement;
 
 pub mod alterations;
 mod object;

@@ -7,6 +7,7 @@
 //! scope.
 
 use crate::catalog::{Catalog, SourceCatalogs, Unit};
+use crate::citus_nodes::follow_coordinators;
 use crate::distribution;
 use crate::goal::{Published, Stage};
 use crate::merge::SourceSchemas;
@@ -146,7 +147,7 @@ impl Scope {
             | Stage::Remedy(_) => {}
         }
 
-        if sources.selection.distribution_column.is_some() {
+        if sources.selection.distribution.is_some() {
             for catalog in sources.catalogs.values() {
                 names.extend(referencing_tables(catalog, &names));
             }
@@ -191,9 +192,12 @@ impl Scope {
 
     /// Returns the sources' objects, under the replica's names.
     pub(crate) fn of_sources(&self, sources: &Sources) -> Bound {
+        let select = |catalog: &Catalog| catalog.select(|_, unit| self.includes(unit));
+        let mut in_scope = sources.catalogs.iter().map(|(name, all)| (name, select(all))).collect();
+        follow_coordinators(&mut in_scope);
+
         let mut schemas = SourceSchemas::new();
-        for (server, catalog) in &sources.catalogs {
-            let in_scope = catalog.select(|_, unit| self.includes(unit));
+        for ((server, catalog), in_scope) in sources.catalogs.iter().zip(in_scope.into_values()) {
             let mut schema = sources.selection.apply(in_scope);
             distribution::omit_impossible(&mut schema, catalog, &sources.selection);
             schemas.insert(server.clone(), Arc::new(sources.roles.translate(schema)));

@@ -2,6 +2,7 @@
 //! Objects in other schemas are removed from the sources' descriptions before these are merged.
 
 use crate::object::{Id, Kind, Schema};
+use crate::placement::DistributionColumns;
 use crate::tokens::{pieces, unquote};
 use std::collections::BTreeSet;
 
@@ -13,8 +14,8 @@ pub struct Selection {
     pub include: Vec<String>,
     /// Takes precedence over `include`.
     pub exclude: Vec<String>,
-    /// If the replica's rows are spread by this column, some foreign keys cannot follow.
-    pub distribution_column: Option<String>,
+    /// If the replica's rows are spread over servers, some constraints cannot follow.
+    pub distribution: Option<DistributionColumns>,
     /// Whether Citus spreads the rows, instead of untorn.
     pub is_for_citus: bool,
 }

@@ -321,7 +321,16 @@ pub fn replica_servers(replica: &PostgresReplicaConfig) -> Result<Servers, Servi
     Ok(Servers::new(targets, replica.placement()))
 }
 
-fn replica_options(replica: &PostgresReplicaConfig) -> replica::ReplicaOptions {
+fn replica_options(
+    config: &DaemonConfig,
+    replica: &PostgresReplicaConfig,
+) -> replica::ReplicaOptions {
+    let mut own_consumers = Vec::new();
+    if let SourceConfig::Postgres(source) = &config.source {
+        for server in &source.tablets {
+            own_consumers.extend([server.publication.clone(), server.slot.clone()]);
+        }
+    }
     let missing = replica::MissingPolicy {
         create_tables: replica.create_tables,
         add_columns: replica.add_columns,
@@ -338,6 +347,8 @@ fn replica_options(replica: &PostgresReplicaConfig) -> replica::ReplicaOptions {
         direct_copy_from: replica.direct_copy_from,
         standby_readers: replica.standby_readers,
         sessions: replica.apply_sessions,
+        was_primary: config.way_back.as_ref().is_some_and(|way_back| way_back.reversals > 0),
+        own_consumers,
     }
 }
 
@@ -360,8 +371,11 @@ fn postgres_replica(
     let sources = source_targets(config)?;
     let mut tablets = Vec::new();
     for engine in engines {
-        let mut tablet =
-            PostgresReplica::new(engine.into_staging(), servers.clone(), replica_options(replica));
+        let mut tablet = PostgresReplica::new(
+            engine.into_staging(),
+            servers.clone(),
+            replica_options(config, replica),
+        );
         if replica.follow_schema {
             tablet = tablet.following(sources.clone(), Arc::clone(&replica.schemas));
         }

@@ -27,6 +27,11 @@ pub const DIRECTION_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// over.
 pub const DIRECTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How often the daemon looks for a switchover whose command has died.
+pub const PAUSE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long it waits after it has failed to finish one.
+pub const SWITCHOVER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
 /// How often `check --daemon` asks a daemon that is not healthy yet.
 pub const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 

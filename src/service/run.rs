@@ -5,6 +5,7 @@
 //! until a signal arrives. The daemon then *drains*: it stops pulling, and finishes the work in
 //! flight.
 
+mod abandoned;
 #[cfg(feature = "console")]
 mod console;
 mod progress;
@@ -146,6 +147,9 @@ async fn serve(
     let notices = Notices::new(servers);
     let inspect = replicator.inspect(uses_lsn, notices.clone());
     tasks.spawn(removed.drop_slots(Arc::clone(&inspect), notices.clone()));
+    if let Some(watch) = abandoned::PauseWatch::new(config) {
+        tasks.spawn(watch.run(notices.clone()));
+    }
     if let Some(service) = options.leader_service {
         tasks.spawn(service.run(Arc::clone(&inspect), notices));
     }

@@ -7,7 +7,7 @@ use crate::error::SetupError;
 use std::fmt::Display;
 use std::{env, fs};
 use untorn_pg_client::parameters::Parameters;
-use untorn_pg_client::{Failure, Sql, Target};
+use untorn_pg_client::{CitusNode, Failure, Sql, Target};
 
 /// The URL parameters that identify the administrator. They are left out of other users' URLs.
 const CREDENTIALS: [&str; 6] = ["user", "password", "passfile", "sslcert", "sslkey", "sslpassword"];
@@ -71,17 +71,37 @@ impl Address {
         Self { url, ..self.clone() }
     }
 
+    /// Returns the same login and database on another server.
+    pub(crate) fn on_host(&self, name: String, host: &str, port: i32) -> Self {
+        let (login, location, query) = self.parts();
+        let host = if host.contains(':') { format!("[{host}]") } else { percent_encode(host) };
+        let (_, database) = location.split_once('/').unwrap_or_default();
+        let names_host = |parameter: &&str| {
+            ["host=", "hostaddr=", "port="].iter().any(|name| parameter.starts_with(name))
+        };
+        let query = Vec::from_iter(query.split('&').filter(|it| !names_host(it))).join("&");
+        let mark = if query.is_empty() { "" } else { "?" };
+        let url = format!("postgres://{login}{host}:{port}/{database}{mark}{query}");
+        Self { name, is_named: true, url }
+    }
+
+    /// Splits the URL into its login with the `@`, its hosts with the database, and its parameters.
+    fn parts(&self) -> (&str, &str, &str) {
+        let after_scheme = self.url.split_once("://").map_or(&*self.url, |(_, rest)| rest);
+        // The login is removed first, because a password may contain a question mark.
+        let (login, after_login) = match after_scheme.split_once('@') {
+            Some((login, _)) if !login.contains('/') => after_scheme.split_at(login.len() + 1),
+            _ => ("", after_scheme),
+        };
+        let (location, query) = after_login.split_once('?').unwrap_or((after_login, ""));
+        (login, location, query)
+    }
+
     /// Returns a URL of the server with this user and database, and without the administrator's
     /// credentials. It spells out what this process takes from its environment or from a service
     /// file, because the daemon may run with neither.
     pub(crate) fn url_as(&self, user: &str, database: &str) -> String {
-        let after_scheme = self.url.split_once("://").map_or(&*self.url, |(_, rest)| rest);
-        // The login is removed first, because a password may contain a question mark.
-        let after_login = match after_scheme.split_once('@') {
-            Some((login, rest)) if !login.contains('/') => rest,
-            _ => after_scheme,
-        };
-        let (location, query) = after_login.split_once('?').unwrap_or((after_login, ""));
+        let (_, location, query) = self.parts();
         let hosts = location.split('/').next().unwrap_or_default();
 
         let mut url =
@@ -151,6 +171,7 @@ pub(crate) struct Administrator {
     pub(crate) target: Target,
     pub(crate) sql: Sql,
     pub(crate) identity: Identity,
+    pub(crate) citus_node: Option<CitusNode>,
 }
 
 impl Administrator {
@@ -170,7 +191,8 @@ impl Administrator {
             connected => connected.map_err(failed)?,
         };
         let identity = Identity::read(&mut sql).await.map_err(failed)?;
-        let mut server = Self { address, target, sql, identity };
+        let citus_node = CitusNode::read(&sql).await.map_err(failed)?;
+        let mut server = Self { address, target, sql, identity, citus_node };
 
         if server.holds("pg_catalog.current_setting('server_version_num')::int < 150000").await? {
             return Err(server.error("PostgreSQL 15 or newer is required"));
@@ -179,6 +201,10 @@ impl Administrator {
             return Err(server.error("the server is a standby; specify its primary in the URL"));
         }
         Ok(Some(server))
+    }
+
+    pub(crate) fn is_citus_worker(&self) -> bool {
+        self.citus_node.is_some_and(CitusNode::is_worker)
     }
 
     pub(crate) fn rename(&mut self, name: &str) -> Result<(), SetupError> {

@@ -8,6 +8,8 @@
 //! The *way back* is the opposite direction of replication, which `--way-back` prepares for a later
 //! switchover.
 
+mod citus_replica;
+pub(crate) mod citus_source;
 mod configuration;
 mod context;
 mod databases;
@@ -17,6 +19,7 @@ mod installed;
 mod logins;
 mod model;
 mod options;
+mod placement;
 mod plan;
 mod publication;
 mod replica;
@@ -115,9 +118,9 @@ fn initial_context<'a>(
         Some(installed) => installed.schemas(),
         None => selection::schemas(&options.include, &options.exclude),
     };
-    schemas.distribution_column = distribution::column(options, installed)?;
+    schemas.distribution = distribution::columns(options, installed)?;
     // A single server can distribute rows only if it is a Citus coordinator.
-    if schemas.distribution_column.is_some() && options.to.len() == 1 {
+    if schemas.distribution.is_some() && options.to.len() == 1 {
         schemas.is_for_citus = true;
     }
 
@@ -131,8 +134,10 @@ fn initial_context<'a>(
         reader,
         writer,
         passwords,
+        replica_columns: schemas.distribution.clone(),
         schemas: Arc::new(schemas),
         table_patterns,
+        hash: installed.map_or_else(|| options.hash.clone(), Installed::distribution_hash),
         way_back: None,
     })
 }
@@ -157,7 +162,7 @@ impl<'a> Run<'a> {
         context.way_back = way_back::read(&mut servers, installed.as_ref(), options).await?;
         if context.is_reversed() && servers.all_sources.len() == 1 {
             // The only configured source is the replica now, so it gets all rows.
-            Arc::make_mut(&mut context.schemas).distribution_column = None;
+            Arc::make_mut(&mut context.schemas).distribution = None;
         }
 
         let model = if servers.replicas.is_empty() {
@@ -165,6 +170,11 @@ impl<'a> Run<'a> {
         } else {
             Some(Model::read(&mut servers, &context).await?)
         };
+        if installed.is_none()
+            && let Some(model) = &model
+        {
+            Box::pin(placement::propose(&servers, &model.survey, &mut context)).await?;
+        }
         Ok(Self { context, installed, servers, model })
     }
 
@@ -220,7 +230,8 @@ impl<'a> Run<'a> {
         }
         let model = self.model.as_ref();
         for (server, (_, report)) in self.servers.sources.iter_mut().zip(&plan.sources) {
-            if report.has_changes() {
+            // What a worker needs may depend on what its coordinator has just done.
+            if report.has_changes() || server.is_citus_worker() {
                 Box::pin(set_up_source(server, model, &self.context, Mode::Commit)).await?;
             }
         }
@@ -239,9 +250,15 @@ impl<'a> Run<'a> {
 
     async fn apply_at_replica(&mut self, plan: &Plan) -> Result<(), SetupError> {
         let Some(model) = &self.model else { return Ok(()) };
-        for replica in &mut self.servers.replicas {
-            Box::pin(set_up_replica(&mut replica.server, model, &self.context, Mode::Commit))
-                .await?;
+        for (index, replica) in self.servers.replicas.iter_mut().enumerate() {
+            Box::pin(set_up_replica(
+                &mut replica.server,
+                index,
+                model,
+                &self.context,
+                Mode::Commit,
+            ))
+            .await?;
         }
 
         // The log's database is owned by the writing role, which the loop above has created.

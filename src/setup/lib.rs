@@ -10,6 +10,7 @@ mod administrator;
 mod catalog;
 mod error;
 mod files;
+pub mod gaps;
 pub mod init;
 pub mod kubernetes_secret;
 pub mod limits;

@@ -6,6 +6,7 @@
 
 use crate::administrator::{Address, Administrator};
 use crate::error::SetupError;
+use crate::gaps;
 use crate::user::{User, connect_confirmed};
 use std::io;
 use std::path::Path;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use untorn_api::promotion::{PromoteAction, PromoteRequest, Report};
 use untorn_daemon::admin::client::AdminClient;
-use untorn_daemon::config::{self, Configuration};
+use untorn_daemon::config::{self, Configuration, DaemonConfig};
 use untorn_pg_client::Target;
 use untorn_replica::side::Side;
 use untorn_replica::{steps, way_back};
@@ -28,6 +29,8 @@ pub struct PromoteOptions {
     pub sequence_margin: Option<u64>,
     /// The URLs of the replica's servers, with an administrator's login.
     pub administrators: Vec<String>,
+    /// The IDs of the gaps to accept for good, in a check.
+    pub acknowledge: Vec<String>,
     /// How long to wait for the backlog to be read, and to be applied.
     pub timeout: Duration,
     pub client: ClientOptions,
@@ -57,6 +60,13 @@ pub async fn promote(
         ..PromoteRequest::default()
     };
     let mut report = client.promote_with(request, options.timeout).await?;
+    if !options.acknowledge.is_empty() {
+        let config = Box::pin(direction::load(&options.client.config_file)).await?;
+        let replica = first_server(&config, &report).await?;
+        gaps::acknowledge(&replica, &options.acknowledge, &mut report.gaps).await?;
+        // This also makes the daemon read the list again.
+        report = client.promote_with(request, options.timeout).await?;
+    }
     let is_promoted = !report.promoted_at.is_empty();
 
     // Keep the application from writing to both sides. The promotion has already happened, so a
@@ -128,15 +138,22 @@ pub(crate) async fn belongs_to_log(target: &Target, log_id: &str) -> Result<bool
     Ok(way_back::progress(target).await?.is_some_and(|(found, _)| found == log_id))
 }
 
+/// Returns the first server of the configuration's replica, which must be the reporting daemon's.
+async fn first_server(config: &DaemonConfig, report: &Report) -> Result<Target, SetupError> {
+    match direction::writers(config)?.into_iter().next() {
+        Some(server) if belongs_to_log(&server, &report.log_id).await? => Ok(server),
+        _ => {
+            let file = config.file.clone().unwrap_or_default();
+            Err(SetupError::other(format!("the daemon does not run {}", file.display())))
+        }
+    }
+}
+
 /// Locks the application out of the sources that still respond. Only an installation with a way
 /// back has a role there that can do so.
 async fn close_sources(file: &Path, reversals: u32, report: &mut Report) -> Result<(), SetupError> {
     let configured = Box::new(Configuration::load(file, &config::process_vars())?.daemon()?);
-    let replica = direction::writers(&direction::after(&configured, reversals)?)?;
-    let Some(replica) = replica.first() else { return Ok(()) };
-    if !belongs_to_log(replica, &report.log_id).await? {
-        return Err(SetupError::other(format!("the daemon does not run {}", file.display())));
-    }
+    first_server(&direction::after(&configured, reversals)?, report).await?;
 
     // The sources are the replica of the opposite direction.
     for target in direction::writers(&direction::after(&configured, reversals + 1)?)? {

@@ -3,6 +3,7 @@
 //! A *risk* is a reason why transactions may be lost. A *gap* is a difference that may keep the
 //! application from working on the replica.
 
+use crate::gaps::gap_id;
 use crate::limits::SEQUENCES_LISTED;
 use std::io::{self, Write};
 use untorn_api::promotion::{Gap, PromotedSequence, PromotedSource, RemainingStep, Report};
@@ -69,6 +70,7 @@ pub(crate) fn write_gaps(gaps: &[Gap], out: &mut dyn Write) -> io::Result<()> {
         for line in sql.lines() {
             writeln!(out, "    {line}")?;
         }
+        writeln!(out, "  to accept it for good: --check --acknowledge {}", gap_id(description))?;
     }
     Ok(())
 }

@@ -30,9 +30,10 @@ use crate::user::User;
 use demotion::Demotion;
 use futures::future::LocalBoxFuture;
 use output::line_by_line;
-use preflight::OldRows;
+use preflight::{OldRows, Plan};
 use reversal::{NewReplica, Reversal, Stage};
 use std::io::Write;
+use std::time::Instant;
 use untorn_api::promotion::PromoteAction;
 use untorn_service::signals::Signals;
 
@@ -50,6 +51,10 @@ pub fn switchover<'a>(
         let (mut reversal, stage) = Box::pin(Reversal::connect(&options.common, user)).await?;
         let old = reversal.old_name();
         let new = reversal.new_name();
+
+        if options.common.is_by_daemon && !reversal.is_paused().await? {
+            return Ok(reversal.new[0].cancel_pause().await?);
+        }
 
         // With `--to`, repeating a finished switchover does not switch back.
         let is_to_old = match &options.to {
@@ -70,6 +75,14 @@ pub fn switchover<'a>(
                 Ok(writeln!(out, "the primary is already {old}")?)
             }
             Stage::Replicating => Box::pin(begin(&mut reversal, options, out)).await,
+            // Only the last record is missing, as after a switchover that the daemon has finished.
+            Stage::Recorded(replica @ NewReplica::InSync)
+                if (is_to_old || options.only_check) && reversal.has_daemon_reversed().await =>
+            {
+                reversal.finish(replica, &mut std::io::sink()).await?;
+                drop(reversal);
+                switchover(options, user, out).await
+            }
             _ if is_to_old || options.only_check => Err(SetupError::other(format!(
                 "{new} has been promoted, and {old} is not its replica yet; finish with `untorn \
              switchover`, or after a failover with `untorn rejoin`"
@@ -105,6 +118,18 @@ async fn begin(
     // From here on, a signal must not end the process while nobody can write.
     let mut signals = Signals::new()?;
     let paused_at = reversal.promote(options.clients, &mut signals, out).await?;
+    Box::pin(open_and_complete(reversal, plan, paused_at, options, signals, out)).await
+}
+
+/// Ends the pause, and does everything after it.
+async fn open_and_complete(
+    reversal: &mut Reversal<'_>,
+    plan: Plan,
+    paused_at: Instant,
+    options: &SwitchoverOptions,
+    mut signals: Signals,
+    out: &mut dyn Write,
+) -> Result<(), SetupError> {
     let starts = reversal.open(&plan, paused_at, out).await.map_err(SetupError::unfinished)?;
 
     // The application can write again, so a signal may interrupt the rest.
@@ -122,7 +147,7 @@ async fn resume(
 ) -> Result<(), SetupError> {
     let old = reversal.old_name();
     let new = reversal.new_name();
-    let paused_at = std::time::Instant::now();
+    let paused_at = Instant::now();
     reversal.user.confirm_for(
         &reversal.before.config,
         &format!("{new} has been promoted. Make {old} its replica?"),
@@ -142,11 +167,14 @@ async fn resume(
         }
     }
 
+    let signals = Signals::new()?;
+    if reversal.new[0].rejects_writes().await? {
+        reversal.begin_pause(options.clients).await?;
+    }
     reversal.lock_out().await?;
     let old_catalogs = reversal.describe_old().await?;
     let plan = reversal.plan(old_catalogs).await?;
-    let starts = reversal.open(&plan, paused_at, out).await.map_err(SetupError::unfinished)?;
-    Box::pin(reversal.complete(plan, starts, options.clients, out)).await
+    Box::pin(open_and_complete(reversal, plan, paused_at, options, signals, out)).await
 }
 
 /// Makes the old primary the replica after `untorn promote`. Its commits that never arrived are
@@ -208,7 +236,7 @@ async fn demote_after_failover(
     let demotion = Demotion {
         catalogs: reversal.read_new_catalogs().await?,
         starts: None,
-        clients: Clients::LockOut,
+        clients: options.clients,
         accepts_loss: options.accept_loss,
     };
     Ok(reversal.demote(demotion, out).await?.replica)

@@ -14,8 +14,9 @@ mod server;
 mod source;
 mod way_back;
 
-use crate::administrator::Address;
+use crate::administrator::{Address, Administrator};
 use crate::error::SetupError;
+use crate::init::citus_source::add_workers;
 use crate::limits::{
     DAEMON_EXIT_WAIT_MAX, UNINSTALL_PASSES_MAX, UNINSTALL_POLL_INTERVAL, UNINSTALL_SHOWN_MAX,
 };
@@ -106,9 +107,15 @@ pub fn uninstall<'a>(
 }
 
 async fn connect(options: &UninstallOptions) -> Result<Vec<Server>, SetupError> {
-    let mut servers = Vec::new();
+    let mut sources = Vec::new();
     for (number, url) in (1..).zip(&options.sources) {
         let address = Address::parse(url, &format!("source-{number}"))?;
+        sources.push(Administrator::connect(address).await?);
+    }
+    Box::pin(add_workers(&mut sources)).await?;
+
+    let mut servers = Vec::new();
+    for Administrator { address, .. } in sources {
         servers.push(Server::connect(address, Side::Source, &options.prefix).await?);
     }
     for address in Address::parse_replicas(&options.to)? {

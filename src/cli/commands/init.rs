@@ -38,6 +38,15 @@ pub struct InitArgs {
         value_parser = ["sha256", "postgres", "modulo"]
     )]
     hash: Option<String>,
+    /// Spread these tables by another column, as in public.tenants=id [default: as the foreign keys
+    /// suggest]
+    #[arg(long, value_name = "PATTERN=COLUMN", value_delimiter = ',', value_parser = placement)]
+    #[arg(requires = "distribute_by")]
+    place: Vec<(Choice, String)>,
+    /// Write these tables to all servers, although they could be spread
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',', value_parser = Choice::parse)]
+    #[arg(requires = "distribute_by")]
+    everywhere: Vec<Choice>,
     /// The configuration file to write. The password files and the data directory go beside it
     #[arg(short, long, value_name = "FILE", default_value = "untorn.toml")]
     config: PathBuf,
@@ -96,6 +105,8 @@ impl InitArgs {
             to: self.to.clone(),
             distribute_by: self.distribute_by.clone(),
             hash: self.hash.clone(),
+            place: self.place.clone(),
+            everywhere: self.everywhere.clone(),
             config: self.config.clone(),
             prefix: self.prefix.clone(),
             include: self.include.clone(),
@@ -111,6 +122,13 @@ impl InitArgs {
             dry_run: self.dry_run,
         }
     }
+}
+
+/// Parses `--place`.
+fn placement(text: &str) -> Result<(Choice, String), Expected> {
+    let expected = || Expected("SCHEMA.TABLE=COLUMN");
+    let (tables, column) = text.rsplit_once('=').ok_or_else(expected)?;
+    Ok((Choice::parse(tables.trim()).map_err(|_| expected())?, column.trim().to_owned()))
 }
 
 /// Parses `--prefix`. The value is used in SQL without quotes, and in the names of slots.

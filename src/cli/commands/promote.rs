@@ -23,6 +23,10 @@ pub struct PromoteArgs {
     /// work afterward
     #[arg(long, group = "action")]
     check: bool,
+    /// With --check: accept the gaps with these IDs for good, or all current ones with `all`
+    #[arg(long, value_name = "ID", value_delimiter = ',', requires = "check")]
+    #[arg(conflicts_with_all = ["accept_loss", "update_missing"])]
+    acknowledge: Vec<String>,
     /// Promote although transactions are missing, or may be
     #[arg(long, group = "action")]
     accept_loss: bool,
@@ -69,6 +73,7 @@ pub async fn promote(args: &PromoteArgs, out: &mut impl Write) -> Result<(), Com
         action: args.action(),
         sequence_margin: args.sequence_margin,
         administrators: args.administrator.clone(),
+        acknowledge: args.acknowledge.clone(),
         timeout: args.timeout,
         client: args.admin.options(),
     };
@@ -112,7 +117,12 @@ fn sequence_json(sequence: &PromotedSequence) -> Value {
 }
 
 fn gap_json(gap: &Gap) -> Value {
-    json!({ "description": gap.description, "remedy": gap.remedy, "sql": null_if_empty(&gap.sql) })
+    json!({
+        "id": untorn_setup::gaps::gap_id(&gap.description),
+        "description": gap.description,
+        "remedy": gap.remedy,
+        "sql": null_if_empty(&gap.sql),
+    })
 }
 
 fn step_json(step: &RemainingStep) -> Value {

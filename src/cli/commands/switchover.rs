@@ -35,6 +35,7 @@ impl ReversalArgs {
             administrators: self.administrator.clone(),
             timeout: self.timeout,
             client: self.admin.options(),
+            is_by_daemon: false,
         }
     }
 }
@@ -50,6 +51,10 @@ pub struct SwitchoverArgs {
     /// it has stopped
     #[arg(long)]
     lock_out: bool,
+    /// With --lock-out: let clients connect to the old primary again as soon as it rejects writes,
+    /// so that those with target_session_attrs=read-write find the new one
+    #[arg(long, requires = "lock_out", conflicts_with_all = ["unlock", "force", "back"])]
+    then_unlock: bool,
     /// Only let the application connect again where it is locked out
     #[arg(long, conflicts_with_all = ["to", "lock_out", "check", "accept_gaps"])]
     unlock: bool,
@@ -66,6 +71,13 @@ pub struct SwitchoverArgs {
     /// Only check whether a switchover is possible
     #[arg(long)]
     check: bool,
+    /// With --check: accept the gaps with these IDs for good, or all current ones with `all`
+    #[arg(long, value_name = "ID", value_delimiter = ',', requires = "check")]
+    #[arg(conflicts_with_all = ["unlock", "force", "back"])]
+    acknowledge: Vec<String>,
+    /// For the daemon: continue only if an interrupted command has left both sides closed
+    #[arg(long, hide = true)]
+    abandoned: bool,
     /// Without `untorn init --way-back`: the configuration of the opposite direction, which has not
     /// run yet
     #[arg(
@@ -84,14 +96,21 @@ pub struct RejoinArgs {
     /// Rejoin although the old primary's last commits cannot be saved, as when its slot is lost
     #[arg(long)]
     accept_loss: bool,
+    /// Let clients connect to the old primary again as soon as it rejects writes
+    #[arg(long)]
+    then_unlock: bool,
     #[command(flatten)]
     common: ReversalArgs,
+}
+
+fn locked_out(then_unlock: bool) -> Clients {
+    if then_unlock { Clients::Redirect } else { Clients::LockOut }
 }
 
 pub fn switchover(args: &SwitchoverArgs, out: &mut impl Write) -> Result<(), CommandError> {
     start_logging(REVERSAL_LOG_FILTER)?;
     let terminal = args.common.confirm.terminal();
-    let common = args.common.options();
+    let common = ReversalOptions { is_by_daemon: args.abandoned, ..args.common.options() };
 
     // `--force` comes only together with `--unlock`, so it must be tested first.
     if args.force {
@@ -103,7 +122,8 @@ pub fn switchover(args: &SwitchoverArgs, out: &mut impl Write) -> Result<(), Com
 
     let options = SwitchoverOptions {
         to: args.to.clone(),
-        clients: if args.lock_out { Clients::LockOut } else { Clients::Await },
+        clients: if args.lock_out { locked_out(args.then_unlock) } else { Clients::Await },
+        acknowledge: args.acknowledge.clone(),
         accept_gaps: args.accept_gaps,
         only_check: args.check,
         back_file: args.back.clone(),
@@ -114,6 +134,10 @@ pub fn switchover(args: &SwitchoverArgs, out: &mut impl Write) -> Result<(), Com
 
 pub fn rejoin(args: &RejoinArgs, out: &mut impl Write) -> Result<(), CommandError> {
     start_logging(REVERSAL_LOG_FILTER)?;
-    let options = RejoinOptions { accept_loss: args.accept_loss, common: args.common.options() };
+    let options = RejoinOptions {
+        accept_loss: args.accept_loss,
+        clients: locked_out(args.then_unlock),
+        common: args.common.options(),
+    };
     block_on(switchover::rejoin(&options, &args.common.confirm.terminal(), out))
 }

@@ -357,6 +357,15 @@ pub const KEYS: &[ConfigKey] = &[
          first (grpc)",
     ),
     key(
+        "replica.placement[].tables",
+        Names,
+        "required",
+        "Tables that `distribution_column` does not place; each part of a name may have one `*`, \
+         and the first matching entry applies",
+    ),
+    key("replica.placement[].column", Text, "none", "Column that spreads these tables"),
+    key("replica.placement[].everywhere", Flag, "false", "Whether every server has all their rows"),
+    key(
         "replica.preferred[].tables",
         Names,
         "required",

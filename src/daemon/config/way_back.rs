@@ -181,7 +181,7 @@ impl WayBackConfig {
             follow_schema: source.tablets.len() == 1 || self.distribution.is_some(),
             distribution: self.distribution.clone(),
             schemas: Arc::new(Selection {
-                distribution_column: self.distribution.as_ref().map(|rule| rule.column.clone()),
+                distribution: self.distribution.as_ref().map(|rule| rule.columns.clone()),
                 ..Selection::clone(&model.schemas)
             }),
             ..model.clone()

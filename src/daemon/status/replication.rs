@@ -170,7 +170,10 @@ fn headline(status: &Status) -> Headline {
 fn stopped_headline(status: &Status) -> Option<Headline> {
     let mut causes = status.streams.iter().filter_map(|stream| stream.cause.as_ref());
     let stopped = count_streams(status, StreamHealth::Stopped);
-    let text = if causes.any(|cause| cause.kind == Kind::ReplicaPromoted) {
+    let is_paused = status.problems.iter().any(|it| it.kind == Kind::SwitchoverInterrupted);
+    let text = if is_paused {
+        "nobody can write: a switchover was interrupted".to_owned()
+    } else if causes.any(|cause| cause.kind == Kind::ReplicaPromoted) {
         "replication ended: the replica was promoted".to_owned()
     } else if stopped > 0 {
         format!("replication stopped: {} stopped", of_all_streams(stopped, status))

@@ -9,6 +9,7 @@ use crate::status::{
 use std::collections::BTreeMap;
 use std::fmt;
 use untorn_core::pg_text::timestamp;
+use untorn_core::problem::Problem;
 use untorn_core::record::HybridTime;
 use untorn_txn_log::WARNING_PREFIX;
 
@@ -167,7 +168,15 @@ fn write_transactions(status: &Status, f: &mut fmt::Formatter<'_>) -> fmt::Resul
     )?;
     if let Some(failover) = &status.failover {
         let loss = format!("would lose the last {:.1} s", status.safe_time_lag_seconds);
+        let is_in_doubt = status.problems.iter().any(Problem::is_error)
+            || status
+                .streams
+                .iter()
+                .any(|stream| stream.cause.as_ref().is_some_and(Problem::is_error));
         match failover.gap_count {
+            0 if is_in_doubt => {
+                writeln!(f, "a failover {loss}; its effect on the application is unknown")?;
+            }
             0 => writeln!(f, "a failover {loss}, and the application would work")?,
             count => writeln!(
                 f,

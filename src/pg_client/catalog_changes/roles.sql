@@ -6,5 +6,7 @@ SELECT pg_catalog.sum(pg_catalog.hashtextextended(entry, 0))::text FROM (
     FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()
     UNION ALL SELECT s::text FROM pg_catalog.pg_db_role_setting s
     UNION ALL SELECT pubname::text FROM pg_catalog.pg_publication
+    UNION ALL SELECT subname::text FROM pg_catalog.pg_subscription
+    UNION ALL SELECT slot_name::text FROM pg_catalog.pg_get_replication_slots() WHERE NOT temporary
     UNION ALL SELECT nspowner::text FROM pg_catalog.pg_namespace WHERE nspname = 'untorn'
     UNION ALL SELECT oid::text FROM pg_catalog.pg_proc WHERE proname = 'change_role') entries (entry)

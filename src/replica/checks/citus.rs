@@ -1,20 +1,71 @@
-//! The additional checks of `untorn check --connect` on a Citus coordinator.
+//! The additional checks on a Citus coordinator. `untorn init`, `untorn check --connect` and the
+//! status all probe the workers with [`worker_faults`].
 
 use crate::sessions::citus::is_distributed;
 use crate::tables::names::quoted;
-use untorn_core::problem::Problem;
+use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::TableSchema;
-use untorn_pg_client::{Failure, Sql, citus_version};
+use untorn_pg_client::{Failure, Sql, citus_version, literal};
 
-/// Returns the GRANT to run if a worker lacks it. Citus 12 does not propagate this grant to its
-/// workers.
-const MISSING_WORKER_GRANT: &str = "
-    SELECT pg_catalog.format('SELECT run_command_on_workers(%L);',
-               pg_catalog.format(
-                   'GRANT SET ON PARAMETER session_replication_role TO %I', current_user))
-    FROM pg_catalog.run_command_on_workers(
-        $$SELECT has_parameter_privilege('session_replication_role', 'SET')$$)
-    WHERE result = 'f' LIMIT 1";
+/// Why the session's role cannot use a worker.
+pub struct WorkerFault {
+    /// Its host and port.
+    pub worker: String,
+    /// The statements that it lacks, or Citus's error if the role could not ask it.
+    missing_grants: Result<String, String>,
+}
+
+impl WorkerFault {
+    /// Citus does not always say why a login has failed.
+    #[must_use]
+    pub fn may_need_password(&self) -> bool {
+        self.missing_grants.is_err()
+    }
+
+    /// Returns what an administrator must run at the coordinator, if privileges are missing.
+    #[must_use]
+    pub fn grant_sql(&self) -> Option<String> {
+        let grants = self.missing_grants.as_ref().ok()?;
+        let block = format!("BEGIN SET LOCAL citus.enable_ddl_propagation = off; {grants} END");
+        let command = literal(&format!("DO {}", literal(&block)));
+        Some(format!("SELECT run_command_on_workers({command});"))
+    }
+
+    fn problem(&self) -> Problem {
+        let worker = &self.worker;
+        let problem = match &self.missing_grants {
+            Ok(grants) => Problem::new(
+                Kind::ReplicaPrivilege,
+                format!("the Citus worker {worker} lacks {}", grants.trim_end_matches(';')),
+            )
+            .with_remedy("run `untorn init` again, or this at the coordinator"),
+            Err(error) => Problem::new(
+                Kind::ReplicaUnavailable,
+                format!("the role cannot use the Citus worker {worker}: {error}"),
+            )
+            .with_remedy(
+                "check that it runs, and its pg_hba.conf; if it asks for a password, `untorn \
+                 init` stores that in pg_dist_authinfo",
+            ),
+        };
+        problem.with_sql(self.grant_sql().unwrap_or_default())
+    }
+}
+
+/// Probes every worker as the session's current role.
+pub async fn worker_faults(sql: &mut Sql) -> Result<Vec<WorkerFault>, Failure> {
+    let mut faults = Vec::new();
+    for row in sql.query(include_str!("citus_workers.sql"), &[]).await? {
+        let result = row.try_get("result")?;
+        let missing_grants = if row.try_get("success")? { Ok(result) } else { Err(result) };
+        faults.push(WorkerFault { worker: row.try_get("worker")?, missing_grants });
+    }
+    Ok(faults)
+}
+
+pub(crate) async fn probe_workers(sql: &mut Sql) -> Result<Vec<Problem>, Failure> {
+    Ok(worker_faults(sql).await?.iter().map(WorkerFault::problem).collect())
+}
 
 /// Checks the workers' privileges and the distributed tables. Finds nothing without Citus.
 pub(super) async fn findings(
@@ -26,10 +77,7 @@ pub(super) async fn findings(
     if citus_version(sql).await?.is_none() {
         return Ok(found);
     }
-    if let Some(grant) = sql.text(MISSING_WORKER_GRANT).await? {
-        let text = "the role may not set session_replication_role on the Citus workers".to_owned();
-        found.push(Problem::from(text).with_sql(grant));
-    }
+    found.extend(probe_workers(sql).await?);
 
     for table in tables {
         let has_key = table.columns.iter().any(|column| column.key);

@@ -6,7 +6,7 @@
 //! `rows::narrow_columns` and [`onward_publication`] diagnose two specific causes.
 
 pub mod check;
-mod citus;
+pub(crate) mod citus;
 mod layouts;
 pub mod onward_publication;
 pub mod remedy;

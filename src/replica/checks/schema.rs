@@ -238,9 +238,10 @@ impl ReplicaSchema for SchemaCheck {
             first.sql = Some(sql);
         }
 
-        let column = self.servers.distribution().map(|rule| &rule.column);
         let has_column = |table: &&ExpectedTable<'_>| {
-            table.definition.logged_columns().any(|own| Some(&own.name) == column)
+            let name = &table.definition.name;
+            let column = self.servers.distribution().and_then(|rule| rule.columns.of(name));
+            table.definition.logged_columns().any(|own| Some(own.name.as_str()) == column)
         };
         let with_column =
             BTreeSet::from_iter(tables.iter().filter(has_column).map(|table| table.id));
@@ -409,7 +410,7 @@ fn lost_column_problem(table: &str, rule: &str) -> Problem {
     let message = format!("table {table} is sharded {rule}, and has lost that column");
     let remedy = format!(
         "put all its rows on every server with `{}`, or name the new column in \
-         replica.distribution_column and run `untorn recopy --all`",
+         [[replica.placement]] and run `untorn recopy --all`",
         command("recopy --table", table)
     );
     Problem::new(Kind::TableDefinition, message).with_table(table).with_remedy(remedy)

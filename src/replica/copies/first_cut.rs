@@ -14,6 +14,7 @@ use super::direct::LoadedCopy;
 use super::reconcile::Reconciler;
 use super::replacement::Prepared;
 use super::transfer::Transfer;
+use crate::SharedKeyRules;
 use crate::error::ReplicaError;
 use crate::follow::{Alterations, Copies, CopyMigrations, Follower};
 use crate::sessions::advance::Advance;
@@ -97,6 +98,7 @@ pub(crate) struct CutWriter {
     copy_migrations: Arc<CopyMigrations>,
     copy_writer: Arc<CopyWriter>,
     reconciler: Arc<Reconciler>,
+    shared_keys: Arc<SharedKeyRules>,
 }
 
 impl CutWriter {
@@ -116,6 +118,7 @@ impl CutWriter {
             copy_migrations: Arc::clone(copy_migrations),
             copy_writer: Arc::clone(copy_writer),
             reconciler: Arc::clone(reconciler),
+            shared_keys: Arc::clone(&shared.options.shared_keys),
         }
     }
 
@@ -222,10 +225,16 @@ impl CutWriter {
         table: TableId,
         policy: LookupPolicy,
     ) -> Result<(), ReplicaError> {
-        let streams = self.staging.streams_of(table).into_iter().collect();
+        let streams = BTreeSet::from_iter(self.staging.streams_of(table));
         let info = self.tables.info(session, table, CURRENT_VERSION, policy).await?;
+        let shares_keys = self.shared_keys.complete_at_sources.contains(&info.schema.name)
+            && streams.len() > 1
+            && !info.key.is_empty();
         for &server in info.sharding.servers() {
             session.at(server).note_writers(&info, &streams).await?;
+            if shares_keys {
+                session.at(server).share_all_keys(&info, &streams).await?;
+            }
         }
         Ok(())
     }

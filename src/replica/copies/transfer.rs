@@ -130,6 +130,15 @@ impl CopyWriter {
             let shards: Vec<_> =
                 version_rows().map(|(found, row)| info.shards_of(&found.key, row)).collect();
 
+            if info.tracks_holders()
+                && !is_first
+                && session.first().all_writers_of(table).await?.iter().any(|one| *one != stream)
+            {
+                let keys = version_rows().map(|(found, _)| found.key.clone());
+                let placed = keys.zip(shards.iter().map(|shards| shards.start)).collect();
+                Box::pin(session.locate_copied_rows(&info, stream, placed)).await?;
+            }
+
             for (shard, &server) in info.sharding.servers().iter().enumerate() {
                 let replica = session.at(server);
                 if is_first {

@@ -5,17 +5,20 @@
 //! in the schema. `update_gaps` maintains a list for the status, and `find_gaps` makes a fresh list
 //! for a promotion.
 
+use super::readiness::Readiness;
 use super::roles::RoleReadings;
 use super::{FollowedServer, Follower};
+use crate::promotion::acknowledged::gap_id;
 use crate::promotion::jobs;
 use std::sync::Arc;
 use untorn_api::promotion::{Gap, Report};
 use untorn_api::tablet::schema::RecordKind;
 use untorn_core::problem::{Problem, Severity};
 use untorn_pg_client::{Failure, Sql};
+use untorn_schema::distribution::omissions;
 use untorn_schema::failover::{self, Step};
 use untorn_schema::roles::lock_out::LockOut;
-use untorn_schema::roles::{Obstacle, Roles, obstacles};
+use untorn_schema::roles::{Obstacle, Roles, application_logins, missing_consumers, obstacles};
 use untorn_schema::{Catalog, Difference, SourceCatalogs, compare_changed};
 use untorn_store::staging::{RecordChanges, Staging};
 
@@ -37,6 +40,7 @@ struct Inputs {
     roles: RoleReadings,
     differences: Arc<[Difference]>,
     failed_views: Vec<String>,
+    readiness: Readiness,
 }
 
 fn gap(description: String, remedy: &str, sql: Option<String>) -> Problem {
@@ -66,7 +70,7 @@ fn as_list(catalogs: &SourceCatalogs) -> Vec<&Catalog> {
 }
 
 impl FollowedServer {
-    async fn session(&self) -> Result<Sql, Failure> {
+    pub(super) async fn session(&self) -> Result<Sql, Failure> {
         self.target.sql_with(&[("lock_timeout", "5s")]).await
     }
 }
@@ -125,6 +129,7 @@ impl Follower {
         server: &FollowedServer,
         staging: &dyn Staging,
         inputs: &Inputs,
+        warnings: &mut Vec<String>,
     ) -> Result<Vec<Problem>, Failure> {
         let writer = server.target.user();
         let sources = self.last_roles(staging).await?;
@@ -157,7 +162,37 @@ impl Follower {
             let message = self.attribute(server, gap.message.clone());
             gap.with_message(message)
         };
-        Ok(gaps.into_iter().map(attribute).collect())
+        let mut gaps: Vec<Problem> = gaps.into_iter().map(attribute).collect();
+        if server.index == 0 {
+            gaps.extend(self.common_gaps(&sources, roles, &inputs.readiness, warnings)?);
+        }
+        gaps.retain(|gap| !inputs.readiness.acknowledged.contains(&gap_id(&gap.description())));
+        Ok(gaps)
+    }
+
+    /// Lists the gaps that all servers have. `roles` are the first server's.
+    fn common_gaps(
+        &self,
+        sources: &[Arc<Roles>],
+        roles: &Roles,
+        readiness: &Readiness,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<Problem>, Failure> {
+        let selection = Arc::clone(&self.state.lock().selection);
+        let remedy = "add the distribution column to it at the sources, or change the placement";
+        let omitted = omissions(&self.last_catalogs()?, &selection);
+        let mut gaps = Vec::from_iter(omitted.iter().map(|one| gap(one.to_string(), remedy, None)));
+        let consumers = missing_consumers(sources, roles, &self.own_consumers);
+        gaps.extend(consumers.into_iter().map(gap_for_obstacle));
+
+        let doubts =
+            readiness.doubts(&application_logins(sources, roles, self.first().target.user()));
+        if readiness.is_strict() {
+            gaps.extend(doubts);
+        } else {
+            warnings.extend(doubts.iter().map(Problem::description));
+        }
+        Ok(gaps)
     }
 
     /// Returns the last gaps of all servers, or `None` until each has been examined.
@@ -177,6 +212,7 @@ impl Follower {
     ) -> Result<(), Failure> {
         let replica = Arc::clone(server.describer().catalog());
         let failed_views = server.views.failures();
+        let readiness = self.readiness.lock().clone();
         let inputs = {
             let state = self.state.lock();
             let Some(differences) = server.schema.lock().differences.clone() else { return Ok(()) };
@@ -186,13 +222,14 @@ impl Follower {
                 roles: state.role_readings.clone(),
                 differences,
                 failed_views,
+                readiness,
             }
         };
         let is_current = server.gaps.lock().as_ref().is_some_and(|last| last.inputs == inputs);
 
         // Jobs are rows, and so change without a trace in the catalog.
         if !is_current || inputs.replica.has_extension(jobs::EXTENSION) {
-            let gaps = self.collect_gaps(server, staging, &inputs).await?;
+            let gaps = self.collect_gaps(server, staging, &inputs, &mut Vec::new()).await?;
             *server.gaps.lock() = Some(FoundGaps { gaps, inputs });
         }
         Ok(())
@@ -207,6 +244,9 @@ impl Follower {
         report: &mut Report,
     ) {
         let compare = async {
+            if server.index == 0 {
+                self.update_readiness(true).await?;
+            }
             let mut sql = server.session().await?;
             let catalogs = self.last_catalogs()?;
             let (sources, baseline) = self.inputs(server, &catalogs);
@@ -230,8 +270,9 @@ impl Follower {
                 },
                 differences: comparison.differences.into(),
                 failed_views: server.views.failures(),
+                readiness: self.readiness.lock().clone(),
             };
-            self.collect_gaps(server, staging, &inputs).await
+            self.collect_gaps(server, staging, &inputs, &mut report.warnings).await
         };
 
         // A failed comparison is itself a gap, so that the replica does not appear ready.

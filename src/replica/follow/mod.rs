@@ -23,6 +23,7 @@ mod dropped_parts;
 mod gaps;
 mod guard;
 mod keys;
+mod readiness;
 
 mod locking;
 mod migrator;
@@ -59,6 +60,7 @@ use crate::limits::{
     SCHEMA_READ_TIMEOUT, SCHEMA_RETRY_AFTER, SEQUENCES_ADVANCE_DELAY, SEQUENCES_ADVANCE_EVERY,
 };
 use crate::locks::LockWait;
+use crate::options::ReplicaOptions;
 use crate::promotion::sequences::{self, Readings};
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
@@ -76,7 +78,7 @@ use roles::{FollowedRoles, RoleReadings};
 use server::FollowedServer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use stored::Stored;
 use stored::description::StoredDescription;
 use tokio::sync::{Notify, OnceCell};
@@ -103,6 +105,12 @@ pub(crate) struct Follower {
     /// The replica's servers, of which there is at least one.
     pub(crate) servers: Vec<FollowedServer>,
     source_targets: Vec<Target>,
+    /// See [`ReplicaOptions::own_consumers`].
+    own_consumers: Vec<String>,
+    /// Whether rows that violate a unique constraint stop replication, instead of removing it.
+    keeps_constraints: bool,
+    readiness: Mutex<readiness::Readiness>,
+    readiness_read_at: Mutex<readiness::ReadAt>,
     /// The readers of the sources' catalogs, in the order of `source_targets`.
     sources: tokio::sync::Mutex<Vec<Watch>>,
     /// How long a reading may take at a source that responds.
@@ -272,9 +280,14 @@ impl Follower {
     pub(crate) fn new(
         targets: Vec<Target>,
         (sources, selection): (Vec<Target>, Arc<crate::Selection>),
-        cancel_after: Option<Duration>,
+        options: &ReplicaOptions,
     ) -> Self {
+        let cancel_after = options.cancel_readers_after;
         Self {
+            own_consumers: options.own_consumers.clone(),
+            keeps_constraints: options.was_primary && sources.len() > 1,
+            readiness: Mutex::default(),
+            readiness_read_at: Mutex::default(),
             migration_locks: LockWait::new(targets.clone(), cancel_after),
             notes: Notes::new(sources.iter().map(|source| source.name().to_owned())).into(),
             stored: OnceCell::new(),
@@ -477,11 +490,16 @@ impl Follower {
         loop {
             self.sequences_changed.notified().await;
             tokio::time::sleep(SEQUENCES_ADVANCE_DELAY).await;
+            let selection = Arc::clone(&self.state.lock().selection);
+            let columns = selection.distribution.as_ref().filter(|_| !selection.is_for_citus);
             for server in &self.servers {
-                if let Err(cause) = sequences::keep_ahead(&server.target, readings).await {
-                    // `untorn promote --check` reports a lasting cause.
-                    debug!(?cause, "could not advance the sequences");
-                    self.sequences_changed.notify_one();
+                match sequences::keep_ahead(&server.target, readings, columns).await {
+                    Ok(colliding) => self.readiness.lock().colliding_sequences = colliding,
+                    Err(cause) => {
+                        // `untorn promote --check` reports a lasting cause.
+                        debug!(?cause, "could not advance the sequences");
+                        self.sequences_changed.notify_one();
+                    }
                 }
             }
             tokio::time::sleep(SEQUENCES_ADVANCE_EVERY).await;

@@ -88,6 +88,17 @@ impl Follower {
         }
     }
 
+    /// Whether the last rows were rejected by a constraint that a former primary must keep. Rows of
+    /// different sources can violate it for good, so it could not be restored later.
+    fn violates_kept_constraint(&self) -> bool {
+        let compares_rows = [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION];
+        self.keeps_constraints
+            && self.state.lock().rejection.as_ref().is_some_and(|failure| {
+                compares_rows.contains(&sql_state(failure))
+                    && !failure.origin.constraint.starts_with(PROVISIONAL_PREFIX)
+            })
+    }
+
     /// Whether the last rejected row was outside the bounds of its partition.
     fn is_out_of_bounds(&self) -> bool {
         let state = self.state.lock();
@@ -280,7 +291,8 @@ impl RejectionAdapter {
         // Try the noted schemas first, because they belong to these rows. The sources' current
         // schemas may be newer.
         let mut stages = vec![Stage::Rejected];
-        if has_safe_remedy(&problem) {
+        let may_relax = problem.kind != Kind::RowRefused || !follower.violates_kept_constraint();
+        if may_relax && has_safe_remedy(&problem) {
             stages.extend(problem.sql.clone().map(Stage::Remedy));
         }
         let noted = follower.state.lock().noted.clone();
@@ -295,6 +307,9 @@ impl RejectionAdapter {
             return Ok(Adaptation::Retry);
         }
 
+        if !may_relax {
+            return Ok(Adaptation::NoRemedy);
+        }
         if self.copy_for_former_label(server, &problem).await.should_retry() {
             return Ok(Adaptation::Retry);
         }

@@ -80,10 +80,11 @@ impl UnalteredTables {
     /// Requests copies of the tables whose alterations change the values of the distribution
     /// column. Altering them in place would leave rows on the wrong servers.
     fn check_distribution(&self, span: Span) {
-        let Some(Distribution { column, .. }) = self.servers.distribution() else { return };
+        let Some(Distribution { columns, .. }) = self.servers.distribution() else { return };
         for (position, Alteration { table, steps, mapping }) in
             self.history.alterations_with_steps(span)
         {
+            let Some(column) = columns.of(&mapping.name) else { continue };
             let labels = mapping.replica_labels();
             let shape = labels.as_ref().and_then(|labels| labels.shapes.get(column));
             let changes_values = |step: &Step| match step {

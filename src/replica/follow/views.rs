@@ -11,6 +11,7 @@ use super::FollowedServer;
 use super::Follower;
 use crate::limits::VIEW_RETRY_AFTER;
 use crate::locks::{DETECT_DEADLOCKS_FIRST, LockWait};
+use crate::sessions::citus;
 use crate::sessions::take_over::FORMAT;
 use futures::FutureExt;
 use futures::future::join_all;
@@ -22,7 +23,7 @@ use tokio::sync::Notify;
 use tracing::{debug, info, warn};
 use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT_MS;
 use untorn_pg_client::login::Session;
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql, citus_version};
 use untorn_schema::{Catalog, ViewVersions, Watch};
 
 /// Records the version $2 of view $1, and forgets the views that no longer exist.
@@ -325,6 +326,10 @@ async fn refresh(
     View { oid, name, version, has_key }: &View,
 ) -> Result<(), Failure> {
     sql.text("BEGIN").await?;
+    if citus_version(sql).await?.is_some() {
+        // Citus has no snapshot across its nodes, so the view could store half a transaction.
+        citus::block_commits_in_transaction(sql).await?;
+    }
     // A concurrent refresh blocks no reader, but cannot compare the values of every type.
     let concurrently = format!("REFRESH MATERIALIZED VIEW CONCURRENTLY {name}");
     if !has_key || sql.attempt(&concurrently).await?.is_err() {

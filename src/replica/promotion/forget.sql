@@ -14,7 +14,7 @@ BEGIN
     FOR own IN
         SELECT oid FROM pg_catalog.pg_class WHERE relnamespace = 'untorn'::regnamespace AND relname IN (
             'writers', 'sharded', 'relations', 'layouts', 'key_overlaps', 'missing_rows', 'displaced_rows', 'sequences', 'unlogged',
-            'skipped', 'shared_keys', 'refreshed_views')
+            'skipped', 'shared_keys', 'refreshed_views', 'key_holders', 'pause')
     LOOP
         EXECUTE 'TRUNCATE ' || own;
     END LOOP;

@@ -7,12 +7,16 @@
 //! A promotion opens its own sessions instead of taking the servers over, because it must also work
 //! if their transaction log is lost.
 
+pub mod acknowledged;
 mod guard;
+pub(crate) mod interleave;
 pub(crate) mod jobs;
 mod missing;
 mod next_value;
+pub mod pause;
 mod prepare;
 pub(crate) mod sequences;
+mod series;
 pub mod side;
 mod statement;
 pub mod steps;
@@ -171,6 +175,8 @@ async fn open_for_writes(sql: &mut Sql) -> Result<Vec<String>, Failure> {
     }
     let mut warnings = Vec::from_iter(jobs::resume(sql).await?);
     warnings.extend(lock_out::lift(sql, true).await?);
+    sql.text(pause::END).await?;
+    warnings.extend(side::set_read_only(sql, false).await?);
     Ok(warnings)
 }
 
@@ -391,8 +397,25 @@ impl Promotable for Promoter {
         }
     }
 
+    fn note_removed_servers(&self, servers: Vec<String>) {
+        if let Some(follower) = &self.follower {
+            follower.note_removed_servers(servers);
+        }
+    }
+
+    fn cluster_problems(&self) -> Vec<Problem> {
+        self.follower.iter().flat_map(|follower| follower.worker_problems()).collect()
+    }
+
+    fn sequence_warning(&self) -> Option<String> {
+        self.follower.as_ref()?.sequence_warning()
+    }
+
     async fn update_gaps(&self) {
         let Some(follower) = &self.follower else { return };
+        if let Err(failure) = follower.update_readiness(false).await {
+            return tracing::debug!(cause = failure.message, "could not look for gaps");
+        }
         for server in &follower.servers {
             if let Err(failure) = follower.update_gaps(server, &*self.staging).await {
                 // `untorn promote --check` reports a lasting cause.

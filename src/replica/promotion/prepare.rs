@@ -1,7 +1,8 @@
 //! The step of a promotion that collects its warnings, decides whether it goes ahead, and moves the
 //! sequences.
 
-use super::sequences::{self, Planned, Promotion};
+use super::sequences::{self, Promotion};
+use super::series::{self, Planned};
 use super::{Promoter, Session};
 use crate::tables::create::CREATED_COMMENT;
 use std::collections::BTreeSet;
@@ -21,7 +22,7 @@ impl Promoter {
         let refreshes_views = self.follower.is_some() && self.options.refreshes_views;
         let readings = &self.sequence_readings;
         let action = request.action();
-        let is_planned = request.is_switchover || action == PromoteAction::WithoutLoss;
+        let columns = self.servers.distribution().map(|rule| &rule.columns);
         let is_shard = sessions.len() > 1;
         let is_urgent = request.is_switchover && action != PromoteAction::Check;
 
@@ -53,7 +54,7 @@ impl Promoter {
             let promotion = Promotion {
                 report,
                 margin: request.sequence_margin,
-                is_planned,
+                columns,
                 is_shard,
                 is_urgent,
                 is_check: action == PromoteAction::Check,
@@ -62,8 +63,9 @@ impl Promoter {
             plans.push(session.check(plan)?);
         }
 
-        if self.servers.distribution().is_some() {
-            let note = sequences::interleave(&mut plans);
+        // Other kinds of shards have the sequences that their administrator has given them.
+        if columns.is_some() || !is_shard {
+            let note = series::divide(&mut plans);
             if !is_urgent {
                 report.warnings.extend(note);
             }

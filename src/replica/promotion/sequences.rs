@@ -3,19 +3,19 @@
 //!
 //! The highest value in a table is not enough, because lost transactions have used higher ones. So
 //! the sources' values are recorded while they respond. `next_value` decides where each continues.
-//!
-//! If the replica has several servers, their sequences must not collide either. With two servers
-//! and a sequence that stands at 100, for example, both get the step 2. One is set to 101, and the
-//! other to 102.
+//! If the replica has several servers, `series` then divides the values among them.
 
 use super::begin_before_promotion;
+use super::interleave::column_sql;
 use super::next_value::{Margin, Sequence};
+use super::series::{Former, Planned, series};
 use crate::error::ReplicaError;
-use crate::limits::SEQUENCES_ADVANCE_EVERY;
+use crate::limits::{SEQUENCE_RANGES_APART, SEQUENCES_ADVANCE_EVERY};
+use crate::servers::DistributionColumns;
 use crate::sessions::take_over::LOCK_TIMEOUT;
 use crate::tables::names::quoted;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Instant;
 use tokio_postgres::Row;
 use untorn_api::promotion::{PromotedSequence, Report, SequenceValue};
@@ -65,126 +65,14 @@ pub(super) async fn record(
     Ok(())
 }
 
-/// Where a server's sequence continues, and which values it can return.
-pub(super) struct Planned {
-    pub(super) sequence: PromotedSequence,
-    min: i64,
-    max: i64,
-    step: i64,
-    /// Whether a column of a table that is replicated to this server uses it.
-    fills_column: bool,
-    /// Whether the value is set even if the replica's sequence is already further ahead.
-    may_go_back: bool,
-    /// Whether a limit has reduced the margin below what was asked for or estimated.
-    is_margin_short: bool,
-    /// Whether the sequence must be altered to get `step`.
-    has_new_step: bool,
-    /// The number of interleaved series at the sources. See [`series`].
-    source_series: i64,
-}
-
-impl Planned {
-    /// Whether this and another server's sequence can give two rows the same value.
-    pub(super) fn collides_with(&self, other: &Self) -> bool {
-        let divisor = greatest_common_divisor(self.step.unsigned_abs(), other.step.unsigned_abs());
-        let is_same_sequence =
-            self.sequence.name == other.sequence.name && self.fills_column == other.fills_column;
-        let ranges_overlap = self.min.max(other.min) <= self.max.min(other.max);
-        // Two series meet if the greatest common divisor of their steps divides their distance.
-        let distance = self.sequence.value.abs_diff(other.sequence.value);
-        is_same_sequence && ranges_overlap && distance.is_multiple_of(divisor)
-    }
-}
-
-fn greatest_common_divisor(one: u64, other: u64) -> u64 {
-    if other == 0 { one } else { greatest_common_divisor(other, one % other) }
-}
-
-/// Returns how many evenly interleaved series the sources use, given their last values, or 1 if
-/// there is no such pattern. For example, the values 7 and 10 with step 2 are two series: the odd
-/// and the even numbers.
-fn series(values: &[i64], step: i64) -> i64 {
-    let remainders = |divisor: i64| {
-        BTreeSet::from_iter(values.iter().map(|value| value.wrapping_rem_euclid(divisor))).len()
-            as i64
-    };
-    let count = remainders(step);
-
-    // The series are evenly spaced if all values have the same remainder modulo `step / count`.
-    if count > 1 && step % count == 0 && remainders(step / count) == 1 { count } else { 1 }
-}
-
-/// Gives each server its own remainder in the sequences that would collide. Returns a note if there
-/// are any.
-pub(super) fn interleave(plans: &mut [Vec<Planned>]) -> Option<String> {
-    let mut by_name: BTreeMap<String, Vec<&mut Planned>> = BTreeMap::new();
-    for planned in plans.iter_mut().flatten() {
-        by_name.entry(planned.sequence.name.clone()).or_default().push(planned);
-    }
-
-    let mut interleaved = Vec::new();
-    for (name, mut all) in by_name {
-        let collides = all
-            .iter()
-            .enumerate()
-            .any(|(index, one)| all[..index].iter().any(|other| one.collides_with(other)));
-        if !collides {
-            continue;
-        }
-        if interleave_one(&mut all).is_some() {
-            interleaved.push((name, all));
-        }
-    }
-
-    let (name, all) = interleaved.first()?;
-    Some(format!(
-        "each server gets its own series of values in {} sequences; {name} advances by {}. A row \
-         that is written to every server needs an explicit key",
-        interleaved.len(),
-        all.first()?.step
-    ))
-}
-
-/// Gives each server its own remainder in one sequence. Returns `None` and changes nothing if the
-/// sequence is too close to its end.
-fn interleave_one(all: &mut [&mut Planned]) -> Option<()> {
-    let count = all.len() as i64;
-    // Take the smallest step, because an interrupted promotion may already have increased it on
-    // some servers.
-    let step = all.iter().map(|planned| planned.step).min_by_key(|step| step.unsigned_abs())?;
-
-    // Keep the distance that neighboring values had at the sources. An application may use all
-    // values up to the next one that any server returns, as Hibernate does.
-    let distance = step / all.first()?.source_series;
-    let new_step = distance.checked_mul(count)?;
-    let values = all.iter().map(|planned| planned.sequence.value);
-
-    // Start one step further, because an unused sequence stands before its first value, which may
-    // be out of bounds.
-    let furthest = if step > 0 { values.max()? } else { values.min()? };
-    let first = furthest.checked_add(step)?;
-    let last = first.checked_add(new_step.checked_mul(2)?)?;
-    if !all.iter().all(|planned| (planned.min..=planned.max).contains(&last)) {
-        return None;
-    }
-
-    for (index, planned) in (0..).zip(all) {
-        planned.has_new_step = planned.step != new_step;
-        planned.step = new_step;
-        planned.sequence.value = first + index * distance;
-        planned.may_go_back = true;
-    }
-    Some(())
-}
-
 /// The circumstances of the promotion for which the sequences are planned.
 pub(super) struct Promotion<'a> {
     /// Receives the warnings.
     pub(super) report: &'a mut Report,
     /// The operator's margin for the case of a loss.
     pub(super) margin: Option<u64>,
-    /// Whether the operator expects that nothing is lost.
-    pub(super) is_planned: bool,
+    /// The columns by which untorn spreads the tables.
+    pub(super) columns: Option<&'a DistributionColumns>,
     /// Whether the server is one of several.
     pub(super) is_shard: bool,
     /// Whether an application is waiting, and an earlier check has given the warnings.
@@ -218,10 +106,12 @@ async fn read(
     sql: &mut Sql,
     target: &Target,
     readings: &Readings,
+    columns: Option<&DistributionColumns>,
 ) -> Result<Vec<Row>, ReplicaError> {
+    let query = SEQUENCES.replace(":column", &columns.map_or("NULL".to_owned(), column_sql));
     let (sources, ages) = readings.ages();
     let mut rows =
-        sql.query(SEQUENCES, &[&sources, &ages, &SEQUENCES_ADVANCE_EVERY.as_secs_f64()]).await?;
+        sql.query(&query, &[&sources, &ages, &SEQUENCES_ADVANCE_EVERY.as_secs_f64()]).await?;
     // Privilege functions return NULL for an object that was dropped after the query's snapshot.
     rows.retain(|row| row.get::<_, Option<bool>>("is_allowed").is_some());
 
@@ -276,6 +166,10 @@ fn planned(row: &Row, sequence: &Sequence, margin: Margin) -> Option<Planned> {
         may_go_back: sequence.may_go_back || sequence.cycles,
         is_margin_short: next.is_margin_short,
         has_new_step: false,
+        is_everywhere: false,
+        former: Option::zip(row.get("former_step"), row.get("former_last"))
+            .map(|(step, last)| Former { step, last }),
+        may_collide: false,
         source_series: series(&row.get::<_, Vec<i64>>("used"), sequence.step),
     })
 }
@@ -285,19 +179,22 @@ pub(super) async fn plan(
     sql: &mut Sql,
     target: &Target,
     readings: &Readings,
-    Promotion { report, margin, is_planned, is_shard, is_urgent, is_check }: Promotion<'_>,
+    Promotion { report, margin, columns, is_shard, is_urgent, is_check }: Promotion<'_>,
 ) -> Result<Vec<Planned>, ReplicaError> {
     let mut plan = Vec::new();
     let mut unknown = Vec::new();
     let mut short = Vec::new();
     let mut behind = Vec::new();
-    for row in read(sql, target, readings).await? {
+    for row in read(sql, target, readings, columns).await? {
+        let is_everywhere =
+            columns.is_some() && row.get::<_, Option<bool>>("is_spread") == Some(false);
+        let is_shard = is_shard && !is_everywhere;
         let is_known = row.get::<_, Option<bool>>("is_known") == Some(true);
         // The report says nothing about a server that was removed. If it was lost, it may have used
         // more values than its last reading shows.
         let is_current = |name: &&str| report.sources.iter().any(|source| source.name == *name);
         let has_removed_source = !row.get::<_, Vec<&str>>("sources").iter().all(is_current);
-        let is_exact = is_known && report.is_lossless() && (is_planned || !has_removed_source);
+        let is_exact = is_known && report.is_lossless() && !has_removed_source;
 
         // A shard, or a table that only the replica has, may have taken values that no source
         // knows.
@@ -340,7 +237,7 @@ pub(super) async fn plan(
         if planned.is_margin_short {
             short.push(planned.sequence.name.clone());
         }
-        plan.push(planned);
+        plan.push(Planned { is_everywhere, ..planned });
     }
 
     add_warning(
@@ -383,20 +280,37 @@ pub(super) async fn set_exactly(sql: &mut Sql) -> Result<bool, Failure> {
     Ok(sql.text(&query).await?.is_some())
 }
 
+/// Whether two sources give out the same values of a sequence that is a spread table's whole key.
+fn collides_at_sources(row: &Row) -> bool {
+    let step = row.get::<_, i64>("seqincrement").unsigned_abs();
+    let used: Vec<i64> = row.get("used");
+    let meet = |one: &i64, other: &i64| {
+        let distance = one.abs_diff(*other);
+        distance.is_multiple_of(step) && distance / step < SEQUENCE_RANGES_APART
+    };
+    let meets_earlier = |(index, one)| used[..index].iter().any(|other| meet(one, other));
+    row.get("must_differ") && used.iter().enumerate().any(meets_earlier)
+}
+
 /// Moves the sequences past the recorded values, so that the server is safe to use even without a
-/// promotion. After one, it changes nothing.
-pub(crate) async fn keep_ahead(target: &Target, readings: &Readings) -> Result<(), ReplicaError> {
+/// promotion. After one, it changes nothing. Returns the sequences that collide at the sources.
+pub(crate) async fn keep_ahead(
+    target: &Target,
+    readings: &Readings,
+    columns: Option<&DistributionColumns>,
+) -> Result<Vec<String>, ReplicaError> {
     let mut sql = target.sql_with(&[("lock_timeout", LOCK_TIMEOUT)]).await?;
     let ahead = |row: &Row| {
         planned(row, &sequence_of(row), Margin::Estimated { growth: row.get("growth") })
     };
-    let plan: Vec<_> = read(&mut sql, target, readings).await?.iter().filter_map(ahead).collect();
+    let rows = read(&mut sql, target, readings, columns).await?;
+    let plan: Vec<_> = rows.iter().filter_map(ahead).collect();
 
     if begin_before_promotion(&mut sql).await? {
         set(&mut sql, &plan).await?;
     }
     sql.text("COMMIT").await?;
-    Ok(())
+    Ok(rows.iter().filter(|row| collides_at_sources(row)).map(|row| row.get("name")).collect())
 }
 
 /// Sets the sequences as planned. A rollback does not undo this. That does no harm, because no

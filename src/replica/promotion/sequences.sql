@@ -1,6 +1,6 @@
 -- Returns the sequences that a source has too, or that fill a column of a replicated table.
 -- $1 are the sources, $2 the seconds since each was read, and $3 the seconds until the sequences
--- are set again.
+-- are set again. The caller fills in the expression for a table's distribution column.
 WITH uses (sequence, relation, number) AS (
     -- The columns that own a sequence, and those whose defaults call one.
     SELECT objid, refobjid, refobjsubid FROM pg_catalog.pg_depend
@@ -25,10 +25,20 @@ columns AS (
     SELECT sequence, pg_catalog.min(attlen) AS bytes,
            pg_catalog.array_agg(
                DISTINCT pg_catalog.format('(SELECT %I FROM %s) AS t (value)', attname, part)
-           ) AS tables
+           ) AS tables,
+           pg_catalog.bool_or(distribution.number IS NOT NULL) AS is_spread,
+           pg_catalog.bool_or(distribution.number IS NOT NULL AND EXISTS (
+               SELECT FROM pg_catalog.pg_index
+               WHERE indrelid = relation AND indisunique AND indnkeyatts = 1 AND indkey[0] = attnum
+                   AND attnum <> distribution.number)) AS must_differ
     FROM uses
     JOIN replicated USING (relation)
-    JOIN pg_catalog.pg_attribute ON attrelid = relation AND attnum = number
+    LEFT JOIN LATERAL (
+        SELECT attnum FROM pg_catalog.pg_class c
+        JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+        JOIN pg_catalog.pg_attribute ON attrelid = c.oid AND attname = :column
+        WHERE c.oid = relation OFFSET 0) distribution (number) ON true
+    JOIN pg_catalog.pg_attribute ON attrelid = relation AND attnum = uses.number
     WHERE atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)
     GROUP BY sequence
 )
@@ -36,7 +46,7 @@ SELECT pg_catalog.format('%I.%I', nspname, relname) AS name,
        seqincrement, seqmin, seqmax, seqcycle, seqstart,
        coalesce(bytes, 8::int2) AS bytes,
        coalesce(tables, '{}') AS tables,
-       seen.*,
+       seen.*, is_spread, must_differ IS TRUE AS must_differ, former_step, former_last,
        pg_catalog.has_sequence_privilege(seqrelid, 'UPDATE')
            AND pg_catalog.has_schema_privilege(n.oid, 'USAGE')
            AND pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE') AS is_allowed,
@@ -52,6 +62,7 @@ SELECT pg_catalog.format('%I.%I', nspname, relname) AS name,
 FROM pg_catalog.pg_sequence
 JOIN pg_catalog.pg_class c ON c.oid = seqrelid
 JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+LEFT JOIN untorn.former_sequences ON sequence_id = seqrelid
 LEFT JOIN columns ON sequence = seqrelid,
 LATERAL (
     -- The sources' last values, and how far they may advance at their highest rate.

@@ -67,6 +67,44 @@ pub fn install_sql(writer: &str, publication: &str, reader: &str) -> String {
         .replace(":application", SWITCHOVER_NAME)
 }
 
+/// A condition: whether [`read_only_sql`] has been run.
+pub const HAS_READ_ONLY_SWITCH: &str =
+    "pg_catalog.to_regprocedure('untorn.set_read_only(boolean)') IS NOT NULL";
+pub const MAKE_READ_ONLY: &str = "SELECT untorn.set_read_only(true);";
+
+/// Like [`install_sql`], for the function that switches the database's read-only mode.
+#[must_use]
+pub fn read_only_sql(writer: &str, reader: &str) -> String {
+    include_str!("read_only.sql")
+        .trim_end()
+        .replace(":writer", writer)
+        .replace(":reader", reader)
+        .replace(":application", SWITCHOVER_NAME)
+}
+
+/// Switches the read-only mode in the open transaction, if the database has that switch. Returns a
+/// warning, because the triggers reject or accept writes in any case.
+pub(super) async fn set_read_only(sql: &mut Sql, is_on: bool) -> Result<Option<String>, Failure> {
+    if sql.text(&format!("SELECT true WHERE {HAS_READ_ONLY_SWITCH}")).await?.is_none() {
+        return Ok(None);
+    }
+    match sql
+        .text(&format!("SAVEPOINT mode; SELECT nullif(untorn.set_read_only({is_on}), 0)"))
+        .await
+    {
+        Ok(remaining) => Ok(remaining.map(|count| {
+            format!("sessions that stay read-only until they connect again: {count}")
+        })),
+        Err(Failure { message, .. }) => {
+            sql.text("ROLLBACK TO mode").await?;
+            let value = if is_on { "yes" } else { "DEFAULT" };
+            Ok(Some(format!(
+                "could not run ALTER DATABASE … SET default_transaction_read_only = {value}: {message}"
+            )))
+        }
+    }
+}
+
 /// The row of `untorn.direction`. Every database has one. They may differ after an interruption, in
 /// which case the greatest counts, so the order of the fields matters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -355,6 +393,18 @@ impl Side {
             Some(switch) => self.text(&switch).await.map(drop),
             None => Ok(()),
         }
+    }
+
+    /// Makes new sessions read-only by default. Returns a warning if that fails.
+    pub async fn make_read_only(&mut self) -> Result<Option<String>, Problem> {
+        self.text("BEGIN").await?;
+        let result = set_read_only(&mut self.sql, true).await;
+        self.end(result).await
+    }
+
+    /// Records the sequences as they are, so that a later promotion can restore their steps.
+    pub async fn remember_sequences(&mut self) -> Result<(), Problem> {
+        self.text(include_str!("remember_sequences.sql")).await.map(drop)
     }
 
     /// Refuses a former primary with transactions whose outcome only an administrator can decide.

@@ -13,6 +13,7 @@ use crate::servers::Servers;
 use crate::sessions::take_over::{PROMOTED_FORMAT, create_tables, from_bigint};
 use crate::tables::at_all_servers::checksum_sql;
 use crate::tables::names::quoted;
+use futures::future::try_join_all;
 use std::time::Instant;
 use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
@@ -22,6 +23,9 @@ use untorn_pg_client::settings::ACT_AS_REPLICA;
 use untorn_pg_client::{Target, literal, quote};
 use untorn_schema::failover::triggers_that_fire_twice;
 use untorn_schema::{History, SourceCatalogs, Watch};
+
+/// How often a table that differs between servers is compared.
+const COMPARISON_ATTEMPTS: usize = 3;
 
 /// Returns a text that identifies a running database, regardless of the address and user with which
 /// it is reached.
@@ -146,41 +150,69 @@ pub async fn check_placement(
     Ok(())
 }
 
-/// Checks that every server has the same rows in the tables that lack the distribution column.
+/// How the rows of a table compare between servers.
+#[derive(PartialEq)]
+pub enum Contents {
+    Empty,
+    Equal,
+    /// The server of this index has other rows than the first.
+    DiffersAt(usize),
+}
+
+/// Compares each table between the servers of these logins.
+pub async fn compare_contents(
+    logins: &[Target],
+    tables: &[&TableSchema],
+) -> Result<Vec<Contents>, Problem> {
+    let mut sessions = try_join_all(logins.iter().map(Session::open)).await?;
+    let mut all = Vec::new();
+    for table in tables {
+        let query = checksum_sql(&quoted(&table.name), table);
+        let mut contents = Contents::Empty;
+        // The application may just be writing a row to one server after the other.
+        for _ in 0..COMPARISON_ATTEMPTS {
+            let sums = try_join_all(sessions.iter_mut().map(|one| one.text(&query))).await?;
+            contents = match sums.iter().position(|sum| *sum != sums[0]) {
+                Some(server) => Contents::DiffersAt(server),
+                None if sums.contains(&None) => Contents::Empty,
+                None => Contents::Equal,
+            };
+            if !matches!(contents, Contents::DiffersAt(_)) {
+                break;
+            }
+        }
+        all.push(contents);
+    }
+    Ok(all)
+}
+
+/// Checks that every server has the same rows in the tables that no distribution column spreads.
 pub async fn check_undistributed(
     servers: &Servers,
     logins: &[Target],
     tables: &[TableSchema],
 ) -> Result<(), Problem> {
     let Some(distribution) = servers.distribution() else { return Ok(()) };
-    let mut sessions = Vec::new();
-    for target in logins {
-        sessions.push(Session::open(target).await?);
-    }
 
-    // A table that is on every server even when treated as distributed is listed in
-    // `[[source.shared]]`. Only one server's rows count there, so it may differ.
-    let is_shared =
-        |table| servers.sharding_as(table, true).is_ok_and(|sharding| sharding.is_everywhere());
-    for table in tables.iter().filter(|table| !distribution.applies_to(table) && !is_shared(table))
-    {
-        let name = quoted(&table.name);
-        let mut checksums = std::collections::BTreeSet::new();
-        for session in &mut sessions {
-            checksums.insert(session.text(&checksum_sql(&name, table)).await?);
-            if checksums.len() > 1 {
-                let message = format!(
-                    "table {name} lacks {}, and has other rows here than on {}, so the way back \
-                     cannot place its changes",
-                    distribution.column,
-                    logins[0].name()
-                );
-                let remedy = "add that column to it, or describe the tables in \
-                    [[way_back.sharded]]; if only one server's rows count, list it in \
-                    [[source.shared]]";
-                let problem = session.target.label().problem(Kind::Other, message);
-                return Err(problem.with_remedy(remedy));
-            }
+    // Only one server's rows of a table in `[[source.shared]]` count, so it may differ.
+    let tables: Vec<&TableSchema> = tables
+        .iter()
+        .filter(|table| !distribution.columns.spreads(table) && !servers.is_shared(&table.name))
+        .collect();
+    for (table, contents) in tables.iter().zip(compare_contents(logins, &tables).await?) {
+        if let Contents::DiffersAt(server) = contents {
+            let message = format!(
+                "table {} belongs on every server, but has other rows here than on {}, so the way \
+                 back cannot place its changes",
+                quoted(&table.name),
+                logins[0].name()
+            );
+            let remedy = format!(
+                "give the servers the same rows, add {} to the table, or name the column that \
+                 selects its server with `untorn init --place` or in [[replica.placement]]",
+                distribution.columns.default
+            );
+            return Err(logins[server].label().problem(Kind::Other, message).with_remedy(remedy));
         }
     }
     Ok(())
@@ -228,7 +260,7 @@ pub async fn adopt_schema(
     target: &Target,
     catalogs: &SourceCatalogs,
     successor: &Target,
-    history: History,
+    history: History<'_>,
 ) -> Result<(), Problem> {
     let mut successor = Session::open(successor).await?;
     let mut session = Session::open(target).await?;

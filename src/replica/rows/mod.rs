@@ -10,6 +10,7 @@ pub mod changes;
 pub mod coalesce;
 pub mod copy_format;
 pub mod digits;
+pub(crate) mod holders;
 pub mod independent;
 pub mod labels;
 pub mod narrow_columns;

@@ -10,6 +10,8 @@ use sharding::{HashKind, Sharding, ShardingError};
 use untorn_api::tablet::TabletError;
 use untorn_core::record::{TableSchema, split_table_name, table_name};
 use untorn_pg_client::Target;
+use untorn_schema::placement::matches_pattern;
+pub use untorn_schema::placement::{Declaration, DistributionColumns};
 
 /// The tables that are placed on one server.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,18 +36,12 @@ pub struct Sharded {
     pub hash: HashKind,
 }
 
-/// One rule for all tables: those that have `column` are spread over all servers by its hash, and
-/// the others are stored in full on every server.
+/// One rule for all tables: those that have a distribution column are spread over all servers by
+/// its hash, and the others are stored in full on every server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Distribution {
-    pub column: String,
+    pub columns: DistributionColumns,
     pub hash: HashKind,
-}
-
-impl Distribution {
-    pub(crate) fn applies_to(&self, schema: &TableSchema) -> bool {
-        schema.columns.iter().any(|column| column.name == self.column)
-    }
 }
 
 /// The configured placement of tables on servers.
@@ -74,27 +70,18 @@ pub struct PlacementError {
     pub remedy: String,
 }
 
-/// Whether a table's name matches a pattern, in which the schema and the table may each have a `*`.
-fn matches(pattern: &str, table: &str) -> bool {
-    let part_matches = |pattern: &str, name: &str| match pattern.split_once('*') {
-        Some((before, after)) => {
-            name.strip_prefix(before).is_some_and(|rest| rest.ends_with(after))
-        }
-        None => pattern == name,
-    };
-    let Some((schema_pattern, name_pattern)) = split_table_name(pattern) else { return false };
-    let Some((schema, name)) = split_table_name(table) else { return false };
-    part_matches(&schema_pattern, &schema) && part_matches(name_pattern, name)
-}
-
 impl Placement {
+    fn is_shared(&self, table: &str) -> bool {
+        self.shared.iter().any(|pattern| matches_pattern(pattern, table))
+    }
+
     /// Returns where a table's rows belong: everywhere if it is shared, otherwise on the servers
     /// that list it, otherwise on those that list its schema, otherwise on the server for all
     /// remaining tables.
     pub fn sharding_of(&self, schema: &TableSchema) -> Result<Sharding, PlacementError> {
         self.sharding_as(
             schema,
-            self.distribution.as_ref().is_some_and(|rule| rule.applies_to(schema)),
+            self.distribution.as_ref().is_some_and(|rule| rule.columns.spreads(schema)),
         )
     }
 
@@ -106,13 +93,14 @@ impl Placement {
         is_distributed: bool,
     ) -> Result<Sharding, PlacementError> {
         let table = &schema.name;
-        if self.servers.len() > 1 && self.shared.iter().any(|pattern| matches(pattern, table)) {
+        if self.servers.len() > 1 && self.is_shared(table) {
             return Ok(Sharding::everywhere(self.servers.len()));
         }
-        if let Some(Distribution { column, hash }) = &self.distribution {
-            if !is_distributed {
-                return Ok(Sharding::everywhere(self.servers.len()));
-            }
+        if let Some(Distribution { columns, hash }) = &self.distribution {
+            let column = match columns.of(table) {
+                Some(column) if is_distributed => column,
+                _ => return Ok(Sharding::everywhere(self.servers.len())),
+            };
             let names: Vec<&str> = self.servers.iter().map(|(name, _)| name.as_str()).collect();
             return Sharding::distributed(schema, &names, column, *hash).map_err(
                 |ShardingError { what, remedy }| PlacementError {
@@ -191,6 +179,10 @@ impl Servers {
 
     pub(crate) fn distribution(&self) -> Option<&Distribution> {
         self.placement.distribution.as_ref()
+    }
+
+    pub(crate) fn is_shared(&self, table: &str) -> bool {
+        self.placement.is_shared(table)
     }
 
     /// Like [`Self::sharding`], but `is_distributed` overrides whether this version of the table

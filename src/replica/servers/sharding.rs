@@ -78,6 +78,10 @@ enum ShardRule {
 }
 
 impl HashKind {
+    /// The names in the configuration. The first is the default.
+    pub const NAMED: [(&'static str, Self); 3] =
+        [("sha256", Self::Sha256), ("postgres", Self::Postgres), ("modulo", Self::Modulo)];
+
     fn description(self) -> &'static str {
         match self {
             Self::Sha256 => "hash",

@@ -77,6 +77,12 @@ pub async fn block_commits(sql: &mut Sql) -> Result<(), Failure> {
     check_finished(sql).await
 }
 
+/// Like [`block_commits`], until the open transaction ends.
+pub async fn block_commits_in_transaction(sql: &mut Sql) -> Result<(), Failure> {
+    sql.text("SELECT pg_catalog.pg_advisory_xact_lock_shared(1970173039, 2)").await?;
+    check_finished(sql).await
+}
+
 /// Fails unless all workers have ended their parts of earlier transactions.
 async fn check_finished(sql: &mut Sql) -> Result<(), Failure> {
     match sql.text(UNFINISHED).await? {

@@ -435,7 +435,9 @@ impl ReplicaSession {
         self.execute("DELETE FROM untorn.writers WHERE table_id = $1", &[&id]).await?;
         self.execute("DELETE FROM untorn.sharded WHERE table_id = $1", &[&id]).await?;
         self.execute("DELETE FROM untorn.unlogged WHERE table_id = $1", &[&id]).await?;
-        self.execute("DELETE FROM untorn.key_overlaps WHERE table_id = $1", &[&id]).await?;
+        let forget_overlaps = "WITH holders AS (DELETE FROM untorn.key_holders WHERE table_id = $1)
+            DELETE FROM untorn.key_overlaps WHERE table_id = $1";
+        self.execute(forget_overlaps, &[&id]).await?;
 
         self.are_findings_known = false;
         if let Some(writers) = &mut self.writers {

@@ -56,6 +56,24 @@ CREATE TABLE IF NOT EXISTS untorn.layouts (
     name text PRIMARY KEY,
     layout text NOT NULL
 );
+CREATE TABLE IF NOT EXISTS untorn.key_holders (
+    table_id bigint,
+    key_hash bytea,
+    stream bigint,
+    server bigint NOT NULL,
+    PRIMARY KEY (table_id, key_hash, stream)
+);
+CREATE TABLE IF NOT EXISTS untorn.former_sequences (
+    sequence_id oid PRIMARY KEY,
+    former_step bigint NOT NULL,
+    former_last bigint NOT NULL
+);
+CREATE TABLE IF NOT EXISTS untorn.acknowledged_gaps (
+    id text PRIMARY KEY,
+    description text NOT NULL,
+    acknowledged_at timestamptz NOT NULL DEFAULT pg_catalog.now()
+);
+CREATE TABLE IF NOT EXISTS untorn.pause (unlocks boolean PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS untorn.key_overlaps (
     table_id bigint PRIMARY KEY,
     name text NOT NULL,
@@ -232,20 +250,11 @@ pub(crate) async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
         sql.text("CREATE SCHEMA untorn").await?;
     }
 
-    let no_tables = "SELECT pg_catalog.to_regclass('untorn.progress') IS NULL
-                         OR pg_catalog.to_regclass('untorn.writers') IS NULL
-                         OR pg_catalog.to_regclass('untorn.sharded') IS NULL
-                         OR pg_catalog.to_regclass('untorn.relations') IS NULL
-                         OR pg_catalog.to_regclass('untorn.layouts') IS NULL
-                         OR pg_catalog.to_regclass('untorn.key_overlaps') IS NULL
-                         OR pg_catalog.to_regclass('untorn.missing_rows') IS NULL
-                         OR pg_catalog.to_regclass('untorn.displaced_rows') IS NULL
-                         OR pg_catalog.to_regclass('untorn.shared_keys') IS NULL
-        OR pg_catalog.to_regclass('untorn.sequences') IS NULL
-        OR pg_catalog.to_regclass('untorn.unlogged') IS NULL
-        OR pg_catalog.to_regclass('untorn.refreshed_views') IS NULL
-        OR pg_catalog.to_regclass('untorn.role_ledger') IS NULL
-                         OR pg_catalog.to_regclass('untorn.skipped') IS NULL";
+    let no_tables = "SELECT pg_catalog.bool_or(pg_catalog.to_regclass('untorn.' || name) IS NULL)
+        FROM pg_catalog.unnest('{progress, writers, sharded, relations, layouts, key_overlaps,
+            missing_rows, displaced_rows, shared_keys, sequences, unlogged, refreshed_views,
+            role_ledger, skipped, key_holders, former_sequences, acknowledged_gaps, pause}'::text[]
+        ) AS name";
     if sql.text(no_tables).await?.as_deref() == Some("t") {
         sql.text(&format!("{SETUP}\n{}", shared_keys::CREATE_TABLE)).await?;
         dump_roles::hide_values(sql, false).await?;
@@ -367,7 +376,7 @@ async fn reset(sql: &mut Sql, owner: &Owner, progress: &Row) -> Result<(), Failu
          DELETE FROM untorn.writers; DELETE FROM untorn.relations; DELETE FROM untorn.sharded;
          DELETE FROM untorn.unlogged; TRUNCATE untorn.skipped; DELETE FROM untorn.key_overlaps;
          DELETE FROM untorn.displaced_rows; DELETE FROM untorn.shared_keys;
-         DELETE FROM untorn.missing_rows"
+         DELETE FROM untorn.missing_rows; DELETE FROM untorn.key_holders"
     ))
     .await
     .map(drop)

@@ -51,6 +51,7 @@ impl Sessions {
         put_mode: PutMode,
     ) -> Result<(), StatementError> {
         self.complete_moved_rows(&mut changes.tables).await?;
+        Box::pin(self.locate_rows(&mut changes.tables)).await?;
         let tables = self.by_server(changes.tables);
         Box::pin(self.check_old_rows(&tables)).await?;
         let work = self
@@ -104,6 +105,14 @@ impl Sessions {
         let sharding = &row.info.sharding;
         if !sharding.is_outside_key() {
             return Ok(sharding.servers()[sharding.shard_of_key(&key.0)]);
+        }
+        if row.info.tracks_holders()
+            && let Some(Origin { stream, .. }) = row.origin
+        {
+            let mut recorded = self.recorded_holders(&row.info, &[key.clone()].into()).await?;
+            if let Some(server) = recorded.get_mut(key).and_then(|holders| holders.take(stream)) {
+                return Ok(server);
+            }
         }
         let Some(keys) = ColumnarRows::from_keys(&row.info, [key].into_iter(), Origin::default())
         else {

@@ -104,6 +104,14 @@ impl ReplicaSession {
         if self.writer_count(info.schema.table) < 2 || info.sources.is_some() {
             return Ok(());
         }
+        self.record_overlap(info, key).await
+    }
+
+    pub(super) async fn record_overlap(
+        &mut self,
+        info: &TableInfo,
+        key: &Key,
+    ) -> Result<(), StatementError> {
         let statement = "INSERT INTO untorn.key_overlaps \
                          VALUES ($1, $2, pg_catalog.left($3, 200)) ON CONFLICT DO NOTHING";
         if self.is_early() {
@@ -129,6 +137,7 @@ impl Sessions {
         if self.iter_mut().all(|session| session.are_findings_known) {
             return Ok(None);
         }
+        let problem = if self.has_distribution() { collision_problem } else { problem };
         // An overlap explains a missing row, and replaces its problem.
         let RowFindings { mut problems, mut rules } = RowFindings::default();
         for session in self.iter_mut() {
@@ -141,6 +150,8 @@ impl Sessions {
             let own_rules = session.version_rules(configured).await?;
             problems.extend(session.differing_versions(sources, &own_rules).await?);
             rules.extend(own_rules);
+        }
+        for session in self.iter_mut() {
             for row in session.query("SELECT name, key FROM untorn.key_overlaps", &[]).await? {
                 let table: &str = row.get("name");
                 problems.insert(table.to_owned(), problem(table, row.get("key")));
@@ -154,6 +165,17 @@ impl Sessions {
         }
         Ok(Some(RowFindings { problems, rules }))
     }
+}
+
+/// Reports an overlap in a replica with a distribution column.
+fn collision_problem(table: &str, key: &str) -> Problem {
+    let message = format!(
+        "two source servers have used key {key} in table {table}, and each replica server can \
+         show only one row with that key"
+    );
+    let remedy = "at the sources, add the distribution column to the primary key, or renumber the \
+                  rows and give each server's sequence its own values; then copy the table again";
+    Problem::new(Kind::KeyOverlap, message).with_remedy(remedy).with_recopy(table)
 }
 
 fn problem(table: &str, key: &str) -> Problem {

@@ -8,6 +8,7 @@
 
 pub mod change;
 pub mod in_order;
+mod key_holders;
 pub mod key_overlaps;
 mod missing_rows;
 pub mod pipeline;

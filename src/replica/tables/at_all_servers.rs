@@ -73,8 +73,8 @@ impl Sessions {
             let remedy = match rule {
                 None => "place it on this server again".to_owned(),
                 Some(rule) if has_distribution => format!(
-                    "it is sharded {rule}: restore that, or name its current column in \
-                     replica.distribution_column and run `{REBUILD}`"
+                    "it is sharded {rule}: state that in [[replica.placement]] and restart untorn, \
+                     or move its rows with `{REBUILD}`"
                 ),
                 Some(rule) => format!("it is sharded {rule}: restore that in replica.sharded"),
             };

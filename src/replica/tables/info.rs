@@ -132,6 +132,11 @@ impl TableInfo {
         self.sharding.is_outside_key() && self.has_several_sources
     }
 
+    /// Whether such rows are told apart by their streams (rule "colliding keys").
+    pub(crate) fn tracks_holders(&self) -> bool {
+        self.may_hide_overlap() && self.keeps_versions()
+    }
+
     /// Returns the value of a column in the rows that lack it.
     pub(crate) fn fill(&self, index: usize) -> Option<&[u8]> {
         self.fills.get(index)?.as_deref().map(str::as_bytes)

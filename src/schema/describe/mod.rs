@@ -10,6 +10,7 @@ mod query;
 pub use query::trigger_queries;
 
 use crate::catalog::{Catalog, ROLES};
+use crate::citus_nodes::replace_extensions;
 use crate::focus::Focus;
 use crate::object::{Id, Kind, LOCKED, Object};
 use crate::tokens::with_quoted_json;
@@ -251,11 +252,12 @@ impl Describer {
             }
         }
 
-        let objects = objects.ok_or_else(|| {
+        let mut objects = objects.ok_or_else(|| {
             Failure::connection(
                 "the schema changed while it was read, or has names that are not UTF-8",
             )
         })?;
+        replace_extensions(sql, &mut objects, !matches!(self.side, Side::Replica)).await?;
         let locked = objects.iter().filter(|(_, _, object)| object.definition == LOCKED);
         let locked = locked.map(|(unit, ..)| *unit).collect();
         let mut catalog = Arc::unwrap_or_clone(known);

@@ -6,18 +6,28 @@
 use super::{Entry, Ledger, Spelling};
 use crate::catalog::{Catalog, SourceCatalogs};
 use crate::describe::Describer;
-use crate::object::{Id, Kind};
+use crate::distribution::omit_impossible;
+use crate::object::{Id, Kind, Schema};
 use crate::selection::Selection;
 use std::sync::Arc;
 use untorn_pg_client::{Failure, Sql};
 
 /// How a former primary's schema is related to the new primary's.
 #[derive(Clone, Copy, PartialEq)]
-pub enum History {
+pub enum History<'a> {
     /// Every migration had arrived.
     Same,
-    /// Its last migrations may be lost.
-    Diverged,
+    /// Its last migrations may be lost. The selection is what was meant to reach the new primary.
+    Diverged(&'a Selection),
+}
+
+/// Whether an object that never reached the successor is dropped. Lost tables are set aside, access
+/// is compared anyway, and an extension may have data.
+fn is_dropped_if_lost(id: &Id) -> bool {
+    match id.kind {
+        Kind::Role | Kind::Table | Kind::Extension | Kind::Version => false,
+        kind => kind < Kind::Owner || kind == Kind::Property,
+    }
 }
 
 /// Creates a former primary's ledger in the open transaction of `sql`. Its objects are recorded as
@@ -27,14 +37,22 @@ pub async fn adopt(
     sql: &mut Sql,
     sources: &SourceCatalogs,
     successor: &mut Sql,
-    history: History,
+    history: History<'_>,
 ) -> Result<(), Failure> {
-    let replica = Describer::of_replica().describe(sql).await?.schema();
+    let catalog = Describer::of_replica().describe(sql).await?;
+    let replica = catalog.schema();
+    let mut sent = Schema::default();
+    if let History::Diverged(selection) = history {
+        sent = selection.apply(replica.clone());
+        omit_impossible(&mut sent, &catalog, selection);
+    }
     let sources =
         sources.iter().map(|(name, catalog)| (name.clone(), Arc::new(catalog.schema()))).collect();
     let mut ledger = Ledger::of_existing(&sources, &replica);
     let opposite = Ledger::load(successor, None).await?;
     for id in replica.ids() {
+        let table = Id::table(&id.parent);
+        let is_in_kept_table = replica.has(&table) && !ledger.has(&table);
         match opposite.entries.get(id) {
             // The successor failed to get this object, so its absence there does not mean that it
             // was dropped.
@@ -47,12 +65,8 @@ pub async fn adopt(
                     replica: spelling.source,
                 });
             }
-            // A column or constraint that never reached the successor could reject the successor's
-            // rows. An entry makes the next migration drop it.
-            None if history == History::Diverged
-                && (id.kind == Kind::Column || id.kind.examines_rows())
-                && ledger.has(&Id::table(&id.parent)) =>
-            {
+            // The object belongs to a lost migration. An entry makes the next migration drop it.
+            None if sent.has(id) && is_dropped_if_lost(id) && !is_in_kept_table => {
                 ledger.add(id);
             }
             None => {}

@@ -302,7 +302,7 @@ impl Migration<'_> {
         // At other stages, a table may still need changes that Citus allows only on the
         // coordinator.
         if matches!(stage, Stage::CaughtUp | Stage::Copies { .. }) {
-            citus::distribute(self.sql, self.inputs, &self.replica).await?;
+            self.failures.extend(citus::distribute(self.sql, self.inputs, &self.replica).await?);
         }
         Ok(builds)
     }
@@ -481,10 +481,11 @@ impl Migration<'_> {
         let mut done = Vec::new();
         let steps_at_once = if self.inputs.is_first_build { FIRST_BUILD_STEPS } else { 1 };
 
-        // A foreign key restricts how Citus can distribute its tables. So the tables are
-        // distributed before the first step for a foreign key.
-        let first_link = steps.iter().position(|step| step.id.kind == Kind::ForeignKey);
-        let (tables, others) = steps.split_at(first_link.unwrap_or(steps.len()));
+        // Citus refuses many changes to a distributed table, but a foreign key restricts how it can
+        // distribute one. So the tables are distributed after all other steps, and before those.
+        let follows_distribution =
+            |step: &Step| self.inputs.selection.is_for_citus && step.id.kind == Kind::ForeignKey;
+        let (others, tables): (Vec<_>, Vec<_>) = steps.into_iter().partition(follows_distribution);
         for steps in tables.chunks(steps_at_once) {
             done.extend(self.attempt_steps(steps).await?);
         }

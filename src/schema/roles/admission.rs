@@ -6,6 +6,8 @@ use super::ledger::RoleLedger;
 use super::lock_out::LockOut;
 use super::plan::Planner;
 use super::{Change, Fact, PUBLIC, Roles};
+use crate::tokens::unquote;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_pg_client::quote;
 
@@ -31,12 +33,8 @@ pub fn obstacles(
     promoted.facts.extend(lock_out.0.iter().cloned());
     let planner = Planner::new(sources, promoted, RoleLedger::default(), writer);
     let mut found = Vec::new();
-    for role in planner.relevant() {
+    for role in planner.application_logins() {
         let login = Fact::Login(role.clone());
-        let is_stand_in = planner.stand_ins.values().any(|stand_in| *stand_in == role);
-        if !planner.is_wanted(&login) || !replica.is_ordinary(&role) || is_stand_in {
-            continue;
-        }
         if !planner.replica.facts.contains(&login) {
             found.push(Obstacle {
                 description: format!("role {role} cannot log in at the replica"),
@@ -72,6 +70,31 @@ pub fn obstacles(
     found
 }
 
+/// Returns the unquoted names of the sources' users that have logins of their own at the replica.
+#[must_use]
+pub fn application_logins(sources: &[Arc<Roles>], replica: &Roles, writer: &str) -> Vec<String> {
+    let planner = Planner::new(sources, replica.clone(), RoleLedger::default(), writer);
+    let mut roles = planner.application_logins();
+    roles.retain(|role| {
+        !planner.shares_roles() && replica.facts.contains(&Fact::Login(role.clone()))
+    });
+    roles.iter().map(|role| unquote(role)).collect()
+}
+
+/// Lists the sources' publications, slots and subscriptions that the replica lacks, apart from
+/// untorn's `own`.
+#[must_use]
+pub fn missing_consumers(sources: &[Arc<Roles>], replica: &Roles, own: &[String]) -> Vec<Obstacle> {
+    let missing = sources.iter().flat_map(|source| source.consumers.difference(&replica.consumers));
+    let obstacle = |(kind, name): &(String, String)| Obstacle {
+        description: format!("{kind} {} stays at the sources", quote(name)),
+        remedy: "set up whatever uses it at the new primary",
+        sql: None,
+    };
+    let others = BTreeSet::from_iter(missing.filter(|(_, name)| !own.contains(name)));
+    others.into_iter().map(obstacle).collect()
+}
+
 impl Roles {
     /// Whether a role has CONNECT directly, through a group, or through PUBLIC.
     fn may_connect(&self, role: &str) -> bool {
@@ -85,6 +108,15 @@ impl Roles {
 }
 
 impl Planner {
+    fn application_logins(&self) -> Vec<String> {
+        let is_users = |role: &String| {
+            self.is_wanted(&Fact::Login(role.clone()))
+                && self.replica.is_ordinary(role)
+                && self.stand_ins.values().all(|stand_in| stand_in != role)
+        };
+        self.relevant().into_iter().filter(is_users).collect()
+    }
+
     /// Returns the grantees that have CREATE on the database at all sources, and not at the
     /// replica. An owner gets it with the database.
     pub(super) fn missing_creators(&self) -> Vec<String> {

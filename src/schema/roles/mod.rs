@@ -14,13 +14,14 @@ mod follow;
 mod ledger;
 mod locale;
 pub mod lock_out;
+pub mod passwords;
 mod plan;
 mod settings;
 mod setup;
 mod stand_ins;
 mod state;
 
-pub use admission::{Obstacle, obstacles};
+pub use admission::{Obstacle, application_logins, missing_consumers, obstacles};
 pub(crate) use change::Change;
 pub(crate) use follow::compare;
 pub use follow::{follow, undo_lock_out};
@@ -139,6 +140,10 @@ pub struct Roles {
     creators: BTreeSet<String>,
     /// The roles with REPLICATION.
     replicators: BTreeSet<String>,
+    /// The kinds and names of the database's publications, logical slots and subscriptions. Like
+    /// the roles, they are outside its schema.
+    #[serde(default)]
+    consumers: BTreeSet<(String, String)>,
     facts: BTreeSet<Fact>,
 }
 

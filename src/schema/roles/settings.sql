@@ -8,4 +8,6 @@ FROM pg_catalog.pg_db_role_setting LEFT JOIN pg_catalog.pg_roles r ON r.oid = se
 WHERE setdatabase IN (0, (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()))
     AND name NOT IN ('default_tablespace', 'temp_tablespaces', 'local_preload_libraries', 'session_preload_libraries')
     AND (setrole <> 0 OR name NOT IN ('default_transaction_read_only', 'role'))
+-- This exemption belongs to the read-only mode of a replica with a way back.
+    AND setting <> 'default_transaction_read_only=no'
 ORDER BY role, name, setdatabase DESC

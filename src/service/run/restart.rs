@@ -108,15 +108,19 @@ async fn until_reversed(configured: &DaemonConfig, current: &DaemonConfig) {
     }
 }
 
+pub(super) fn own_program() -> std::path::PathBuf {
+    // If an upgrade has replaced the program's file, `current_exe` names a deleted file.
+    // `/proc/self/exe` still executes the running version.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    program.unwrap_or_else(|| "/proc/self/exe".into())
+}
+
 /// Executes the program again with the same arguments. Returns only if that fails.
 fn restart(reason: &str) -> ServiceError {
     tracing::info!(reason, "restarting");
 
-    // If an upgrade has replaced the program's file, `current_exe` names a deleted file.
-    // `/proc/self/exe` still executes the running version.
-    let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut arguments = std::env::args_os();
-    let error = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()))
+    let error = Command::new(own_program())
         .arg0(arguments.next().unwrap_or_default())
         .args(arguments)
         .exec();

@@ -27,6 +27,8 @@ pub(super) struct Additions {
     pub(super) log: Option<String>,
     /// Whether to add a `[way_back]` section.
     pub(super) has_way_back: bool,
+    /// The hash by which the sources' rows are divided, if it is not the replica's.
+    pub(super) source_hash: Option<&'static str>,
     /// The tables of which only the rows of `first_source` are replicated.
     pub(super) shared: Vec<String>,
     pub(super) first_source: String,
@@ -75,11 +77,13 @@ impl Additions {
     }
 
     fn way_back_text(&self, context: &Context<'_>) -> String {
+        let hash = self.source_hash.map(|hash| format!("distribution_hash = \"{hash}\"\n"));
         match &context.way_back {
             Some(way_back) if self.has_way_back => format!(
                 "\n# This file stays as it is after a switchover. `untorn status` shows the \
-                 direction.\n[way_back]\nname = \"{}\"\n",
-                way_back.name
+                 direction.\n[way_back]\nname = \"{}\"\n{}",
+                way_back.name,
+                hash.unwrap_or_default()
             ),
             _ => String::new(),
         }
@@ -110,11 +114,19 @@ impl Additions {
         if self.log.is_some() {
             text += "staging = \"log\"\n";
         }
-        if let Some(column) = &context.schemas.distribution_column {
-            text += &format!("distribution_column = {}\n", string(column));
+        if let Some(columns) = &context.schemas.distribution {
+            text += &format!("distribution_column = {}\n", string(&columns.default));
         }
         if let Some(hash) = &context.options.hash {
             text += &format!("distribution_hash = {}\n", string(hash));
+        }
+        for declaration in context.schemas.distribution.iter().flat_map(|all| &all.declared) {
+            text += "\n[[replica.placement]]\n";
+            text += &list_key("tables", &declaration.tables);
+            text += &match &declaration.column {
+                Some(column) => format!("column = {}\n", string(column)),
+                None => "everywhere = true\n".to_owned(),
+            };
         }
         for replica in &self.replicas {
             text += &replica.text("replica.servers", &context.writer);

@@ -6,6 +6,7 @@ use crate::passwords::Passwords;
 use crate::user::User;
 use std::sync::Arc;
 use untorn_schema::Selection;
+use untorn_schema::placement::DistributionColumns;
 
 /// The options, and what follows from them. Where an existing configuration differs from the
 /// options, the other fields follow the configuration.
@@ -20,6 +21,10 @@ pub(super) struct Context<'a> {
     /// The schemas whose definitions follow to the replica.
     pub(super) schemas: Arc<Selection>,
     pub(super) table_patterns: TablePatterns,
+    /// The distribution of the configured replica, even while `schemas` is that of the way back.
+    pub(super) replica_columns: Option<DistributionColumns>,
+    /// The value of `replica.distribution_hash`.
+    pub(super) hash: Option<String>,
     /// `None` if the installation has no way back, and none was requested.
     pub(super) way_back: Option<WayBack>,
 }

@@ -1,22 +1,32 @@
-//! Checks and describes `untorn init --distribute-by`, which spreads the replica over several
-//! servers or a Citus cluster. The value of the *distribution column* selects each row's server.
+//! Checks the options of `untorn init --distribute-by`, which spreads the replica over several
+//! servers or a Citus cluster. The value of a *distribution column* selects each row's server.
 
 use super::context::Context;
 use super::installed::Installed;
 use super::options::InitOptions;
-use super::report::{counted, listed};
+use super::selection::Choice;
 use super::servers::Servers;
-use super::survey::Survey;
 use crate::error::SetupError;
 use untorn_pg_client::citus_version;
-use untorn_schema::distribution::{Effects, effects};
+use untorn_schema::placement::{Declaration, DistributionColumns};
 
-/// Returns the distribution column, or `None` if the replica is not distributed. Fails if the
+/// Returns the placements on the command line. Names take precedence over patterns.
+fn declarations(options: &InitOptions) -> Vec<Declaration> {
+    let declare = |tables: &Choice, column| Declaration { tables: vec![tables.pattern()], column };
+    let spread = options.place.iter().map(|(tables, column)| declare(tables, Some(column.clone())));
+    let everywhere = options.everywhere.iter().map(|tables| declare(tables, None));
+    let mut all: Vec<_> = spread.chain(everywhere).collect();
+    all.sort_by_key(|declaration| declaration.tables.iter().any(|name| name.contains('*')));
+    all
+}
+
+/// Returns the distribution columns, or `None` if the replica is not distributed. Fails if the
 /// options contradict an existing configuration.
-pub(super) fn column(
+pub(super) fn columns(
     options: &InitOptions,
     installed: Option<&Installed>,
-) -> Result<Option<String>, SetupError> {
+) -> Result<Option<DistributionColumns>, SetupError> {
+    let declared = declarations(options);
     let file = options.config.display();
     let Some(installed) = installed else {
         if options.distribute_by.is_none() && options.to.len() > 1 {
@@ -25,54 +35,35 @@ pub(super) fn column(
                  COLUMN",
             ));
         }
-        return Ok(options.distribute_by.clone());
+        let default = options.distribute_by.clone();
+        return Ok(default.map(|default| DistributionColumns { default, declared }));
     };
 
-    let column = installed.schemas().distribution_column;
-    if options.distribute_by.is_some() && options.distribute_by != column {
+    let columns = installed.schemas().distribution;
+    let default = columns.as_ref().map(|columns| &columns.default);
+    if options.distribute_by.is_some() && options.distribute_by.as_ref() != default {
         return Err(SetupError::other(format!(
             "{file} does not distribute by that column; for another replica, give another \
              --config and --prefix"
         )));
     }
-    if column.is_some() && !options.to.is_empty() && options.to.len() != installed.replica_count() {
+    for Declaration { tables, column } in &declared {
+        if columns.as_ref().is_some_and(|columns| columns.of(&tables[0]) != column.as_deref()) {
+            return Err(SetupError::other(format!(
+                "{file} places {} differently; edit [[replica.placement]] there, restart untorn, \
+                 and run `untorn recopy --all`",
+                tables[0]
+            )));
+        }
+    }
+    if columns.is_some() && !options.to.is_empty() && options.to.len() != installed.replica_count()
+    {
         return Err(SetupError::other(format!(
             "{file} has {} replica servers; give a --to for each of them",
             installed.replica_count()
         )));
     }
-    Ok(column)
-}
-
-/// Returns the summary's lines about where the tables go, and which constraints are affected.
-pub(super) fn describe(survey: &Survey, context: &Context<'_>) -> Result<Vec<String>, SetupError> {
-    let Some(column) = &context.schemas.distribution_column else { return Ok(Vec::new()) };
-    let Effects { distributed, everywhere, on_coordinator, constraints } =
-        effects(&survey.described.catalogs, &context.schemas, column);
-    if distributed.is_empty() && !everywhere.is_empty() {
-        let place = if context.schemas.is_for_citus { " in its primary key" } else { "" };
-        return Err(SetupError::other(format!(
-            "no table has a column {column:?}{place}; check --distribute-by, in which case \
-             matters. Nothing was changed"
-        )));
-    }
-
-    let mut lines = vec![format!("distribution by {column}:")];
-    for (tables, place) in [
-        (distributed, "spread over the servers"),
-        (everywhere, "on every server"),
-        (on_coordinator, "only on the coordinator"),
-    ] {
-        if !tables.is_empty() {
-            lines.push(format!(
-                "  {} {place}: {}",
-                counted(tables.len(), "table"),
-                listed(&Vec::from_iter(tables))
-            ));
-        }
-    }
-    lines.extend(constraints.iter().map(|sentence| format!("  {sentence}")));
-    Ok(lines)
+    Ok(columns)
 }
 
 /// Fails if the options need Citus and the replica lacks it, or if the replica has Citus and the

@@ -47,10 +47,8 @@ pub(super) async fn imitate_sources(
     // The roles come first, because the later steps refer to them.
     let count = script.steps(&roles.new_roles()).await?;
     script.describe(format!("create {} of the sources", counted(count, "role")));
-    if context.has_logins() {
-        let count = model.logins.carry_over(script, &roles.logins()).await?;
-        script.describe(format!("let {} log in as at the sources", counted(count, "role")));
-    }
+    let logins = if context.has_logins() { roles.logins() } else { Default::default() };
+    model.logins.carry_over(script, &logins).await?;
     script.steps(&roles.memberships()).await?;
     script.describe("give the roles their memberships, attributes and CONNECT privileges");
 

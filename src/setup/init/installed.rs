@@ -14,6 +14,7 @@ use serde::Deserialize;
 use std::path::{Path, PathBuf};
 use untorn_pg_client::Target;
 use untorn_schema::Selection;
+use untorn_schema::placement::{Declaration, DistributionColumns};
 
 /// The parts of the file that `untorn init` needs.
 #[derive(Deserialize, Default)]
@@ -40,6 +41,8 @@ struct Section {
     shared: Vec<SharedRule>,
     staging: String,
     distribution_column: Option<String>,
+    distribution_hash: Option<String>,
+    placement: Vec<Declaration>,
 }
 
 /// A server's entry, or the `[log]` section.
@@ -105,18 +108,24 @@ impl Installed {
     }
 
     pub(super) fn schemas(&self) -> Selection {
-        let Section { include_schemas, exclude_schemas, distribution_column, .. } =
+        let Section { include_schemas, exclude_schemas, distribution_column, placement, .. } =
             &self.sections.replica;
         Selection {
             include: include_schemas.clone(),
             exclude: exclude_schemas.clone(),
-            distribution_column: distribution_column.clone(),
+            distribution: distribution_column
+                .clone()
+                .map(|default| DistributionColumns { default, declared: placement.clone() }),
             is_for_citus: distribution_column.is_some() && self.replica_count() == 1,
         }
     }
 
     pub(super) fn replica_count(&self) -> usize {
         self.sections.replica.servers.len() + self.sections.replica.tablets.len()
+    }
+
+    pub(super) fn distribution_hash(&self) -> Option<String> {
+        self.sections.replica.distribution_hash.clone()
     }
 
     /// Whether the way back has rules for single tables.

@@ -3,14 +3,12 @@
 //! Passwords are copied as *verifiers*, the hashes that PostgreSQL stores in `pg_authid`. If the
 //! administrator may not read that catalog, the roles get no password, and the user is warned.
 
-use super::report::listed;
+use super::report::{counted, listed};
 use super::script::Script;
 use std::collections::BTreeMap;
 use untorn_pg_client::{Failure, Sql, literal, quote};
 use untorn_schema::roles::SetupStep;
-
-const MAY_READ_PASSWORDS: &str =
-    "SELECT true WHERE has_column_privilege('pg_authid', 'rolpassword', 'SELECT')";
+use untorn_schema::roles::passwords::{self, Fingerprints};
 
 #[derive(PartialEq)]
 struct Login {
@@ -39,6 +37,8 @@ impl Login {
 pub(super) struct Logins {
     /// The logins, by the unquoted names of their roles.
     logins: BTreeMap<String, Login>,
+    /// The first server's passwords, if they can be read.
+    fingerprints: Fingerprints,
     /// Whether the first source's logins were read. Otherwise the replica's existing logins are
     /// kept, because another shard's must not replace them.
     pub(super) has_first_source: bool,
@@ -48,7 +48,11 @@ impl Logins {
     /// Adds a server's logins, except for roles that an earlier server has provided. Returns
     /// whether this session may read the passwords.
     pub(super) async fn read(&mut self, sql: &mut Sql) -> Result<bool, Failure> {
-        let has_passwords = sql.text(MAY_READ_PASSWORDS).await?.is_some();
+        let fingerprints = passwords::actual(sql).await?;
+        let has_passwords = fingerprints.is_some();
+        if self.logins.is_empty() {
+            self.fingerprints = fingerprints.unwrap_or_default();
+        }
         let catalog = if has_passwords { "pg_authid" } else { "pg_roles" };
         let verifier = if has_passwords { "rolpassword" } else { "NULL::text" };
         let query = format!(
@@ -65,17 +69,41 @@ impl Logins {
         Ok(has_passwords)
     }
 
-    /// Gives roles at the replica their logins, and returns how many have changed. `roles` says for
-    /// each one whether untorn has created it; the others are left as they are.
+    /// Records the passwords that this database is known to have, for the daemon's list of gaps.
+    pub(super) async fn record(
+        &self,
+        script: &mut Script<'_>,
+        has_password_of: impl Fn(&String) -> bool,
+    ) -> Result<(), Failure> {
+        let Some(recorded) = passwords::recorded(script.sql).await? else { return Ok(()) };
+        let mut new = self.fingerprints.clone();
+        new.retain(|role, fingerprint| {
+            // untorn's own roles appear only after the first run, which must leave nothing to do.
+            let prefix = script.role.trim_end_matches("writer");
+            let is_own =
+                matches!(role.strip_prefix(prefix), Some("reader" | "writer" | "reverse_reader"));
+            let is_known = fingerprint.is_empty() || has_password_of(role);
+            is_known && !is_own && recorded.get(role) != Some(fingerprint)
+        });
+        if self.has_first_source && !new.is_empty() {
+            script.require(passwords::record_sql(&new)).await?;
+            script.describe("record which logins agree with the sources'");
+        }
+        Ok(())
+    }
+
+    /// Gives roles at the replica their logins. `roles` says for each one whether untorn has
+    /// created it; the others are left as they are.
     pub(super) async fn carry_over(
         &self,
         script: &mut Script<'_>,
         roles: &BTreeMap<String, bool>,
-    ) -> Result<usize, Failure> {
+    ) -> Result<(), Failure> {
         let mut at_replica = Self::default();
         let has_passwords = at_replica.read(script.sql).await?;
 
         let mut steps = Vec::new();
+        let mut changed = Vec::new();
         let mut without_password = Vec::new();
         let mut withheld = Vec::new();
         for (role, is_untorns) in roles {
@@ -100,10 +128,11 @@ impl Logins {
                 }
             }
 
-            if login.verifier.is_none() {
+            if login.verifier.is_none() && !self.fingerprints.contains_key(role) {
                 without_password.push(role);
             }
             steps.push(login.step(role));
+            changed.push(role);
         }
 
         if !without_password.is_empty() {
@@ -120,6 +149,13 @@ impl Logins {
                 listed(&withheld)
             ));
         }
-        script.steps(&steps).await
+        let count = script.steps(&steps).await?;
+        script.describe(format!("let {} log in as at the sources", counted(count, "role")));
+
+        let has_password_of = |role: &String| {
+            count == steps.len() && changed.contains(&role)
+                || at_replica.fingerprints.get(role) == self.fingerprints.get(role)
+        };
+        self.record(script, has_password_of).await
     }
 }

@@ -15,7 +15,7 @@ pub(super) const IS_PROMOTED: &str =
 /// Everything that `untorn init` reads from the primary in order to set up a replica.
 pub(super) struct Model {
     pub(super) survey: Survey,
-    /// The primary's logins. They are read only if the replica is to get them.
+    /// The primary's logins.
     pub(super) logins: Logins,
     /// Whether the primary is a promoted replica, so that this may be the way back.
     pub(super) is_way_back: bool,
@@ -65,12 +65,10 @@ impl Model {
             if source.holds(IS_PROMOTED).await? {
                 model.is_way_back = true;
             }
-            if context.has_logins() {
-                let read = model.logins.read(&mut source.sql).await;
-                read.map_err(|failure| source.error(&failure.message))?;
-                if index == 0 {
-                    model.logins.has_first_source = true;
-                }
+            let read = model.logins.read(&mut source.sql).await;
+            read.map_err(|failure| source.error(&failure.message))?;
+            if index == 0 {
+                model.logins.has_first_source = true;
             }
         }
         Ok(model)

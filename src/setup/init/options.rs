@@ -13,6 +13,10 @@ pub struct InitOptions {
     pub to: Vec<String>,
     /// The column whose value selects a row's server at the replica.
     pub distribute_by: Option<String>,
+    /// The tables that another column spreads, each with that column.
+    pub place: Vec<(Choice, String)>,
+    /// The tables that are on every server, although they could be spread.
+    pub everywhere: Vec<Choice>,
     /// The value of `replica.distribution_hash`.
     pub hash: Option<String>,
     /// The configuration file to create or extend.

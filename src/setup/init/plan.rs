@@ -6,9 +6,9 @@
 use super::configuration::{Additions, Entry};
 use super::context::Context;
 use super::databases::LogDatabase;
-use super::distribution;
 use super::installed::Installed;
 use super::model::Model;
+use super::placement::Placements;
 use super::report::{self, Report};
 use super::script::Mode;
 use super::selection::Choice;
@@ -28,7 +28,7 @@ pub(super) struct Plan {
     pub(super) sources: Vec<(Server, Report)>,
     /// The rehearsal at each of the replica's servers.
     pub(super) replicas: Vec<(Server, Report)>,
-    /// The lines of [`distribution::describe`].
+    /// The lines of [`Placements::describe`].
     distribution: Vec<String>,
     /// `None` if this run does not place the transaction log on the replica's server.
     pub(super) log: Option<LogDatabase>,
@@ -46,6 +46,31 @@ fn is_among(table: &str, patterns: &[String]) -> bool {
     patterns
         .iter()
         .any(|text| Pattern::parse(text).is_ok_and(|pattern| pattern.matches(&schema, name)))
+}
+
+/// Returns the patterns of `--shared` and the migration histories, unless they are `configured`.
+fn new_shared_tables(
+    shards: &Shards,
+    servers: &Servers,
+    future_shards: Option<&Placements<'_>>,
+    configured: &[String],
+    context: &Context<'_>,
+) -> Vec<String> {
+    let mut added: Vec<String> = context.options.shared.iter().map(Choice::pattern).collect();
+    added.retain(|pattern| !configured.contains(pattern));
+
+    // Migration histories are added only together with new shards, so that a rule that the user has
+    // removed does not come back with every run.
+    let mut histories = Vec::from_iter(future_shards.into_iter().flat_map(Placements::histories));
+    if !servers.new_sources.is_empty() {
+        histories.extend(shards.histories(servers.all_sources.len()));
+    }
+    for table in histories {
+        if !is_among(table, configured) && !is_among(table, &added) {
+            added.push(table.clone());
+        }
+    }
+    added
 }
 
 impl Plan {
@@ -66,7 +91,16 @@ impl Plan {
         if let Some(model) = model {
             Box::pin(plan.rehearse_replica(servers, model, installed, context)).await?;
         }
-        plan.configure(servers, installed, context).await?;
+        let placements = model.and_then(|model| Placements::new(&model.survey, context));
+        if let Some(placements) = &placements {
+            if installed.is_none() {
+                placements.check(context)?;
+            }
+            if installed.is_none() || context.options.dry_run {
+                plan.distribution = placements.describe();
+            }
+        }
+        Box::pin(plan.configure(servers, installed, placements.as_ref(), context)).await?;
         Ok(plan)
     }
 
@@ -78,9 +112,9 @@ impl Plan {
         context: &Context<'_>,
     ) -> Result<(), SetupError> {
         let needs_two_phase = servers.replicas.len() > 1;
-        for replica in &mut servers.replicas {
+        for (index, replica) in servers.replicas.iter_mut().enumerate() {
             let mut report = if replica.exists {
-                set_up_replica(&mut replica.server, model, context, Mode::Rehearsal).await?
+                set_up_replica(&mut replica.server, index, model, context, Mode::Rehearsal).await?
             } else {
                 replica.creation_report(model.survey.locale(), context)
             };
@@ -94,9 +128,7 @@ impl Plan {
             }
             self.replicas.push((replica.target.label(), report));
         }
-        if installed.is_none() || context.options.dry_run {
-            self.distribution = distribution::describe(&model.survey, context)?;
-        }
+
         self.plan_log(servers, installed, context).await
     }
 
@@ -154,10 +186,37 @@ impl Plan {
         &mut self,
         servers: &Servers,
         installed: Option<&Installed>,
+        placements: Option<&Placements<'_>>,
         context: &Context<'_>,
     ) -> Result<(), SetupError> {
         let options = context.options;
-        let shared = self.plan_shared_tables(servers, installed, context).await?;
+        let adds_way_back =
+            context.way_back.is_some() && !installed.is_some_and(Installed::has_way_back);
+        // After a switchover, the replica's servers are shards that send their rows back.
+        let future_shards = if adds_way_back { placements } else { None };
+
+        let configured: Vec<String> =
+            installed.iter().flat_map(|file| file.shared_patterns()).cloned().collect();
+        let shards = Shards::read(&servers.shards(), &context.table_patterns.rules()).await?;
+        let mut shared = new_shared_tables(&shards, servers, future_shards, &configured, context);
+        let mut source_hash = None;
+        if let Some(placements) = future_shards {
+            let exempt = [configured.clone(), shared.clone()].concat();
+            let division = placements.check_sources(&servers.all_sources, &exempt, context).await?;
+            source_hash = division.other_hash;
+            self.warnings.extend(division.warning);
+            // These have just been found equal, so no row is lost. Without a key, the copies of a
+            // row from several servers could not be recognized.
+            let keyless = placements.keyless_everywhere();
+            shared.extend(keyless.filter(|table| !is_among(table, &exempt)).cloned());
+        }
+
+        let is_shared = |table: &str| is_among(table, &configured) || is_among(table, &shared);
+        let is_everywhere = |table: &str| placements.is_some_and(|all| all.is_everywhere(table));
+        self.warnings.extend(shards.collision_warning(|table| {
+            is_shared(table) || context.way_back.is_some() && is_everywhere(table)
+        }));
+        self.warnings.extend(shards.keyless_warning(is_shared));
         for pattern in unmatched_patterns(&servers.all_sources, options).await? {
             self.warnings.push(format!(
                 "the pattern {pattern} matches nothing at the sources; case matters"
@@ -173,45 +232,14 @@ impl Plan {
             sources: servers.new_sources.clone(),
             replicas: replicas.collect(),
             log: self.log.as_ref().map(|log| log.section.clone()),
-            has_way_back: context.way_back.is_some()
-                && !installed.is_some_and(Installed::has_way_back),
+            has_way_back: adds_way_back,
+            source_hash,
             shared,
             first_source: servers.first_source_name(),
         };
         self.configuration = additions.text(installed, context)?;
         self.file_changes = additions.describe(installed, &options.config);
         Ok(())
-    }
-
-    /// Returns the patterns to add to `[[source.shared]]`, and warns about the other tables in
-    /// which the shards' rows may clash.
-    async fn plan_shared_tables(
-        &mut self,
-        servers: &Servers,
-        installed: Option<&Installed>,
-        context: &Context<'_>,
-    ) -> Result<Vec<String>, SetupError> {
-        let shards = Shards::read(&servers.all_sources, &context.table_patterns.rules()).await?;
-        let configured: Vec<String> =
-            installed.iter().flat_map(|file| file.shared_patterns()).cloned().collect();
-        let mut added: Vec<String> = context.options.shared.iter().map(Choice::pattern).collect();
-        added.retain(|pattern| !configured.contains(pattern));
-
-        // Migration histories are added only together with a new shard, so that a rule that the
-        // user has removed does not come back with every run.
-        if !servers.new_sources.is_empty() {
-            let histories: Vec<String> = shards
-                .histories(servers.all_sources.len())
-                .filter(|table| !is_among(table, &configured) && !is_among(table, &added))
-                .cloned()
-                .collect();
-            added.extend(histories);
-        }
-
-        let is_shared = |table: &str| is_among(table, &configured) || is_among(table, &added);
-        self.warnings.extend(shards.collision_warning(is_shared));
-        self.warnings.extend(shards.keyless_warning(is_shared));
-        Ok(added)
     }
 
     fn warn_about_options(

@@ -7,6 +7,7 @@
 //! `Publication::plan` finds out what is missing, `prepare` runs in the set-up's transaction, and
 //! `apply` runs after its commit. A *dormant* publication publishes nothing until a switchover.
 
+use super::citus_source::Columnar;
 use super::options::InitOptions;
 use super::report::{counted, listed};
 use super::script::Script;
@@ -110,6 +111,8 @@ pub(super) struct Publication {
     definition: Vec<String>,
     /// What only the owner of an existing publication can run.
     left_to_owner: Option<String>,
+    /// The tables that a new publication must leave out.
+    columnar: Option<Columnar>,
 }
 
 impl Publication {
@@ -124,11 +127,16 @@ impl Publication {
         let is_new = sql.text(&exists).await?.is_none();
         let mut tables = identity::planned(sql, name).await?;
 
+        let columnar = if is_new && sql.has_citus() { Columnar::read(sql).await? } else { None };
         let mut definition = Vec::new();
         if is_new {
             let parameters = if is_dormant { DORMANT } else { "" };
-            definition
-                .push(format!("CREATE PUBLICATION {} FOR ALL TABLES{parameters};", quote(name)));
+            let members = match &columnar {
+                None => " FOR ALL TABLES".to_owned(),
+                Some(Columnar { others: Some(others), .. }) => format!(" FOR {others}"),
+                Some(_) => String::new(),
+            };
+            definition.push(format!("CREATE PUBLICATION {}{members}{parameters};", quote(name)));
         }
 
         // The publication may also have to be altered to include generated columns.
@@ -156,13 +164,14 @@ impl Publication {
             tables,
             definition,
             left_to_owner,
+            columnar,
         })
     }
 
     /// Returns what must be fixed first: tables whose updates a new publication would break, and
     /// statements that the publication's owner must run before the event triggers are installed.
     fn obstacles(&self) -> Vec<String> {
-        let mut obstacles = Vec::new();
+        let mut obstacles = Vec::from_iter(self.columnar.as_ref().and_then(Columnar::obstacle));
         for Unsuitable { table, fix, .. } in &self.tables {
             if self.is_new && fix.is_none() {
                 obstacles.push(format!(
@@ -203,6 +212,7 @@ impl Publication {
             ));
         }
 
+        script.report.warnings.extend(self.columnar.as_ref().map(Columnar::warning));
         script.report.obstacles.extend(self.obstacles());
         self.prepare_identities(script).await?;
         self.prepare_definition(script).await

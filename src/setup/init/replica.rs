@@ -5,6 +5,7 @@
 //! tried. A refusal becomes an *obstacle* in the report if replication needs the grant, and
 //! otherwise a warning.
 
+use super::citus_replica::prepare_workers;
 use super::context::Context;
 use super::imitation::{State, imitate_sources, prepare_following};
 use super::model::{IS_PROMOTED, Model};
@@ -13,8 +14,9 @@ use super::script::{Mode, Script};
 use crate::administrator::Administrator;
 use crate::error::SetupError;
 use untorn_pg_client::{Failure, Sql, quote};
-use untorn_replica::{locks, side};
+use untorn_replica::{Interleaving, locks, side};
 use untorn_schema::extensions;
+use untorn_schema::roles::{SetupStep, passwords};
 
 /// Whether something reads the database's changes, or `untorn init` has prepared it for that. A
 /// hosted service may have provided the publication and the reader of the way back beforehand.
@@ -38,6 +40,8 @@ pub(super) struct Receiving<'a> {
     pub(super) follows: bool,
     /// Its publication for the times when it is the primary, if there is a way back.
     pub(super) publication: Option<&'a str>,
+    /// Its trigger for those times, if it is one of several servers.
+    pub(super) interleaving: Option<&'a Interleaving>,
 }
 
 /// Finds out what earlier runs have made of the database, and refuses another installation's
@@ -119,19 +123,52 @@ impl ReplicaSetup<'_> {
         self.take_steps(&mut script).await?;
         let mut report = script.end(self.mode).await?;
 
-        if sql.has_citus() && self.state == State::New {
-            // Citus does not pass this grant on, and its workers know the role only after the
-            // commit. The check that ends `untorn init` reports a failure.
-            let grant = format!(
-                "SELECT run_command_on_workers('GRANT SET ON PARAMETER session_replication_role \
-                 TO {role}');"
-            );
-            if self.mode == Mode::Commit {
-                sql.text(&grant).await.ok();
+        if !sql.has_citus() || self.state == State::Promoted {
+            return Ok(report);
+        }
+        // The workers know a new role only after the commit.
+        if self.mode == Mode::Commit || self.state != State::New {
+            prepare_workers(sql, self.context, self.mode, &mut report).await?;
+        } else {
+            report.changes.push(format!(
+                "prepare the workers for {role}; if they ask for its password, store that in \
+                 pg_dist_authinfo"
+            ));
+            if !self.context.has_logins() {
+                let warning = "Citus moves shards as their owners, so a rebalance needs \
+                               --with-logins";
+                report.warnings.push(warning.to_owned());
             }
-            report.statements.push(grant);
         }
         Ok(report)
+    }
+
+    /// Installs what lets the application move to this database and away from it.
+    async fn prepare_switchover(&self, script: &mut Script<'_>) -> Result<(), Failure> {
+        let Some(publication) = self.receiving.publication else { return Ok(()) };
+        if !script.holds(side::HAS_READ_ONLY_SWITCH).await? {
+            script
+                .require(side::read_only_sql(script.role, &format!("{publication}_reader")))
+                .await?;
+            script
+                .describe("let a switchover make this database read-only while it is the replica");
+        }
+        // An existing replica may have users with tables of their own.
+        if self.state == State::New && self.receiving.follows {
+            let step =
+                SetupStep::new("the read-only mode".to_owned(), side::MAKE_READ_ONLY.to_owned());
+            script.steps(&[step]).await?;
+            script.describe("make it read-only now, so that clients can tell it from the primary");
+        }
+        if let Some(trigger) = self.receiving.interleaving
+            && !self.context.options.no_event_triggers
+            && !script.holds(&trigger.is_installed_sql()).await?
+        {
+            let subject = "the event trigger that interleaves new sequences";
+            script.steps(&[SetupStep::new(subject.to_owned(), trigger.install_sql())]).await?;
+            script.describe(format!("create {subject} after a switchover"));
+        }
+        Ok(())
     }
 
     /// Runs the steps of the set-up. If an obstacle prevents the later steps, it returns `Ok`
@@ -163,8 +200,10 @@ impl ReplicaSetup<'_> {
         script
             .describe(format!("set up role {role}, which writes the rows and runs the migrations"));
 
+        self.prepare_switchover(script).await?;
         if !receiving.follows {
             Box::pin(prepare_following(script, &model.survey, context)).await?;
+            model.logins.record(script, |_| true).await?;
         } else if state != State::Promoted {
             Box::pin(imitate_sources(script, model, context, state, mode)).await?;
         }
@@ -237,6 +276,7 @@ async fn create_own_objects(
     let role = script.role;
     if state == State::New {
         script.require(format!("CREATE SCHEMA untorn AUTHORIZATION {role};")).await?;
+        script.require(passwords::create_sql(role)).await?;
     }
     if state == State::New && receiving.follows {
         // The administrator may create a table by hand, as for an extension.

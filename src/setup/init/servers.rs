@@ -4,6 +4,7 @@
 //! sources are read with the daemon's login. "Source" and "replica" mean the sides as configured,
 //! even after a switchover has exchanged them.
 
+use super::citus_source::add_workers;
 use super::configuration::Entry;
 use super::context::Context;
 use super::databases::ReplicaDatabase;
@@ -51,8 +52,9 @@ impl Servers {
         for (number, url) in (1..).zip(&options.sources) {
             source_addresses.push(Address::parse(url, &format!("source-{number}"))?);
         }
-        let sources =
+        let mut sources =
             try_join_all(source_addresses.into_iter().map(Administrator::connect)).await?;
+        Box::pin(add_workers(&mut sources)).await?;
         let replica_addresses = Address::parse_replicas(&options.to)?;
         let replicas =
             try_join_all(replica_addresses.into_iter().map(ReplicaDatabase::connect)).await?;
@@ -73,6 +75,14 @@ impl Servers {
         // This check needs the sources' final names, from which the slots' names are derived.
         servers.refuse_foreign_slots(context).await?;
         Ok(servers)
+    }
+
+    /// Returns the sources whose rows may clash. A Citus coordinator stands for its whole cluster.
+    pub(super) fn shards(&self) -> Vec<Target> {
+        let is_worker = |target: &Target| {
+            self.sources.iter().any(|it| it.is_citus_worker() && it.target.name() == target.name())
+        };
+        self.all_sources.iter().filter(|target| !is_worker(target)).cloned().collect()
     }
 
     pub(super) fn first_source_name(&self) -> String {

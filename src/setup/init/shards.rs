@@ -16,7 +16,7 @@ use untorn_source::postgres::TableRules;
 /// The tables in which frameworks record their migrations. The shards have the same keys there, but
 /// different timestamps. Do not add a name that an application could use for its own data, such as
 /// `migrations`.
-const HISTORIES: [&str; 28] = [
+pub(super) const HISTORIES: [&str; 28] = [
     "SequelizeMeta",
     "__EFMigrationsHistory",
     "__diesel_schema_migrations",

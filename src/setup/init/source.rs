@@ -3,14 +3,15 @@
 //! `untorn init` calls `set_up` first as a rehearsal, which is rolled back, and then to commit.
 //! What the administrator may not do is recorded in the report, as an obstacle or a warning.
 
+use super::citus_source::{lacks_metadata_sql, publish_metadata};
 use super::context::Context;
 use super::publication::{Publication, Publishing};
 use super::report::{Report, listed};
 use super::script::{Mode, Script};
 use crate::administrator::Administrator;
 use crate::error::SetupError;
-use untorn_pg_client::Failure;
 use untorn_pg_client::triggers::Triggers;
+use untorn_pg_client::{Failure, Sql};
 use untorn_schema::Selection;
 use untorn_schema::roles::SetupStep;
 use untorn_source::postgres::how_to_set;
@@ -28,7 +29,14 @@ pub(super) async fn set_up(
     mode: Mode,
 ) -> Result<Report, SetupError> {
     let role = &format!("{}_reader", publishing.name);
+    if server.is_citus_worker() {
+        let mut report =
+            check_worker(&mut server.sql, role).await.map_err(|it| server.error(&it.message))?;
+        add_citus_metadata(server, publishing.name, mode, &mut report).await?;
+        return Ok(report);
+    }
     let in_transaction = async {
+        server.sql.adapt_to_citus().await?;
         let mut publication =
             Publication::plan(&mut server.sql, publishing, role, context.options).await?;
         let mut script = Script::begin(&mut server.sql, role).await?;
@@ -50,7 +58,7 @@ pub(super) async fn set_up(
         }
         Ok::<_, Failure>((script.end(mode).await?, publication))
     };
-    let (report, publication) = in_transaction.await.map_err(|failure| {
+    let (mut report, publication) = in_transaction.await.map_err(|failure| {
         server.error(&format!(
             "{}; this server is unchanged, so fix that and run the command again",
             failure.message
@@ -64,7 +72,31 @@ pub(super) async fn set_up(
             server.error(&format!("{}; run the command again to finish", failure.message))
         })?;
     }
+    add_citus_metadata(server, publishing.name, mode, &mut report).await?;
     Ok(report)
+}
+
+/// Checks the parameters of a Citus worker, which gets everything else from its coordinator.
+async fn check_worker(sql: &mut Sql, role: &str) -> Result<Report, Failure> {
+    let mut script = Script::begin(sql, role).await?;
+    require_logical_decoding(&mut script).await?;
+    script.end(Mode::Rehearsal).await
+}
+
+async fn add_citus_metadata(
+    server: &mut Administrator,
+    publication: &str,
+    mode: Mode,
+    report: &mut Report,
+) -> Result<(), SetupError> {
+    if server.citus_node.is_some() && server.holds(&lacks_metadata_sql(publication)).await? {
+        report.changes.push("publish Citus's placements and transactions".to_owned());
+        if mode == Mode::Commit {
+            let published = publish_metadata(&mut server.sql, publication).await;
+            published.map_err(|failure| server.error(&failure.message))?;
+        }
+    }
+    Ok(())
 }
 
 /// A server parameter that logical replication depends on.

@@ -21,6 +21,7 @@ use crate::administrator::Administrator;
 use crate::error::SetupError;
 use crate::names::reverse_name;
 use std::collections::BTreeSet;
+use untorn_replica::Interleaving;
 use untorn_replica::side::{Direction, is_installed_sql};
 
 /// Returns the way back if it is requested, or an earlier run has prepared it.
@@ -59,6 +60,9 @@ pub(super) async fn read(
 
     if !servers.is_replica_apart() || replicas_share_a_server(servers) {
         return Err(refusal("a way back needs a replica on a server of its own"));
+    }
+    if !is_configured && servers.sources.iter().any(|source| source.citus_node.is_some()) {
+        return Err(refusal("a Citus source cannot have a way back; use `untorn promote` to move"));
     }
     if !is_configured && servers.sources.len() < servers.all_sources.len() {
         return Err(refusal("to prepare the way back, name all sources on the command line"));
@@ -105,6 +109,7 @@ pub(super) async fn set_up_source(
     let receiving = Receiving {
         follows: way_back.is_reversed && !way_back.has_shards,
         publication: Some(name),
+        interleaving: None,
     };
     let mut opposite = Box::pin(replica::set_up(server, receiving, model, context, mode)).await?;
 
@@ -125,12 +130,19 @@ pub(super) async fn set_up_source(
 /// Sets up the configured replica and, with a way back, also its part as a source.
 pub(super) async fn set_up_replica(
     server: &mut Administrator,
+    index: usize,
     model: &Model,
     context: &Context<'_>,
     mode: Mode,
 ) -> Result<Report, SetupError> {
     let publication = context.way_back.as_ref().map(|way_back| way_back.name.as_str());
-    let receiving = Receiving { follows: !context.is_reversed(), publication };
+    let interleaving = (publication.and(context.replica_columns.as_ref()))
+        .map(|columns| Interleaving::new(columns, index, context.options.to.len()));
+    let receiving = Receiving {
+        follows: !context.is_reversed(),
+        publication,
+        interleaving: interleaving.as_ref(),
+    };
     let mut report = Box::pin(replica::set_up(server, receiving, model, context, mode)).await?;
     if let Some(name) = publication {
         let publishing = Publishing { name, is_dormant: !context.is_reversed() };

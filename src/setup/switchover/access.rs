@@ -35,7 +35,7 @@ pub fn unlock<'a>(
             let state = if lift_lock_out(side, out).await? { "no longer" } else { "not" };
             writeln!(out, "the application is {state} locked out of {}", side.target.name())?;
         }
-        Ok(())
+        Ok(reversal.new[0].cancel_pause().await?)
     })
 }
 

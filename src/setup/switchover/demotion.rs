@@ -14,6 +14,7 @@ use crate::limits::REJOIN_CONNECT_TIMEOUT;
 use crate::promotion_text::{write_steps, write_warnings};
 use std::collections::BTreeSet;
 use std::io::Write;
+use std::sync::Arc;
 use std::time::Instant;
 use untorn_api::promotion::{PromoteAction, Report};
 use untorn_replica::way_back;
@@ -116,15 +117,18 @@ impl Reversal<'_> {
         let tables = self.before.table_names().await?;
 
         // Stop all writes first, so that the list of missing transactions is final.
-        if clients == Clients::LockOut {
+        if clients.are_terminated() {
             self.end_sessions().await?;
         }
         self.reject_writes(&tables, &catalogs).await?;
-        let missing = self.save_missing(accepts_loss, out).await?;
         for side in &mut self.old {
-            if clients == Clients::Await {
+            write_warnings(side.make_read_only().await?.as_slice(), out)?;
+            if clients != Clients::LockOut {
                 lift_lock_out(side, out).await?;
             }
+        }
+        let missing = self.save_missing(accepts_loss, out).await?;
+        for side in &mut self.old {
             side.adopt_lock_out(&mut self.new[0]).await?;
         }
         self.forget_earlier_terms().await?;
@@ -134,8 +138,14 @@ impl Reversal<'_> {
         if starts.is_none() && self.before.replica.follow_schema {
             self.set_lost_tables_aside(out).await?;
         }
-        let history = if starts.is_some() { History::Same } else { History::Diverged };
+        let selection = &self.before.replica.schemas;
+        let history = if starts.is_some() { History::Same } else { History::Diverged(selection) };
         self.adopt_schema(&catalogs, history, out).await?;
+        if self.before.replica.distribution.is_some() && self.after.replica.follow_schema {
+            for side in &mut self.old {
+                side.remember_sequences().await?;
+            }
+        }
 
         let replica = match starts {
             Some(starts) => self.adopt_rows(starts, &tables, out).await?,
@@ -157,7 +167,7 @@ impl Reversal<'_> {
     async fn adopt_schema(
         &self,
         catalogs: &SourceCatalogs,
-        history: History,
+        history: History<'_>,
         out: &mut dyn Write,
     ) -> Result<(), SetupError> {
         if !self.after.replica.follow_schema {
@@ -181,6 +191,8 @@ impl Reversal<'_> {
         tables: &BTreeSet<String>,
         out: &mut dyn Write,
     ) -> Result<NewReplica, SetupError> {
+        let complete = self.before.tables_on_every_server().await?;
+        Arc::make_mut(&mut self.after.replica.shared_keys).complete_at_sources = complete;
         match Box::pin(self.after.adopt_rows(starts, tables, self.options.timeout)).await {
             Ok(()) => Ok(NewReplica::InSync),
             Err(error) => {

@@ -80,6 +80,14 @@ impl Flow {
         Ok(self.tables().await?.into_iter().flatten().map(|table| table.name).collect())
     }
 
+    /// Returns the tables that each of the replica's servers has in full.
+    pub(super) async fn tables_on_every_server(&self) -> Result<Vec<String>, SetupError> {
+        let Some(distribution) = &self.replica.distribution else { return Ok(Vec::new()) };
+        let mut tables = self.tables().await?.concat();
+        tables.retain(|table| !distribution.columns.spreads(table));
+        Ok(tables.into_iter().map(|table| table.name).collect())
+    }
+
     /// Fails if a publication omits rows or changes, because the two sides could then differ.
     pub(super) async fn require_all_rows(&self) -> Result<(), SetupError> {
         for (server, target) in self.source.tablets.iter().zip(source_targets(&self.config)?) {

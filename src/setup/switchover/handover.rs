@@ -69,7 +69,20 @@ impl Reversal<'_> {
                 writeln!(out, "the application can connect to {} again", side.target.name())?;
             }
         }
+        // If the replica does not respond, a daemon later finds that nobody is locked out.
+        self.new[0].cancel_pause().await.ok();
         Ok(())
+    }
+
+    /// Records the pause, so that the daemon ends it if this process dies.
+    pub(super) async fn begin_pause(&mut self, clients: Clients) -> Result<(), SetupError> {
+        Ok(self.new[0].begin_pause(clients != Clients::LockOut).await?)
+    }
+
+    /// Whether a command has begun its pause, and nobody has let the application back since.
+    pub(super) async fn is_paused(&mut self) -> Result<bool, SetupError> {
+        let locked_out = try_join_all(self.old.iter_mut().map(Side::is_locked_out)).await?;
+        Ok(locked_out.contains(&true) && self.new[0].is_paused().await?)
     }
 
     /// Returns a line for each server of the old primary that has other clients than untorn.
@@ -121,13 +134,14 @@ impl Reversal<'_> {
         signals: &mut Signals,
         out: &mut dyn Write,
     ) -> Result<Instant, SetupError> {
-        let locks_out = clients == Clients::LockOut;
+        let locks_out = clients.are_terminated();
         // The first call opens sessions, which should not prolong the pause.
         self.connected_clients().await?;
 
         let started_at = Instant::now();
         let mut paused_at = None;
         if locks_out {
+            self.begin_pause(clients).await?;
             self.lock_out().await?;
             writeln!(out, "locked the application out of {}", self.old_name())?;
             paused_at = Some(started_at);
@@ -140,6 +154,7 @@ impl Reversal<'_> {
                 if paused_at.is_none() {
                     // A client that returns before the tables reject writes would lose its commits.
                     paused_at = Some(Instant::now());
+                    self.begin_pause(clients).await?;
                     self.revoke_connect().await?;
                 }
 
@@ -193,7 +208,9 @@ impl Reversal<'_> {
     }
 
     pub(super) async fn accept_writes(&mut self, out: &mut dyn Write) -> Result<(), SetupError> {
-        let warnings = try_join_all(self.new.iter_mut().map(Side::open)).await?;
+        // The first server has the record of the pause, which must last until all are open.
+        let mut warnings = try_join_all(self.new.iter_mut().skip(1).map(Side::open)).await?;
+        warnings.push(self.new[0].open().await?);
         Ok(write_warnings(&warnings.concat(), out)?)
     }
 

@@ -13,6 +13,8 @@ pub struct ReversalOptions {
     /// How long to wait for the writers to stop, and for the backlog.
     pub timeout: Duration,
     pub client: ClientOptions,
+    /// Whether a daemon runs the command, in place of one that has died during its pause.
+    pub is_by_daemon: bool,
 }
 
 impl ReversalOptions {
@@ -39,6 +41,8 @@ pub struct SwitchoverOptions {
     pub accept_gaps: bool,
     /// Whether to stop after checking that a switchover is possible.
     pub only_check: bool,
+    /// The IDs of the gaps to accept for good.
+    pub acknowledge: Vec<String>,
     /// The configuration of an opposite direction that was set up by hand. With it, `to`, `clients`
     /// and `accept_gaps` have no effect.
     pub back_file: Option<PathBuf>,
@@ -52,9 +56,18 @@ pub enum Clients {
     Await,
     /// They are terminated, and the application stays locked out.
     LockOut,
+    /// They are terminated, and the application can connect again once its writes are rejected.
+    Redirect,
+}
+
+impl Clients {
+    pub(super) fn are_terminated(self) -> bool {
+        self != Self::Await
+    }
 }
 
 pub struct RejoinOptions {
+    pub clients: Clients,
     /// Whether to rejoin although the old primary's last commits cannot be saved.
     pub accept_loss: bool,
     pub common: ReversalOptions,

@@ -4,10 +4,11 @@
 //! A *risk* of losing transactions always stops the switchover. A *gap* is something that the
 //! application may miss on the new primary, and `--accept-gaps` overrides it.
 
-use super::options::{Clients, SwitchoverOptions};
+use super::options::SwitchoverOptions;
 use super::reversal::Reversal;
 use crate::catalog::read_catalog;
 use crate::error::SetupError;
+use crate::gaps::acknowledge;
 use crate::names::first_names;
 use crate::promotion_text::write_gaps;
 use futures::future::try_join_all;
@@ -130,8 +131,16 @@ impl Reversal<'_> {
         // A gap may be a migration that is still under way.
         self.is_catalog_unchanged = gaps.is_empty();
         gaps.extend(self.unreplicated_data().await?);
-        if options.clients == Clients::LockOut {
+        if options.clients.are_terminated() {
             gaps.extend(self.privileged_clients().await?);
+        }
+
+        if !gaps.is_empty() || !options.acknowledge.is_empty() {
+            acknowledge(&self.new[0].target, &options.acknowledge, &mut gaps).await?;
+        }
+        if !options.acknowledge.is_empty() {
+            // A check makes the daemon read the list again.
+            self.ask_daemon(PromoteAction::Check).await?;
         }
 
         self.warn_of_own_objects(&plan, out)?;

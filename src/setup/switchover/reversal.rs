@@ -125,6 +125,7 @@ impl<'a> Reversal<'a> {
         let mut old = connect_replica(&direction::after(&configured, 1)?).await?;
 
         // Exclude concurrent commands. They all claim the same server, whatever the direction is.
+        new[0].await_daemon(options.is_by_daemon).await?;
         new[0].claim().await?;
         let latest = agree(&mut Vec::from_iter(new.iter_mut().chain(&mut old))).await?;
 
@@ -204,6 +205,10 @@ impl<'a> Reversal<'a> {
         Ok(client)
     }
 
+    pub(super) async fn has_daemon_reversed(&self) -> bool {
+        self.connect_daemon(self.number).await.is_ok()
+    }
+
     /// Waits for a daemon that has just been started to become the leader.
     async fn connect_leader(&self) -> Result<AdminClient, SetupError> {
         let deadline = Instant::now() + self.options.timeout.min(DAEMON_START_TIMEOUT);
@@ -251,6 +256,10 @@ impl<'a> Reversal<'a> {
 
     /// Records that the reversal is complete. From then on, repeating the command switches back.
     async fn record_finished(&mut self, replica: NewReplica) -> Result<(), SetupError> {
+        if self.options.is_by_daemon {
+            // The operator may still repeat the interrupted command, which must not switch back.
+            return self.record_direction(NewReplica::InSync).await;
+        }
         self.record(Direction { is_finished: true, ..self.new_direction(replica) }).await
     }
 

@@ -12,6 +12,12 @@ JOIN pg_namespace n ON n.oid = pronamespace
 WHERE tgname = 'untorn_guard' AND nspname IN ('untorn', 'untorn_notes_guard')
 
 UNION ALL
+SELECT 'schema', 'SELECT untorn.set_read_only(false);', NULL
+FROM pg_proc WHERE proname = 'set_read_only' AND pronamespace = to_regnamespace('untorn')
+    -- The function must not run with this session's privileges.
+    AND prosecdef
+
+UNION ALL
 SELECT 'schema', format('DROP SCHEMA %I CASCADE;', nspname), NULL
 FROM pg_namespace WHERE nspname = 'untorn_notes_guard'
 

@@ -3,7 +3,7 @@
 use crate::administrator::{Address, Administrator};
 use crate::error::SetupError;
 use crate::names::slot_name;
-use untorn_pg_client::{Failure, Sql, Target};
+use untorn_pg_client::{CitusNode, Failure, Sql, Target};
 
 /// Finds a session of untorn's role, or a reader of one of its slots. The configured user $2 may
 /// have other clients too, so its sessions count only with untorn's application name.
@@ -33,6 +33,7 @@ pub(super) struct Server {
     pub(super) address: Address,
     pub(super) sql: Sql,
     pub(super) side: Side,
+    pub(super) is_citus_worker: bool,
     /// An identifier that is equal for the databases of one server.
     pub(super) cluster: String,
     pub(super) prefix: String,
@@ -52,7 +53,7 @@ impl Server {
         side: Side,
         prefix: &str,
     ) -> Result<Self, SetupError> {
-        let Administrator { address, target, mut sql, identity } =
+        let Administrator { address, target, mut sql, identity, citus_node } =
             Administrator::connect(address).await?;
         sql.adapt_to_citus().await.map_err(|failure| SetupError::at(&target, failure.message))?;
         let (role, slots) = match side {
@@ -64,6 +65,7 @@ impl Server {
             address,
             sql,
             side,
+            is_citus_worker: citus_node.is_some_and(CitusNode::is_worker),
             cluster: identity.cluster,
             prefix: prefix.to_owned(),
             role,

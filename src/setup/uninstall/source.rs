@@ -40,6 +40,10 @@ pub(super) async fn plan(server: &Server, cleaned: &[&str]) -> Result<Plan, Fail
     let mut plan = Plan::default();
     let role = Role::read(server).await?;
     let other_sources = plan_slots(server, role.as_ref(), &mut plan).await?;
+    if server.is_citus_worker {
+        // Its coordinator removes everything else.
+        return Ok(plan);
+    }
 
     // This is the publication to drop. The empty name matches none.
     let mut publication = server.prefix.as_str();

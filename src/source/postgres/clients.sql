@@ -5,6 +5,8 @@ WHERE datname = pg_catalog.current_database() AND usename IS NOT NULL
         OR application_name = pg_catalog.current_setting('application_name')))
     AND NOT pg_catalog.starts_with(application_name, $2)
     AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_replication)
+    -- Citus keeps its connections between the nodes open. A client that uses them counts at its own node.
+    AND (backend_xid IS NOT NULL OR application_name !~ '^citus_(internal|run_command)')
     -- A background worker counts only while it writes, unless it applies a subscription. If the type of a
     -- session is hidden from this role, the common workers are recognized by their names.
     AND (backend_xid IS NOT NULL OR coalesce(:backend_type ~ '^(client backend|logical replication|pglogical apply)',

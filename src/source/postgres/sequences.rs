@@ -13,13 +13,14 @@ use untorn_api::promotion::SequenceValue;
 use untorn_api::source::SourceError;
 use untorn_api::source::wal::Wal;
 use untorn_core::record::table_name;
-use untorn_pg_client::{Failure, Sql, quote};
+use untorn_pg_client::{CitusNode, Failure, Sql, quote};
 
 /// Lists the sequences after an OID, without locking any.
 const LIST: &str = "
     SELECT c.oid, nspname::text, relname::text, seqincrement,
         coalesce(pg_catalog.has_sequence_privilege(c.oid, 'SELECT')
-            AND pg_catalog.has_schema_privilege(n.oid, 'USAGE'), false) AS is_readable
+            AND pg_catalog.has_schema_privilege(n.oid, 'USAGE'), false) AS is_readable,
+        EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus') AS has_citus
     FROM pg_catalog.pg_sequence JOIN pg_catalog.pg_class c ON c.oid = seqrelid
     JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
     WHERE seqrelid > $1 AND relpersistence <> 't' ORDER BY seqrelid";
@@ -31,6 +32,7 @@ struct Sequence {
     /// The increment, which is negative for a descending sequence.
     step: i64,
     is_readable: bool,
+    is_on_citus_worker: bool,
 }
 
 impl PostgresSource {
@@ -57,9 +59,12 @@ impl PostgresSource {
                         result => result.map(Some),
                     });
                 let Some(read) = read.await? else { continue 'list };
-                for (Sequence { oid, schema, name, is_readable, .. }, last) in
+                for (Sequence { oid, schema, name, is_readable, is_on_citus_worker, .. }, last) in
                     batch.iter().zip(read)
                 {
+                    // Citus exhausts a worker's copy of a sequence, or gives it a range far above
+                    // the coordinator's. A promoted replica continues in the coordinator's range.
+                    let last = if *is_on_citus_worker { Some(0) } else { last };
                     let renamed = self.options.tables.name_of(schema, name);
                     let name = renamed.unwrap_or_else(|| table_name(schema, name));
                     values.push(SequenceValue { name, last, is_readable: *is_readable });
@@ -79,8 +84,12 @@ fn is_gone(failure: &Failure) -> bool {
 
 async fn list(sql: &mut Sql, after: u32) -> Result<Vec<Sequence>, Failure> {
     let mut listed = Vec::new();
-    for row in sql.query(LIST, &[&after]).await? {
+    let rows = sql.query(LIST, &[&after]).await?;
+    let is_on_citus_worker = rows.first().is_some_and(|row| row.get("has_citus"))
+        && CitusNode::read(sql).await?.is_some_and(CitusNode::is_worker);
+    for row in rows {
         listed.push(Sequence {
+            is_on_citus_worker,
             oid: row.try_get("oid")?,
             schema: row.try_get("nspname")?,
             name: row.try_get("relname")?,

@@ -109,6 +109,16 @@ impl Coordinator {
         problem.with_message(message).with_remedy(remedy)
     }
 
+    /// Returns the names of the removed servers whose rows remain at the replica.
+    #[must_use]
+    pub fn removed_with_rows(&self) -> Vec<String> {
+        let kept = self.state().parts.removals.kept_rows.iter();
+        let mut servers: Vec<String> = kept.map(|(_, server)| server.clone()).collect();
+        servers.sort();
+        servers.dedup();
+        servers
+    }
+
     /// Returns a warning for each removed server whose rows remain, and for a setting
     /// that is not in effect.
     #[must_use]

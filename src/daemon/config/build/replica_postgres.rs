@@ -18,11 +18,9 @@ use untorn_core::record::split_table_name;
 use untorn_replica::Selection;
 use untorn_replica::SharedKeyRules;
 use untorn_replica::servers::sharding::HashKind;
-use untorn_replica::servers::{Distribution, ServerTables, Sharded};
-
-/// The names of the hash functions. The first is the default.
-pub(super) const HASHES: [(&str, HashKind); 3] =
-    [("sha256", HashKind::Sha256), ("postgres", HashKind::Postgres), ("modulo", HashKind::Modulo)];
+use untorn_replica::servers::{
+    Declaration, Distribution, DistributionColumns, ServerTables, Sharded,
+};
 
 /// The entry that lists each table, by table name, for detecting tables that are listed twice.
 pub(super) type ListedTables = BTreeMap<String, String>;
@@ -32,13 +30,34 @@ pub(super) type ListedTables = BTreeMap<String, String>;
 const UNLISTED: &str = "";
 
 impl ConfigBuilder<'_> {
+    fn distribution_columns(&mut self, section: &Section<'_>) -> Option<DistributionColumns> {
+        let Some(default) = section.text("distribution_column") else {
+            self.reject_keys(section, &["placement"], "replica.distribution_column");
+            return None;
+        };
+        let mut listed = ListedTables::new();
+        let mut declared = Vec::new();
+        for entry in section.tables("placement") {
+            let tables = self.required_names(&entry, "tables", "list them: [\"public.tenants\"]");
+            self.place_tables(&tables, &entry.key("tables"), &entry.path, &mut listed);
+            let column = entry.text("column").map(str::to_owned);
+            if column.is_some() == entry.flag("everywhere") {
+                let remedy = "set either column, or everywhere = true";
+                self.errors.push(&entry.path, "must have exactly one placement", remedy);
+            }
+            declared.push(Declaration { tables, column });
+        }
+        Some(DistributionColumns { default: default.to_owned(), declared })
+    }
+
     /// Returns the rule by which untorn spreads rows over several servers, if one is configured.
     fn distribution(
         &mut self,
         section: &Section<'_>,
         servers: &[Section<'_>],
+        columns: Option<DistributionColumns>,
     ) -> Option<Distribution> {
-        let Some(column) = section.text("distribution_column") else {
+        let Some(columns) = columns else {
             self.reject_keys(section, &["distribution_hash"], "replica.distribution_column");
             return None;
         };
@@ -63,8 +82,8 @@ impl ConfigBuilder<'_> {
             self.reject_keys(server, &["tables"], requirement);
         }
         Some(Distribution {
-            column: column.to_owned(),
-            hash: self.one_of(section, "distribution_hash", &HASHES),
+            columns,
+            hash: self.one_of(section, "distribution_hash", &HashKind::NAMED),
         })
     }
 
@@ -131,7 +150,8 @@ impl ConfigBuilder<'_> {
         key: String,
         tablets: &[Section<'_>],
     ) -> PostgresReplicaConfig {
-        let distribution = self.distribution(section, tablets);
+        let columns = self.distribution_columns(section);
+        let distribution = self.distribution(section, tablets, columns.clone());
         PostgresReplicaConfig {
             servers: Vec::new(),
             key,
@@ -150,9 +170,8 @@ impl ConfigBuilder<'_> {
             schemas: Arc::new(Selection {
                 include: section.names("include_schemas").unwrap_or_default(),
                 exclude: section.names("exclude_schemas").unwrap_or_default(),
-                distribution_column: section.text("distribution_column").map(str::to_owned),
-                is_for_citus: section.text("distribution_column").is_some()
-                    && distribution.is_none(),
+                is_for_citus: columns.is_some() && distribution.is_none(),
+                distribution: columns,
             }),
             distribution,
             reject_writes: section.flag("reject_writes"),
@@ -193,7 +212,11 @@ impl ConfigBuilder<'_> {
                 entry.names("tables").into_iter().flatten().map(|table| (table, server.clone())),
             );
         }
-        SharedKeyRules { preferred, ignores_default_times: section.flag("ignore_default_times") }
+        SharedKeyRules {
+            preferred,
+            ignores_default_times: section.flag("ignore_default_times"),
+            ..SharedKeyRules::default()
+        }
     }
 
     fn staging_limit(&mut self, section: &Section<'_>) -> Option<u64> {
@@ -330,7 +353,7 @@ impl ConfigBuilder<'_> {
         if !from_keys.is_empty() {
             self.reject_keys(entry, &["hash"], "sharding without from_keys");
         }
-        let hash = self.one_of(entry, "hash", &HASHES);
+        let hash = self.one_of(entry, "hash", &HashKind::NAMED);
         Sharded { tables, servers: indexes, from_keys, hash }
     }
 

@@ -5,13 +5,13 @@
 //! settings that then apply to them, such as how rows are divided among the servers.
 
 use super::builder::ConfigBuilder;
-use super::replica_postgres::HASHES;
 use super::section::Section;
 use crate::config::process::{DaemonConfig, WayBackConfig};
 use crate::config::replica::{PostgresReplicaConfig, ReplicaConfig};
 use crate::config::source::{PostgresSourceConfig, SourceConfig};
 use std::collections::BTreeMap;
 use untorn_replica::servers::Distribution;
+use untorn_replica::servers::sharding::HashKind;
 
 const REMEDY: &str = "remove it, or use `untorn switchover --back FILE`";
 
@@ -94,7 +94,7 @@ impl ConfigBuilder<'_> {
 
         match &mut distribution {
             Some(rule) if section.has("distribution_hash") => {
-                rule.hash = self.one_of(section, "distribution_hash", &HASHES)
+                rule.hash = self.one_of(section, "distribution_hash", &HashKind::NAMED)
             }
             _ => self.reject_keys(
                 section,

@@ -90,6 +90,7 @@ impl ApplierView {
         let transactions = self.transaction_counts(&snapshot);
         let warnings = self.warnings(&snapshot).await;
         problems.extend(self.inspector.access_problem());
+        problems.extend(self.inspector.cluster_problems());
         let data_age_seconds = safe.map(|safe| self.data_age(&snapshot, safe, &streams).max(lag));
         Status {
             ready: safe.is_some(),
@@ -189,6 +190,7 @@ impl ApplierView {
             self.inspector.source_warnings()
         };
         warnings.extend(self.inspector.ignored_markers());
+        warnings.extend(self.inspector.sequence_warning());
         warnings.extend(self.inspector.table_checks().schema_warning);
         warnings.extend(snapshot.removal_warnings.iter().cloned());
         warnings

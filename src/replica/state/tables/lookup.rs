@@ -154,10 +154,10 @@ impl ReplicaTables {
         // A table that already has versions of shared keys keeps maintaining them, even if
         // `replica.follow_schema` has since been turned off.
         let wants_versions = self.follower.is_some() || session.has_shared_keys(table).await?;
-        let supports_versions = info.sources.is_none()
-            && !info.has_citus
-            && !info.sharding.is_outside_key()
-            && !info.key.is_empty();
+        let can_locate_rows =
+            !info.sharding.is_outside_key() || info.has_several_sources && !info.is_order_sensitive;
+        let supports_versions =
+            info.sources.is_none() && !info.has_citus && can_locate_rows && !info.key.is_empty();
         info.shares_keys = wants_versions && supports_versions;
         Ok(())
     }
@@ -193,7 +193,7 @@ impl ReplicaTables {
         let is_in_use = |schema: &&TableSchema| {
             schema.table == table && (copied.is_empty() || copied.contains(&schema.version))
         };
-        Ok(schemas.iter().filter(is_in_use).any(|schema| distribution.applies_to(schema)))
+        Ok(schemas.iter().filter(is_in_use).any(|schema| distribution.columns.spreads(schema)))
     }
 
     /// Returns the schema version of each server's last copy of a table's rows.

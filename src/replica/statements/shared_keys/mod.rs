@@ -27,7 +27,8 @@ use crate::rows::narrow_columns::check_rows;
 use crate::rows::versions::Action;
 use crate::sessions::session::ReplicaSession;
 use crate::tables::info::TableInfo;
-use untorn_core::record::{Key, TableId};
+use std::collections::BTreeSet;
+use untorn_core::record::{Key, SourceTabletId, TableId};
 use untorn_pg_client::raw::{RawText, as_parameters};
 
 /// Returns the condition that `untorn.shared_keys AS s` is a version of the row with this key.
@@ -46,6 +47,28 @@ impl ReplicaSession {
     /// meanwhile.
     pub(crate) fn may_share_keys(&self, info: &TableInfo) -> bool {
         info.keeps_versions() && (self.is_early() || self.writer_count(info.schema.table) > 1)
+    }
+
+    /// Records that each of these streams has every row of a table.
+    pub(crate) async fn share_all_keys(
+        &mut self,
+        info: &TableInfo,
+        streams: &BTreeSet<SourceTabletId>,
+    ) -> Result<(), StatementError> {
+        let key = key_of(info, "t");
+        let insert = format!(
+            "INSERT INTO untorn.shared_keys (table_id, table_name, key_hash, key, rank, stream)
+             SELECT $1, $2, {}, ROW({})::text, v.rank - 1, v.stream
+             FROM {} AS t, pg_catalog.unnest($3::int8[]) WITH ORDINALITY AS v (stream, rank)
+             ON CONFLICT DO NOTHING",
+            key_hash(&key),
+            key.join(", "),
+            info.relation_expr
+        );
+        let streams = Vec::from_iter(streams.iter().map(|stream| i64::from(stream.0)));
+        self.run(&insert, &[&i64::from(info.schema.table.0), &info.schema.name, &streams]).await?;
+        self.shared_tables = None;
+        Ok(())
     }
 
     /// Replaces the writes to shared keys with the changes to the visible rows. Unless

@@ -12,6 +12,8 @@ pub struct SharedKeyRules {
     pub preferred: Vec<(String, String)>,
     /// Whether versions may differ in the columns that default to the current time.
     pub ignores_default_times: bool,
+    /// When rows are adopted without a copy: the tables of which every source has all rows.
+    pub complete_at_sources: Vec<String>,
 }
 
 impl SharedKeyRules {

@@ -6,7 +6,7 @@
 
 use untorn_pg_client::triggers::identity::{self, Unsuitable};
 use untorn_pg_client::triggers::{State, Triggers};
-use untorn_pg_client::{Failure, Sql, Target};
+use untorn_pg_client::{Failure, Sql, Target, citus_version};
 
 /// The number of tables that get a warning of their own.
 const TABLES_LISTED: usize = 5;
@@ -28,7 +28,10 @@ impl Hazards {
         // `untorn init` names the role after the publication, and installs the triggers. A source
         // that was set up by hand need not have them.
         let is_from_init = role.strip_suffix("_reader") == Some(publication);
-        Ok(Self { rejected, triggers: (is_from_init || state != State::Missing).then_some(state) })
+        // A Citus node never gets them.
+        let are_expected =
+            state != State::Missing || is_from_init && citus_version(sql).await?.is_none();
+        Ok(Self { rejected, triggers: are_expected.then_some(state) })
     }
 
     /// Examines the tables of these OIDs again. The publication and the triggers must be unchanged.

@@ -160,7 +160,7 @@ pub struct TableRules {
 
 /// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's
 /// progress, and would be wrong on another replica.
-const INTERNAL_TABLES: [&str; 22] = [
+const INTERNAL_TABLES: [&str; 27] = [
     "progress",
     "layouts",
     "key_overlaps",
@@ -183,6 +183,11 @@ const INTERNAL_TABLES: [&str; 22] = [
     "direction",
     "locked_out",
     "refreshed_views",
+    "key_holders",
+    "former_sequences",
+    "acknowledged_gaps",
+    "logins",
+    "pause",
 ];
 
 /// Whether a table exists only while pg_repack rebuilds another, whose OID is in its name.

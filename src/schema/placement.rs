@@ -1,0 +1,73 @@
+//! The declared placement of each table in a replica of several servers: spread by a column, or
+//! the same on every server (rule "one placement").
+
+use serde::Deserialize;
+use untorn_core::record::{TableSchema, split_table_name};
+
+/// An entry of `[[replica.placement]]`.
+#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
+pub struct Declaration {
+    /// Patterns for [`matches_pattern`].
+    pub tables: Vec<String>,
+    /// `None` if every server has all rows.
+    pub column: Option<String>,
+}
+
+/// Which column spreads each table. A table that lacks its column is on every server.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DistributionColumns {
+    /// The column of the tables that no declaration lists.
+    pub default: String,
+    /// The first matching declaration applies.
+    pub declared: Vec<Declaration>,
+}
+
+/// Whether a table's name matches a pattern, in which the schema and the table may each have a `*`.
+#[must_use]
+pub fn matches_pattern(pattern: &str, table: &str) -> bool {
+    let part_matches = |pattern: &str, name: &str| match pattern.split_once('*') {
+        Some((before, after)) => {
+            name.strip_prefix(before).is_some_and(|rest| rest.ends_with(after))
+        }
+        None => pattern == name,
+    };
+    let Some((schema_pattern, name_pattern)) = split_table_name(pattern) else { return false };
+    let Some((schema, name)) = split_table_name(table) else { return false };
+    part_matches(&schema_pattern, &schema) && part_matches(name_pattern, name)
+}
+
+impl Declaration {
+    #[must_use]
+    pub fn lists(&self, table: &str) -> bool {
+        self.tables.iter().any(|pattern| matches_pattern(pattern, table))
+    }
+}
+
+impl DistributionColumns {
+    #[must_use]
+    pub fn declaration_of(&self, table: &str) -> Option<&Declaration> {
+        self.declared.iter().find(|declaration| declaration.lists(table))
+    }
+
+    /// Returns the column that spreads the table `schema.name`, provided that the table has it.
+    #[must_use]
+    pub fn of(&self, table: &str) -> Option<&str> {
+        match self.declaration_of(table) {
+            Some(declaration) => declaration.column.as_deref(),
+            None => Some(&self.default),
+        }
+    }
+
+    #[must_use]
+    pub fn spreads(&self, table: &TableSchema) -> bool {
+        let name = self.of(&table.name);
+        table.columns.iter().any(|column| Some(column.name.as_str()) == name)
+    }
+
+    /// Returns every column that may spread a table.
+    #[must_use]
+    pub fn names(&self) -> Vec<&str> {
+        let declared = self.declared.iter().filter_map(|entry| entry.column.as_deref());
+        declared.chain([self.default.as_str()]).collect()
+    }
+}

@@ -1,0 +1,56 @@
+//! Prepares the workers of a Citus replica. Citus passes on neither passwords nor all privileges,
+//! so every run probes the workers as untorn's role, and repairs what is missing.
+
+use super::context::Context;
+use super::report::Report;
+use super::script::Mode;
+use super::secret;
+use untorn_pg_client::{Failure, Sql, literal};
+use untorn_replica::{WorkerFault, worker_faults};
+
+async fn faults_of(sql: &mut Sql, role: &str) -> Result<Vec<WorkerFault>, Failure> {
+    sql.text(&format!("SET ROLE {role}")).await?;
+    let faults = worker_faults(sql).await;
+    sql.text("RESET ROLE").await?;
+    faults
+}
+
+/// Lets the coordinator log in to the workers with the role's password.
+async fn store_password(sql: &mut Sql, role: &str, password: &str) -> Result<(), Failure> {
+    let escaped = password.replace('\\', r"\\").replace('\'', r"\'");
+    let insert = format!(
+        "INSERT INTO pg_dist_authinfo VALUES (0, '{role}', {}) ON CONFLICT DO NOTHING",
+        literal(&format!("password='{escaped}'"))
+    );
+    sql.text("BEGIN").await?;
+    secret::attempt(sql, &insert).await?.ok();
+    sql.text("COMMIT").await.map(drop)
+}
+
+/// The workers must already know the role. The check that ends `untorn init` reports whatever this
+/// user cannot repair.
+pub(super) async fn prepare_workers(
+    sql: &mut Sql,
+    context: &Context<'_>,
+    mode: Mode,
+    report: &mut Report,
+) -> Result<(), Failure> {
+    let role = &context.writer;
+    let mut faults = faults_of(sql, role).await?;
+    if faults.iter().any(WorkerFault::may_need_password) {
+        report.changes.push(format!("store the password of {role} in pg_dist_authinfo"));
+        if mode == Mode::Commit {
+            store_password(sql, role, context.passwords.of(role)).await?;
+            faults = faults_of(sql, role).await?;
+        }
+    }
+    for fault in faults {
+        let Some(grant) = fault.grant_sql() else { continue };
+        if mode == Mode::Commit {
+            sql.text(&grant).await.ok();
+        }
+        report.changes.push(format!("let {role} create and write shards on {}", fault.worker));
+        report.statements.push(grant);
+    }
+    Ok(())
+}
