@@ -10,6 +10,7 @@
 pub mod authority;
 pub mod bank;
 mod cache;
+pub mod citus;
 pub mod compare;
 pub mod constellation;
 pub mod daemon;

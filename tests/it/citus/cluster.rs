@@ -32,41 +32,17 @@ pub struct Cluster {
 impl Cluster {
     /// Starts the cluster, with a role `untorn` that is not a superuser.
     pub async fn start() -> Self {
-        let real = std::env::var_os("UNTORN_CITUS");
-        let citus = [
-            "shared_preload_libraries=citus",
-            "citus.enable_statistics_collection=off",
-            "citus.shard_count=6",
-            "max_connections=100",
-            "max_prepared_transactions=100",
-        ];
-        let node = async |_| match &real {
-            Some(program) => {
-                Postgres::start_from(std::path::Path::new(program).with_file_name(""), &citus).await
-            }
-            None => Postgres::start().await,
+        let real = untorn_support::citus::start(NODES).await;
+        let is_real = real.is_some();
+        let nodes = match real {
+            Some(nodes) => nodes,
+            None => join_all((0..NODES).map(|_| Postgres::start())).await,
         };
-        let nodes = join_all((0..NODES).map(node)).await;
-        let cluster = Self {
-            nodes,
-            is_real: real.is_some(),
-            shards: RwLock::default(),
-            transactions: 0.into(),
-        };
-
-        cluster
-            .everywhere(if cluster.is_real {
-                "CREATE EXTENSION citus"
-            } else {
-                include_str!("imitation.sql")
-            })
-            .await;
-        for (group, node) in cluster.nodes.iter().enumerate() {
-            let address = format!("'127.0.0.1', {}", node.port());
-            if cluster.is_real {
-                let add = if group == 0 { "citus_set_coordinator_host" } else { "citus_add_node" };
-                cluster.ddl(&format!("SELECT {add}({address})")).await;
-            } else {
+        let cluster = Self { nodes, is_real, shards: RwLock::default(), transactions: 0.into() };
+        if !is_real {
+            cluster.everywhere(include_str!("imitation.sql")).await;
+            for (group, node) in cluster.nodes.iter().enumerate() {
+                let address = format!("'127.0.0.1', {}", node.port());
                 node.execute(&format!("INSERT INTO pg_dist_local_group VALUES ({group})")).await;
                 cluster.ddl(&format!("INSERT INTO pg_dist_node VALUES ({group}, {address})")).await;
             }

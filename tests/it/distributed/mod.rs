@@ -2,6 +2,7 @@
 //! it up.
 
 mod direct_copies;
+mod placements;
 mod resharding;
 
 use crate::cdc_source::output_text;

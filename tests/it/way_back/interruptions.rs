@@ -91,3 +91,72 @@ async fn the_old_primary_can_be_reopened_if_the_new_one_is_lost_before_it_replic
     site.run("switchover", 1, "lacks transactions of shard-a");
     assert_eq!(order(&site.sources[0]).await, Ok(2));
 }
+
+/// Returns the port that `psql` chooses among both servers, listed in either order.
+fn chosen_ports(site: &Site) -> [Option<u16>; 2] {
+    let ports = [site.sources[0].port(), site.replica.port()];
+    [0, 1].map(|first| {
+        let hosts = format!("127.0.0.1:{},127.0.0.1:{}", ports[first], ports[1 - first]);
+        let url = format!("postgres://app@{hosts}/postgres?target_session_attrs=read-write");
+        let insert = "INSERT INTO orders DEFAULT VALUES RETURNING inet_server_port()";
+        let output =
+            std::process::Command::new("psql").args(["-XqAt", &url, "-c", insert]).output();
+        String::from_utf8(output.unwrap().stdout).unwrap().trim().parse().ok()
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_daemon_finishes_an_abandoned_switchover_and_clients_find_the_primary() {
+    let mut site = Site::start("").await;
+    assert_eq!(chosen_ports(&site), [Some(site.sources[0].port()); 2]);
+
+    // Without the old primary, the daemon can only say what is wrong.
+    let switchover = "switchover --lock-out --then-unlock";
+    kill_after(&site, switchover, PARTS[0], 0);
+    site.sources[0].kill();
+    site.daemon.until_status("its failure", |it| it.to_string().contains("could not finish")).await;
+    let status = super::output_text(&site.daemon.config_command(&["status"]));
+    assert!(status.starts_with("nobody can write"), "{status}");
+
+    site.sources[0].start_server().await;
+    let has_moved = || (chosen_ports(&site) == [Some(site.replica.port()); 2]).then_some(());
+    site.daemon.until("the new primary", has_moved).await;
+    let old = super::application::connect(site.sources[0].port()).await.unwrap();
+    let forced = old.batch_execute("BEGIN READ WRITE; INSERT INTO orders DEFAULT VALUES").await;
+    assert!(format!("{:?}", forced.unwrap_err()).contains("is a replica"));
+    drop(old);
+
+    // Repeating the interrupted command does not switch back. The next one does.
+    site.run(switchover, 0, &format!("the primary is {REPLICA_NAME}"));
+    site.run(switchover, 0, "the primary is shard-a");
+    assert_eq!(chosen_ports(&site), [Some(site.sources[0].port()); 2]);
+    site.verify();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejoin_removes_all_of_a_lost_migration() {
+    let mut site = Site::start("").await;
+    site.daemon.kill();
+    let migration = "SET ROLE app; CREATE SCHEMA extra; CREATE TYPE extra.mood AS ENUM ('glad'); CREATE SEQUENCE numbers;
+        CREATE TABLE moods (id serial PRIMARY KEY, mood extra.mood DEFAULT 'glad'); INSERT INTO moods DEFAULT VALUES;
+        ALTER TABLE orders ADD mood extra.mood, ALTER item SET DEFAULT 'x'; CREATE VIEW glad AS TABLE orders;
+        CREATE FUNCTION cheer() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.mood = ''glad''; RETURN NEW; END';
+        CREATE TRIGGER cheer BEFORE INSERT ON orders FOR EACH ROW EXECUTE FUNCTION cheer()";
+    site.sources[0].execute(migration).await;
+    let saved = site.sources[0].execute("SELECT 'moods'::regclass::oid").await.concat();
+    site.sources[0].kill();
+    site.daemon.start();
+    let promote = || site.daemon.config_command(&["promote", "--accept-loss"]).status.success();
+    site.daemon.until("the promotion", || promote().then_some(())).await;
+    site.sources[0].start_server().await;
+    site.run("rejoin", 0, "never arrived");
+    site.sources[0].until_rows("SELECT 1 WHERE to_regnamespace('extra') IS NULL").await;
+    site.run("switchover --lock-out", 0, "the primary is shard-a");
+
+    order(&site.sources[0]).await.unwrap();
+    assert_eq!(
+        site.sources[0].execute(&format!("TABLE untorn.missing_table_{saved}")).await,
+        ["1|glad"]
+    );
+    site.sources[0].execute(migration).await;
+}

@@ -70,3 +70,32 @@ async fn the_gaps_are_known_without_the_source_and_their_remedies_work() {
     let refusal = client.batch_execute("DROP MATERIALIZED VIEW doubled").await.unwrap_err();
     assert_eq!(refusal.as_db_error().unwrap().message(), "no drops");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_consumers_and_changed_passwords_are_gaps_until_acknowledged() {
+    let mut site = Site::start("ALTER ROLE app PASSWORD 'first'").await;
+    site.run("switchover --check", 0, "can take over");
+    site.sources[0].execute("ALTER ROLE app PASSWORD 'second'").await;
+    site.run("switchover --check", 1, "the password of role app has changed");
+    site.run(&format!("init {}", site.servers()), 0, "let 1 role log in");
+    site.run("switchover --check", 0, "can take over");
+
+    site.sources[0].execute("CREATE PUBLICATION feed").await;
+    site.sources[0].execute("SELECT pg_create_logical_replication_slot('feed', 'pgoutput')").await;
+    site.daemon.until_status("two gaps", |status| status["failover"]["gap_count"] == 2).await;
+    let report = site.daemon.config_command(&["promote", "--check", "--format=json"]);
+    let report: Value = serde_json::from_slice(&report.stdout).unwrap();
+    let id = report["gaps"][0]["id"].as_str().unwrap();
+    site.run("promote --check --acknowledge 123", 1, "no gap has the ID");
+    let rest = site.run(&format!("promote --check --acknowledge {id}"), 1, "replication slot");
+    assert!(!rest.contains("publication"), "{rest}");
+
+    site.daemon.kill();
+    site.launch();
+    site.daemon.until_status("one gap", |status| status["failover"]["gap_count"] == 1).await;
+    site.run("switchover --check --acknowledge all", 0, "can take over");
+
+    // An earlier installation has no record of the passwords, and gets only a warning.
+    site.replica.execute("DROP TABLE untorn.logins").await;
+    site.run("switchover --check", 0, "warning: the password of role app could not be compared");
+}

@@ -5,14 +5,17 @@
 //! always reported, and `--only` lists those that fail the campaign. `--trace` prints each
 //! statement.
 
+mod clusters;
 mod draw;
 mod findings;
 mod play;
 mod session;
 mod shards;
 mod states;
+mod tenants;
 
 use super::variants::Variants;
+use clusters::Move;
 use findings::{Check, Findings};
 use play::{Mode, Pace};
 use serde_json::json;
@@ -28,9 +31,11 @@ enum Sources {
     One(Pace),
     /// These draw their own SQL.
     Shards(Administrator),
+    Clusters(Move),
 }
 
-const VARIANTS: [(&str, (Variant, Sources)); 7] = [
+/// The last two need a real Citus.
+const VARIANTS: [(&str, (Variant, Sources)); 10] = [
     ("init", (Variant::Init, Sources::One(Pace::Live))),
     ("backlog", (Variant::Init, Sources::One(Pace::Backlog))),
     ("polling", (Variant::Polling, Sources::One(Pace::Live))),
@@ -38,6 +43,9 @@ const VARIANTS: [(&str, (Variant, Sources)); 7] = [
     ("shards", (Variant::Init, Sources::Shards(Administrator::Superuser))),
     ("polled-shards", (Variant::Polling, Sources::Shards(Administrator::Superuser))),
     ("hosted-shards", (Variant::Init, Sources::Shards(Administrator::Hosted))),
+    ("resharding", (Variant::Init, Sources::Clusters(Move::Resharding))),
+    ("into-citus", (Variant::Init, Sources::Clusters(Move::IntoCitus))),
+    ("out-of-citus", (Variant::Init, Sources::Clusters(Move::OutOfCitus))),
 ];
 
 struct Case {
@@ -55,7 +63,8 @@ pub fn run(options: &Options) -> Report {
         // Otherwise a file's variant would depend on the other files in its directory.
         options.variant.get_or_insert_with(|| "init".to_owned());
     }
-    let mut variants = Variants::new(&options, &VARIANTS);
+    let unavailable = if untorn_support::citus::programs().is_some() { 0 } else { 2 };
+    let mut variants = Variants::new(&options, &VARIANTS[..VARIANTS.len() - unavailable]);
     let required = Check::parse_list(options.only.as_deref()).unwrap_or_else(usage_error);
     let cases = match &options.sql {
         Some(path) => read_cases(Path::new(path)).unwrap_or_else(usage_error),
@@ -76,8 +85,11 @@ pub fn run(options: &Options) -> Report {
                 Mode { variant: installed, pace },
                 options.trace,
             )),
-            Sources::Shards(_) if options.sql.is_some() => {
+            Sources::Shards(_) | Sources::Clusters(_) if options.sql.is_some() => {
                 usage_error(format!("{variant} does not take --sql"))
+            }
+            Sources::Clusters(kind) => {
+                runtime.block_on(clusters::play(case.seed, kind, options.trace))
             }
             Sources::Shards(administrator) => {
                 runtime.block_on(shards::play(case.seed, installed, administrator, options.trace))
