@@ -347,7 +347,10 @@ fn replica_options(
         direct_copy_from: replica.direct_copy_from,
         standby_readers: replica.standby_readers,
         sessions: replica.apply_sessions,
-        was_primary: config.way_back.as_ref().is_some_and(|way_back| way_back.reversals > 0),
+        // A replica that merges shards may have to relax constraints, also after a drill.
+        was_primary: config.way_back.as_ref().is_some_and(|way_back| {
+            way_back.reversals % 2 == 1 || way_back.reversals > 0 && replica.distribution.is_some()
+        }),
         own_consumers,
     }
 }

@@ -8,9 +8,9 @@
 use super::begin_before_promotion;
 use super::interleave::column_sql;
 use super::next_value::{Margin, Sequence};
-use super::series::{Former, Planned, series};
+use super::series::{Former, Planned, series, will_meet};
 use crate::error::ReplicaError;
-use crate::limits::{SEQUENCE_RANGES_APART, SEQUENCES_ADVANCE_EVERY};
+use crate::limits::SEQUENCES_ADVANCE_EVERY;
 use crate::servers::DistributionColumns;
 use crate::sessions::take_over::LOCK_TIMEOUT;
 use crate::tables::names::quoted;
@@ -167,6 +167,7 @@ fn planned(row: &Row, sequence: &Sequence, margin: Margin) -> Option<Planned> {
         is_margin_short: next.is_margin_short,
         has_new_step: false,
         is_everywhere: false,
+        must_differ: row.get("must_differ"),
         former: Option::zip(row.get("former_step"), row.get("former_last"))
             .map(|(step, last)| Former { step, last }),
         may_collide: false,
@@ -282,14 +283,7 @@ pub(super) async fn set_exactly(sql: &mut Sql) -> Result<bool, Failure> {
 
 /// Whether two sources give out the same values of a sequence that is a spread table's whole key.
 fn collides_at_sources(row: &Row) -> bool {
-    let step = row.get::<_, i64>("seqincrement").unsigned_abs();
-    let used: Vec<i64> = row.get("used");
-    let meet = |one: &i64, other: &i64| {
-        let distance = one.abs_diff(*other);
-        distance.is_multiple_of(step) && distance / step < SEQUENCE_RANGES_APART
-    };
-    let meets_earlier = |(index, one)| used[..index].iter().any(|other| meet(one, other));
-    row.get("must_differ") && used.iter().enumerate().any(meets_earlier)
+    row.get("must_differ") && will_meet(&row.get::<_, Vec<i64>>("used"), row.get("seqincrement"))
 }
 
 /// Moves the sequences past the recorded values, so that the server is safe to use even without a

@@ -3,13 +3,14 @@
 //!
 //! | the sequence | after a promotion |
 //! |---|---|
-//! | fills only tables that are on every server | it is equal on all servers |
+//! | fills only tables that are on every server, and the sources do not interleave it | it is equal on all servers |
 //! | existed when these servers were last the primary | they are related as they were then |
 //! | any other | each server has its own remainder |
 //!
 //! With two servers and a sequence that stands at 100, for example, the last rule gives both the
 //! step 2. One is set to 102, and the other to 103.
 
+use crate::limits::SEQUENCE_RANGES_APART;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::promotion::PromotedSequence;
 
@@ -38,6 +39,8 @@ pub(super) struct Planned {
     pub(super) source_series: i64,
     /// Whether it fills only tables that every server has in full.
     pub(super) is_everywhere: bool,
+    /// Whether it is a whole key of a spread table.
+    pub(super) must_differ: bool,
     pub(super) former: Option<Former>,
     /// Whether the application expects that two servers may return the same value.
     pub(super) may_collide: bool,
@@ -61,6 +64,19 @@ impl Planned {
         let distance = self.sequence.value.abs_diff(other.sequence.value);
         !self.may_collide && is_same_sequence && ranges_overlap && distance.is_multiple_of(divisor)
     }
+}
+
+/// Whether two sequences with this step and these last values give out a common value, or will soon.
+pub(super) fn will_meet(values: &[i64], step: i64) -> bool {
+    let step = step.unsigned_abs();
+    let meet = |one: &i64, other: &i64| {
+        let distance = one.abs_diff(*other);
+        distance.is_multiple_of(step) && distance / step < SEQUENCE_RANGES_APART
+    };
+    values
+        .iter()
+        .enumerate()
+        .any(|(index, one)| values[..index].iter().any(|other| meet(one, other)))
 }
 
 fn greatest_common_divisor(one: u64, other: u64) -> u64 {
@@ -90,7 +106,7 @@ pub(super) fn divide(plans: &mut [Vec<Planned>]) -> Option<String> {
 
     let mut interleaved = Vec::new();
     for (name, mut all) in by_name {
-        if all.iter().all(|planned| planned.is_everywhere) {
+        if all.iter().all(|planned| planned.is_everywhere && planned.source_series == 1) {
             equalize(&mut all);
         } else {
             restore(&mut all);
@@ -137,7 +153,9 @@ fn restore(all: &mut [&mut Planned]) -> Option<()> {
     let current = all.first()?;
     // A migration may have raised the step meanwhile, or reversed it.
     let is_still_valid = step.checked_div(current.step / current.source_series)? > 0;
-    if !is_still_valid || formers.iter().any(|former| former.step != step) {
+    let lasts = Vec::from_iter(formers.iter().map(|former| former.last));
+    let would_collide = current.must_differ && will_meet(&lasts, step);
+    if !is_still_valid || would_collide || formers.iter().any(|former| former.step != step) {
         return None;
     }
 
@@ -208,7 +226,8 @@ mod tests {
                 may_go_back: false,
                 is_margin_short: false,
                 has_new_step: false,
-                source_series: 4,
+                source_series: if is_everywhere { 1 } else { 4 },
+                must_differ: true,
                 is_everywhere,
                 former: *former,
                 may_collide: false,
@@ -226,7 +245,8 @@ mod tests {
         assert_eq!(divided(&[None; 3], false), [(1005, 3), (1006, 3), (1007, 3)]);
         assert_eq!(divided(&[former(1, 7)], false), [(1000, 1)]);
         assert_eq!(divided(&[former(16, 17), former(16, 2)], false), [(1025, 16), (1010, 16)]);
-        assert_eq!(divided(&[former(1, 5), former(1, 905)], false), [(1000, 1), (1900, 1)]);
+        assert_eq!(divided(&[former(1, 5), former(1, 900_005)], false), [(1000, 1), (901_000, 1)]);
+        assert_eq!(divided(&[former(1, 5); 2], false), [(1004, 2), (1005, 2)]);
         // The former distance no longer fits into the range.
         let far = i64::from(i32::MAX) - 9;
         assert_eq!(divided(&[former(1, 5), former(1, far)], false), [(1004, 2), (1005, 2)]);
