@@ -169,8 +169,14 @@ impl Sessions {
         let found = join_all(self.iter_mut().map(|one| one.find_rows(&rows, &query))).await;
         for (server, exists) in self.first_error(found)?.into_iter().enumerate() {
             for (key, _) in keys.iter().zip(exists).filter(|(_, exists)| *exists) {
-                let only = || Holders(vec![Holder { stream: None, server }]);
-                holders.entry(key.clone()).or_insert_with(only);
+                if recorded.binary_search(key).is_ok() {
+                    continue;
+                }
+                let unknown = Holder { stream: None, server };
+                if holders.insert(key.clone(), Holders(vec![unknown])).is_some() {
+                    // The collision arose in another way, so nothing says whose rows these are.
+                    self.first().record_overlap(info, key).await?;
+                }
             }
         }
         if is_truncated {

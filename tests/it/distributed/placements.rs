@@ -103,7 +103,9 @@ async fn keys_that_collide_are_reported_and_lose_no_row() {
             };
             cluster.sources[random.random_range(0..3)].execute(&statement).await;
         }
-        if round == 6 {
+        if round == 3 {
+            cluster.execute("ALTER TABLE notes ADD r float8 DEFAULT random()").await;
+        } else if round == 6 {
             cluster.untorn(&["recopy", "--table", "public.notes"]);
         }
         // A server shows one row for each key. All rows appear once each source has its own server.

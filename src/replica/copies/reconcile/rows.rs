@@ -15,7 +15,7 @@ use crate::statements::source_column::Scope;
 use crate::statements::sql::{key_condition, key_of};
 use crate::tables::info::TableInfo;
 use std::collections::BTreeSet;
-use untorn_core::record::SourceTabletId;
+use untorn_core::record::{SourceTabletId, TableId};
 use untorn_pg_client::quote;
 
 /// The columns of table $1 that are not generated.
@@ -99,6 +99,11 @@ impl Reconciler {
         let Some(loaded) = self.copy_writer.load_copy(session, transfer, streams).await? else {
             return Ok(Err(RecopyCause::ColumnsChanged));
         };
+        if let Replaced::Keys(stream) = replaced
+            && keys_collide(session, transfer.table, loaded.info.as_deref(), stream).await?
+        {
+            return Ok(Err(RecopyCause::Overlap));
+        }
         let Loaded { info: Some(info), writers, has_streams } = &loaded else {
             // The copy is empty, and so has no keys.
             if let Replaced::Scope(info, scope) = replaced {
@@ -130,6 +135,34 @@ impl Reconciler {
         }
         Ok(Ok(()))
     }
+}
+
+/// Whether a key of a stream's copy may also be another source's on a different server, where
+/// comparing each server alone would miss it (rule "colliding keys").
+async fn keys_collide(
+    session: &mut Sessions,
+    table: TableId,
+    info: Option<&TableInfo>,
+    stream: SourceTabletId,
+) -> Result<bool, ReplicaError> {
+    if !session.has_distribution() {
+        return Ok(false);
+    }
+    let recorded = format!("untorn.key_holders WHERE table_id = {}", table.0);
+    let mut found = count(&mut session.first().sql, &recorded).await?;
+    if let Some(info) = info.filter(|info| info.tracks_holders()) {
+        // The stream's own rows with these keys have been deleted.
+        let foreign = format!(
+            "{} AS t WHERE EXISTS (SELECT FROM {} AND k.key = {})",
+            info.relation_expr,
+            WRITTEN.of(table, &[stream]),
+            encoded_key(key_of(info, "t").into_iter())
+        );
+        for server in 0..session.count() {
+            found += count(&mut session.at(server).sql, &foreign).await?;
+        }
+    }
+    Ok(found > 0)
 }
 
 /// Deletes untorn's records about the rows in `scope`, and records who writes the new ones.
