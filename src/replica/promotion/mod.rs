@@ -176,7 +176,6 @@ async fn open_for_writes(sql: &mut Sql) -> Result<Vec<String>, Failure> {
     let mut warnings = Vec::from_iter(jobs::resume(sql).await?);
     warnings.extend(lock_out::lift(sql, true).await?);
     sql.text(pause::END).await?;
-    warnings.extend(side::set_read_only(sql, false).await?);
     Ok(warnings)
 }
 
@@ -347,6 +346,11 @@ impl Promotable for Promoter {
     }
 
     async fn finish(&self, report: &mut Report) -> Result<(), Problem> {
+        for target in self.servers.targets() {
+            let mut session = Session::open(target).await?;
+            let ended = side::end_read_only(&mut session.sql).await;
+            report.warnings.extend(session.check(ended)?);
+        }
         for (index, target) in self.servers.targets().enumerate() {
             let mut session = Session::open(target).await?;
             // An interrupted switchover may have left the server closed to writes.

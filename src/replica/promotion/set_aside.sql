@@ -26,7 +26,9 @@ BEGIN
             SELECT 1, format('ALTER TABLE %s ALTER %I DROP %s', lost, attname,
                 CASE attgenerated WHEN 's' THEN 'EXPRESSION' ELSE 'DEFAULT' END)
             FROM pg_attribute WHERE attrelid = lost AND atthasdef AND attgenerated <> 'v'
-            UNION ALL SELECT 2, format('ALTER TABLE %1$s ADD missing_text text; UPDATE %1$s SET missing_text = %2$I;
+            -- The table is still published, and may lose its key.
+            UNION ALL SELECT 2, format('ALTER TABLE %s REPLICA IDENTITY FULL', lost)
+            UNION ALL SELECT 3, format('ALTER TABLE %1$s ADD missing_text text; UPDATE %1$s SET missing_text = %2$I;
                 ALTER TABLE %1$s DROP %2$I CASCADE; ALTER TABLE %1$s RENAME missing_text TO %2$I', lost, attname)
             FROM pg_attribute JOIN pg_class c ON c.oid = attrelid AND relkind = 'r' AND reloftype = 0
             WHERE attrelid = lost AND atttypid >= 16384) steps (phase, text)

@@ -82,27 +82,22 @@ pub fn read_only_sql(writer: &str, reader: &str) -> String {
         .replace(":application", SWITCHOVER_NAME)
 }
 
-/// Switches the read-only mode in the open transaction, if the database has that switch. Returns a
-/// warning, because the triggers reject or accept writes in any case.
-pub(super) async fn set_read_only(sql: &mut Sql, is_on: bool) -> Result<Option<String>, Failure> {
+/// Ends the read-only mode, if the database has one, and returns a warning about the sessions that
+/// keep it. The session must be in no transaction.
+pub(super) async fn end_read_only(sql: &mut Sql) -> Result<Option<String>, Failure> {
     if sql.text(&format!("SELECT true WHERE {HAS_READ_ONLY_SWITCH}")).await?.is_none() {
         return Ok(None);
     }
-    match sql
-        .text(&format!("SAVEPOINT mode; SELECT nullif(untorn.set_read_only({is_on}), 0)"))
-        .await
-    {
-        Ok(remaining) => Ok(remaining.map(|count| {
-            format!("sessions that stay read-only until they connect again: {count}")
-        })),
-        Err(Failure { message, .. }) => {
-            sql.text("ROLLBACK TO mode").await?;
-            let value = if is_on { "yes" } else { "DEFAULT" };
-            Ok(Some(format!(
-                "could not run ALTER DATABASE … SET default_transaction_read_only = {value}: {message}"
-            )))
-        }
+    let ended = sql.text("SELECT true WHERE untorn.set_read_only(false)").await;
+    let with_remedy = |mut failure: Failure| {
+        failure.message += "; run ALTER DATABASE … RESET default_transaction_read_only there";
+        failure
+    };
+    if ended.map_err(with_remedy)?.is_none() {
+        return Ok(None);
     }
+    let remaining = sql.text("SELECT nullif(untorn.end_idle_sessions(), 0)").await?;
+    Ok(remaining.map(|count| format!("sessions that are read-only until they reconnect: {count}")))
 }
 
 /// The row of `untorn.direction`. Every database has one. They may differ after an interruption, in
@@ -380,9 +375,12 @@ impl Side {
 
     /// Lets the application connect and write. Returns warnings.
     pub async fn open(&mut self) -> Result<Vec<String>, Problem> {
+        let ended = end_read_only(&mut self.sql).await;
+        let mut warnings = Vec::from_iter(self.check(ended)?);
         self.text("BEGIN").await?;
         let result = open_for_writes(&mut self.sql).await;
-        self.end(result).await
+        warnings.extend(self.end(result).await?);
+        Ok(warnings)
     }
 
     /// Makes the existing guard triggers reject writes. A database has them if it was the replica
@@ -395,11 +393,14 @@ impl Side {
         }
     }
 
-    /// Makes new sessions read-only by default. Returns a warning if that fails.
-    pub async fn make_read_only(&mut self) -> Result<Option<String>, Problem> {
-        self.text("BEGIN").await?;
-        let result = set_read_only(&mut self.sql, true).await;
-        self.end(result).await
+    /// Makes new sessions read-only by default.
+    pub async fn make_read_only(&mut self) -> Result<(), Problem> {
+        let remedy = "for clients that list both servers, run `untorn init` again as the \
+                      database's owner";
+        self.text(MAKE_READ_ONLY).await.map(drop).map_err(|problem| {
+            let message = format!("could not make the database read-only: {}", problem.message);
+            problem.with_message(message).with_remedy(remedy)
+        })
     }
 
     /// Records the sequences as they are, so that a later promotion can restore their steps.

@@ -17,8 +17,9 @@ use untorn_pg_client::{Failure, Sql};
 pub enum History<'a> {
     /// Every migration had arrived.
     Same,
-    /// Its last migrations may be lost. The selection is what was meant to reach the new primary.
-    Diverged(&'a Selection),
+    /// Its last migrations may be lost. The selection is what was meant to reach the new primary,
+    /// if the schema followed.
+    Diverged(Option<&'a Selection>),
 }
 
 /// Whether an object that never reached the successor is dropped. Lost tables are set aside, access
@@ -41,10 +42,18 @@ pub async fn adopt(
 ) -> Result<(), Failure> {
     let catalog = Describer::of_replica().describe(sql).await?;
     let replica = catalog.schema();
-    let mut sent = Schema::default();
-    if let History::Diverged(selection) = history {
-        sent = selection.apply(replica.clone());
-        omit_impossible(&mut sent, &catalog, selection);
+    let mut sent = replica.clone();
+    match history {
+        History::Same => sent = Schema::default(),
+        History::Diverged(Some(selection)) => {
+            sent = selection.apply(sent);
+            omit_impossible(&mut sent, &catalog, selection);
+        }
+        // Nothing shows what was lost, so only what could reject the successor's rows is dropped.
+        History::Diverged(None) => sent.retain(|id, _| {
+            (id.kind == Kind::Column || id.kind.examines_rows())
+                && replica.has(&Id::table(&id.parent))
+        }),
     }
     let sources =
         sources.iter().map(|(name, catalog)| (name.clone(), Arc::new(catalog.schema()))).collect();

@@ -122,7 +122,12 @@ impl Reversal<'_> {
         }
         self.reject_writes(&tables, &catalogs).await?;
         for side in &mut self.old {
-            write_warnings(side.make_read_only().await?.as_slice(), out)?;
+            match side.make_read_only().await {
+                Ok(()) => {}
+                // Clients would take this server for the primary.
+                Err(problem) if clients == Clients::Redirect => return Err(problem.into()),
+                Err(problem) => writeln!(out, "warning: {problem}")?,
+            }
             if clients != Clients::LockOut {
                 lift_lock_out(side, out).await?;
             }
@@ -138,7 +143,7 @@ impl Reversal<'_> {
         if starts.is_none() && self.before.replica.follow_schema {
             self.set_lost_tables_aside(out).await?;
         }
-        let selection = &self.before.replica.schemas;
+        let selection = self.before.replica.follow_schema.then_some(&*self.before.replica.schemas);
         let history = if starts.is_some() { History::Same } else { History::Diverged(selection) };
         self.adopt_schema(&catalogs, history, out).await?;
         if self.before.replica.distribution.is_some() && self.after.replica.follow_schema {

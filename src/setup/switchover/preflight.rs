@@ -4,7 +4,7 @@
 //! A *risk* of losing transactions always stops the switchover. A *gap* is something that the
 //! application may miss on the new primary, and `--accept-gaps` overrides it.
 
-use super::options::SwitchoverOptions;
+use super::options::{Clients, SwitchoverOptions};
 use super::reversal::Reversal;
 use crate::catalog::read_catalog;
 use crate::error::SetupError;
@@ -96,6 +96,14 @@ impl Reversal<'_> {
         out: &mut dyn Write,
     ) -> Result<Plan, SetupError> {
         self.check_way_back().await?;
+        if options.clients == Clients::Redirect {
+            for side in &mut self.old {
+                side.text("BEGIN").await?;
+                let rehearsed = side.make_read_only().await;
+                side.text("ROLLBACK").await?;
+                rehearsed?;
+            }
+        }
         // This call sets the baseline with which the handover compares the catalog.
         self.has_old_catalog_changed().await?;
         let old_catalogs = self.describe_old().await?;

@@ -12,10 +12,11 @@ JOIN pg_namespace n ON n.oid = pronamespace
 WHERE tgname = 'untorn_guard' AND nspname IN ('untorn', 'untorn_notes_guard')
 
 UNION ALL
-SELECT 'schema', 'SELECT untorn.set_read_only(false);', NULL
-FROM pg_proc WHERE proname = 'set_read_only' AND pronamespace = to_regnamespace('untorn')
-    -- The function must not run with this session's privileges.
-    AND prosecdef
+SELECT 'schema', format('ALTER %sDATABASE %I RESET default_transaction_read_only;',
+    'ROLE ' || nullif(setrole, 0)::regrole || ' IN ', datname), NULL
+FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase AND datname = current_database()
+WHERE 'default_transaction_read_only=' || CASE setrole WHEN 0 THEN 'yes' ELSE 'no' END = ANY (setconfig)
+    AND EXISTS (SELECT FROM pg_proc WHERE proname = 'set_read_only' AND pronamespace = to_regnamespace('untorn'))
 
 UNION ALL
 SELECT 'schema', format('DROP SCHEMA %I CASCADE;', nspname), NULL
