@@ -35,6 +35,7 @@ use reversal::{NewReplica, Reversal, Stage};
 use std::io::Write;
 use std::time::Instant;
 use untorn_api::promotion::PromoteAction;
+use untorn_schema::failover::Step;
 use untorn_service::signals::Signals;
 
 /// Reverses the direction without loss, or continues a switchover that was interrupted.
@@ -77,7 +78,7 @@ pub fn switchover<'a>(
             Stage::Replicating => Box::pin(begin(&mut reversal, options, out)).await,
             // Only the last record is missing, as after a switchover that the daemon has finished.
             Stage::Recorded(replica @ NewReplica::InSync)
-                if (is_to_old || options.only_check) && reversal.has_daemon_reversed().await =>
+                if is_to_old && !options.only_check && reversal.has_daemon_reversed().await =>
             {
                 reversal.finish(replica, &mut std::io::sink()).await?;
                 drop(reversal);
@@ -131,6 +132,12 @@ async fn open_and_complete(
     out: &mut dyn Write,
 ) -> Result<(), SetupError> {
     let starts = reversal.open(&plan, paused_at, out).await.map_err(SetupError::unfinished)?;
+
+    // These steps are derived from the old primary's schema, which the demotion would change.
+    let is_left = |step: &Step| step.needs_administrator && step.consequence.is_some();
+    if options.common.is_by_daemon && plan.steps.iter().flatten().any(is_left) {
+        return Err(SetupError::other("the remaining steps need --administrator"));
+    }
 
     // The application can write again, so a signal may interrupt the rest.
     tokio::select! {

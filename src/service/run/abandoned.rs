@@ -16,6 +16,7 @@ use untorn_daemon::config::DaemonConfig;
 use untorn_daemon::status::notices::Notices;
 use untorn_pg_client::{Sql, Target};
 use untorn_replica::pause::Pause;
+use untorn_replica::way_back;
 
 const TASK: &str = "switchover";
 
@@ -60,6 +61,12 @@ impl PauseWatch {
                     let cause = format!("untorn could not finish it: {error}");
                     notices.set(TASK, vec![problem(&cause)]);
                     sleep(SWITCHOVER_RETRY_INTERVAL).await;
+                } else if way_back::is_promoted(&self.replica).await.unwrap_or(false) {
+                    // This notice ends with the restart in the new direction.
+                    let message = format!("the new primary has no replica yet: {error}");
+                    let unfinished =
+                        Problem::from(message).with_remedy("repeat `untorn switchover`");
+                    notices.set("demotion", vec![unfinished]);
                 }
             }
         }
@@ -92,7 +99,7 @@ async fn finish(config_file: &Path, data_dir: &Path, pause: Pause) -> io::Result
     // The daemon's restart would close a pipe.
     let mut errors = tempfile::tempfile_in(data_dir)?;
     let status = Command::new(own_program())
-        .args(["switchover", "--abandoned", "--yes", "--lock-out", "--accept-gaps"])
+        .args(["switchover", "--abandoned", "--yes", "--lock-out"])
         .args(pause.unlocks.then_some("--then-unlock"))
         .arg("--config")
         .arg(config_file)

@@ -35,6 +35,9 @@ pub fn unlock<'a>(
             let state = if lift_lock_out(side, out).await? { "no longer" } else { "not" };
             writeln!(out, "the application is {state} locked out of {}", side.target.name())?;
         }
+        let primary =
+            if stage == Stage::Replicating { reversal.old_name() } else { reversal.new_name() };
+        writeln!(out, "the primary is {primary}")?;
         Ok(reversal.new[0].cancel_pause().await?)
     })
 }
