@@ -149,7 +149,7 @@ pub const SEQUENCES_ADVANCE_DELAY: Duration = Duration::from_secs(1);
 pub const SEQUENCE_RANGES_APART: u64 = 100_000;
 
 /// How often the sources' passwords are compared with those that the replica was given.
-pub const PASSWORDS_READ_EVERY: Duration = Duration::from_secs(300);
+pub const PASSWORDS_READ_EVERY: Duration = Duration::from_secs(60);
 /// How long a source may take to respond to that.
 pub const PASSWORDS_READ_TIMEOUT: Duration = Duration::from_secs(5);
 

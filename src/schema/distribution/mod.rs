@@ -262,14 +262,16 @@ pub(crate) fn omit_impossible(schema: &mut Schema, catalog: &Catalog, selection:
 #[must_use]
 pub fn omissions(catalogs: &SourceCatalogs, selection: &Selection) -> Vec<Difference> {
     let mut causes = BTreeMap::new();
-    for catalog in catalogs.values() {
-        let Some(distributed) = Distributed::new(catalog, selection) else { continue };
+    let all = Vec::from_iter(catalogs.values().filter_map(|it| Distributed::new(it, selection)));
+    let is_sharded =
+        |table: &str| all.iter().filter(|it| it.tables.contains_key(table)).count() > 1;
+    for (catalog, distributed) in catalogs.values().zip(&all) {
         for (id, object) in catalog.objects() {
             let is_lost = match distributed.enforcement(id, object) {
                 Enforcement::Complete => false,
                 // Several sources also check only their own rows.
                 Enforcement::PerServer => {
-                    catalogs.len() == 1 && !distributed.is_generated_key(id, object)
+                    !is_sharded(&id.parent) && !distributed.is_generated_key(id, object)
                 }
                 Enforcement::Impossible => true,
             };

@@ -8,12 +8,13 @@
 
 use super::PostgresSource;
 use crate::limits::{SEQUENCE_LISTINGS_MAX, SEQUENCES_AT_ONCE, SEQUENCES_PER_UNION};
+use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
 use untorn_api::promotion::SequenceValue;
 use untorn_api::source::SourceError;
 use untorn_api::source::wal::Wal;
 use untorn_core::record::table_name;
-use untorn_pg_client::{CitusNode, Failure, Sql, quote};
+use untorn_pg_client::{Failure, Sql, quote};
 
 /// Lists the sequences after an OID, without locking any.
 const LIST: &str = "
@@ -25,6 +26,15 @@ const LIST: &str = "
     JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
     WHERE seqrelid > $1 AND relpersistence <> 't' ORDER BY seqrelid";
 
+/// At a Citus worker: the relations that are copies of the coordinator's, and the sequences of
+/// their identity columns.
+const WORKER_COPIES: &str = "
+    SELECT coalesce(d.objid, o.objid) AS objid
+    FROM pg_catalog.pg_dist_local_group, pg_catalog.pg_dist_object o
+    LEFT JOIN pg_catalog.pg_depend d
+        ON (d.classid, refclassid, refobjid, deptype) = (o.classid, o.classid, o.objid, 'i')
+    WHERE groupid <> 0 AND o.classid = 'pg_catalog.pg_class'::regclass";
+
 struct Sequence {
     oid: u32,
     schema: String,
@@ -32,7 +42,7 @@ struct Sequence {
     /// The increment, which is negative for a descending sequence.
     step: i64,
     is_readable: bool,
-    is_on_citus_worker: bool,
+    is_workers_copy: bool,
 }
 
 impl PostgresSource {
@@ -59,12 +69,12 @@ impl PostgresSource {
                         result => result.map(Some),
                     });
                 let Some(read) = read.await? else { continue 'list };
-                for (Sequence { oid, schema, name, is_readable, is_on_citus_worker, .. }, last) in
+                for (Sequence { oid, schema, name, is_readable, is_workers_copy, .. }, last) in
                     batch.iter().zip(read)
                 {
                     // Citus exhausts a worker's copy of a sequence, or gives it a range far above
                     // the coordinator's. A promoted replica continues in the coordinator's range.
-                    let last = if *is_on_citus_worker { Some(0) } else { last };
+                    let last = if *is_workers_copy { Some(0) } else { last };
                     let renamed = self.options.tables.name_of(schema, name);
                     let name = renamed.unwrap_or_else(|| table_name(schema, name));
                     values.push(SequenceValue { name, last, is_readable: *is_readable });
@@ -85,11 +95,15 @@ fn is_gone(failure: &Failure) -> bool {
 async fn list(sql: &mut Sql, after: u32) -> Result<Vec<Sequence>, Failure> {
     let mut listed = Vec::new();
     let rows = sql.query(LIST, &[&after]).await?;
-    let is_on_citus_worker = rows.first().is_some_and(|row| row.get("has_citus"))
-        && CitusNode::read(sql).await?.is_some_and(CitusNode::is_worker);
+    let mut copies = BTreeSet::<u32>::new();
+    if rows.first().is_some_and(|row| row.get("has_citus")) {
+        copies.extend(
+            sql.query(WORKER_COPIES, &[]).await?.iter().map(|row| row.get::<_, u32>("objid")),
+        );
+    }
     for row in rows {
         listed.push(Sequence {
-            is_on_citus_worker,
+            is_workers_copy: copies.contains(&row.try_get("oid")?),
             oid: row.try_get("oid")?,
             schema: row.try_get("nspname")?,
             name: row.try_get("relname")?,

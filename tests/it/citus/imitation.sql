@@ -9,7 +9,8 @@ CREATE TABLE pg_catalog.pg_dist_shard (logicalrelid regclass, shardid int8, shar
 CREATE TABLE pg_catalog.pg_dist_placement (shardid int8, groupid int, shardstate int DEFAULT 1, PRIMARY KEY (shardid, groupid));
 ALTER TABLE pg_dist_placement REPLICA IDENTITY DEFAULT;
 CREATE TABLE pg_catalog.pg_dist_transaction (groupid int, gid text PRIMARY KEY);
-GRANT SELECT ON pg_dist_local_group, pg_dist_node, pg_dist_partition, pg_dist_shard, pg_dist_placement TO PUBLIC;
+CREATE TABLE pg_catalog.pg_dist_object (classid oid, objid oid);
+GRANT SELECT ON pg_dist_object, pg_dist_local_group, pg_dist_node, pg_dist_partition, pg_dist_shard, pg_dist_placement TO PUBLIC;
 CREATE FUNCTION pg_catalog.column_to_column_name(regclass, text) RETURNS text RETURN $2;
 CREATE FUNCTION pg_catalog.worker_hash(int) RETURNS int RETURN $1;
 CREATE FUNCTION pg_catalog.run_command_on_workers(command text, OUT nodename text, OUT nodeport int, OUT success bool, OUT result text)
