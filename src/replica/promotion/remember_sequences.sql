@@ -1,4 +1,5 @@
 -- Records the sequences of a primary that is being resharded, so that its next promotion can restore them.
+-- They are recorded by name, because following an identity column's increment replaces its sequence.
 DO $$
 DECLARE
     own record;
@@ -10,6 +11,6 @@ BEGIN
     LOOP
         -- Only the sequence itself knows where it was restarted, until it has been used.
         EXECUTE format('INSERT INTO untorn.former_sequences SELECT $1, $2, last_value FROM %s', own.seqrelid::regclass)
-            USING own.seqrelid, own.seqincrement;
+            USING own.seqrelid::regclass::text, own.seqincrement;
     END LOOP;
 END $$

@@ -62,7 +62,7 @@ SELECT pg_catalog.format('%I.%I', nspname, relname) AS name,
 FROM pg_catalog.pg_sequence
 JOIN pg_catalog.pg_class c ON c.oid = seqrelid
 JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
-LEFT JOIN untorn.former_sequences ON sequence_id = seqrelid
+LEFT JOIN untorn.former_sequences ON former_name = pg_catalog.format('%I.%I', nspname, relname) COLLATE "default"
 LEFT JOIN columns ON sequence = seqrelid,
 LATERAL (
     -- The sources' last values, and how far they may advance at their highest rate.

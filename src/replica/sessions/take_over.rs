@@ -64,7 +64,7 @@ CREATE TABLE IF NOT EXISTS untorn.key_holders (
     PRIMARY KEY (table_id, key_hash, stream)
 );
 CREATE TABLE IF NOT EXISTS untorn.former_sequences (
-    sequence_id oid PRIMARY KEY,
+    former_name text PRIMARY KEY,
     former_step bigint NOT NULL,
     former_last bigint NOT NULL
 );
