@@ -87,10 +87,12 @@ async fn examine(
     lacks_stored: &str,
     oids: Option<&[u32]>,
 ) -> Result<Vec<Unsuitable>, Failure> {
-    // OIDs below 16384 belong to PostgreSQL's own objects.
+    // OIDs below 16384 belong to PostgreSQL's own objects. Citus adds its catalog to `pg_catalog`,
+    // whose OID is 11, and changes it without SQL.
+    let candidates =
+        "c.oid >= 16384 AND c.relnamespace <> 11 AND ($1::oid[] IS NULL OR c.oid = ANY ($1))";
     let all =
-        query("c.oid >= 16384 AND ($1::oid[] IS NULL OR c.oid = ANY ($1))", lacks_stored, "false")
-            .replace(":publication", &literal(publication));
+        query(candidates, lacks_stored, "false").replace(":publication", &literal(publication));
     let query = format!(
         "SELECT name, is_rejected, CASE WHEN NOT is_unfixable THEN fix END AS fix, oid
          FROM ({all}) t

@@ -18,7 +18,7 @@ use untorn_pg_client::{Failure, Sql};
 use untorn_schema::distribution::omissions;
 use untorn_schema::failover::{self, Step};
 use untorn_schema::roles::lock_out::LockOut;
-use untorn_schema::roles::{Obstacle, Roles, application_logins, missing_consumers, obstacles};
+use untorn_schema::roles::{Obstacle, Roles, application_logins, left_behind, obstacles};
 use untorn_schema::{Catalog, Difference, SourceCatalogs, compare_changed};
 use untorn_store::staging::{RecordChanges, Staging};
 
@@ -182,7 +182,7 @@ impl Follower {
         let remedy = "add the distribution column to it at the sources, or change the placement";
         let omitted = omissions(&self.last_catalogs()?, &selection);
         let mut gaps = Vec::from_iter(omitted.iter().map(|one| gap(one.to_string(), remedy, None)));
-        let consumers = missing_consumers(sources, roles, &self.own_consumers);
+        let unreplicated = left_behind(sources, roles, &self.own_consumers);
         gaps.extend(consumers.into_iter().map(gap_for_obstacle));
 
         let doubts =

@@ -81,14 +81,15 @@ pub fn application_logins(sources: &[Arc<Roles>], replica: &Roles, writer: &str)
     roles.iter().map(|role| unquote(role)).collect()
 }
 
-/// Lists the sources' publications, slots and subscriptions that the replica lacks, apart from
-/// untorn's `own`.
+/// Lists what the sources have and untorn cannot replicate, apart from its `own` publications and
+/// slots.
 #[must_use]
-pub fn missing_consumers(sources: &[Arc<Roles>], replica: &Roles, own: &[String]) -> Vec<Obstacle> {
-    let missing = sources.iter().flat_map(|source| source.consumers.difference(&replica.consumers));
+pub fn left_behind(sources: &[Arc<Roles>], replica: &Roles, own: &[String]) -> Vec<Obstacle> {
+    let missing =
+        sources.iter().flat_map(|source| source.unreplicated.difference(&replica.unreplicated));
     let obstacle = |(kind, name): &(String, String)| Obstacle {
         description: format!("{kind} {} stays at the sources", quote(name)),
-        remedy: "set up whatever uses it at the new primary",
+        remedy: "move it to the new primary yourself",
         sql: None,
     };
     let others = BTreeSet::from_iter(missing.filter(|(_, name)| !own.contains(name)));

@@ -21,7 +21,7 @@ mod setup;
 mod stand_ins;
 mod state;
 
-pub use admission::{Obstacle, application_logins, missing_consumers, obstacles};
+pub use admission::{Obstacle, application_logins, left_behind, obstacles};
 pub(crate) use change::Change;
 pub(crate) use follow::compare;
 pub use follow::{follow, undo_lock_out};
@@ -140,10 +140,10 @@ pub struct Roles {
     creators: BTreeSet<String>,
     /// The roles with REPLICATION.
     replicators: BTreeSet<String>,
-    /// The kinds and names of the database's publications, logical slots and subscriptions. Like
-    /// the roles, they are outside its schema.
+    /// The kinds and names of the database's publications, logical slots, subscriptions and columnar
+    /// tables, which never reach a replica. They are read and stored together with the roles.
     #[serde(default)]
-    consumers: BTreeSet<(String, String)>,
+    unreplicated: BTreeSet<(String, String)>,
     facts: BTreeSet<Fact>,
 }
 

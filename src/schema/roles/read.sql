@@ -45,9 +45,11 @@ SELECT pg_catalog.jsonb_build_object(
         SELECT name FROM settings LEFT JOIN pg_catalog.pg_settings USING (name)
         WHERE coalesce(context = 'user', pg_catalog.strpos(name, '.') > 0)),
     'replicators', ARRAY(SELECT name FROM roles WHERE rolreplication),
-    'consumers', ARRAY(
+    'unreplicated', ARRAY(
         SELECT ARRAY['publication', pubname] FROM pg_catalog.pg_publication
         UNION SELECT ARRAY['replication slot', slot_name] FROM pg_catalog.pg_replication_slots WHERE datoid = here.oid AND NOT temporary
+        UNION SELECT ARRAY['columnar table', relname] FROM pg_catalog.pg_am a,
+            LATERAL (SELECT relname FROM pg_catalog.pg_class WHERE relam = a.oid OFFSET 0) c WHERE amname = 'columnar'
         UNION SELECT ARRAY['subscription', subname] FROM pg_catalog.pg_subscription WHERE subdbid = here.oid),
     'creators', ARRAY(
         SELECT coalesce(name, 'PUBLIC') FROM pg_catalog.aclexplode(acl) LEFT JOIN roles r ON r.oid = grantee

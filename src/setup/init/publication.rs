@@ -258,7 +258,8 @@ impl Publication {
         }
         script.report.statements.extend(self.definition.iter().cloned());
         let verb = if self.is_new { "create" } else { "update" };
-        script.describe(format!("{verb} publication {name}, for all tables"));
+        let exception = if self.columnar.is_some() { " but the columnar ones" } else { "" };
+        script.describe(format!("{verb} publication {name}, for all tables{exception}"));
         Ok(())
     }
 
