@@ -183,7 +183,7 @@ impl Follower {
         let omitted = omissions(&self.last_catalogs()?, &selection);
         let mut gaps = Vec::from_iter(omitted.iter().map(|one| gap(one.to_string(), remedy, None)));
         let unreplicated = left_behind(sources, roles, &self.own_consumers);
-        gaps.extend(consumers.into_iter().map(gap_for_obstacle));
+        gaps.extend(unreplicated.into_iter().map(gap_for_obstacle));
 
         let doubts =
             readiness.doubts(&application_logins(sources, roles, self.first().target.user()));
