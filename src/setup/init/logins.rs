@@ -85,7 +85,15 @@ impl Logins {
             let is_known = fingerprint.is_empty() || has_password_of(role);
             is_known && !is_own && recorded.get(role) != Some(fingerprint)
         });
-        if self.has_first_source && !new.is_empty() {
+
+        // An administrator can inherit access to the passwords from untorn's role, and so learn
+        // only after the first run that a login has none. That alone is no reason for a change,
+        // because the daemon sees it too.
+        let concerns_password = new
+            .iter()
+            .any(|(role, fingerprint)| !fingerprint.is_empty() || recorded.contains_key(role));
+        let is_needed = concerns_password || !script.report.statements.is_empty();
+        if self.has_first_source && is_needed && !new.is_empty() {
             script.require(passwords::record_sql(&new)).await?;
             script.describe("record which logins agree with the sources'");
         }
