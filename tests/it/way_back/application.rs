@@ -17,9 +17,15 @@ pub async fn connect(port: u16) -> Result<Client, tokio_postgres::Error> {
     Ok(client)
 }
 
-/// Returns the new order's id, or the server's message.
+/// Returns the new order's id, or the server's message. It overrides a replica's read-only default,
+/// so that the guard or the lock-out must reject the order.
 pub async fn order(server: &Postgres) -> Result<i64, String> {
-    let row = async { connect(server.port()).await?.query_one(ORDER, &[]).await }.await;
+    let row = async {
+        let client = connect(server.port()).await?;
+        client.batch_execute("SET default_transaction_read_only = off").await?;
+        client.query_one(ORDER, &[]).await
+    }
+    .await;
     row.map(|row| row.get(0)).map_err(|error| error.as_db_error().unwrap().message().to_owned())
 }
 
