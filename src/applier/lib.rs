@@ -183,10 +183,11 @@ impl Applier {
                 pull.as_ref().is_none_or(|names| names.contains(&stream.name))
             };
             let may_poll = {
-                let view = checked.clone().filter(|_| streams.iter().all(is_pulled_here));
+                let pulls_all_streams = streams.iter().all(is_pulled_here);
+                let view = checked.clone();
                 let streams = streams.clone();
                 async move {
-                    if let Some(view) = view {
+                    if pulls_all_streams && let Some(view) = view {
                         first_rows::until_applied(&view, &streams).await;
                     }
                 }

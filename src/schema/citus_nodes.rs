@@ -8,8 +8,7 @@ use crate::object::{Id, Kind, Object, Schema};
 use std::collections::BTreeMap;
 use untorn_pg_client::{CitusNode, Failure, Sql};
 
-const EXTENSION: &str = r#""citus""#;
-const EXTENSIONS: [&str; 2] = [EXTENSION, r#""citus_columnar""#];
+const EXTENSIONS: [&str; 2] = [r#""citus""#, r#""citus_columnar""#];
 
 fn marker(node: &str) -> Id {
     Id::new("Citus", Kind::Detail, node)

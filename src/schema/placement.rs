@@ -22,18 +22,22 @@ pub struct DistributionColumns {
     pub declared: Vec<Declaration>,
 }
 
-/// Whether a table's name matches a pattern, in which the schema and the table may each have a `*`.
-#[must_use]
-pub fn matches_pattern(pattern: &str, table: &str) -> bool {
-    let part_matches = |pattern: &str, name: &str| match pattern.split_once('*') {
+/// Whether a name matches a pattern that may have one `*`.
+pub(crate) fn matches_name(pattern: &str, name: &str) -> bool {
+    match pattern.split_once('*') {
         Some((before, after)) => {
             name.strip_prefix(before).is_some_and(|rest| rest.ends_with(after))
         }
         None => pattern == name,
-    };
+    }
+}
+
+/// Whether a table's name matches a pattern, in which the schema and the table may each have a `*`.
+#[must_use]
+pub fn matches_pattern(pattern: &str, table: &str) -> bool {
     let Some((schema_pattern, name_pattern)) = split_table_name(pattern) else { return false };
     let Some((schema, name)) = split_table_name(table) else { return false };
-    part_matches(&schema_pattern, &schema) && part_matches(name_pattern, name)
+    matches_name(&schema_pattern, &schema) && matches_name(name_pattern, name)
 }
 
 impl Declaration {
@@ -62,12 +66,5 @@ impl DistributionColumns {
     pub fn spreads(&self, table: &TableSchema) -> bool {
         let name = self.of(&table.name);
         table.columns.iter().any(|column| Some(column.name.as_str()) == name)
-    }
-
-    /// Returns every column that may spread a table.
-    #[must_use]
-    pub fn names(&self) -> Vec<&str> {
-        let declared = self.declared.iter().filter_map(|entry| entry.column.as_deref());
-        declared.chain([self.default.as_str()]).collect()
     }
 }

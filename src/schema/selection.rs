@@ -2,7 +2,7 @@
 //! Objects in other schemas are removed from the sources' descriptions before these are merged.
 
 use crate::object::{Id, Kind, Schema};
-use crate::placement::DistributionColumns;
+use crate::placement::{DistributionColumns, matches_name};
 use crate::tokens::{pieces, unquote};
 use std::collections::BTreeSet;
 
@@ -21,12 +21,7 @@ pub struct Selection {
 }
 
 fn matches_any(patterns: &[String], name: &str) -> bool {
-    patterns.iter().any(|pattern| match pattern.split_once('*') {
-        Some((before, after)) => {
-            name.strip_prefix(before).is_some_and(|rest| rest.ends_with(after))
-        }
-        None => pattern == name,
-    })
+    patterns.iter().any(|pattern| matches_name(pattern, name))
 }
 
 /// Returns the quoted name of an object's schema, or its own name if it is a schema. Returns `None`

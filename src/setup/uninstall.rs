@@ -115,8 +115,8 @@ async fn connect(options: &UninstallOptions) -> Result<Vec<Server>, SetupError> 
     Box::pin(add_workers(&mut sources)).await?;
 
     let mut servers = Vec::new();
-    for Administrator { address, .. } in sources {
-        servers.push(Server::connect(address, Side::Source, &options.prefix).await?);
+    for source in sources {
+        servers.push(Server::new(source, Side::Source, &options.prefix).await?);
     }
     for address in Address::parse_replicas(&options.to)? {
         servers.push(Server::connect(address, Side::Replica, &options.prefix).await?);

@@ -491,7 +491,8 @@ impl Follower {
             self.sequences_changed.notified().await;
             tokio::time::sleep(SEQUENCES_ADVANCE_DELAY).await;
             let selection = Arc::clone(&self.state.lock().selection);
-            let columns = selection.distribution.as_ref().filter(|_| !selection.is_for_citus);
+            let columns =
+                if selection.is_for_citus { None } else { selection.distribution.as_ref() };
             for server in &self.servers {
                 match sequences::keep_ahead(&server.target, readings, columns).await {
                     Ok(colliding) => self.readiness.lock().colliding_sequences = colliding,

@@ -1,5 +1,5 @@
 -- Records the sequences of a primary that is being resharded, so that its next promotion can restore them.
--- They are recorded by name, because following an identity column's increment replaces its sequence.
+-- It stores names instead of OIDs, because replicating a change of an identity column's increment recreates its sequence.
 DO $$
 DECLARE
     own record;

@@ -7,8 +7,8 @@
 //! | existed when these servers were last the primary | they are related as they were then |
 //! | any other | each server has its own remainder |
 //!
-//! With two servers and a sequence that stands at 100, for example, the last rule gives both the
-//! step 2. One is set to 102, and the other to 103.
+//! With two servers and a sequence whose last value is 100, for example, the last rule gives both
+//! the increment 2. One is set to 102, and the other to 103.
 
 use crate::limits::SEQUENCE_RANGES_APART;
 use std::collections::{BTreeMap, BTreeSet};

@@ -15,7 +15,7 @@ use untorn_replica::servers::sharding::{HashKind, Sharding};
 use untorn_replica::servers::{self as replica, Distribution, Placement, ServerTables};
 use untorn_replica::way_back::{self, Contents};
 use untorn_schema::distribution::{self, Effects, Place, PlacedTable};
-use untorn_schema::placement::{Declaration, DistributionColumns};
+use untorn_schema::placement::{DistributionColumns, matches_pattern};
 
 /// Adds the placements that the foreign keys suggest to the context.
 pub(super) async fn propose(
@@ -120,8 +120,7 @@ impl<'a> Placements<'a> {
         let options = context.options;
         let given = options.place.iter().map(|(choice, _)| choice).chain(&options.everywhere);
         for pattern in given.map(|choice| choice.pattern()) {
-            let declaration = Declaration { tables: vec![pattern.clone()], column: None };
-            if !tables.keys().any(|table| declaration.lists(table)) {
+            if !tables.keys().any(|table| matches_pattern(&pattern, table)) {
                 return Err(refusal(format!(
                     "no replicated table matches {pattern}; write SCHEMA.TABLE, in which case \
                      matters"

@@ -81,8 +81,8 @@ impl Flow {
     }
 
     /// Returns the tables that each of the replica's servers has in full.
-    pub(super) async fn tables_on_every_server(&self) -> Result<Vec<String>, SetupError> {
-        let Some(distribution) = &self.replica.distribution else { return Ok(Vec::new()) };
+    pub(super) async fn tables_on_every_server(&self) -> Result<BTreeSet<String>, SetupError> {
+        let Some(distribution) = &self.replica.distribution else { return Ok(BTreeSet::new()) };
         let mut tables = self.tables().await?.concat();
         tables.retain(|table| !distribution.columns.spreads(table));
         Ok(tables.into_iter().map(|table| table.name).collect())

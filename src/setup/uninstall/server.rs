@@ -53,8 +53,15 @@ impl Server {
         side: Side,
         prefix: &str,
     ) -> Result<Self, SetupError> {
-        let Administrator { address, target, mut sql, identity, citus_node } =
-            Administrator::connect(address).await?;
+        Self::new(Administrator::connect(address).await?, side, prefix).await
+    }
+
+    pub(super) async fn new(
+        administrator: Administrator,
+        side: Side,
+        prefix: &str,
+    ) -> Result<Self, SetupError> {
+        let Administrator { address, target, mut sql, identity, citus_node } = administrator;
         sql.adapt_to_citus().await.map_err(|failure| SetupError::at(&target, failure.message))?;
         let (role, slots) = match side {
             Side::Source => (format!("{prefix}_reader"), vec![slot_name(prefix, &address.name)]),

@@ -1,7 +1,7 @@
 //! The configured rules by which differing versions of a key are no problem.
 
 use crate::sessions::session::ReplicaSession;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::schema::VersionRule;
 use untorn_core::record::{TableId, matches_table};
 use untorn_pg_client::Failure;
@@ -13,7 +13,7 @@ pub struct SharedKeyRules {
     /// Whether versions may differ in the columns that default to the current time.
     pub ignores_default_times: bool,
     /// When rows are adopted without a copy: the tables of which every source has all rows.
-    pub complete_at_sources: Vec<String>,
+    pub complete_at_sources: BTreeSet<String>,
 }
 
 impl SharedKeyRules {
