@@ -89,9 +89,9 @@ impl BatchApplier {
         if !server.progress.started {
             return self.initial.apply_before_first_cut(server, batch).await;
         }
-        let ApplyBatch { through, work, .. } = batch;
+        let ApplyBatch { through, work, one_writer, .. } = batch;
         reset_left_streams(&self.sources, &self.connection, server, &work).await?;
-        apply_to_copies(&*self.staging, server, &work).await?;
+        apply_to_copies(&*self.staging, server, &work, one_writer).await?;
 
         // A direct copy may turn out to be lost, and then what follows it must be queued.
         let must_queue = server.is_held()

@@ -385,12 +385,13 @@ pub(crate) async fn apply_to_copies(
     staging: &dyn Staging,
     server: &mut ServerState,
     work: &[Decided],
+    one_writer: bool,
 ) -> Result<(), TabletError> {
     // Skip the call to the staging store unless a copy is running, or may start here.
     if server.is_copying
         || work.iter().any(|decided| matches!(decided.work, Work::TableSwitch { .. }))
     {
-        server.is_copying = staging.apply_to_copies(work.to_vec()).await?;
+        server.is_copying = staging.apply_to_copies(work.to_vec(), one_writer).await?;
     }
     Ok(())
 }

@@ -87,7 +87,7 @@ const OPTIONS: TabletOptions = TabletOptions {
     read_cache: 1 << 20,
 };
 pub(super) const S1: SourceTabletId = SourceTabletId(1);
-const S2: SourceTabletId = SourceTabletId(2);
+pub(super) const S2: SourceTabletId = SourceTabletId(2);
 pub(super) const TABLE: TableId = TableId(1);
 
 pub(super) fn running<S: Store>(store: S) -> Engine<S> {
@@ -114,13 +114,13 @@ pub(super) fn schema() -> TableSchema {
     }
 }
 
-fn key(name: &str) -> Key {
+pub(super) fn key(name: &str) -> Key {
     Key::from_columns([name.as_bytes()])
 }
 
 /// Returns a put of the row with key `name`. Without a value, the tablet must fill the cell: from
 /// the old key `fill_from` if there is one, and otherwise from the row's own key.
-fn op(name: &str, value: Option<Vec<u8>>, fill_from: Option<&str>) -> WriteOp {
+pub(super) fn op(name: &str, value: Option<Vec<u8>>, fill_from: Option<&str>) -> WriteOp {
     let text = |bytes: Vec<u8>| Cell::Text(bytes.into());
     let cells = vec![text(name.into()), value.map_or(Cell::Unchanged, text)];
     WriteOp::Put {

@@ -32,6 +32,8 @@ mod parts;
 mod removal_tests;
 #[cfg(test)]
 mod repeated_copy_tests;
+#[cfg(test)]
+mod shared_key_copy_tests;
 mod staging;
 mod state;
 mod worker;

@@ -77,7 +77,7 @@ async fn check(lead: u64, are_reversed: bool) {
             tablet.copy_rows(copied_rows(copy, are_reversed)).await.unwrap();
         }
         tablet
-            .apply_to_copies(vec![Decided { position: LogPosition(position), work }])
+            .apply_to_copies(vec![Decided { position: LogPosition(position), work }], true)
             .await
             .unwrap();
     }

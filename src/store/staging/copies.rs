@@ -26,7 +26,9 @@ pub struct CopyId {
 #[async_trait]
 pub trait StagedCopies {
     /// Applies decisions to the copies in progress. Returns whether any copy is still in progress.
-    async fn apply_to_copies(&self, work: Vec<Decided>) -> Result<bool>;
+    /// `one_writer` is set if the sources share no clock. A write's unchanged cells then come only
+    /// from its own stream's row.
+    async fn apply_to_copies(&self, work: Vec<Decided>, one_writer: bool) -> Result<bool>;
 
     /// Whether a copy is in progress.
     async fn is_copying(&self) -> Result<bool>;

@@ -25,10 +25,10 @@ use untorn_core::record::{BranchId, LogPosition, SourceTabletId, TableId};
 
 #[async_trait]
 impl<S: Store> StagedCopies for Engine<S> {
-    async fn apply_to_copies(&self, mut work: Vec<Decided>) -> Result<bool> {
+    async fn apply_to_copies(&self, mut work: Vec<Decided>, one_writer: bool) -> Result<bool> {
         // The sort is stable, so the commits of one log entry keep their order.
         work.sort_by_key(|decided| (decided.position, rank_in_entry(&decided.work)));
-        self.call(ReplyWhen::Now, move |state| state.apply_to_copies(&work)).await
+        self.call(ReplyWhen::Now, move |state| state.apply_to_copies(&work, one_writer)).await
     }
 
     async fn is_copying(&self) -> Result<bool> {
@@ -118,7 +118,7 @@ fn rank_in_entry(work: &Work) -> u8 {
 
 impl<S: Store> TabletState<S> {
     /// Applies decisions to the copies in progress, and returns whether any is still running.
-    fn apply_to_copies(&mut self, work: &[Decided]) -> Result<bool> {
+    fn apply_to_copies(&mut self, work: &[Decided], one_writer: bool) -> Result<bool> {
         self.copies.mark_staging();
         let mut step = Step::default();
         for Decided { position, work } in work {
@@ -133,15 +133,13 @@ impl<S: Store> TabletState<S> {
                         self.copies.running().any(|(_, stream)| stream == branch.stream)
                     };
                     if branches.iter().any(copied) {
-                        // `one_writer` is false, because keys that two streams have written are
-                        // detected on the server, which has the rows.
                         let applying = ApplyContext::new(
                             &mut step,
                             *transaction,
                             *time,
                             *position,
                             branches,
-                            false,
+                            one_writer,
                         );
                         self.commit_to_copies(applying, branches)?;
                     }
@@ -248,7 +246,7 @@ mod tests {
         let switches = [TableSwitch::Hidden { time }, TableSwitch::Started { base: time.next() }];
         let work = switches.map(|switch| Work::TableSwitch { stream: S1, table: TABLE, switch });
         let work = work.map(|work| Decided { position: LogPosition(1), work });
-        assert!(tablet.apply_to_copies(work.into()).await.unwrap(), "a copy is in progress");
+        assert!(tablet.apply_to_copies(work.into(), true).await.unwrap(), "a copy is in progress");
         assert_eq!(
             tablet.switches(),
             [(TABLE, S1, SwitchAt { position: LogPosition(1), time, base: None })]
@@ -268,7 +266,7 @@ mod tests {
                 work: Work::TableSwitch { stream: S1, table: TABLE, switch },
             }]
         };
-        tablet.apply_to_copies(switched(1, TableSwitch::Started { base })).await.unwrap();
+        tablet.apply_to_copies(switched(1, TableSwitch::Started { base }), true).await.unwrap();
         let row = |number: u32| {
             let cells = vec![Cell::Text(number.to_string().into_bytes().into()), Cell::Null];
             (Key::from_columns([&number.to_be_bytes()[..]]), Row { schema_version: 1, cells })
@@ -290,7 +288,10 @@ mod tests {
             rows,
         };
         tablet.copy_rows(copy).await.unwrap();
-        tablet.apply_to_copies(switched(2, TableSwitch::Visible { base, time })).await.unwrap();
+        tablet
+            .apply_to_copies(switched(2, TableSwitch::Visible { base, time }), true)
+            .await
+            .unwrap();
         let dropped_through = async |through| {
             let mut batches = 1;
             let mut from = Vec::new();
