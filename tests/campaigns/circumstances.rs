@@ -58,7 +58,15 @@ pub fn for_bug(bug: Bug, seed: u64) -> RunConfig {
             };
         }
         Bug::SnapshotWithoutUnproved => (&[CrashLeader, LeaderChange, SilentServer], Some(Ordered)),
-        Bug::LostChunksUnnoticed => (&[CrashTablet, ReorderStreams], Some(Ordered)),
+        // A tablet must crash between a chunk and its commit, while the source's connection lasts.
+        // Most other faults end that connection, and the chunks are then sent again.
+        Bug::LostChunksUnnoticed => {
+            return RunConfig {
+                only_faults: Some(&[CrashTablet, ReorderStreams]),
+                commit_order: Some(Ordered),
+                ..drawn
+            };
+        }
         Bug::CutWithoutPrepares | Bug::SourceClocksTrusted => {
             (&[ReorderStreams, ManagerDies], Some(Ordered))
         }
