@@ -2,8 +2,8 @@
 //!
 //! **Owns** the records ([`record`]), the decisions about them ([`coordinator`]), the rules for
 //! routing, batching, visibility and local tables ([`router`], [`flow`], [`mvcc`], [`local`]),
-//! the [`timeline`] of a source's definitions, PostgreSQL's text formats ([`pg_text`]), and the
-//! [`problem`]s that the status reports.
+//! the [`timeline`] of a source's definitions, their [`naming`] at the replica, PostgreSQL's text
+//! formats ([`pg_text`]), and the [`problem`]s that the status reports.
 //!
 //! **Uses** no other crate of untorn, and no async runtime. Time and randomness are arguments, and
 //! the caller performs all I/O, so the simulator can run this code deterministically. The lints in
@@ -17,6 +17,7 @@ pub mod flow;
 pub mod limits;
 pub mod local;
 pub mod mvcc;
+pub mod naming;
 pub mod pg_text;
 pub mod planted;
 pub mod problem;

@@ -4,7 +4,9 @@
 //! PostgreSQL rounds some values without an error, for example when a `numeric(12,4)` is written to
 //! a `numeric(12,2)` column. The replica's schema check calls `may_round` to find such columns.
 
+use crate::naming::lexer::tokenize;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// The type modifiers of `numeric` and the character types include a length word.
@@ -34,7 +36,17 @@ pub struct Scalar {
 /// The types of a table's columns, keyed by column name.
 pub type ColumnTypes = BTreeMap<String, ColumnType>;
 
+fn spelling(sql: &str) -> Vec<Cow<'_, str>> {
+    tokenize(sql).iter().map(|token| token.name().unwrap_or(token.text.into())).collect()
+}
+
 impl ColumnType {
+    /// Whether both are the same type, even if only one of them has quotes around a name.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.scalars == other.scalars && spelling(&self.sql) == spelling(&other.sql)
+    }
+
     /// Whether a column of this type may silently alter a value of the `source` type. A value that
     /// the server rejects with an error does not count.
     #[must_use]

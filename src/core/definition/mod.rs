@@ -15,6 +15,8 @@ pub struct TableDefinition {
     pub partition: Option<Partition>,
     /// The quoted names of its UNLOGGED partitions, whose changes are not replicated.
     pub unlogged: Vec<String>,
+    /// The names of the columns that the publication's column list leaves out.
+    pub unpublished: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
