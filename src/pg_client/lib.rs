@@ -18,6 +18,7 @@ pub mod column_types;
 pub mod connect;
 pub mod copy_text;
 pub mod error;
+pub mod excluded_columns;
 pub mod growing_timeout;
 pub mod health;
 pub mod hosts;
