@@ -91,7 +91,7 @@ fn shape(message: Message) -> TableLayout {
         version: 1,
         columns,
     };
-    TableLayout { schema, identity, unreadable: None, versions_deletes: false }
+    TableLayout { schema, identity, unreadable: None, refusal: None, versions_deletes: false }
 }
 
 /// A data frame.

@@ -89,9 +89,10 @@ impl StartingPoint {
         let label = source.target.label();
 
         // The session is in the slot's snapshot, so it lists the tables as of the slot's start.
-        let mut relations = published::list_among(&sql, &source.options.publication, None)
-            .await
-            .map_err(to_error)?;
+        let mut relations =
+            published::list_among(&sql, &source.options.publication, &source.options.tables, None)
+                .await
+                .map_err(to_error)?;
         published::retain_replicated(&mut relations, &source.options.tables)
             .map_err(|clash| super::error::fatal(&label, clash.to_string()))?;
         relations.retain(|table| adopted.contains(&table.name));

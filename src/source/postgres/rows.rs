@@ -87,7 +87,9 @@ impl PostgresSource {
     /// Returns the replica's names for the replicated tables.
     pub(super) async fn published_names(&self) -> Result<Vec<String>, SourceError> {
         let publication = self.options.publication.clone();
-        let tables = self.query(async |sql| published::list(sql, &publication).await).await?;
+        let rules = Arc::clone(&self.options.tables);
+        let tables =
+            self.query(async |sql| published::list(sql, &publication, &rules).await).await?;
         Ok(tables.iter().filter_map(|table| self.name_of(table)).collect())
     }
 
@@ -95,7 +97,7 @@ impl PostgresSource {
     pub(super) async fn schemas(&self, sql: &mut Sql) -> Result<Vec<TableSchema>, SourceError> {
         let label = self.target.label();
         let catalog = self.renaming_catalog(Arc::new(UnloggedCatalog));
-        let tables = published::list(sql, &self.options.publication)
+        let tables = published::list(sql, &self.options.publication, &self.options.tables)
             .await
             .map_err(|failure| failure.to_source_error(&label))?;
         let mut schemas = Vec::new();

@@ -52,6 +52,7 @@ fn shape(table: u32, schema: TableSchema) -> TableLayout {
             ReplicaIdentity::Key
         },
         unreadable: None,
+        refusal: None,
         versions_deletes: false,
     }
 }

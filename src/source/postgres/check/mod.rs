@@ -166,7 +166,7 @@ impl PostgresSource {
 
         let published = if server.has_publication {
             tables::check_publication(sql, publication, findings).await?;
-            let mut published = published::list(sql, publication).await?;
+            let mut published = published::list(sql, publication, &self.options.tables).await?;
             tables::apply_rules(&mut published, &self.options.tables, findings);
             published
         } else {

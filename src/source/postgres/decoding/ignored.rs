@@ -1,7 +1,7 @@
 //! Removes the values of columns that are published but not replicated.
 //!
-//! These are generated columns that are published only because the server would otherwise reject
-//! updates and deletes. The stream removes them before the assembler sees a row.
+//! These are the excluded columns, and generated columns that are published only because the server
+//! would otherwise reject updates and deletes. The stream removes them before the assembler sees a row.
 
 use pg_walstream::protocol::{LogicalReplicationMessage as Message, TupleData};
 use std::collections::BTreeMap;

@@ -92,6 +92,8 @@ pub struct TableLayout {
     pub identity: ReplicaIdentity,
     /// Why incoming updates and deletes cannot be replicated, and the remedy.
     pub unreadable: Option<Problem>,
+    /// Why none of its rows can be replicated without revealing an excluded column.
+    pub refusal: Option<Problem>,
     /// Whether deletes name their schema version, so that the replica can follow a change of the
     /// key.
     pub versions_deletes: bool,
@@ -284,6 +286,9 @@ impl TableLayout {
         tuple: &'a TupleData,
         old: Option<&[CellRef<'a>]>,
     ) -> Result<Cells<'a>, UnreadableChange> {
+        if let Some(refusal) = &self.refusal {
+            return Err(UnreadableChange { cause: refusal.clone(), is_row_specific: false });
+        }
         let columns = &self.schema.columns;
         self.check_column_count(tuple.columns.len())?;
         // A value is still binary only if `TextConverter` could not convert it.
@@ -379,6 +384,7 @@ mod tests {
             schema: TableSchema { table: TableId(1), name: "public.t".into(), version: 4, columns },
             identity,
             unreadable: None,
+            refusal: None,
             versions_deletes: false,
         }
     }

@@ -47,7 +47,7 @@ pub async fn replicated(
     if citus_version(sql).await?.is_none() {
         return Ok(Vec::new());
     }
-    let mut tables = published::list(sql, publication).await?;
+    let mut tables = published::list(sql, publication, rules).await?;
     tables.retain(|PublishedRelation { relation, distributed, .. }| {
         distributed.is_some() && rules.name_of(&relation.namespace, &relation.name).is_some()
     });

@@ -97,6 +97,9 @@ pub struct DecodeState {
     /// A change whose binary values must first be converted to text.
     binary_row: Option<HeldMessage>,
     converter: TextConverter,
+    /// The columns that are removed from a row first.
+    pub(super) excluded: IgnoredColumns,
+    /// The columns that are removed from the rest.
     ignored: IgnoredColumns,
     /// The tables whose rows are identified by user-defined types. `ALTER TYPE` silently changes
     /// the text by which their rows are found, so the catalog is checked before a removal is
@@ -137,6 +140,7 @@ impl DecodeState {
             missing: None,
             binary_row: None,
             converter: TextConverter::default(),
+            excluded: IgnoredColumns::default(),
             ignored: IgnoredColumns::default(),
             identified_by_types: BTreeSet::new(),
             needs_refresh: false,
@@ -192,6 +196,7 @@ impl StreamDecoder {
         message: &mut Message,
     ) -> Result<(), ProtocolError> {
         self.sessions.note_received();
+        self.state.excluded.remove_from(message);
         self.state.ignored.remove_from(message);
         self.commits.observe(message, change.sub_xid);
         self.state.ddl.observe(message, self.target.user());

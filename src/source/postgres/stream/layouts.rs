@@ -135,6 +135,8 @@ impl StreamDecoder {
             return Ok(None);
         }
 
+        Box::pin(self.remove_excluded(id, &mut relation)).await?;
+
         // The report is consulted again, because following the notes may have changed it.
         let is_listed = self.reports.new_tables.is_listed(&relation);
         let is_known = self.is_known(&relation);
@@ -144,6 +146,12 @@ impl StreamDecoder {
             return Ok(Some(LoadedRelation { relation, id, logged_id, types, is_known }));
         }
         let types = self.complete_from_catalog(id, &mut relation, is_known).await?;
+        if let Some(excluded) = &self.rules.excluded_columns {
+            let known = excluded.known();
+            let table = relation.id;
+            let is_excluded = |number| known.of_table(table).any(|(own, _)| own == number);
+            relation.later_columns.retain(|column| !is_excluded(column.number));
+        }
 
         // The table may have been created by a transaction that the catalog does not show yet. It
         // must not be mistaken for a dropped table.

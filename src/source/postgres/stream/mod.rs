@@ -8,6 +8,7 @@ pub mod citus;
 pub mod connection;
 pub mod decoded;
 pub(crate) mod delivery;
+mod excluded;
 mod layouts;
 pub mod schema_changes;
 mod visibility;

@@ -170,6 +170,27 @@ impl StreamDecoder {
         definitions.iter().map(|json| note::parse(json, &self.publication, &self.rules)).collect()
     }
 
+    /// Like [`Self::parse_notes`], and records the excluded columns that the transaction has added
+    /// or renamed.
+    async fn read_notes(
+        &mut self,
+        xid: u32,
+        notes: &Notes,
+    ) -> Result<Option<Arc<[Note]>>, SourceError> {
+        let Some(excluded) = self.rules.excluded_columns.clone() else {
+            return Ok(self.parse_notes(notes));
+        };
+        let label = self.target.label();
+        let failed = |failure: Failure| failure.to_source_error(&label);
+
+        // Only the catalog shows all ancestors of a new table.
+        self.wait_until_visible(SentTransaction { xid, phase: Phase::Committed }).await?;
+        excluded.refresh(self.session().await?).await.map_err(failed)?;
+        let parsed = self.parse_notes(notes);
+        excluded.save().await.map_err(failed)?;
+        Ok(parsed)
+    }
+
     /// Adds a committed transaction to the timeline.
     async fn add_transaction(
         &mut self,
@@ -182,7 +203,7 @@ impl StreamDecoder {
             let reporter = self.reports.reporter();
             reporter.is_current() && !reporter.includes(xid, end)
         };
-        let parsed = if is_new { self.parse_notes(notes) } else { None };
+        let parsed = if is_new { self.read_notes(xid, notes).await? } else { None };
         if let Some(parsed) = &parsed {
             // The leader is told first, or readers could see a new table before its first rows.
             if self.state.schema.changing != Some(xid) {

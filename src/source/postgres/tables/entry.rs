@@ -18,6 +18,8 @@ use std::sync::Arc;
 use untorn_core::coordinator::{ColumnDetails, OldValue, Scope, ScopeFields};
 use untorn_core::definition::column_types::ColumnTypes;
 use untorn_core::definition::{ColumnDefinition, Partition, TableDefinition, widens_integer};
+use untorn_core::naming::SchemaMapping;
+use untorn_pg_client::excluded_columns::{Column, ColumnName, ExcludedColumns};
 
 /// The indexes of two of the values in [`ScopeFields::traces`].
 const STORAGE_TRACE: usize = 3;
@@ -71,7 +73,7 @@ pub struct Entry {
 /// A column of an entry, whether or not it is published.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct EntryColumn {
-    number: i16,
+    pub number: i16,
     pub name: String,
     pub type_id: u32,
     modifier: i32,
@@ -89,6 +91,9 @@ pub struct EntryColumn {
     /// Whether this is a generated column that is published only so that the server accepts updates
     /// and deletes. See [`untorn_pg_client::triggers::generated`].
     pub is_ignored: bool,
+    /// Whether the server sends its values, and untorn drops them. `is_sent` is then false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_excluded: bool,
     /// Whether `ALTER TYPE` can change the text of its values.
     pub is_alterable: bool,
     /// Whether the column was added with a constant default. PostgreSQL keeps that value in its
@@ -131,6 +136,67 @@ impl EntryColumn {
 }
 
 impl Entry {
+    /// Removes the excluded columns, and gives the types their names on the replica. Call it once,
+    /// when the entry arrives from the server.
+    pub fn apply_rules(&mut self, rules: &TableRules) {
+        if let Some(excluded) = &rules.excluded_columns {
+            self.exclude_columns(excluded);
+        }
+        if !rules.schemas.is_identity() {
+            self.translate_types(&rules.schemas);
+        }
+    }
+
+    fn exclude_columns(&mut self, excluded: &ExcludedColumns) {
+        let known = excluded.known();
+        let mut found = Vec::new();
+        for column in &mut self.columns {
+            let name = ColumnName::new(&self.namespace, &self.name, &column.name);
+            // The catalog may no longer have a partition that a note describes.
+            let inherited = || {
+                let Parent { namespace, name, .. } = self.parent.as_ref()?;
+                known.rule_for_name(&ColumnName::new(namespace, name, &column.name))
+            };
+            let Some(rule) = known.rule_for(self.oid, column.number, &name).or_else(inherited)
+            else {
+                continue;
+            };
+            found.push(Column {
+                relation: self.oid,
+                number: column.number,
+                name,
+                rule: rule.to_owned(),
+                has_children: self.keys.is_partitioned,
+                is_partition: self.parent.is_some(),
+            });
+            column.is_excluded = true;
+            column.is_sent = false;
+            column.old_value = None;
+        }
+
+        // While `known` exists, each new record would copy all others.
+        drop(known);
+        for column in found {
+            excluded.note(column);
+        }
+    }
+
+    fn translate_types(&mut self, schemas: &SchemaMapping) {
+        let Some(types) = &mut self.types else { return };
+        for column in &mut self.columns {
+            column.sql_type = types.translate_sql(&column.sql_type, schemas);
+        }
+        for exact in self.exact_types.values_mut() {
+            exact.sql = types.translate_sql(&exact.sql, schemas);
+            for scalar in &mut exact.scalars {
+                if let Some(stored) = schemas.stored_type(&scalar.name) {
+                    stored.clone_into(&mut scalar.name);
+                }
+            }
+        }
+        types.translate(schemas);
+    }
+
     pub fn estimate(&self) -> Option<u64> {
         (self.estimate.0 >= 0.0).then_some(self.estimate.0 as u64)
     }
@@ -207,6 +273,7 @@ impl Entry {
             partitioned: self.keys.is_partitioned,
             estimate: self.estimate(),
             filter: self.row_filter.clone(),
+            exact_types: self.exact_types.clone(),
             distributed,
         }
     }
@@ -236,6 +303,11 @@ impl Entry {
         let key = relation.columns.iter().filter(|column| column.key);
         let columns = self.column_list.iter().map(|numbers| format!("columns {numbers}"));
         let rows = self.row_filter.iter().map(|filter| format!("rows {filter}"));
+        // To the leader, an excluded column is like a generated one: it has a number, and is not
+        // sent.
+        let mut parsed = fields.parse();
+        let excluded = self.columns.iter().filter(|column| column.is_excluded);
+        parsed.generated.extend(excluded.map(|column| column.number));
         Arc::new(Scope {
             key: Some(key.map(|column| column.number).collect()),
             filter: Vec::from_iter(columns.chain(rows)).join(", "),
@@ -245,7 +317,7 @@ impl Entry {
                 .map(|types| types.text_forms(names))
                 .unwrap_or_default(),
             distribution: distributed.map(|table| table.distribution.clone()),
-            ..fields.parse()
+            ..parsed
         })
     }
 
@@ -273,11 +345,20 @@ impl Entry {
     /// [`Self::to_relation`], with its name on the replica.
     pub fn definition(&self, table: &PublishedRelation, rules: &TableRules) -> TableDefinition {
         let names = self.type_names();
-        let column = |column: &RelationColumn| ColumnDefinition {
-            column: column.to_column(&names),
-            exact: self.exact_types.get(&column.name).cloned().unwrap_or_default(),
-            create_type: self.types.as_ref().and_then(|types| types.create_sql(column.type_id)),
+        let column = |column: &RelationColumn| {
+            let mut logged = column.to_column(&names);
+            rules.translate_column(&mut logged);
+            ColumnDefinition {
+                column: logged,
+                exact: self.exact_types.get(&column.name).cloned().unwrap_or_default(),
+                create_type: self.types.as_ref().and_then(|types| types.create_sql(column.type_id)),
+            }
         };
+        let mut unpublished = Vec::new();
+        if self.column_list.is_some() {
+            let unsent = self.columns.iter().filter(|column| !column.is_sent);
+            unpublished.extend(unsent.map(|column| column.name.clone()));
+        }
         let partition = self.parent.as_ref().and_then(|Parent { namespace, name, bound }| {
             Some(Partition { parent: rules.name_of(namespace, name)?, bound: bound.clone() })
         });
@@ -286,6 +367,7 @@ impl Entry {
             columns: table.relation.columns.iter().map(column).collect(),
             partition,
             unlogged: self.keys.unlogged_partitions(),
+            unpublished,
         }
     }
 }

@@ -30,7 +30,7 @@ mod raw_copy;
 pub mod relation;
 pub mod reporter;
 pub mod reports;
-mod row_identity;
+pub mod row_identity;
 pub mod rules;
 pub mod shards;
 mod small_tables;

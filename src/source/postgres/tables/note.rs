@@ -46,15 +46,19 @@ struct Published {
 /// Parses a note. Returns `None` if it is malformed, or has another format or publication.
 ///
 /// Also returns `None` if a table has a type such as `regclass`, whose values change when an
-/// unrelated object is renamed.
+/// unrelated object is renamed, or if its name is too long for the replica. A reading reports that.
 pub fn parse(json: &[u8], publication: &str, rules: &TableRules) -> Option<Note> {
     Note::parse(json, |Fields { published }| {
-        let Published { format, publication: noted_for, entries, mut existing } = published;
+        let Published { format, publication: noted_for, mut entries, mut existing } = published;
         if format != ENTRIES_FORMAT
             || noted_for != publication
             || entries.iter().any(Names::are_needed_by)
+            || entries.iter().any(|entry| rules.check_name(&entry.namespace, &entry.name).is_err())
         {
             return None;
+        }
+        for entry in &mut entries {
+            entry.apply_rules(rules);
         }
         existing.retain(|oid| entries.iter().all(|entry| entry.oid != *oid));
         let published = entries.into_iter().map(|entry| Described::of_noted(entry, rules));

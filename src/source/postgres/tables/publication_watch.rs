@@ -203,7 +203,7 @@ async fn fetch_and_commit(
 ) -> Result<(Activity, Option<Fetched>), Failure> {
     let (id_in_snapshot, entries, hazards) = try_join3(
         published::publication_id(sql, publication),
-        published::entries(sql, publication, oids),
+        published::entries(sql, publication, rules, oids),
         read_hazards,
     )
     .await?;
@@ -276,8 +276,12 @@ impl PublicationWatch {
         let wal = observation.activity.clone();
         let seen = observation.snapshot.clone();
         let are_notes_reliable = observation.has_notes;
-        let version =
+        let mut version =
             format!("{} {publication}", observation.fingerprints.total().unwrap_or_default());
+        // Stored entries have the effects of the rules with which they were read.
+        if rules.excluded_columns.is_some() || !rules.schemas.is_identity() {
+            version += &format!(" {:?} {:?}", rules.excluded_columns, rules.schemas);
+        }
 
         // Choose the tables to start from, and find out which of them are outdated.
         let (outdated, known_tables) = match (last.as_ref(), stored) {

@@ -13,6 +13,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use untorn_core::coordinator::PublishedTable;
 use untorn_core::coordinator::Scope;
+use untorn_core::definition::column_types::ColumnTypes;
+use untorn_core::naming::NamingError;
 use untorn_core::record::split_table_name;
 use untorn_pg_client::published::{ALL_ENTRIES, SOME_ENTRIES};
 use untorn_pg_client::{Failure, Sql};
@@ -30,6 +32,8 @@ pub struct PublishedRelation {
     pub estimate: Option<u64>,
     /// The publication's row filter, if it has one.
     pub filter: Option<String>,
+    /// The types of its columns, under their names on the replica.
+    pub exact_types: ColumnTypes,
     /// See [`PublishedTable::scope`].
     pub scope: Arc<Scope>,
     /// Its shards, if Citus manages it.
@@ -63,17 +67,22 @@ impl PublishedRelation {
 }
 
 /// Returns the tables of a publication, sorted by name.
-pub async fn list(sql: &mut Sql, publication: &str) -> Result<Vec<PublishedRelation>, Failure> {
-    list_among(sql, publication, None).await
+pub async fn list(
+    sql: &mut Sql,
+    publication: &str,
+    rules: &TableRules,
+) -> Result<Vec<PublishedRelation>, Failure> {
+    list_among(sql, publication, rules, None).await
 }
 
 /// Like [`list`], but only for the tables with these OIDs. `None` selects all.
 pub(in crate::postgres) async fn list_among(
     sql: &Sql,
     publication: &str,
+    rules: &TableRules,
     oids: Option<&[u32]>,
 ) -> Result<Vec<PublishedRelation>, Failure> {
-    Ok(entries(sql, publication, oids).await?.into_iter().map(|(_, table)| table).collect())
+    Ok(entries(sql, publication, rules, oids).await?.into_iter().map(|(_, table)| table).collect())
 }
 
 /// Returns the published table that has this name on the replica.
@@ -98,7 +107,7 @@ pub async fn find(
         rules.name_of(row.get("nspname"), row.get("relname")).as_deref() == Some(name)
     });
     let oids: Vec<u32> = rows.iter().map(|row| row.get("oid")).collect();
-    Ok(list_among(sql, publication, Some(&oids)).await?.into_iter().next())
+    Ok(list_among(sql, publication, rules, Some(&oids)).await?.into_iter().next())
 }
 
 /// Like [`list_among`], but also returns each table's entry. With Citus, it returns the distributed
@@ -106,6 +115,7 @@ pub async fn find(
 pub(super) async fn entries(
     sql: &Sql,
     publication: &str,
+    rules: &TableRules,
     oids: Option<&[u32]>,
 ) -> Result<Vec<(Entry, PublishedRelation)>, Failure> {
     if oids.is_some_and(<[u32]>::is_empty) {
@@ -126,6 +136,14 @@ pub(super) async fn entries(
     };
     let mut entries: Vec<Entry> = rows.iter().map(parse).collect::<Result<_, _>>()?;
     entries.sort_by(|one, other| (&one.namespace, &one.name).cmp(&(&other.namespace, &other.name)));
+
+    // This follows the entries, so that it sees at least their columns.
+    if let Some(excluded) = &rules.excluded_columns {
+        excluded.refresh(sql).await?;
+    }
+    for entry in &mut entries {
+        entry.apply_rules(rules);
+    }
 
     let names = Names::load(sql, &entries).await?;
     let estimates: HashMap<u32, Option<u64>> =
@@ -179,25 +197,32 @@ pub fn retain_replicated(
     clash.map_or(Ok(()), Err)
 }
 
-/// Two tables that would have the same name on the replica.
+/// Why a table cannot have its name on the replica.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error(
-    "tables {first} and {second} would both be named {name}; correct `rename`, or exclude one of \
-     them"
-)]
-pub struct NameClash {
-    first: String,
-    second: String,
-    name: String,
+pub enum NameClash {
+    #[error(
+        "tables {first} and {second} would both be named {name}; correct `rename`, or exclude one \
+         of them"
+    )]
+    SameName { first: String, second: String, name: String },
+    #[error(transparent)]
+    Schema(NamingError),
 }
 
-/// Returns the error for two tables that would have the same name on the replica, if there are any.
+/// Returns the error for the first table that cannot have its name on the replica.
 pub(super) fn name_clash(tables: &[&PublishedRelation], rules: &TableRules) -> Option<NameClash> {
     let mut names: HashMap<String, &Relation> = HashMap::new();
     for PublishedRelation { relation, .. } in tables {
+        if let Err(error) = rules.check_name(&relation.namespace, &relation.name) {
+            return Some(NameClash::Schema(error));
+        }
         let Some(name) = rules.name_of(&relation.namespace, &relation.name) else { continue };
         if let Some(other) = names.insert(name.clone(), relation) {
-            return Some(NameClash { first: other.quoted(), second: relation.quoted(), name });
+            return Some(NameClash::SameName {
+                first: other.quoted(),
+                second: relation.quoted(),
+                name,
+            });
         }
     }
     None

@@ -12,8 +12,6 @@ use std::collections::HashMap;
 use tokio_postgres::types::Type;
 use untorn_api::direct_copy::{RawCopy, RawFormat, RawReader};
 use untorn_api::source::{Catalog, SourceError};
-use untorn_core::definition::column_types::ColumnTypes;
-use untorn_pg_client::column_types::read_column_types;
 use untorn_pg_client::{Failure, Sql};
 
 /// Types whose binary and text forms mean the same in every database and supported version.
@@ -83,12 +81,12 @@ pub(super) async fn sizes(
 }
 
 /// Chooses the format of a raw copy. It is binary only if all columns have portable types.
-fn format_of(table: &PublishedRelation, exact_types: ColumnTypes) -> RawFormat {
+fn format_of(table: &PublishedRelation) -> RawFormat {
     let portable = |id| PORTABLE_TYPES.into_iter().find(|known| known.oid() == id);
     let types: Vec<_> =
         table.relation.columns.iter().map(|column| portable(column.type_id)).collect();
     RawFormat {
-        exact_types,
+        exact_types: table.exact_types.clone(),
         is_binary: types.iter().all(Option::is_some),
         types: types
             .into_iter()
@@ -130,11 +128,7 @@ impl PostgresSnapshot {
             Ok(blocks) => blocks,
             Err(failure) => return Err(read_error(&self.exported.target, table, failure).await),
         };
-        let exact_types = match read_column_types(&sessions[0], &[table.relation.id]).await {
-            Ok(mut found) => found.remove(&table.relation.id).unwrap_or_default(),
-            Err(failure) => return Err(read_error(&self.exported.target, table, failure).await),
-        };
-        let format = format_of(table, exact_types);
+        let format = format_of(table);
 
         // There may be fewer sessions than requested.
         let count = sessions.len() as i64;

@@ -62,6 +62,8 @@ pub struct Relation {
     pub identity: ReplicaIdentity,
     /// See [`RowIdentity::unreadable`].
     pub unreadable: Option<Problem>,
+    /// See [`TableLayout::refusal`].
+    pub refusal: Option<Problem>,
     pub columns: Vec<RelationColumn>,
     /// Columns that the RELATION message does not have yet, because the stream is lagging.
     pub later_columns: Vec<RelationColumn>,
@@ -90,6 +92,7 @@ impl Relation {
             replident,
             identity: ReplicaIdentity::Key,
             unreadable: None,
+            refusal: None,
             columns,
             later_columns: Vec::new(),
             uncommitted_types: HashMap::new(),
@@ -366,6 +369,7 @@ impl Relation {
             schema,
             identity: self.identity,
             unreadable: self.unreadable,
+            refusal: self.refusal,
             versions_deletes: catalog.follows_schema(),
         })
     }

@@ -226,7 +226,7 @@ impl Keys {
 }
 
 /// Whether a `relreplident` makes the stream show the key. FULL and NOTHING do not.
-pub(super) fn sends_key(replident: u8) -> bool {
+pub fn sends_key(replident: u8) -> bool {
     matches!(replident, b'd' | b'i')
 }
 

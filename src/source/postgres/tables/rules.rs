@@ -1,7 +1,7 @@
 //! Which published tables are replicated, and under which names.
 //!
-//! `TableRules` holds one server's settings `include`, `exclude`, `rename` and `shared`. All
-//! patterns match the names at the source. Streams, copies and checks all ask
+//! `TableRules` holds one server's settings `include`, `exclude`, `rename`, `shared`, `schema` and
+//! `exclude_columns`. All patterns match the names at the source. Streams, copies and checks all ask
 //! `TableRules::name_of`, so that they agree.
 
 use super::type_parts::FIRST_USER_OID;
@@ -12,7 +12,9 @@ use std::sync::Arc;
 use untorn_api::source::{Catalog, SchemaChange, SourceError};
 use untorn_core::coordinator::CopiedRelation;
 use untorn_core::coordinator::{DropNote, RelationInfo, RewriteNote};
+use untorn_core::naming::{NamingError, SchemaMapping};
 use untorn_core::record::{Column, OpId, TableId, TableSchema, split_table_name, table_name};
+use untorn_pg_client::excluded_columns::ExcludedColumns;
 
 /// Why a text is not a [`Pattern`] or a [`Rename`]. Each message continues a sentence that names
 /// the text.
@@ -156,11 +158,15 @@ pub struct TableRules {
     /// Tables that several servers have, but that are replicated from only one. The flag is true if
     /// that is this server. The first match applies.
     pub shared: Vec<(Pattern, bool)>,
+    /// The replica's schemas for the tables that no `rename` rule matches, and for types.
+    pub schemas: SchemaMapping,
+    /// `None` if all columns are replicated.
+    pub excluded_columns: Option<ExcludedColumns>,
 }
 
 /// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's
 /// progress, and would be wrong on another replica.
-const INTERNAL_TABLES: [&str; 27] = [
+const INTERNAL_TABLES: [&str; 29] = [
     "progress",
     "layouts",
     "key_overlaps",
@@ -188,6 +194,8 @@ const INTERNAL_TABLES: [&str; 27] = [
     "acknowledged_gaps",
     "logins",
     "pause",
+    "source_schemas",
+    "excluded_columns",
 ];
 
 /// Whether a table exists only while pg_repack rebuilds another, whose OID is in its name.
@@ -200,25 +208,46 @@ impl TableRules {
     /// Returns a table's name on the replica as `schema.table`, or `None` if it is not replicated.
     #[must_use]
     pub fn name_of(&self, schema: &str, table: &str) -> Option<String> {
+        // A reading of the publication reports the error, and stops replication.
+        if !self.selects(schema, table) || self.schemas.check_length(schema).is_err() {
+            return None;
+        }
+        let renamed = self.rename.iter().find_map(|rename| rename.apply(schema, table));
+        let (schema, table) =
+            renamed.unwrap_or_else(|| (self.schemas.own_schema(schema), table.to_owned()));
+        Some(table_name(&schema, &table))
+    }
+
+    /// Checks that a table is either left out on purpose, or can have its name on the replica.
+    ///
+    /// # Errors
+    /// The name of its schema would be too long.
+    pub fn check_name(&self, schema: &str, table: &str) -> Result<(), NamingError> {
+        if self.selects(schema, table) { self.schemas.check_length(schema) } else { Ok(()) }
+    }
+
+    /// Gives a column the type that stores its values on the replica.
+    pub(super) fn translate_column(&self, column: &mut Column) {
+        if let Some(stored) = self.schemas.stored_type(&column.type_name) {
+            stored.clone_into(&mut column.type_name);
+        }
+    }
+
+    /// Whether the configuration asks for a table's rows from this server.
+    fn selects(&self, schema: &str, table: &str) -> bool {
         // These tables are never replicated, whatever the configuration says.
         let is_internal = INTERNAL_TABLES.contains(&table) || table.starts_with("missing_");
         if schema == "untorn" && is_internal || is_repack_table(schema, table) {
-            return None;
+            return false;
         }
 
         let matches_any =
             |patterns: &[Pattern]| patterns.iter().any(|pattern| pattern.matches(schema, table));
         if (!self.include.is_empty() && !matches_any(&self.include)) || matches_any(&self.exclude) {
-            return None;
+            return false;
         }
         let shared = self.shared.iter().find(|(pattern, _)| pattern.matches(schema, table));
-        if shared.is_some_and(|(_, is_own)| !is_own) {
-            return None;
-        }
-
-        let renamed = self.rename.iter().find_map(|rename| rename.apply(schema, table));
-        let (schema, table) = renamed.unwrap_or_else(|| (schema.to_owned(), table.to_owned()));
-        Some(table_name(&schema, &table))
+        shared.is_none_or(|(_, is_own)| *is_own)
     }
 
     /// Returns the rules that match none of these tables and are probably misspelled, each with its
@@ -255,6 +284,17 @@ impl TableRules {
 pub struct RenamingCatalog {
     pub catalog: Arc<dyn Catalog>,
     pub rules: Arc<TableRules>,
+}
+
+impl RenamingCatalog {
+    /// Returns a table's name and columns as the replica has them.
+    fn translate(&self, name: &str, mut columns: Vec<Column>) -> (String, Vec<Column>) {
+        let (schema, table) = split_table_name(name).unwrap_or_else(|| ("".into(), name));
+        for column in &mut columns {
+            self.rules.translate_column(column);
+        }
+        (self.rules.name_of(&schema, table).unwrap_or_else(|| name.to_owned()), columns)
+    }
 }
 
 #[async_trait]
@@ -306,9 +346,8 @@ impl Catalog for RenamingCatalog {
         columns: Vec<Column>,
         relation_info: Option<RelationInfo>,
     ) -> Result<TableSchema, SourceError> {
-        let (schema, table) = split_table_name(name).unwrap_or_else(|| ("".into(), name));
-        let renamed = self.rules.name_of(&schema, table);
-        self.catalog.table(renamed.as_deref().unwrap_or(name), columns, relation_info).await
+        let (name, columns) = self.translate(name, columns);
+        self.catalog.table(&name, columns, relation_info).await
     }
 
     async fn copied_table(
@@ -317,9 +356,8 @@ impl Catalog for RenamingCatalog {
         columns: Vec<Column>,
         copied: CopiedRelation,
     ) -> Result<TableSchema, SourceError> {
-        let (schema, table) = split_table_name(name).unwrap_or_else(|| ("".into(), name));
-        let renamed = self.rules.name_of(&schema, table);
-        self.catalog.copied_table(renamed.as_deref().unwrap_or(name), columns, copied).await
+        let (name, columns) = self.translate(name, columns);
+        self.catalog.copied_table(&name, columns, copied).await
     }
 
     async fn leave_out(
@@ -345,7 +383,7 @@ mod tests {
             include: patterns(include),
             exclude: patterns(exclude),
             rename,
-            shared: Vec::new(),
+            ..TableRules::default()
         }
     }
 
@@ -400,6 +438,20 @@ mod tests {
         assert_eq!(name("public", "kunden"), "public.kunden");
         let unused = rules.unused(&[("shop", "kunden")]);
         assert_eq!(unused, [("rename", "t_*.x -> t.x_a".into())]);
+    }
+
+    #[test]
+    fn patterns_match_the_sources_names_whatever_the_replicas_are() {
+        let schemas = SchemaMapping { base: Some("shop".into()), ..SchemaMapping::default() };
+        let rules = TableRules { schemas, ..rules(&[], &["public.secret", "x*y.*"], &[]) };
+        assert_eq!(rules.name_of("public", "a").as_deref(), Some("shop.a"));
+        assert_eq!(rules.name_of("my.audit", "a").as_deref(), Some("\"shop_my.audit\".a"));
+        assert_eq!(rules.name_of("public", "secret"), None);
+
+        let long = "x".repeat(60);
+        assert_eq!(rules.name_of(&long, "a"), None);
+        assert!(rules.check_name(&long, "a").is_err());
+        assert!(rules.check_name(&format!("{long}y"), "a").is_ok());
     }
 
     #[test]

@@ -64,7 +64,7 @@ impl PostgresSnapshot {
             // Without a savepoint to roll back to, the transaction would keep its locks on the catalog
             // for as long as the copies take.
             let savepoint = exporter.shared_text("SAVEPOINT described");
-            let listed = published::list_among(&exporter, publication, oids);
+            let listed = published::list_among(&exporter, publication, &rules, oids);
             let (_, mut published) = try_join(savepoint, listed).await.map_err(to_error)?;
             published::retain_replicated(&mut published, &rules)
                 .map_err(|clash| fatal(&label, clash.to_string()))?;

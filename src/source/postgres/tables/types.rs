@@ -12,7 +12,9 @@ use super::type_parts::{FIRST_USER_OID, Names};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use untorn_core::coordinator::{ScopeFields, Shape, TextForms};
-use untorn_pg_client::literal;
+use untorn_core::naming::SchemaMapping;
+use untorn_core::naming::lexer::{paths, tokenize};
+use untorn_pg_client::{literal, quote};
 
 /// The part of a table's `Entry` that describes these types.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -53,6 +55,39 @@ impl Types {
 
     pub fn may_postdate_rows(&self) -> bool {
         self.may_postdate_rows.0
+    }
+
+    /// Gives the types in a piece of the source's SQL their names on the replica.
+    pub fn translate_sql(&self, sql: &str, schemas: &SchemaMapping) -> String {
+        let tokens = tokenize(sql);
+        let mut pieces = Vec::from_iter(tokens.iter().map(|token| token.text.to_owned()));
+        for path in paths(&tokens) {
+            let replacement = match &path.names[..] {
+                [built_in] => schemas.stored_type(built_in).map(str::to_owned),
+                [schema, name] => {
+                    let is_named = |found: &&Type| {
+                        unquoted(&found.namespace) == *schema && unquoted(&found.name) == *name
+                    };
+                    self.all.values().find(is_named).map(|found| found.replica_schema(schemas))
+                }
+                _ => None,
+            };
+            if let Some(replacement) = replacement {
+                pieces[path.start] = replacement;
+            }
+        }
+        pieces.concat()
+    }
+
+    /// Gives these types their names on the replica.
+    pub fn translate(&mut self, schemas: &SchemaMapping) {
+        let at_source = self.clone();
+        for (_, found) in self.all.range_mut(FIRST_USER_OID..) {
+            found.namespace = found.replica_schema(schemas);
+            if let Some(definition) = &mut found.definition {
+                *definition = at_source.translate_sql(definition, schemas);
+            }
+        }
     }
 
     /// Returns what the text of their values depends on.
@@ -123,7 +158,22 @@ impl Types {
     }
 }
 
+/// Reverses `quote_ident`.
+fn unquoted(name: &str) -> String {
+    tokenize(name).first().and_then(|token| token.name()).unwrap_or_default().into_owned()
+}
+
 impl Type {
+    /// Returns the type's schema on the replica, as SQL.
+    fn replica_schema(&self, schemas: &SchemaMapping) -> String {
+        let at_source = unquoted(&self.namespace);
+        let schema = match self.extension {
+            Some(_) => schemas.extension_schema(&at_source).to_owned(),
+            None => schemas.own_schema(&at_source),
+        };
+        if schema == at_source { self.namespace.clone() } else { quote(&schema) }
+    }
+
     /// Returns the SQL that creates this type alone. With `may_exist`, an existing type is no
     /// error.
     fn create_sql(&self, may_exist: bool) -> Option<String> {

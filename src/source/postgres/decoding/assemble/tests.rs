@@ -44,6 +44,7 @@ fn layout(table: u32, version: u32) -> Arc<TableLayout> {
         schema,
         identity: ReplicaIdentity::Key,
         unreadable: None,
+        refusal: None,
         versions_deletes: false,
     })
 }
