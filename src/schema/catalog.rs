@@ -5,6 +5,8 @@
 //! share the units that have not changed, so comparing them reads no definition.
 
 use crate::object::{Id, Kind, Object, Schema};
+use crate::tokens::unquote;
+use crate::translation::Origin;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +27,7 @@ pub(crate) struct Unit {
 }
 
 impl Unit {
-    fn new(objects: Schema) -> Self {
+    pub(crate) fn new(objects: Schema) -> Self {
         let top_level: Vec<_> =
             objects.children("").filter(|(id, _)| id.kind != Kind::Other).collect();
         let name = match top_level[..] {
@@ -55,9 +57,34 @@ pub struct StoredUnit(Vec<(Id, Object)>);
 pub struct Catalog {
     /// By OID.
     units: BTreeMap<u32, Arc<Unit>>,
+    /// `None` unless this is the translation of a source's catalog.
+    origin: Option<Arc<Origin>>,
 }
 
 impl Catalog {
+    pub(crate) fn translated(units: BTreeMap<u32, Arc<Unit>>, origin: Origin) -> Self {
+        Self { units, origin: Some(Arc::new(origin)) }
+    }
+
+    pub(crate) fn origin(&self) -> Option<&Origin> {
+        self.origin.as_deref()
+    }
+
+    /// Returns the catalog as its server has described it.
+    pub(crate) fn original(&self) -> &Self {
+        self.origin().map_or(self, |origin| &origin.original)
+    }
+
+    /// Returns the catalog after a change of its original.
+    pub(crate) fn changed(&self, change: impl FnOnce(&mut Self)) -> Arc<Self> {
+        let mut original = self.original().clone();
+        change(&mut original);
+        match self.origin() {
+            Some(origin) => origin.translate(self, Arc::new(original)),
+            None => Arc::new(original),
+        }
+    }
+
     /// Replaces the units in `oids`, or all units if it is `None`. Each object comes with the OID
     /// of its unit. A replaced unit that gets no objects is removed, because it has been dropped.
     pub(crate) fn update(
@@ -87,12 +114,15 @@ impl Catalog {
         }
     }
 
-    /// Returns the units that lead from `old` to this catalog. `None` stands for a dropped one.
+    /// Returns the units that lead from the original of `old` to this catalog's. `None` stands for
+    /// a dropped one.
     #[must_use]
     pub fn changes_since(&self, old: &Self) -> Vec<(u32, Option<StoredUnit>)> {
+        let new = self.original();
+        let old = old.original();
         let stored = |unit: &Unit| StoredUnit(unit.objects.0.clone().into_iter().collect());
-        let changed = self.differing_from(old).map(|(oid, unit)| (oid, Some(stored(unit))));
-        let dropped = old.differing_from(self).filter(|(oid, _)| self.unit(*oid).is_none());
+        let changed = new.differing_from(old).map(|(oid, unit)| (oid, Some(stored(unit))));
+        let dropped = old.differing_from(new).filter(|(oid, _)| new.unit(*oid).is_none());
         changed.chain(dropped.map(|(oid, _)| (oid, None))).collect()
     }
 
@@ -112,6 +142,14 @@ impl Catalog {
 
     pub(crate) fn units(&self) -> impl Iterator<Item = (u32, &Unit)> {
         self.units.iter().map(|(oid, unit)| (*oid, &**unit))
+    }
+
+    pub(crate) fn shared_units(&self) -> impl Iterator<Item = (u32, &Arc<Unit>)> {
+        self.units.iter().map(|(oid, unit)| (*oid, unit))
+    }
+
+    pub(crate) fn shared_unit(&self, oid: u32) -> Option<&Arc<Unit>> {
+        self.units.get(&oid)
     }
 
     pub(crate) fn unit(&self, oid: u32) -> Option<&Unit> {
@@ -189,6 +227,28 @@ impl Catalog {
     pub fn has_extension(&self, name: &str) -> bool {
         let id = Id::new("", Kind::Extension, name);
         self.units.values().any(|unit| unit.name.is_none() && unit.objects.has(&id))
+    }
+
+    /// Returns the unquoted name of each extension with that of its schema.
+    pub fn extensions(&self) -> impl Iterator<Item = (String, String)> {
+        let found = self.units().flat_map(|(_, unit)| unit.objects.of_kind("", Kind::Extension));
+        found.map(|(id, extension)| (unquote(&id.name), unquote(extension.namespace())))
+    }
+
+    /// Returns the unquoted names of its schemas.
+    pub fn schemas(&self) -> impl Iterator<Item = String> {
+        let found = self.units().flat_map(|(_, unit)| unit.objects.of_kind("", Kind::Schema));
+        found.map(|(id, _)| unquote(&id.name))
+    }
+
+    /// Returns the quoted names of the tables that have no parent, each with whether it is
+    /// partitioned.
+    pub fn root_tables(&self) -> impl Iterator<Item = (&str, bool)> {
+        self.units().filter_map(|(_, Unit { objects, .. })| {
+            let (id, _) = objects.of_kind("", Kind::Table).next()?;
+            let is_root = objects.of_kind(&id.name, Kind::Parent).next().is_none();
+            is_root.then(|| (&*id.name, objects.is_partitioned(&id.name)))
+        })
     }
 
     /// Whether it has a table, view, sequence, type or function of this quoted name.

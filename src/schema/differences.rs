@@ -9,7 +9,7 @@ use crate::ddl::{create_sql, text_search_change};
 use crate::describe::Describer;
 use crate::distribution::omissions;
 use crate::extensions::Change;
-use crate::goal::Stage;
+use crate::goal::{Stage, UnpublishedColumns};
 use crate::ledger::Ledger;
 use crate::merge::{Merged, SourceSchemas, Variants, merge, variants};
 use crate::names::Bound;
@@ -18,6 +18,7 @@ use crate::roles::{self, Roles};
 use crate::scope::{Baseline, Extent, Scope, Sources};
 use crate::selection::Selection;
 use crate::tokens::{pieces, tokens};
+use crate::translation;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -67,6 +68,7 @@ pub async fn differences(
     replica: &Target,
     (catalogs, selection): (SourceCatalogs, Arc<Selection>),
     roles: &[Arc<Roles>],
+    unpublished: Arc<UnpublishedColumns>,
     follows: bool,
 ) -> Result<Vec<Difference>, Failure> {
     let mut sql = replica.sql_with(&[("lock_timeout", "5s")]).await?;
@@ -76,11 +78,13 @@ pub async fn differences(
     } else {
         Arc::default()
     };
-    let sources = Sources { catalogs, selection, roles, ..Sources::default() };
+    let sources = Sources { catalogs, selection, unpublished, roles, ..Sources::default() };
     let follower = follows.then(|| replica.user());
     let mut describer = Describer::of_replica();
     let comparison = compare_changed(&mut sql, &mut describer, (&sources, None), follower).await?;
-    Ok([comparison.differences, omissions(&sources.catalogs, &sources.selection)].concat())
+    let not_distributable = omissions(&sources.catalogs, &sources.selection);
+    let not_translatable = translation::omissions(&sources.catalogs, &sources.selection);
+    Ok([comparison.differences, not_distributable, not_translatable].concat())
 }
 
 /// Compares what may have changed since a baseline. The session must be in no transaction.
@@ -374,6 +378,12 @@ impl<'a> Comparer<'a> {
             return false;
         }
         if matches!(id.kind, Kind::Role | Kind::Owner) && !self.ledger.has(id) {
+            return false;
+        }
+
+        // A source's copy of an extension's table has only the definition that its stream gives.
+        let mut origins = self.catalogs.values().filter_map(|catalog| catalog.origin());
+        if origins.any(|origin| origin.extension_tables.contains(&id.name)) {
             return false;
         }
 

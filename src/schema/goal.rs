@@ -40,7 +40,13 @@ pub struct PublishedTable {
     pub columns: BTreeSet<String>,
     /// The columns of the key, at each source.
     pub keys: BTreeSet<BTreeSet<String>>,
+    /// The columns that a source's publication leaves out.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unpublished: BTreeSet<String>,
 }
+
+/// The columns that the publications leave out, by table.
+pub type UnpublishedColumns = BTreeMap<String, BTreeSet<String>>;
 
 /// A table whose copy the same transaction will write.
 pub struct CopiedTable {

@@ -8,8 +8,10 @@
 //!
 //! 1. `describe` keeps a [`Catalog`] of each server, and reads only the objects that have changed.
 //!    A [`SourceSchema`] adds the notes, and so has the catalog at the stream's position.
+//!    A [`translation`] moves it to schemas of its own, and removes its excluded columns.
 //! 2. `scope` selects the objects that may differ at the replica. The other steps see only those.
-//! 3. `names` gives the sources' objects the replica's names, and `merge` combines them.
+//! 3. `names` gives the sources' objects the replica's names, `union` adds the views over all
+//!    tenants, and `merge` combines them.
 //! 4. `goal` chooses how much of that the replica may have now. A catalog is read later than the
 //!    rows that are being applied, so this is everything only once the replica has caught up.
 //! 5. `steps` chooses the statements (`ddl`) that lead to the goal, and `migrate` runs them.
@@ -60,6 +62,8 @@ mod source_schema;
 mod steps;
 mod swap;
 mod tokens;
+pub mod translation;
+mod union;
 mod watch;
 
 pub use access::{Access, Exposure};
@@ -68,7 +72,7 @@ pub use catalog::{Catalog, SourceCatalogs, StoredUnit};
 pub use describe::{Describer, trigger_queries};
 pub use differences::{Comparison, Difference, compare_changed, differences};
 pub use first_build::{Blueprint, Preview, SourceDescriptions};
-pub use goal::{CopiedTable, Published, PublishedTable, Stage};
+pub use goal::{CopiedTable, Published, PublishedTable, Stage, UnpublishedColumns};
 pub use ledger::{
     History, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, adopt, never_arrived, vanished_tables,
 };

@@ -2,6 +2,7 @@
 //! the same on every server (rule "one placement").
 
 use serde::Deserialize;
+use untorn_core::naming::matches_name;
 use untorn_core::record::{TableSchema, split_table_name};
 
 /// An entry of `[[replica.placement]]`.
@@ -20,16 +21,6 @@ pub struct DistributionColumns {
     pub default: String,
     /// The first matching declaration applies.
     pub declared: Vec<Declaration>,
-}
-
-/// Whether a name matches a pattern that may have one `*`.
-pub(crate) fn matches_name(pattern: &str, name: &str) -> bool {
-    match pattern.split_once('*') {
-        Some((before, after)) => {
-            name.strip_prefix(before).is_some_and(|rest| rest.ends_with(after))
-        }
-        None => pattern == name,
-    }
 }
 
 /// Whether a table's name matches a pattern, in which the schema and the table may each have a `*`.

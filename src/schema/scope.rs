@@ -9,14 +9,15 @@
 use crate::catalog::{Catalog, SourceCatalogs, Unit};
 use crate::citus_nodes::follow_coordinators;
 use crate::distribution;
-use crate::goal::{Published, Stage};
+use crate::goal::{Published, Stage, UnpublishedColumns};
 use crate::merge::SourceSchemas;
 use crate::names::{Bound, OtherNames, bind};
-use crate::object::Kind;
+use crate::object::{Id, Kind, Schema};
 use crate::roles::RoleState;
 use crate::selection::Selection;
 use crate::steps::Build;
 use crate::tokens::tokens;
+use crate::union::Union;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -26,6 +27,8 @@ pub struct Sources {
     pub catalogs: SourceCatalogs,
     pub selection: Arc<Selection>,
     pub published: Arc<Published>,
+    /// What the publications leave out, for a caller that has no `published`.
+    pub unpublished: Arc<UnpublishedColumns>,
     /// The names that some sources still use for renamed tables and columns.
     pub other_names: Arc<[OtherNames]>,
     /// The builds that are under way.
@@ -38,6 +41,28 @@ pub struct Sources {
 }
 
 impl Sources {
+    /// Removes NOT NULL from the columns that get no values, because a publication leaves them out.
+    fn allow_unpublished_nulls(&self, schema: &mut Schema) {
+        let mut unfilled = Vec::new();
+        for (id, _) in schema.of_kind("", Kind::Table) {
+            let table = &id.name;
+            let published = self.published.get(table).map(|table| &table.unpublished);
+            for column in published.into_iter().chain(self.unpublished.get(table)).flatten() {
+                let is_filled = schema.has(&Id::new(table, Kind::Generated, column))
+                    || ["DEFAULT", "IDENTITY"].iter().any(|clause| {
+                        schema.has(&Id::new(table, Kind::Default, &format!("{clause} of {column}")))
+                    });
+                if !is_filled {
+                    unfilled.push(Id::not_null(table, column));
+                }
+            }
+        }
+        for id in unfilled {
+            schema.0.remove(&id.naming());
+            schema.0.remove(&id);
+        }
+    }
+
     /// Returns the sources' catalogs, followed by the replica's.
     pub(crate) fn catalogs_with<'a>(
         &'a self,
@@ -161,8 +186,10 @@ impl Scope {
         names.extend(more);
         names.extend(users_of_types(replica, &names));
         // A table brings its other names and its parents, which may in turn have more of both.
+        let union = Union::of(&sources.selection);
         loop {
-            let mut related = BTreeSet::new();
+            let tenants = union.as_ref().map(|union| union.relatives(&names)).unwrap_or_default();
+            let mut related = BTreeSet::from_iter(&tenants);
             for table in sources.other_names.iter() {
                 if table.tables().any(|name| names.contains(name)) {
                     related.extend(table.tables());
@@ -200,9 +227,14 @@ impl Scope {
         for ((server, catalog), in_scope) in sources.catalogs.iter().zip(in_scope.into_values()) {
             let mut schema = sources.selection.apply(in_scope);
             distribution::omit_impossible(&mut schema, catalog, &sources.selection);
+            sources.allow_unpublished_nulls(&mut schema);
             schemas.insert(server.clone(), Arc::new(sources.roles.translate(schema)));
         }
-        bind(&schemas, &sources.other_names)
+        let mut bound = bind(&schemas, &sources.other_names);
+        if let Some(union) = Union::of(&sources.selection) {
+            union.add_to(&mut bound.sources, &sources.catalogs, &sources.roles.writer);
+        }
+        bound
     }
 
     /// Returns the names whose entries in the ledger are needed, or `None` for all.

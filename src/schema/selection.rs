@@ -2,9 +2,12 @@
 //! Objects in other schemas are removed from the sources' descriptions before these are merged.
 
 use crate::object::{Id, Kind, Schema};
-use crate::placement::{DistributionColumns, matches_name};
+use crate::placement::DistributionColumns;
 use crate::tokens::{pieces, unquote};
-use std::collections::BTreeSet;
+use crate::translation::Translation;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use untorn_core::naming::{matches_name, schema_at_source};
 
 /// The configured choice of schemas, and how the replica distributes their tables. `include` and
 /// `exclude` have unquoted names, in which one `*` matches any text.
@@ -18,6 +21,10 @@ pub struct Selection {
     pub distribution: Option<DistributionColumns>,
     /// Whether Citus spreads the rows, instead of untorn.
     pub is_for_citus: bool,
+    /// The translations that change anything, by the names of their source servers.
+    pub translations: BTreeMap<String, Arc<Translation>>,
+    /// The base of the schemas with the views over all tenants.
+    pub union: Option<String>,
 }
 
 fn matches_any(patterns: &[String], name: &str) -> bool {
@@ -49,7 +56,25 @@ fn namespace(id: &Id) -> Option<&str> {
 }
 
 impl Selection {
-    /// Whether the schema of this unquoted name is followed.
+    /// Returns each source server that has schemas of its own at the replica, with their base.
+    pub fn schemas_by_server(&self) -> impl Iterator<Item = (&str, &str)> {
+        let all = self.translations.iter();
+        all.filter_map(|(server, it)| Some((server.as_str(), it.mapping.base.as_deref()?)))
+    }
+
+    /// Whether the sources have schemas of their own, so that no application could use the replica.
+    #[must_use]
+    pub fn is_for_reading(&self) -> bool {
+        self.schemas_by_server().next().is_some()
+    }
+
+    /// Returns the sources' name for one of the replica's schemas.
+    fn at_source<'a>(&self, schema: &'a str) -> &'a str {
+        let mut bases = self.schemas_by_server().map(|(_, base)| base).chain(self.union.as_deref());
+        bases.find_map(|base| schema_at_source(base, schema)).unwrap_or(schema)
+    }
+
+    /// Whether a source's schema of this unquoted name is followed.
     #[must_use]
     pub fn has(&self, schema: &str) -> bool {
         (self.include.is_empty() || matches_any(&self.include, schema))
@@ -63,7 +88,8 @@ impl Selection {
 
     /// Whether an object is followed. An object outside any schema always is.
     pub(crate) fn covers(&self, id: &Id) -> bool {
-        namespace(id).is_none_or(|schema| self.has(&unquote(schema)))
+        namespace(id)
+            .is_none_or(|schema| self.is_complete() || self.has(self.at_source(&unquote(schema))))
     }
 
     /// Removes the objects that are not followed. Any table may need an extension, so extensions

@@ -7,14 +7,17 @@
 
 use crate::catalog::Catalog;
 use crate::describe::Describer;
+use crate::goal::UnpublishedColumns;
 use crate::object::Kind;
 use crate::roles::{PolledRoles, Roles};
+use crate::translation::Translation;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use untorn_core::timeline;
 use untorn_pg_client::catalog_changes::{Observation, WAL};
-use untorn_pg_client::{Failure, Sql, Target};
+use untorn_pg_client::excluded_columns::Known;
+use untorn_pg_client::{Failure, Sql, Target, quote};
 
 /// A source's objects as of one snapshot. The server prints names and definitions from its newest
 /// catalog, so they may include a commit that the snapshot does not see.
@@ -41,6 +44,21 @@ async fn view_versions(sql: &Sql, catalog: &Catalog) -> Result<ViewVersions, Fai
     Ok(versions)
 }
 
+/// The tables and columns that the column lists of the publication `$1` leave out.
+const UNPUBLISHED: &str = "
+    SELECT prrelid, attname::text
+    FROM pg_catalog.pg_publication p JOIN pg_catalog.pg_publication_rel ON prpubid = p.oid
+    JOIN pg_catalog.pg_attribute ON attrelid = prrelid AND attnum > 0 AND NOT attisdropped
+    WHERE pubname = $1 AND prattrs IS NOT NULL AND attnum <> ALL (prattrs::int2[])";
+
+/// A translation with its last result.
+struct Translated {
+    translation: Arc<Translation>,
+    catalog: Arc<Catalog>,
+    /// The excluded columns that `catalog` lacks.
+    excluded: Option<Known>,
+}
+
 /// A server's schema, with the session that describes it. Describing may wait for a lock, so the
 /// session is not shared with a stream.
 pub struct Watch {
@@ -48,6 +66,8 @@ pub struct Watch {
     /// `None` before the first read, and after a failed one.
     sql: Option<Sql>,
     describer: Describer,
+    /// `None` if the replica has the server's objects as they are.
+    translated: Option<Translated>,
     /// The newest observation for which the description is valid, and a time after its snapshot was
     /// taken.
     observed: Option<(Arc<Observation>, Instant)>,
@@ -64,6 +84,7 @@ impl Watch {
             target,
             sql: None,
             describer: Describer::default(),
+            translated: None,
             observed: None,
             roles: PolledRoles::default(),
             views: None,
@@ -82,10 +103,74 @@ impl Watch {
         Self { describer: Describer::for_reader(reader), ..Self::new(target) }
     }
 
+    /// Makes the readings show the objects as the replica is to have them.
+    pub fn translate(&mut self, translation: Option<&Arc<Translation>>) {
+        let Some(translation) = translation.cloned() else { return };
+        self.roles.are_unrelated = translation.mapping.base.is_some();
+        self.roles.forget();
+        self.observed = None;
+        self.translated = Some(Translated { translation, catalog: Arc::default(), excluded: None });
+    }
+
+    /// Returns the last description, as the replica is to have it.
+    fn catalog(&self) -> &Arc<Catalog> {
+        self.translated.as_ref().map_or(self.describer.catalog(), |translated| &translated.catalog)
+    }
+
+    /// Whether the last description has yet to be translated.
+    fn is_untranslated(&self) -> bool {
+        self.translated.as_ref().is_some_and(|translated| {
+            !std::ptr::eq(translated.catalog.original(), &**self.describer.catalog())
+        })
+    }
+
+    /// Translates the last description, unless neither it nor the excluded columns have changed.
+    fn update_translation(&mut self) {
+        let is_untranslated = self.is_untranslated();
+        let Some(Translated { translation, catalog, excluded }) = &mut self.translated else {
+            return;
+        };
+        let known = translation.excluded.as_ref().map(|excluded| excluded.known());
+        let has_news = known.as_ref().zip(excluded.as_ref()).is_some_and(|(a, b)| !a.is_same(b));
+        if is_untranslated || has_news {
+            let translated = translation.apply(Arc::clone(self.describer.catalog()), catalog);
+            if is_untranslated || translated != *catalog {
+                *catalog = translated;
+            }
+            *excluded = known;
+        }
+    }
+
+    /// Adds the columns that a publication leaves out of the tables of the last reading.
+    pub async fn read_unpublished(
+        &mut self,
+        publication: &str,
+        unpublished: &mut UnpublishedColumns,
+    ) -> Result<(), Failure> {
+        let sql = self.session().await?;
+        for row in sql.query_cached(UNPUBLISHED, &[&publication]).await? {
+            let unit = self.catalog().unit(row.try_get("prrelid")?);
+            if let Some(table) = unit.and_then(|unit| unit.name.clone()) {
+                unpublished.entry(table).or_default().insert(quote(row.try_get("attname")?));
+            }
+        }
+        self.sql = Some(sql);
+        Ok(())
+    }
+
+    /// Takes the session, which the caller puts back unless it has failed.
+    async fn session(&mut self) -> Result<Sql, Failure> {
+        match self.sql.take().and_then(Sql::if_alive) {
+            Some(sql) => Ok(sql),
+            None => self.target.sql_with(&[("search_path", ""), ("lock_timeout", "300ms")]).await,
+        }
+    }
+
     /// Supplies an earlier process's description, which is used if the catalog has not changed
     /// since.
     pub fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {
-        self.describer.offer(catalog, total);
+        let original = catalog.origin().map_or(catalog, |origin| &origin.original);
+        self.describer.offer(original, total);
     }
 
     /// Returns the last result of [`Self::read`] with its place in the WAL.
@@ -93,7 +178,7 @@ impl Watch {
     pub fn reading(&self) -> Option<Reading> {
         let (observation, _) = self.observed.as_ref()?;
         Some(Arc::new(timeline::Reading {
-            definitions: Arc::clone(self.describer.catalog()),
+            definitions: Arc::clone(self.catalog()),
             snapshot: observation.snapshot.clone(),
             position: observation.wal_end,
             wal_end: observation.wal_end,
@@ -128,7 +213,8 @@ impl Watch {
             if recent.began_at >= read_at {
                 self.observed = Some((recent, Instant::now()));
             }
-            return Ok(Arc::clone(self.describer.catalog()));
+            self.update_translation();
+            return Ok(Arc::clone(self.catalog()));
         }
         self.read().await
     }
@@ -139,10 +225,7 @@ impl Watch {
         // The observation and the session are put back only on success. A failed or canceled call
         // may leave a newer description, or an open transaction.
         let observed = self.observed.take();
-        let mut sql = match self.sql.take().and_then(Sql::if_alive) {
-            Some(sql) => sql,
-            None => self.target.sql_with(&[("search_path", ""), ("lock_timeout", "300ms")]).await?,
-        };
+        let mut sql = self.session().await?;
 
         // If the server has written nothing, its catalog cannot have changed.
         let observation = match observed {
@@ -153,7 +236,8 @@ impl Watch {
         self.target.watcher().confirm(&observation.activity);
         self.observed = Some((observation, Instant::now()));
         self.sql = Some(sql);
-        Ok(Arc::clone(self.describer.catalog()))
+        self.update_translation();
+        Ok(Arc::clone(self.catalog()))
     }
 
     /// Updates the roles, the schema and the views' versions in one snapshot.
@@ -165,8 +249,15 @@ impl Watch {
             self.views = None;
             self.describer.catch_up(sql, &self.target, &observation).await?;
         }
+        if self.is_untranslated()
+            && let Some(translated) = &self.translated
+            && let Some(excluded) = &translated.translation.excluded
+        {
+            excluded.refresh(sql).await?;
+        }
+        self.update_translation();
         if self.views.is_none() {
-            self.views = Some(Arc::new(view_versions(sql, self.describer.catalog()).await?));
+            self.views = Some(Arc::new(view_versions(sql, self.catalog()).await?));
         }
         sql.text("COMMIT").await?;
         Ok(observation)

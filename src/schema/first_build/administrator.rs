@@ -4,6 +4,7 @@
 //! This module only plans the tasks. `Blueprint::build` runs them between its migrations.
 
 use super::Blueprint;
+use crate::catalog::Catalog;
 use crate::ddl::create_sql;
 use crate::ledger::Ledger;
 use crate::merge::variants;
@@ -31,12 +32,16 @@ impl Task {
 pub struct OtherDefinitions(BTreeMap<String, String>);
 
 impl OtherDefinitions {
-    /// Adds one source's definitions, and keeps those already read. The session must not be in a
-    /// transaction.
-    pub async fn read(&mut self, sql: &mut Sql) -> Result<(), Failure> {
+    /// Adds the definitions of the source with this catalog, and keeps those already read. The
+    /// session must not be in a transaction.
+    pub async fn read(&mut self, sql: &mut Sql, catalog: &Catalog) -> Result<(), Failure> {
         sql.text("BEGIN; SET LOCAL search_path = ''; SET LOCAL quote_all_identifiers = on").await?;
         for row in sql.query(include_str!("others.sql"), &[]).await? {
-            self.0.entry(row.try_get("name")?).or_insert(row.try_get("definition")?);
+            let translate = |sql: &str| {
+                catalog.origin().map_or_else(|| sql.to_owned(), |it| it.translate_sql(sql))
+            };
+            let name = translate(row.try_get("name")?);
+            self.0.entry(name).or_insert(translate(row.try_get("definition")?));
         }
         sql.text("COMMIT").await?;
         Ok(())

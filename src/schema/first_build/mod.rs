@@ -16,7 +16,7 @@ use crate::ddl::create_sql;
 use crate::describe::Describer;
 use crate::differences::{Difference, compare_changed};
 use crate::extensions::create_as_owner_sql;
-use crate::goal::Stage;
+use crate::goal::{Stage, UnpublishedColumns};
 use crate::ledger::Ledger;
 use crate::merge::{SourceSchemas, merge, variants};
 use crate::migrate::{is_transient, migrate};
@@ -55,6 +55,7 @@ pub struct SourceDescriptions {
     pub catalogs: SourceCatalogs,
     pub roles: Vec<Arc<Roles>>,
     pub others: OtherDefinitions,
+    pub unpublished: Arc<UnpublishedColumns>,
 }
 
 /// The schema that a replica is to get.
@@ -99,6 +100,7 @@ impl<'a> Blueprint<'a> {
         let sources = Sources {
             catalogs: described.catalogs.clone(),
             selection: Arc::clone(selection),
+            unpublished: Arc::clone(&described.unpublished),
             roles: Arc::new(roles::compare(sql, &described.roles, role).await?),
             is_first_build: true,
             ..Sources::default()

@@ -145,6 +145,9 @@ pub struct Roles {
     #[serde(default)]
     unreplicated: BTreeSet<(String, String)>,
     facts: BTreeSet<Fact>,
+    /// Whether the server is one of several applications', whose roles need not agree.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_unrelated: bool,
 }
 
 impl Roles {
@@ -252,9 +255,17 @@ pub struct PolledRoles {
     fingerprint: Option<String>,
     /// `None` before the first update.
     pub roles: Option<Arc<Roles>>,
+    /// Whether the server has schemas of its own at the replica. Its database's settings and owner
+    /// would then apply to other applications' tables too, so they are left out.
+    pub(crate) are_unrelated: bool,
 }
 
 impl PolledRoles {
+    /// Makes the next update read the roles.
+    pub(crate) fn forget(&mut self) {
+        self.fingerprint = None;
+    }
+
     #[must_use]
     pub fn are_current(&self, observation: &Observation) -> bool {
         self.fingerprint.is_some() && self.fingerprint == observation.roles
@@ -267,7 +278,12 @@ impl PolledRoles {
         observation: &Observation,
     ) -> Result<(), Failure> {
         if !self.are_current(observation) {
-            self.roles = Some(Arc::new(Roles::read(sql).await?));
+            let mut roles = Roles::read(sql).await?;
+            if self.are_unrelated {
+                roles.is_unrelated = true;
+                roles.facts.retain(|fact| !fact.is_left_to_init());
+            }
+            self.roles = Some(Arc::new(roles));
             self.fingerprint.clone_from(&observation.roles);
         }
         Ok(())

@@ -253,7 +253,10 @@ impl Planner {
                 _ => continue,
             };
             let found = difference(&Change::Grant(fact.clone()), cause.to_owned(), None);
-            state.differences.push(Difference { harmless: fact.is_left_to_init(), ..found });
+            let is_expected =
+                !self.is_wanted(fact) && self.sources.iter().any(|it| it.is_unrelated);
+            let harmless = fact.is_left_to_init() || is_expected;
+            state.differences.push(Difference { harmless, ..found });
         }
 
         for source in &self.sources {

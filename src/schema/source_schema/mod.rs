@@ -172,7 +172,7 @@ impl SourceSchema {
         }
         Effect::Known {
             names: Some(before.changed_names(after)),
-            affects_rows: affects_rows(&before, after),
+            affects_rows: affects_rows(before.original(), after.original()),
         }
     }
 

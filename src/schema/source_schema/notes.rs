@@ -36,11 +36,11 @@ impl Definitions for Catalog {
     const NOTED_MAX: usize = 100_000;
 
     fn after(self: &Arc<Self>, notes: &[Note<NotedObjects>]) -> Option<Arc<Self>> {
-        let mut catalog = Self::clone(self);
-        for Note { units, contents, .. } in notes {
-            catalog.update(Some(units), contents.0.iter().cloned());
-        }
-        Some(Arc::new(catalog))
+        Some(self.changed(|original| {
+            for Note { units, contents, .. } in notes {
+                original.update(Some(units), contents.0.iter().cloned());
+            }
+        }))
     }
 
     /// A unit mentions others only by their names.
@@ -49,19 +49,19 @@ impl Definitions for Catalog {
     }
 
     fn affects_all_units(&self, noted: &NotedObjects) -> bool {
-        noted.0.iter().any(|object| is_renamed(self, object))
+        noted.0.iter().any(|object| is_renamed(self.original(), object))
     }
 
     fn with_units_of(self: &Arc<Self>, other: &Self, units: &BTreeSet<u32>) -> Arc<Self> {
-        let mut catalog = Self::clone(self);
-        for &oid in units {
-            catalog.take_unit_of(other, oid);
-        }
-        Arc::new(catalog)
+        self.changed(|original| {
+            for &oid in units {
+                original.take_unit_of(other.original(), oid);
+            }
+        })
     }
 
     fn is_same(&self, other: &Self) -> bool {
-        self == other
+        self.original() == other.original()
     }
 }
 

@@ -34,3 +34,7 @@ UNION ALL SELECT 'operator', '', name,
         CASE WHEN oprcanhash THEN 'HASHES' END, CASE WHEN oprcanmerge THEN 'MERGES' END)),
     format('DROP %s CASCADE', name), NULL, owner, o.oid::text, o.oid::int8, o.oid
 FROM auxiliaries a JOIN pg_operator o ON (o.tableoid, o.oid) = (catalog, a.oid)
+UNION ALL SELECT 'detail', name, 'the overloading of an extension''s name', '', '', NULL, owner, o.oid::text, 0, o.oid
+FROM auxiliaries a JOIN pg_operator o ON (o.tableoid, o.oid) = (catalog, a.oid) WHERE EXISTS (
+    SELECT FROM pg_operator p JOIN pg_depend ON (classid, objid, deptype) = (p.tableoid, p.oid, 'e')
+    WHERE (p.oprname, p.oprnamespace) = (o.oprname, o.oprnamespace))

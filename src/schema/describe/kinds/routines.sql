@@ -21,3 +21,8 @@ UNION ALL SELECT 'function', '', name,
             CASE aggkind WHEN 'h' THEN 'HYPOTHETICAL' END)),
     format('DROP ROUTINE %s CASCADE', name), NULL, proowner, oid::text, oid::int8, oid
 FROM routines JOIN pg_aggregate ON aggfnoid = oid
+-- A qualified name does not show whether it means this routine or the extension's.
+UNION ALL SELECT 'detail', name, 'the overloading of an extension''s name', '', '', NULL, proowner, oid::text, 0, oid
+FROM routines r WHERE EXISTS (
+    SELECT FROM pg_proc p WHERE (p.proname, p.pronamespace) = (r.proname, r.pronamespace) AND p.oid <> r.oid
+        AND EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (p.tableoid, p.oid, 'e') OFFSET 0) OFFSET 0)

@@ -1,0 +1,211 @@
+//! Derives the views of `replica.union_schema`, which show all tenants' rows of each table.
+//!
+//! A *tenant* is a source with schemas of its own, or a set of shards with the same ones. For the
+//! tables `acme.orders` and `globex.orders`, the union `tenants` gets:
+//!
+//! ```sql
+//! CREATE VIEW tenants.orders WITH (security_invoker) AS
+//!     SELECT 'acme' AS source, id, NULL AS note FROM acme.orders
+//!     UNION ALL SELECT 'globex', id, note FROM globex.orders
+//! ```
+//!
+//! The views are added to the wanted schema, so migrations keep them current like a source's own.
+
+use crate::catalog::{Catalog, SourceCatalogs};
+use crate::merge::{SourceSchemas, as_text, common_numeric, stores};
+use crate::object::{Id, Kind, Object, Schema};
+use crate::selection::Selection;
+use crate::tokens::{split_name, unquote};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use untorn_core::naming::{NAME_BYTES_MAX, schema_at_source, schema_under};
+use untorn_pg_client::{literal, quote};
+
+/// The column that names a row's tenant, and its name in a table that has such a column itself.
+const TENANT_COLUMNS: [&str; 2] = ["\"source\"", "\"untorn_source\""];
+
+/// The union of a replica.
+pub(crate) struct Union<'a> {
+    base: &'a str,
+    tenants: BTreeSet<&'a str>,
+}
+
+/// One tenant's table.
+#[derive(Default)]
+struct Branch<'a> {
+    table: &'a str,
+    /// Each shard's version of its columns.
+    columns: BTreeMap<&'a str, Vec<&'a Object>>,
+}
+
+impl<'a> Union<'a> {
+    pub(crate) fn of(selection: &'a Selection) -> Option<Self> {
+        let tenants = selection.schemas_by_server().map(|(_, base)| base).collect();
+        Some(Self { base: selection.union.as_deref()?, tenants })
+    }
+
+    /// Returns the name under the base `to` for a quoted name under the base `from`.
+    fn moved(name: &str, from: &str, to: &str) -> Option<String> {
+        let (schema, relation) = split_name(name)?;
+        let schema = schema_under(to, schema_at_source(from, &unquote(schema))?);
+        (schema.len() <= NAME_BYTES_MAX).then(|| format!("{}.{relation}", quote(&schema)))
+    }
+
+    /// Returns the names of the views and tables that belong together with these.
+    pub(crate) fn relatives(&self, names: &BTreeSet<String>) -> BTreeSet<String> {
+        let bases = || self.tenants.iter().chain([&self.base]);
+        let view = |name| bases().find_map(|base| Self::moved(name, base, self.base));
+        let views = BTreeSet::from_iter(names.iter().map(String::as_str).filter_map(view));
+        let mut relatives = BTreeSet::new();
+        for view in &views {
+            relatives.extend(bases().filter_map(|base| Self::moved(view, self.base, base)));
+        }
+        relatives
+    }
+
+    /// Adds the views for the tables in `schemas`, and the schemas for all tables in `catalogs`.
+    /// `owner` is untorn's role.
+    pub(crate) fn add_to(
+        &self,
+        schemas: &mut SourceSchemas,
+        catalogs: &SourceCatalogs,
+        owner: &str,
+    ) {
+        let mut branches: BTreeMap<String, BTreeMap<&str, Branch<'_>>> = BTreeMap::new();
+        let mut added = Schema::default();
+        let mut add = |kind, name: &str, definition, removal| {
+            let (owner, origin) = (owner.to_owned(), name.to_owned());
+            let object = Object { definition, removal, owner, origin, ..Object::default() };
+            added.0.insert(Id::new("", kind, name), object);
+        };
+
+        let mut namespaces = BTreeSet::new();
+        for schema in schemas.values() {
+            for (id, _) in schema.of_kind("", Kind::Schema) {
+                let name = unquote(&id.name);
+                let at_source = self.tenants.iter().find_map(|base| schema_at_source(base, &name));
+                namespaces.extend(at_source.map(|schema| schema_under(self.base, schema)));
+            }
+            for (id, _) in schema.of_kind("", Kind::Table) {
+                let mut parents = schema.of_kind(&id.name, Kind::Parent);
+                if parents.any(|(parent, _)| schema.is_partitioned(&parent.name)) {
+                    continue;
+                }
+                for tenant in &self.tenants {
+                    let Some(view) = Self::moved(&id.name, tenant, self.base) else { continue };
+                    let branch = branches.entry(view).or_default().entry(tenant).or_default();
+                    branch.table = &id.name;
+                    for (column, object) in schema.columns(&id.name) {
+                        branch.columns.entry(&column.name).or_default().push(object);
+                    }
+                }
+            }
+        }
+
+        for name in namespaces.iter().filter(|name| name.len() <= NAME_BYTES_MAX) {
+            let name = quote(name);
+            add(
+                Kind::Schema,
+                &name,
+                format!("CREATE SCHEMA {name}"),
+                format!("DROP SCHEMA {name}"),
+            );
+        }
+        let domains = Domains::new(catalogs);
+        for (view, branches) in &branches {
+            let query = query(branches, &domains);
+            let create =
+                format!("CREATE OR REPLACE VIEW {view} WITH (security_invoker=true) AS {query}");
+            add(Kind::View, view, create, format!("DROP VIEW {view} CASCADE"));
+        }
+
+        // An object is wanted as soon as one source has it.
+        if let Some(first) = schemas.values_mut().next() {
+            Arc::make_mut(first).0.extend(added.0);
+        }
+    }
+}
+
+/// The definitions of the sources' types, by name.
+struct Domains<'a>(BTreeMap<&'a str, &'a str>);
+
+impl<'a> Domains<'a> {
+    fn new(catalogs: &'a SourceCatalogs) -> Self {
+        let units = catalogs.values().map(Arc::as_ref).flat_map(Catalog::units);
+        let types = units
+            .filter(|(_, unit)| unit.kind() == Some(Kind::Type))
+            .flat_map(|(_, unit)| unit.objects.of_kind("", Kind::Type));
+        Self(types.map(|(id, object)| (&*id.name, &*object.definition)).collect())
+    }
+
+    /// Returns a column with a type that no tenant owns: a domain's base type, or else text.
+    fn resolve(&self, column: &Object) -> Object {
+        // A generated column's definition continues after its type.
+        let without_clauses = |sql: &str| {
+            let ends = [" COLLATE ", " GENERATED ALWAYS "].map(|clause| sql.find(clause));
+            sql[..ends.into_iter().flatten().min().unwrap_or(sql.len())].to_owned()
+        };
+        let mut sql = without_clauses(&column.definition);
+        let mut dimensions = "";
+        // Shards that disagree could form a cycle.
+        for _ in 0..=self.0.len() {
+            if let Some(element) = sql.strip_suffix("[]") {
+                dimensions = "[]";
+                sql = element.to_owned();
+            }
+            let Some(definition) = self.0.get(&*sql) else { break };
+            match definition.strip_prefix(&format!("CREATE DOMAIN {sql} AS ")) {
+                Some(base) => sql = without_clauses(base),
+                None => {
+                    return Object {
+                        definition: format!("\"text\"{dimensions}"),
+                        ..as_text(column)
+                    };
+                }
+            }
+        }
+        let base = column.base_type_name().to_owned();
+        Object {
+            definition: sql + dimensions,
+            parts: vec![column.collate_clause().to_owned(), base.clone(), base],
+            ..column.clone()
+        }
+    }
+}
+
+/// Returns the SQL for a type that has the values of all these columns, with a COLLATE clause if
+/// their collations conflict.
+fn common_type(columns: &[&Object], domains: &Domains<'_>) -> String {
+    let resolved = Vec::from_iter(columns.iter().map(|column| domains.resolve(column)));
+    let widest = resolved.iter().find(|wide| resolved.iter().all(|other| stores(wide, other)));
+    let common = widest.cloned().or_else(|| common_numeric(&resolved));
+    let sql = common.map_or_else(|| "\"text\"".to_owned(), |column| column.definition);
+    let collations = BTreeSet::from_iter(columns.iter().map(|column| column.collate_clause()));
+    if collations.len() > 1 { sql + " COLLATE \"default\"" } else { sql }
+}
+
+/// Returns the query of the view over these tables.
+fn query(branches: &BTreeMap<&str, Branch<'_>>, domains: &Domains<'_>) -> String {
+    let mut versions: BTreeMap<&str, Vec<&Object>> = BTreeMap::new();
+    for (name, objects) in branches.values().flat_map(|branch| &branch.columns) {
+        versions.entry(name).or_default().extend(objects);
+    }
+    // A new column comes last, so that the view can be replaced without dropping it.
+    let mut columns = Vec::from_iter(&versions);
+    columns.sort_by_key(|(_, objects)| objects.iter().map(|column| column.rank).min());
+    let columns =
+        Vec::from_iter(columns.iter().map(|(name, all)| (**name, common_type(all, domains))));
+
+    let [usual, fallback] = TENANT_COLUMNS;
+    let tenant_column = if versions.contains_key(usual) { fallback } else { usual };
+    let mut selects = Vec::new();
+    for (tenant, Branch { table, columns: own }) in branches {
+        let mut values = vec![format!("{}::\"text\" AS {tenant_column}", literal(tenant))];
+        for (name, sql_type) in &columns {
+            let value = if own.contains_key(name) { name } else { "NULL" };
+            values.push(format!("{value}::{sql_type} AS {name}"));
+        }
+        selects.push(format!("SELECT {} FROM {table}", values.join(", ")));
+    }
+    selects.join(" UNION ALL ")
+}
