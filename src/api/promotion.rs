@@ -92,6 +92,9 @@ pub trait Promotable: Send + Sync {
     /// report.
     async fn find_gaps(&self, report: &mut Report);
 
+    /// Fails if the replica was set up for reading only.
+    fn check_purpose(&self) -> Result<(), Problem>;
+
     /// Names the removed source servers whose rows remain, and whose last commits are unknown.
     fn note_removed_servers(&self, servers: Vec<String>);
 

@@ -75,6 +75,7 @@ impl Inspector {
     ) -> Result<Report, Problem> {
         let pace = &self.leader_view()?.leader.pace;
         let replica = self.promotable().ok_or("only a PostgreSQL replica can be promoted")?;
+        replica.check_purpose()?;
         let accounted = Box::pin(self.account_for_rows(replica, request, differences, limit));
         let mut report = pace.suspended(accounted).await?;
         let is_promoted = !report.promoted_at.is_empty();

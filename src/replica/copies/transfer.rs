@@ -14,6 +14,7 @@ use crate::rows::narrow_columns::SilentLimit;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::statements::change::PutMode;
+use crate::statements::sql::existing_keys;
 use crate::statements::sql::insert_empty;
 use crate::tables::info::{ColumnInfo, TableInfo};
 use crate::tables::policy::LookupPolicy;
@@ -243,6 +244,31 @@ impl ReplicaSession {
         Ok(TabletError::Refused(problem).into())
     }
 
+    /// Writes copied rows straight to `untorn.displaced_rows`.
+    async fn copy_as_displaced(
+        &mut self,
+        info: &TableInfo,
+        rows: Vec<&Row>,
+    ) -> Result<(), StatementError> {
+        const TABLE: &str = "untorn.displaced_copy";
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let create = format!(
+            "CREATE UNLOGGED TABLE {TABLE} (LIKE {} INCLUDING DEFAULTS INCLUDING GENERATED)",
+            info.quoted
+        );
+        self.sql.text(&create).await.map_err(StatementError::at("CREATE TABLE"))?;
+        self.copy_rows(info, TABLE, rows.into_iter()).await?;
+        let save = self.displacement_sql(info, &format!("{TABLE} AS t")).await?;
+        let statements = format!("{save}; DROP TABLE {TABLE}");
+        self.sql
+            .text(&statements)
+            .await
+            .map(drop)
+            .map_err(StatementError::at("untorn.displaced_rows"))
+    }
+
     /// Writes a stream's rows into a table that may have other servers' rows with the same keys.
     async fn copy_over_other_rows(
         &mut self,
@@ -256,6 +282,15 @@ impl ReplicaSession {
         else {
             return self.copy_rows(info, &info.quoted, rows).await;
         };
+
+        // An older snapshot would still see a frozen row that is deleted, so the new row gives way.
+        if self.freezes && info.sources.is_some() {
+            let exist = self.find_rows(&keys, &existing_keys(&keys)).await?;
+            let (shared, new): (Vec<_>, Vec<_>) = rows.zip(exist).partition(|(_, exists)| *exists);
+            self.copy_rows(info, &info.quoted, new.into_iter().map(|(row, _)| row)).await?;
+            self.copy_as_displaced(info, shared.into_iter().map(|(row, _)| row).collect()).await?;
+            return self.compare_displaced(info, Some(&keys)).await;
+        }
 
         // If the table keeps no versions of shared keys, the new rows take the place of the
         // existing ones.

@@ -19,7 +19,7 @@ use untorn_schema::distribution::omissions;
 use untorn_schema::failover::{self, Step};
 use untorn_schema::roles::lock_out::LockOut;
 use untorn_schema::roles::{Obstacle, Roles, application_logins, left_behind, obstacles};
-use untorn_schema::{Catalog, Difference, SourceCatalogs, compare_changed};
+use untorn_schema::{Catalog, Difference, Selection, SourceCatalogs, compare_changed};
 use untorn_store::staging::{RecordChanges, Staging};
 
 /// The only record of [`RecordKind::Roles`].
@@ -63,6 +63,25 @@ fn gap_for_obstacle(Obstacle { description, remedy, sql }: Obstacle) -> Problem 
 fn gap_for_step(step: Step) -> Option<Problem> {
     let remedy = "promote with --administrator, or run this afterward";
     Some(gap(step.consequence?, remedy, Some(step.sql)).with_severity(Severity::Warning))
+}
+
+/// Lists what the configuration changes about the sources' objects on purpose.
+fn translation_gaps(selection: &Selection) -> Vec<Problem> {
+    // All sources have the same settings.
+    let Some(translation) = selection.translations.values().next() else { return Vec::new() };
+    let mut gaps = Vec::new();
+    for pattern in translation.excluded.iter().flat_map(|excluded| excluded.patterns()) {
+        let description = format!("the replica lacks the excluded column {pattern}");
+        let remedy = "remove it from source.exclude_columns, and restart; `untorn verify \
+                      --schema` lists the objects that need it";
+        gaps.push(gap(description, remedy, None));
+    }
+    for (from, to) in &translation.mapping.extension_schemas {
+        let description =
+            format!("the replica has the extensions of the schema {from:?} in {to:?} instead");
+        gaps.push(gap(description, "check that the application does not name that schema", None));
+    }
+    gaps
 }
 
 fn as_list(catalogs: &SourceCatalogs) -> Vec<&Catalog> {
@@ -178,10 +197,11 @@ impl Follower {
         readiness: &Readiness,
         warnings: &mut Vec<String>,
     ) -> Result<Vec<Problem>, Failure> {
-        let selection = Arc::clone(&self.state.lock().selection);
+        let selection = self.selection();
         let remedy = "add the distribution column to it at the sources, or change the placement";
         let omitted = omissions(&self.last_catalogs()?, &selection);
         let mut gaps = Vec::from_iter(omitted.iter().map(|one| gap(one.to_string(), remedy, None)));
+        gaps.extend(translation_gaps(&selection));
         let unreplicated = left_behind(sources, roles, &self.own_consumers);
         gaps.extend(unreplicated.into_iter().map(gap_for_obstacle));
 

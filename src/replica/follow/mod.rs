@@ -239,6 +239,7 @@ struct Settled {
 /// Adds a table's columns and key to those that are already known to be published.
 fn add_published(published: &mut Published, table: &TableDefinition) {
     let entry = published.entry(quoted(&table.name)).or_default();
+    entry.unpublished.extend(table.unpublished.iter().map(|column| quote(column)));
     entry.columns.extend(table.logged_columns().map(|column| quote(&column.name)));
     let key: BTreeSet<_> = table
         .logged_columns()
@@ -283,6 +284,12 @@ impl Follower {
         options: &ReplicaOptions,
     ) -> Self {
         let cancel_after = options.cancel_readers_after;
+        let mut watches = Vec::new();
+        for source in &sources {
+            let mut watch = Watch::new(source.clone());
+            watch.translate(selection.translations.get(source.name()));
+            watches.push(watch);
+        }
         Self {
             own_consumers: options.own_consumers.clone(),
             keeps_constraints: options.was_primary && sources.len() > 1,
@@ -292,8 +299,8 @@ impl Follower {
             notes: Notes::new(sources.iter().map(|source| source.name().to_owned())).into(),
             stored: OnceCell::new(),
             description: None.into(),
-            source_targets: sources.clone(),
-            sources: sources.into_iter().map(Watch::new).collect::<Vec<_>>().into(),
+            source_targets: sources,
+            sources: watches.into(),
             read_timeout: GrowingTimeout::new(SCHEMA_READ_TIMEOUT),
             state: State {
                 role_readings: RoleReadings {
@@ -323,6 +330,10 @@ impl Follower {
             add_published(Arc::make_mut(&mut state.published), table);
             state.columns.insert(table.name.clone(), table.columns.clone());
         }
+    }
+
+    pub(crate) fn selection(&self) -> Arc<crate::Selection> {
+        Arc::clone(&self.state.lock().selection)
     }
 
     pub(crate) fn first(&self) -> &FollowedServer {
@@ -490,7 +501,7 @@ impl Follower {
         loop {
             self.sequences_changed.notified().await;
             tokio::time::sleep(SEQUENCES_ADVANCE_DELAY).await;
-            let selection = Arc::clone(&self.state.lock().selection);
+            let selection = self.selection();
             let columns =
                 if selection.is_for_citus { None } else { selection.distribution.as_ref() };
             for server in &self.servers {

@@ -21,7 +21,7 @@ use untorn_api::source::SchemaChange;
 use untorn_api::tablet::schema::{DecidedRows, NotedChange, Readiness};
 use untorn_core::coordinator::SourcePositions;
 use untorn_core::record::LogPosition;
-use untorn_schema::{Effect, Published, SourceCatalogs, SourceSchema};
+use untorn_schema::{Catalog, Effect, Published, Selection, SourceCatalogs, SourceSchema};
 
 /// The objects that have changed, to which a migration can limit itself. They are stored as a
 /// list, or as null for `All`.
@@ -168,6 +168,24 @@ impl Notes {
             openings: self.openings,
             ..stored
         };
+    }
+
+    /// Translates the catalogs that were stored, which have the sources' own names.
+    pub(super) fn translate(&mut self, selection: &Selection) {
+        for (name, Server { schema, .. }) in &mut self.servers {
+            let Some(translation) = selection.translations.get(name) else { continue };
+            let mut last = Arc::default();
+            let mut translate = |catalog: &Arc<Catalog>| {
+                last = translation.apply(Arc::clone(catalog), &last);
+                Arc::clone(&last)
+            };
+            let past = schema.past().map(|catalog| Some(translate(catalog)));
+            *schema = SourceSchema::default();
+            schema.restore(past);
+            for catalog in self.due.values_mut().filter_map(|due| due.catalogs.get_mut(name)) {
+                *catalog = translate(catalog);
+            }
+        }
     }
 
     pub(super) fn schema(&mut self, server: &str) -> Option<&mut SourceSchema> {

@@ -401,6 +401,15 @@ impl Promotable for Promoter {
         }
     }
 
+    fn check_purpose(&self) -> Result<(), Problem> {
+        if !self.follower.as_ref().is_some_and(|follower| follower.selection().is_for_reading()) {
+            return Ok(());
+        }
+        let message = "this replica is for reading, and cannot be promoted: each source has \
+                       schemas of its own here, in which no application would find its tables";
+        Err(Problem::from(message).with_remedy("give the application a replica of its own"))
+    }
+
     fn note_removed_servers(&self, servers: Vec<String>) {
         if let Some(follower) = &self.follower {
             follower.note_removed_servers(servers);
@@ -417,6 +426,9 @@ impl Promotable for Promoter {
 
     async fn update_gaps(&self) {
         let Some(follower) = &self.follower else { return };
+        if self.check_purpose().is_err() {
+            return;
+        }
         if let Err(failure) = follower.update_readiness(false).await {
             return tracing::debug!(cause = failure.message, "could not look for gaps");
         }

@@ -64,6 +64,8 @@ pub struct ReplicaSession {
     pub(crate) are_findings_known: bool,
     /// The cached IDs of the tables in `untorn.shared_keys`. Cleared on rollback.
     pub(crate) shared_tables: Option<BTreeSet<i64>>,
+    /// The cached names of the tables in `untorn.displaced_rows`. Cleared on rollback.
+    pub(crate) displaced_tables: Option<BTreeSet<String>>,
     /// Whether a key has become shared since this was last reset.
     pub(crate) has_shared_new_keys: bool,
     pub(super) mode: TransactionMode,
@@ -145,6 +147,7 @@ impl ReplicaSession {
             writers: None,
             are_findings_known: false,
             shared_tables: None,
+            displaced_tables: None,
             has_shared_new_keys: false,
             mode: TransactionMode::PerGroup,
             freezes: false,
@@ -337,6 +340,7 @@ impl ReplicaSession {
     pub fn clear_caches(&mut self) {
         self.writers = None;
         self.shared_tables = None;
+        self.displaced_tables = None;
         self.are_findings_known = false;
         self.relations.clear();
     }

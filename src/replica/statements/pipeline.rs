@@ -8,7 +8,10 @@
 //! The statements assume that an inserted key is new, and that an updated one exists. If the server
 //! rejects one, the group is repeated statement by statement in [`super::change`], which handles
 //! every case.
+//!
+//! With a source column, they also assume that each row which they find is their own server's.
 
+use super::source_column::{COLUMN, CURRENT, server_name};
 use super::sql::{delete, insert, parameters, update, upsert};
 use super::write_method::{COPY_ROWS_MIN, UPDATE_ROWS_MIN};
 use crate::error::is_refusal;
@@ -19,7 +22,8 @@ use crate::sessions::session::ReplicaSession;
 use crate::sessions::take_over::to_bigint;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
-use untorn_pg_client::Failure;
+use untorn_core::record::SourceTabletId;
+use untorn_pg_client::{Failure, literal};
 
 /// Begins the transaction. If this statement is canceled, each later one would commit on its own.
 /// They all check `untorn.in_group`, so that they fail instead.
@@ -41,12 +45,15 @@ struct Write<'a> {
     rows: i64,
     /// The expression for what each affected row adds to that number.
     weight: &'static str,
+    /// Whether it fails if it affects a row of another source server.
+    checks_source: bool,
 }
 
 impl<'a> Write<'a> {
     /// Creates a statement that may affect any number of rows.
     fn new(sql: String, rows: &'a ColumnarRows) -> Self {
-        Self { sql, parameters: parameters(rows, rows.column_indexes()), rows: 0, weight: "1" }
+        let parameters = parameters(rows, rows.column_indexes());
+        Self { sql, parameters, rows: 0, weight: "1", checks_source: rows.info.sources.is_some() }
     }
 
     fn delete(keys: &'a ColumnarRows) -> Self {
@@ -91,15 +98,18 @@ impl<'a> Write<'a> {
     /// Plain SQL cannot raise an error, so the check casts a message to an integer. HAVING produces
     /// the row with that cast only if the check fails.
     fn checked_sql(&self) -> String {
+        let mut weight = self.weight.to_owned();
+        if self.checks_source {
+            weight = format!("CASE WHEN {COLUMN} = {CURRENT} THEN {weight} ELSE {} END", i32::MIN);
+        }
         format!(
-            "{PREFIX} ({} RETURNING {} AS weight)
+            "{PREFIX} ({} RETURNING {weight} AS weight)
              SELECT pg_catalog.concat(
                  'untorn will repeat this transaction; rows found: ', pg_catalog.count(*))::int
              FROM written
              HAVING coalesce(pg_catalog.sum(weight), 0) < ${}
                  OR pg_catalog.current_setting('untorn.in_group') <> 'on'",
             self.sql,
-            self.weight,
             self.parameters.len() + 1
         )
     }
@@ -116,8 +126,7 @@ fn is_plain(table: &TableChanges) -> bool {
         || is_contested
         || !table.moved.is_empty()
         || !table.removes.is_empty();
-    let is_special = info.sources.is_some()
-        || info.is_order_sensitive
+    let is_special = info.is_order_sensitive
         || info.has_citus
         || info.may_lack_rows()
         || table.rows().any(|rows| rows.info.columns.is_empty());
@@ -141,13 +150,8 @@ impl ReplicaSession {
             return Ok(false);
         }
 
-        // A table has several entries while its servers' keys differ, and then all deletes must
-        // come first.
-        if changes
-            .tables
-            .windows(2)
-            .any(|pair| pair[0].info.schema.table == pair[1].info.schema.table)
-        {
+        // The entries of a table whose servers have different keys may conflict in any way.
+        if changes.tables.iter().any(|table| table.info.has_mixed_keys()) {
             return Ok(false);
         }
 
@@ -157,6 +161,11 @@ impl ReplicaSession {
             // be recorded already, and it must have no shared keys.
             if !self.relations.contains(&table)
                 || self.has_shared_keys(table).await.map_err(|error| error.failure)?
+            {
+                return Ok(false);
+            }
+            if info.sources.is_some()
+                && self.tables_with_displaced().await?.contains(&info.schema.name)
             {
                 return Ok(false);
             }
@@ -208,7 +217,10 @@ impl ReplicaSession {
         let copied = self.take_rows_to_copy(&mut tables);
         self.send_pipeline(BEGIN, advance, &tables, "").await?;
 
-        for rows in &copied {
+        for (source, rows) in &copied {
+            if let Some(stream) = *source {
+                self.set_source(&rows.info, stream).await.map_err(|error| error.failure)?;
+            }
             if self.try_copy(rows).await.map_err(|error| error.failure)? {
                 continue;
             }
@@ -225,8 +237,12 @@ impl ReplicaSession {
         Ok(())
     }
 
-    /// Removes and returns the puts for which COPY is faster than a statement in the pipeline.
-    fn take_rows_to_copy(&self, tables: &mut [TableChanges]) -> Vec<ColumnarRows> {
+    /// Removes and returns the puts for which COPY is faster than a statement in the pipeline,
+    /// each with the stream that its source column names.
+    fn take_rows_to_copy(
+        &self,
+        tables: &mut [TableChanges],
+    ) -> Vec<(Option<SourceTabletId>, ColumnarRows)> {
         // The copied rows come last, and a CHECK function may need them.
         if tables.iter().any(|table| table.info.has_check_functions) {
             return Vec::new();
@@ -241,7 +257,7 @@ impl ReplicaSession {
                 };
                 for rows in parts {
                     if (rows.are_new() && rows.count >= COPY_ROWS_MIN) || self.may_be_new(&rows) {
-                        copied.push(rows);
+                        copied.push((table.source(), rows));
                     } else {
                         table.puts.push(rows);
                     }
@@ -279,29 +295,44 @@ impl ReplicaSession {
         // A function in a CHECK constraint may read other tables, so those are written first.
         tables.sort_by_key(|(table, _)| table.info.has_check_functions);
 
+        // Each write has the entry whose source it needs.
         let mut writes = Vec::new();
         if let Some(advance) = advance {
-            writes.push(Write {
-                sql: Advance::SQL.to_owned(),
-                parameters: advance.parameters(),
-                rows: 1,
-                weight: "1",
-            });
+            let sql = Advance::SQL.to_owned();
+            let parameters = advance.parameters();
+            let write = Write { sql, parameters, rows: 1, weight: "1", checks_source: false };
+            writes.push((None, write));
         }
 
-        for (table, splits) in &tables {
-            writes.extend(table.deletes.iter().map(Write::delete));
-            for (rows, split) in table.puts.iter().zip(splits) {
-                match split {
-                    Some(halves) => writes.extend(halves.iter().map(Write::put)),
-                    None => writes.push(Write::put(rows)),
-                }
+        // With a source column, a table has an entry for each server. All deletes come first,
+        // because a row may have moved from one to another.
+        for entries in tables.chunk_by(|a, b| a.0.info.schema.table == b.0.info.schema.table) {
+            for &(table, _) in entries {
+                writes.extend(table.deletes.iter().map(|keys| (Some(table), Write::delete(keys))));
             }
-            writes.extend(table.patches.iter().map(Write::update));
+            for &(table, ref splits) in entries {
+                for (rows, split) in table.puts.iter().zip(splits) {
+                    let parts = split.as_ref().map_or(std::slice::from_ref(rows), |both| &both[..]);
+                    writes.extend(parts.iter().map(|rows| (Some(table), Write::put(rows))));
+                }
+                writes.extend(table.patches.iter().map(|rows| (Some(table), Write::update(rows))));
+            }
         }
 
         let mut statements = Vec::new();
-        for write in &writes {
+        let mut current_source = None;
+        for (table, write) in &writes {
+            if let Some(table) = table
+                && let Some(stream) = table.source()
+                && current_source.replace(stream) != Some(stream)
+            {
+                let server = server_name(&table.info, stream).map_err(|error| error.failure)?;
+                let set = format!(
+                    "{PREFIX} (SELECT) SELECT pg_catalog.set_config('untorn.source', {}, true)",
+                    literal(server)
+                );
+                statements.push((self.prepared(&set).await?, Vec::new()));
+            }
             let mut parameters = write.parameters.clone();
             parameters.push(&write.rows);
             statements.push((self.prepared(&write.checked_sql()).await?, parameters));

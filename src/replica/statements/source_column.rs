@@ -18,6 +18,8 @@ use crate::sessions::session::ReplicaSession;
 use crate::tables::info::TableInfo;
 use crate::tables::names::quoted;
 use crate::tables::policy::LookupPolicy;
+use std::collections::BTreeSet;
+use tokio_postgres::error::SqlState;
 use untorn_api::tablet::schema::TableProblems;
 use untorn_api::tablet::{Sources, TabletError};
 use untorn_core::problem::{Kind, Problem};
@@ -32,6 +34,22 @@ pub(crate) const CURRENT: &str = "NULLIF(pg_catalog.current_setting('untorn.sour
 /// The entry in `columns` that marks a displaced row as equal to the table's. No column has this
 /// name.
 const EQUAL: &str = "''";
+
+/// Defines `tables`, with the name of each table that has displaced rows, and one NULL. It steps
+/// from one name to the next in the index, because a table may have millions of such rows.
+const DISPLACED_TABLES: &str = "WITH RECURSIVE tables(name) AS (
+    SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
+    UNION ALL
+    SELECT (SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows WHERE table_name > name)
+    FROM tables WHERE name IS NOT NULL)";
+
+/// Returns the statements that give a table the column and its default, if it lacks them.
+pub(crate) fn add_column_sql(table: &str) -> String {
+    format!(
+        "ALTER TABLE {table} ADD COLUMN IF NOT EXISTS {COLUMN} text;\n\
+         ALTER TABLE {table} ALTER COLUMN {COLUMN} SET DEFAULT {CURRENT};"
+    )
+}
 
 /// Some of a table's rows.
 pub(crate) enum Scope {
@@ -152,10 +170,7 @@ impl ReplicaSession {
             return Ok(());
         }
 
-        let alter = format!(
-            "ALTER TABLE {root} ADD COLUMN IF NOT EXISTS {COLUMN} text;\n\
-             ALTER TABLE {root} ALTER COLUMN {COLUMN} SET DEFAULT {CURRENT};"
-        );
+        let alter = add_column_sql(&root);
         let lacks = problem(Kind::ColumnMissing, "lacks the column for replica.source_column")
             .with_sql(&alter);
 
@@ -231,6 +246,26 @@ impl ReplicaSession {
             return Ok(());
         }
 
+        if self.freezes {
+            let message = "a row that was written with COPY FREEZE would be displaced";
+            let failure = Failure::new(SqlState::UNIQUE_VIOLATION.code(), message);
+            return Err(StatementError { failure, statement: COLUMN.to_owned() });
+        }
+
+        // Saving and deleting are separate statements, because a table with rules cannot be changed
+        // in a WITH query.
+        let save = self.displacement_sql(info, &format!("{table} AS t, {foreign}")).await?;
+        self.run(&save, &keys).await?;
+        self.run(&format!("DELETE FROM {table} AS t USING {foreign}"), &keys).await.map(drop)
+    }
+
+    /// Returns the statement that saves the rows `t` of a FROM clause as displaced. The caller must
+    /// run it.
+    pub(crate) async fn displacement_sql(
+        &mut self,
+        info: &TableInfo,
+        from: &str,
+    ) -> Result<String, StatementError> {
         let stored = self.stored_columns(info).await?;
         let pairs: Vec<String> = stored
             .iter()
@@ -242,18 +277,14 @@ impl ReplicaSession {
         let key = key.join(", ");
         let pairs = pairs.join(", ");
 
-        // Saving and deleting are separate statements, because a table with rules cannot be changed
-        // in a WITH query.
-        let save = format!(
+        self.note_displacement();
+        Ok(format!(
             "INSERT INTO untorn.displaced_rows
              SELECT {name}, {hash}, coalesce(t.{COLUMN}, ''), ROW({key})::text,
                  pg_catalog.jsonb_object(ARRAY[{pairs}])
-             FROM {table} AS t, {foreign}
+             FROM {from}
              ON CONFLICT (table_name, source, key_hash) DO UPDATE SET columns = excluded.columns"
-        );
-        self.are_findings_known = false;
-        self.run(&save, &keys).await?;
-        self.run(&format!("DELETE FROM {table} AS t USING {foreign}"), &keys).await.map(drop)
+        ))
     }
 
     /// Gives the keys that these changes have freed to displaced rows, and compares those that
@@ -324,6 +355,25 @@ impl ReplicaSession {
         Ok(())
     }
 
+    /// Returns the names of the tables that have displaced rows.
+    pub(crate) async fn tables_with_displaced(&mut self) -> Result<&BTreeSet<String>, Failure> {
+        let tables = match self.displaced_tables.take() {
+            Some(tables) => tables,
+            None => {
+                let query =
+                    format!("{DISPLACED_TABLES} SELECT name FROM tables WHERE name IS NOT NULL");
+                self.query(&query, &[]).await?.iter().map(|row| row.get("name")).collect()
+            }
+        };
+        Ok(self.displaced_tables.insert(tables))
+    }
+
+    /// Records that rows have been displaced, restored or forgotten.
+    fn note_displacement(&mut self) {
+        self.are_findings_known = false;
+        self.displaced_tables = None;
+    }
+
     /// Whether any displaced row `d` satisfies `condition`. A table without a key has none.
     async fn has_displaced(
         &mut self,
@@ -377,7 +427,7 @@ impl ReplicaSession {
         );
         let keys = keys.map(|keys| parameters(keys, info.key.iter().copied())).unwrap_or_default();
         if self.run(&insert, &keys).await? > 0 {
-            self.are_findings_known = false;
+            self.note_displacement();
             self.run(&forget, &keys).await?;
         }
         Ok(())
@@ -413,7 +463,7 @@ impl ReplicaSession {
     ) -> Result<(), StatementError> {
         let delete =
             format!("DELETE FROM untorn.displaced_rows AS d WHERE {}", scope.displaced(info));
-        self.are_findings_known = false;
+        self.note_displacement();
         self.run(&delete, &[]).await.map(drop)
     }
 
@@ -422,15 +472,8 @@ impl ReplicaSession {
         &mut self,
         sources: &Sources,
     ) -> Result<TableProblems, Failure> {
-        // The query steps from one table name to the next in the index, because a table may have
-        // millions of displaced rows.
         let query = format!(
-            "WITH RECURSIVE tables(name) AS (
-                 SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
-                 UNION ALL
-                 SELECT (SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows
-                         WHERE table_name > name)
-                 FROM tables WHERE name IS NOT NULL)
+            "{DISPLACED_TABLES}
              SELECT name, source, pg_catalog.left(key, 200) AS key
              FROM tables, LATERAL (
                  SELECT source, key FROM untorn.displaced_rows

@@ -18,7 +18,7 @@ use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Column, TableSchema};
 use untorn_pg_client::settings::briefly;
-use untorn_pg_client::{Failure, Sql, quote};
+use untorn_pg_client::{Failure, Sql, literal, quote};
 use untorn_schema::{Outline, PROVISIONAL_COMMENT, PROVISIONAL_PREFIX, Runner};
 
 /// The comment on tables that untorn created. Only such tables ever have their keys replaced.
@@ -60,7 +60,20 @@ async fn outline_columns(
     // A column that will be stored as text does not need the source's type.
     let is_text =
         |column: &Column| lineage.types.get(&column.name).is_some_and(|exact| exact == "text");
-    let typed: Vec<_> = columns.iter().copied().filter(|column| !is_text(column)).collect();
+    let mut typed = Vec::new();
+    for &column in columns.iter().filter(|column| !is_text(column)) {
+        // Several schemas may have a type of this name, and only the exact one tells which it is.
+        let exact = lineage.types.get(&column.name).filter(|exact| exact.contains('.'));
+        if let Some(exact) = exact
+            && sql
+                .text(&format!("SELECT pg_catalog.to_regtype({})", literal(exact)))
+                .await?
+                .is_some()
+        {
+            continue;
+        }
+        typed.push(column);
+    }
     let types = resolve_types(sql, &typed).await?;
     let missing: Vec<&str> =
         types.iter().filter(|(_, found)| found.is_none()).map(|(name, _)| &**name).collect();

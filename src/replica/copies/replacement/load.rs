@@ -14,6 +14,7 @@ use crate::shared::Shared;
 use crate::state::connection::Connection;
 use crate::state::history::TableHistory;
 use crate::state::sources::KnownSources;
+use crate::statements::source_column;
 use crate::tables::names::quoted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,6 +69,8 @@ impl Loads {
 pub(crate) struct Load {
     copy: CopyId,
     columns: Vec<String>,
+    /// The name of its server, if rows record that.
+    source: Option<String>,
     /// The number of pages sent so far, which `finish` compares with the number committed.
     pages: AtomicU64,
     /// Keeps `Loads::drop_unused` from dropping the replacement.
@@ -86,8 +89,14 @@ impl Load {
         let tag = tag(self.copy);
         let pages = Replacement(self.copy.table).pages();
 
-        // The tag column's default reads this setting, so the source's rows need no change.
-        format!("SET LOCAL untorn.copy = {tag}; INSERT INTO {pages} VALUES ({tag})")
+        let source = literal(self.source.as_deref().unwrap_or_default());
+
+        // The defaults of the tag and of the source column read these settings, so the source's
+        // rows need no change.
+        format!(
+            "SET LOCAL untorn.copy = {tag}; SET LOCAL untorn.source = {source};
+             INSERT INTO {pages} VALUES ({tag})"
+        )
     }
 
     /// Returns the statement that drops all NOT NULL constraints. A source sends NULL for a column
@@ -162,13 +171,15 @@ impl ReplacementLoader {
         let hold = self.staging.hold_state().await.map_err(Failure::connection)?;
         let is_first =
             hold.rebuild_at == LogPosition(0) && self.connection.visible() == LogPosition(0);
-        if !is_first
-            || self.follower.is_none()
-            || self.sources.current().has_column
-            || sql.has_citus()
-        {
+        if !is_first || self.follower.is_none() || sql.has_citus() {
             return Ok(None);
         }
+        let sources = self.sources.current();
+        let source = match sources.names.get(&copy.stream) {
+            _ if !sources.has_column => None,
+            Some(server) => Some(server.clone()),
+            None => return Ok(None),
+        };
 
         let replacement = Replacement(copy.table);
 
@@ -176,7 +187,9 @@ impl ReplacementLoader {
         // dropping it before this load is registered.
         let mut running = loads.0.lock().await;
         sql.shared_text("BEGIN; SET LOCAL search_path = ''; SET LOCAL enable_seqscan = on").await?;
-        if let Err(failure) = self.open_replacement(sql, replacement, schema, types).await {
+        if let Err(failure) =
+            self.open_replacement(sql, replacement, schema, types, source.is_some()).await
+        {
             sql.shared_text("ROLLBACK").await?;
             info!(
                 parent: None,
@@ -191,6 +204,7 @@ impl ReplacementLoader {
         Ok(Some(Load {
             copy,
             columns: schema.columns.iter().map(|column| quote(&column.name)).collect(),
+            source,
             pages: AtomicU64::new(0),
             _running: Arc::clone(running.entry(replacement).or_default()),
         }))
@@ -204,6 +218,7 @@ impl ReplacementLoader {
         replacement: Replacement,
         schema: &TableSchema,
         types: &ColumnTypes,
+        has_source_column: bool,
     ) -> Result<(), Failure> {
         if types.values().any(has_enum) && self.history.will_rename_labels() {
             return Err(obstacle("an enum label was renamed"));
@@ -218,7 +233,7 @@ impl ReplacementLoader {
         let find_pages = format!("SELECT to_regclass('{}')", replacement.pages());
         if sql.shared_text(&find_pages).await?.is_none() {
             check_server(sql, self.options.standby_readers).await?;
-            create(sql, replacement, &quoted(&schema.name)).await?;
+            create(sql, replacement, &quoted(&schema.name), has_source_column).await?;
         }
 
         // The replacement has the table's definition from `untorn init`, which may be outdated. Its
@@ -226,11 +241,13 @@ impl ReplacementLoader {
         let written = sql.query_cached(WRITTEN_COLUMNS, &[&replacement.rows()]).await?;
         let oid = written.first().map_or(0, |row| row.get("attrelid"));
         let own = read_column_types(sql, &[oid]).await?.remove(&oid).unwrap_or_default();
-        let is_same =
-            |name: &String| types.get(name).is_some_and(|sent| own.get(name) == Some(sent));
+        let is_same = |name: &String| {
+            types.get(name).is_some_and(|sent| own.get(name).is_some_and(|own| own.is_same(sent)))
+        };
 
-        // The replacement's additional column is the tag.
-        if written.len() != schema.columns.len() + 1
+        // The replacement's additional columns are the tag and the source column.
+        if written.len() != schema.columns.len() + 1 + usize::from(has_source_column)
+            || has_source_column && !own.contains_key(source_column::COLUMN)
             || !schema.columns.iter().all(|column| is_same(&column.name))
         {
             return Err(obstacle("its columns differ from those that the source sends"));
@@ -240,7 +257,12 @@ impl ReplacementLoader {
 }
 
 /// Creates the replacement of an empty table, with the same storage options but no indexes.
-async fn create(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), Failure> {
+async fn create(
+    sql: &Sql,
+    replacement: Replacement,
+    table: &str,
+    has_source_column: bool,
+) -> Result<(), Failure> {
     check_empty(sql, &[table.to_owned()]).await?;
     check_table(sql, table).await?;
 
@@ -267,5 +289,8 @@ async fn create(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), 
         replacement.pages()
     );
     sql.shared_text(&create).await?;
+    if has_source_column {
+        sql.shared_text(&source_column::add_column_sql(&rows)).await?;
+    }
     Ok(())
 }

@@ -30,7 +30,6 @@ use crate::follow::Follower;
 use crate::options::ReplicaOptions;
 use crate::shared::Shared;
 use crate::state::history::TableHistory;
-use crate::state::sources::KnownSources;
 use crate::state::tables::ReplicaTables;
 use std::sync::Arc;
 use untorn_core::record::TableId;
@@ -116,7 +115,6 @@ fn as_copy_table(table: &str, columns: &[String], copy: CopyId) -> String {
 pub(crate) struct ReplacementPublisher {
     staging: Arc<dyn Staging>,
     options: ReplicaOptions,
-    sources: Arc<KnownSources>,
     follower: Option<Arc<Follower>>,
     history: Arc<TableHistory>,
     tables: Arc<ReplicaTables>,
@@ -135,7 +133,6 @@ impl ReplacementPublisher {
         Self {
             staging: Arc::clone(&shared.staging),
             options: shared.options.clone(),
-            sources: Arc::clone(&shared.sources),
             follower: shared.follower.clone(),
             history: Arc::clone(&shared.history),
             tables: Arc::clone(&shared.tables),

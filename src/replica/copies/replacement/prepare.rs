@@ -15,6 +15,7 @@ use crate::copies::reconcile::encoded_key;
 use crate::copies::transfer::Transfer;
 use crate::error::ReplicaError;
 use crate::sessions::all_servers::Sessions;
+use crate::statements::source_column;
 use crate::statements::sql::key_of;
 use crate::tables::info::TableInfo;
 use std::collections::BTreeSet;
@@ -178,6 +179,12 @@ impl ReplacementPublisher {
         let copies = Vec::from_iter(parts.iter().filter_map(|part| Some(part.direct?.0)));
 
         let sql = &mut session.first().sql;
+        let written = sql.query_cached(WRITTEN_COLUMNS, &[&replacement.rows()]).await?;
+        let has_source_column =
+            written.iter().any(|row| row.get::<_, &str>("attname") == source_column::COLUMN);
+        if has_source_column != info.sources.is_some() {
+            return Err(obstacle("replica.source_column has changed during the copy").into());
+        }
         let lock_views = check_table(sql, &info.quoted).await?;
         let indexes = sql
             .query_cached(include_str!("indexes.sql"), &[&info.quoted, &replacement.name("rows")])
@@ -217,8 +224,15 @@ impl ReplacementPublisher {
                     let rows =
                         LoadedCopy::take_filled(outdated.as_mut(), session, &mut page.rows).await?;
                     writers.extend(rows.iter().map(|found| found.stream));
-                    let rows = Vec::from_iter(rows.iter().filter_map(|found| found.row.as_ref()));
-                    session.first().copy_rows(&info, &replacement.rows(), rows.into_iter()).await?;
+                    for rows in rows.chunk_by(|a, b| !has_source_column || a.stream == b.stream) {
+                        session.first().set_source(&info, rows[0].stream).await?;
+                        let rows =
+                            Vec::from_iter(rows.iter().filter_map(|found| found.row.as_ref()));
+                        session
+                            .first()
+                            .copy_rows(&info, &replacement.rows(), rows.into_iter())
+                            .await?;
+                    }
                 }
                 next = page.more_after.map(|after| transfer.request(Some(after)));
             }

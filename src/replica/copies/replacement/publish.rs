@@ -155,9 +155,6 @@ impl ReplacementPublisher {
         pool: &Pool,
         follower: &Follower,
     ) -> Result<(), ReplicaError> {
-        if self.sources.current().has_column {
-            return Err(obstacle("replica.source_column is set").into());
-        }
         check_server(&session.first().sql, self.options.standby_readers).await?;
 
         let prepared = self.prepare_all(session, cut, inventory).await?;
@@ -471,7 +468,7 @@ async fn files_of(sql: &Sql, contents: &Contents) -> Result<Vec<Option<u32>>, Fa
 
 /// Fails unless all rows of a table are written with COPY, to the relation of its own name.
 fn check_freezable(info: &TableInfo) -> Result<(), Failure> {
-    let may_overwrite = !info.key.is_empty() && !info.keeps_versions();
+    let may_overwrite = !info.key.is_empty() && !info.keeps_versions() && info.sources.is_none();
     let is_stored_elsewhere = info.partitioned || info.quoted != quoted(&info.schema.name);
     if may_overwrite || info.columns.is_empty() || is_stored_elsewhere {
         return Err(obstacle(format!("table {} cannot be written with COPY FREEZE", info.quoted)));

@@ -172,7 +172,13 @@ impl Follower {
     ) -> Result<Mutex<Stored>, TabletError> {
         let records = Records::read(staging.as_ref(), &self.server_names()).await?;
         let contents = match records.restore(self.first().target.user()) {
-            Ok(Restored { contents, notes, roles }) => {
+            Ok(Restored { contents, mut notes, roles }) => {
+                let selection = self.selection();
+                for excluded in selection.translations.values().flat_map(|it| &it.excluded) {
+                    let loaded = excluded.load().await;
+                    loaded.map_err(|failure| TabletError::Indeterminate(failure.message.into()))?;
+                }
+                notes.translate(&selection);
                 self.notes.lock().restore(notes);
                 // The first server's roles stand for all, until each has been compared again.
                 let roles = Arc::new(roles);
