@@ -22,6 +22,7 @@ pub mod log_move;
 pub mod run;
 pub mod schema_check;
 pub mod signals;
+mod source_schemas;
 pub mod staging;
 pub mod tablet;
 pub mod wait;

@@ -7,9 +7,9 @@ use crate::error::ServiceError;
 use futures::future::LocalBoxFuture;
 use std::path::Path;
 use std::sync::Arc;
-use untorn_daemon::config::{DaemonConfig, PostgresReplicaConfig, ReplicaConfig};
+use untorn_daemon::config::{DaemonConfig, PostgresReplicaConfig, ReplicaConfig, SourceConfig};
 use untorn_pg_client::{Failure, Target};
-use untorn_schema::{Difference, SourceCatalogs, Watch, differences};
+use untorn_schema::{Difference, SourceCatalogs, UnpublishedColumns, Watch, differences};
 
 /// Returns the differences at all of the replica's servers, including harmless ones.
 pub fn compare(config_file: &Path) -> LocalBoxFuture<'_, Result<Vec<Difference>, ServiceError>> {
@@ -20,12 +20,21 @@ pub fn compare(config_file: &Path) -> LocalBoxFuture<'_, Result<Vec<Difference>,
         // The expected schema is merged from all sources, so read all of them first.
         let mut catalogs = SourceCatalogs::new();
         let mut roles = Vec::new();
-        for target in source_targets(&config)? {
+        let mut unpublished = UnpublishedColumns::new();
+        let tablets = match &config.source {
+            SourceConfig::Postgres(source) => &source.tablets[..],
+            SourceConfig::None | SourceConfig::Cdc(_) => &[],
+        };
+        for (target, tablet) in source_targets(&config)?.into_iter().zip(tablets) {
             let mut watch = Watch::new(target.clone());
+            watch.translate(replica.schemas.translations.get(target.name()));
             let catalog = watch.read().await.map_err(|failure| read_failed(&target, &failure))?;
             catalogs.insert(target.name().to_owned(), catalog);
             roles.extend(watch.roles());
+            let read = watch.read_unpublished(&tablet.publication, &mut unpublished).await;
+            read.map_err(|failure| read_failed(&target, &failure))?;
         }
+        let unpublished = Arc::new(unpublished);
 
         let mut all_differences = Vec::new();
         for server in &replica.servers {
@@ -33,9 +42,15 @@ pub fn compare(config_file: &Path) -> LocalBoxFuture<'_, Result<Vec<Difference>,
                 Target::parse(&server.name, server.url.expose(), server.password_file.clone())
                     .map_err(ServiceError::other)?;
             let expected = (catalogs.clone(), Arc::clone(&replica.schemas));
-            let at_server = differences(&target, expected, &roles, replica.follow_schema)
-                .await
-                .map_err(|failure| read_failed(&target, &failure))?;
+            let at_server = differences(
+                &target,
+                expected,
+                &roles,
+                Arc::clone(&unpublished),
+                replica.follow_schema,
+            )
+            .await
+            .map_err(|failure| read_failed(&target, &failure))?;
             for mut difference in at_server {
                 if replica.servers.len() > 1 {
                     difference.object = format!("{} at {}", difference.object, server.name);

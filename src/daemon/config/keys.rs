@@ -115,6 +115,18 @@ pub const KEYS: &[ConfigKey] = &[
     ),
     key("source.exclude", Names, "none", "Tables to omit even if included (postgres)"),
     key(
+        "source.exclude_columns",
+        Names,
+        "none",
+        "Columns to keep out of the replica, as in `public.users.password` (postgres)",
+    ),
+    key(
+        "source.extension_schemas",
+        Names,
+        "none",
+        "Other schemas for extensions at the replica, as in `extensions -> public` (postgres)",
+    ),
+    key(
         "source.rename",
         Names,
         "none",
@@ -161,6 +173,19 @@ pub const KEYS: &[ConfigKey] = &[
     key("source.servers[].include", Names, "source.include", "Per-server override (postgres)"),
     key("source.servers[].exclude", Names, "source.exclude", "Per-server override (postgres)"),
     key("source.servers[].rename", Names, "source.rename", "Per-server override (postgres)"),
+    key(
+        "source.servers[].schema",
+        Text,
+        "none",
+        "The replica's name for this source's `public`, and the prefix of its other schemas \
+         (postgres)",
+    ),
+    key(
+        "source.servers[].search_path",
+        Names,
+        "`$user`, `public`",
+        "With `schema`: where the source's functions find unqualified names (postgres)",
+    ),
     key("source.servers[].tablet", Text, "the stream's name", "Tablet name on its server (cdc)"),
     key("source.servers[].tls.ca", Path, "required with https", CA),
     key("source.servers[].tls.cert", Path, "required with https", CONNECT_CERT),
@@ -233,6 +258,12 @@ pub const KEYS: &[ConfigKey] = &[
          wildcards (postgres)",
     ),
     key("replica.exclude_schemas", Names, "none", "Schemas to omit even if included (postgres)"),
+    key(
+        "replica.union_schema",
+        Text,
+        "none",
+        "The schema with a view over all sources' schemas for each table (postgres)",
+    ),
     key(
         "replica.apply_sessions",
         Integer,

@@ -9,6 +9,7 @@ use super::error::CheckError;
 use super::report::ConnectReport;
 use crate::config::{PostgresSourceConfig, PostgresTabletConfig, SourceConfig};
 use futures::future::join_all;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_core::coordinator::{Coordinator, Refused};
 use untorn_core::problem::command;
@@ -145,9 +146,12 @@ impl ConnectReport {
     fn compare_sources(&mut self, source: &PostgresSourceConfig, servers: &[CheckedServer<'_>]) {
         for (index, later) in servers.iter().enumerate() {
             for earlier in &servers[..index] {
-                self.check_distinct(source, earlier, later);
+                self.check_distinct(earlier, later);
                 self.check_clocks(source, earlier, later);
             }
+        }
+        if source.gid_pattern.is_none() {
+            self.check_gids(servers);
         }
 
         let nodes: Vec<_> = servers
@@ -160,12 +164,7 @@ impl ConnectReport {
     }
 
     /// Checks that two entries are neither the same database nor clones of one cluster.
-    fn check_distinct(
-        &mut self,
-        source: &PostgresSourceConfig,
-        earlier: &CheckedServer<'_>,
-        later: &CheckedServer<'_>,
-    ) {
+    fn check_distinct(&mut self, earlier: &CheckedServer<'_>, later: &CheckedServer<'_>) {
         let SourceCheck { system, database, started_at, .. } = &earlier.check;
         if system.is_empty() || *system != later.check.system {
             return;
@@ -191,13 +190,33 @@ impl ConnectReport {
                 format!("is the same database as {first:?}: {database:?} of cluster {system}"),
                 "specify another server or database, or remove the entry",
             );
-        } else if source.gid_pattern.is_none() {
+        }
+    }
+
+    /// Warns once for each cluster with several sources that their gids cannot be equal.
+    fn check_gids(&mut self, servers: &[CheckedServer<'_>]) {
+        let mut clusters: BTreeMap<_, Vec<String>> = BTreeMap::new();
+        for CheckedServer { name, check, .. } in
+            servers.iter().filter(|it| !it.check.system.is_empty())
+        {
+            clusters
+                .entry((&check.system, check.started_at))
+                .or_default()
+                .push(format!("{name:?}"));
+        }
+        for names in clusters.values() {
+            let (names, count) = match &names[..] {
+                [first, second] => (format!("{first} and {second}"), "both"),
+                [first, others @ ..] if !others.is_empty() => {
+                    (format!("{first} and {} other sources", others.len()), "several")
+                }
+                _ => continue,
+            };
             self.warnings.push(
                 "source.gid_pattern",
                 format!(
-                    "{first:?} and {:?} are databases of one cluster, where a gid is unique: \
-                     one transaction cannot prepare the same gid in both",
-                    later.name
+                    "{names} are databases of one cluster, where a gid is unique: one transaction \
+                     cannot prepare the same gid in {count}"
                 ),
                 "specify the part of the gid that a transaction's branches share",
             );
@@ -261,7 +280,9 @@ pub(super) async fn source_types(source: &SourceConfig) -> Types {
 
     // An error has already been reported for any server that cannot be queried.
     let mut targets = Vec::new();
-    for tablet in &source.tablets {
+    // Types are compared by their unqualified names, which sources with schemas of their own may
+    // use differently. Their migrations follow anyway.
+    for tablet in source.tablets.iter().filter(|tablet| tablet.tables.schemas.base.is_none()) {
         if let Ok(target) =
             Target::parse(&tablet.name, tablet.url.expose(), tablet.password_file.clone())
         {

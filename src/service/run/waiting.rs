@@ -5,6 +5,7 @@ use crate::components::watch_servers;
 use crate::limits::DIRECTION_READ_TIMEOUT;
 use crate::listeners::Listeners;
 use crate::signals::wait_until_set;
+use crate::source_schemas;
 use crate::{ServiceError, direction};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -16,13 +17,25 @@ use untorn_daemon::admin::{Inspect, WaitingDaemon, installation, server};
 use untorn_daemon::config::DaemonConfig;
 use untorn_daemon::status::notices::Notices;
 
+/// Asks the servers for the direction, and whether the replica has the sources' schemas under their
+/// configured names. The outer error means that another attempt may succeed.
+async fn ask(
+    configured: &DaemonConfig,
+) -> Result<Result<DaemonConfig, ServiceError>, ServiceError> {
+    let reversals = direction::reversals(configured).await?;
+    Ok(match source_schemas::confirm(configured).await? {
+        Some(mismatch) => Err(ServiceError::other(mismatch)),
+        None => direction::after(configured, reversals),
+    })
+}
+
 /// Returns the configuration of the current direction, as soon as a server has given that.
 pub(super) async fn current_config(
     configured: &DaemonConfig,
     recorder: &PrometheusHandle,
 ) -> Result<DaemonConfig, ServiceError> {
-    if let Ok(reversals) = direction::reversals(configured).await {
-        return direction::after(configured, reversals);
+    if let Ok(answer) = ask(configured).await {
+        return answer;
     }
 
     // Until the direction is known, the servers have the roles that the file gives them.
@@ -43,18 +56,18 @@ pub(super) async fn current_config(
     let asking = async {
         loop {
             servers.probe().await;
-            match direction::reversals(configured).await {
-                Ok(reversals) => return reversals,
+            match ask(configured).await {
+                Ok(answer) => return answer,
                 Err(error) => tracing::warn!(%error, "waiting for a server"),
             }
             sleep(DIRECTION_READ_TIMEOUT).await;
         }
     };
-    let reversals = tokio::select! {
+    let answer = tokio::select! {
         served = &mut serving => return Err(listener_failed(served)),
-        reversals = asking => reversals,
+        answer = asking => answer,
     };
     stop.send_replace(true);
     timeout(DIRECTION_READ_TIMEOUT, serving).await.ok();
-    direction::after(configured, reversals)
+    answer
 }

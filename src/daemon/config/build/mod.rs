@@ -5,6 +5,7 @@ mod builder;
 mod console;
 mod local;
 mod log;
+mod naming;
 mod replica;
 mod replica_postgres;
 mod root;

@@ -172,6 +172,7 @@ impl ConfigBuilder<'_> {
                 exclude: section.names("exclude_schemas").unwrap_or_default(),
                 is_for_citus: columns.is_some() && distribution.is_none(),
                 distribution: columns,
+                ..Selection::default()
             }),
             distribution,
             reject_writes: section.flag("reject_writes"),

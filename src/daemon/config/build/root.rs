@@ -77,6 +77,7 @@ impl ConfigBuilder<'_> {
         if let ReplicaConfig::Postgres(replica) = &mut replica {
             self.reconcile(root, &mut source, replica);
         }
+        self.naming(root, &mut source, &mut replica);
 
         let order = self.one_of(
             &root.section("replica"),

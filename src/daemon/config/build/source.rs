@@ -154,9 +154,14 @@ impl ConfigBuilder<'_> {
             }
             let name = tablet.text("name").unwrap_or_default().to_owned();
 
-            // Pair each pattern with whether its tables are replicated from this server.
-            let shared =
-                shared.iter().map(|(tables, owner)| (tables.clone(), *owner == name)).collect();
+            // Pair each pattern with whether its tables are replicated from this server. A server
+            // with another schema at the replica has other tables, whatever their names are.
+            let is_shard_of = |owner: &str| {
+                let owner = tablets.iter().find(|other| other.text("name") == Some(owner));
+                owner.is_none_or(|owner| owner.text("schema") == tablet.text("schema"))
+            };
+            let applying = shared.iter().filter(|(_, owner)| is_shard_of(owner));
+            let shared = applying.map(|(tables, owner)| (tables.clone(), *owner == name)).collect();
             let tables = Arc::new(TableRules { shared, ..self.rules(tablet, &common) });
             configs.push(PostgresTabletConfig {
                 name,
@@ -287,12 +292,12 @@ impl ConfigBuilder<'_> {
             include: self.rule(section, "include", &common.include, Pattern::parse, PATTERN_REMEDY),
             exclude: self.rule(section, "exclude", &common.exclude, Pattern::parse, PATTERN_REMEDY),
             rename: self.rule(section, "rename", &common.rename, Rename::parse, RENAME_REMEDY),
-            shared: Vec::new(),
+            ..TableRules::default()
         }
     }
 
     /// Parses each string of a list. If the key is not set, returns `common`.
-    fn rule<T: Clone, E: Display>(
+    pub(super) fn rule<T: Clone, E: Display>(
         &mut self,
         section: &Section<'_>,
         name: &str,
