@@ -27,6 +27,8 @@ pub(crate) struct Address {
     pub(crate) name: String,
     /// Whether the user has chosen the name.
     pub(crate) is_named: bool,
+    /// A source's schema at the replica, if the command line gives it one.
+    pub(crate) schema: Option<String>,
     url: String,
 }
 
@@ -44,7 +46,12 @@ impl Address {
             Some(("file", path)) => fs::read_to_string(path).map_err(|error| unreadable(&error))?,
             _ => text.to_owned(),
         };
-        Ok(Self { name: name.to_owned(), is_named: named.is_some(), url: url.trim().to_owned() })
+        Ok(Self {
+            name: name.to_owned(),
+            is_named: named.is_some(),
+            schema: None,
+            url: url.trim().to_owned(),
+        })
     }
 
     /// Parses the values of `--to`.
@@ -82,7 +89,7 @@ impl Address {
         let query = Vec::from_iter(query.split('&').filter(|it| !names_host(it))).join("&");
         let mark = if query.is_empty() { "" } else { "?" };
         let url = format!("postgres://{login}{host}:{port}/{database}{mark}{query}");
-        Self { name, is_named: true, url }
+        Self { name, is_named: true, schema: self.schema.clone(), url }
     }
 
     /// Splits the URL into its login with the `@`, its hosts with the database, and its parameters.

@@ -8,6 +8,8 @@
 //! The *way back* is the opposite direction of replication, which `--way-back` prepares for a later
 //! switchover.
 
+mod advice;
+mod capacity;
 mod citus_replica;
 pub(crate) mod citus_source;
 mod configuration;
@@ -18,6 +20,7 @@ mod imitation;
 mod installed;
 mod logins;
 mod model;
+mod naming;
 mod options;
 mod placement;
 mod plan;
@@ -45,6 +48,7 @@ use context::Context;
 use futures::future::LocalBoxFuture;
 use installed::Installed;
 use model::{IS_PROMOTED, Model};
+use naming::Naming;
 use plan::Plan;
 use report::print_first_warnings;
 use script::Mode;
@@ -95,6 +99,12 @@ pub fn init<'a>(
 
         let warnings = Box::pin(run.apply(&plan)).await?;
         print_first_warnings(&warnings, "untorn verify --schema", out)?;
+        if let Some(replica) = run.servers.replicas.first()
+            && run.context.naming.is_per_source
+            && run.installed.is_none()
+        {
+            writeln!(out, "{}", advice::reporting_role(&replica.target))?;
+        }
         Ok(())
     })
 }
@@ -137,6 +147,8 @@ fn initial_context<'a>(
         replica_columns: schemas.distribution.clone(),
         schemas: Arc::new(schemas),
         table_patterns,
+        naming: Naming::new(options, installed)?,
+        warnings: Vec::new(),
         hash: installed.map_or_else(|| options.hash.clone(), Installed::distribution_hash),
         way_back: None,
     })
@@ -165,11 +177,20 @@ impl<'a> Run<'a> {
             Arc::make_mut(&mut context.schemas).distribution = None;
         }
 
-        let model = if servers.replicas.is_empty() {
+        let mut model = if servers.replicas.is_empty() {
             None
         } else {
             Some(Model::read(&mut servers, &context).await?)
         };
+        if let Some(model) = &mut model
+            && !context.is_reversed()
+        {
+            let is_new = installed.is_none();
+            let settled = naming::settle(&servers, &mut model.survey, &mut context, is_new);
+            context.warnings = Box::pin(settled).await?;
+        } else if context.naming.is_per_source {
+            return Err(SetupError::other("the sources' schemas need their replica; add --to"));
+        }
         if installed.is_none()
             && let Some(model) = &model
         {

@@ -74,3 +74,7 @@ pub const SESSION_EXIT_GRACE: Duration = Duration::from_millis(500);
 
 /// How many sequences the text of a promotion's report lists.
 pub const SEQUENCES_LISTED: usize = 10;
+
+/// How many left-out objects `untorn init` lists before it asks. Each partition of a table with an
+/// excluded column has some.
+pub const INIT_OMISSIONS_PRINTED: usize = 20;

@@ -8,6 +8,7 @@ use clap::Args;
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
+use untorn_core::naming::columns::ColumnPattern;
 use untorn_core::problem::command;
 use untorn_service::check::{CheckOptions, check};
 use untorn_setup::init::{Choice, InitOptions};
@@ -63,6 +64,22 @@ pub struct InitArgs {
     /// frameworks
     #[arg(long, value_name = "PATTERN", value_delimiter = ',', value_parser = Choice::parse)]
     shared: Vec<Choice>,
+    /// Give each source its own schemas at the replica, which is then only for reading: NAME for
+    /// its public, and NAME_audit for its audit. Sources with the same NAME= are shards
+    #[arg(long, requires = "to", conflicts_with_all = ["distribute_by", "with_logins", "way_back"])]
+    schema_per_source: bool,
+    /// Create this schema, with a view over all sources' schemas for each table
+    #[arg(long, value_name = "SCHEMA", requires = "schema_per_source")]
+    union: Option<String>,
+    /// Keep these columns out of the replica, under any later name: SCHEMA.TABLE.COLUMN or
+    /// TABLE.COLUMN, with * as a wildcard
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',', value_parser = column)]
+    #[arg(requires = "to", conflicts_with = "way_back")]
+    exclude_column: Vec<ColumnPattern>,
+    /// Record each row's source in the column untorn_source, so that one shard can drop or truncate
+    /// a table without reading the others
+    #[arg(long, requires = "to", conflicts_with_all = ["distribute_by", "way_back"])]
+    source_column: bool,
     /// Let the sources' users log in at the replica, with their passwords if those can be read
     #[arg(long, requires = "to")]
     with_logins: bool,
@@ -112,6 +129,10 @@ impl InitArgs {
             include: self.include.clone(),
             exclude: self.exclude.clone(),
             shared: self.shared.clone(),
+            schema_per_source: self.schema_per_source,
+            union: self.union.clone(),
+            exclude_column: self.exclude_column.clone(),
+            source_column: self.source_column,
             data_dir: self.data_dir.clone(),
             with_logins: self.with_logins,
             new_signing_key: self.new_signing_key,
@@ -129,6 +150,13 @@ fn placement(text: &str) -> Result<(Choice, String), Expected> {
     let expected = || Expected("SCHEMA.TABLE=COLUMN");
     let (tables, column) = text.rsplit_once('=').ok_or_else(expected)?;
     Ok((Choice::parse(tables.trim()).map_err(|_| expected())?, column.trim().to_owned()))
+}
+
+/// Parses `--exclude-column`.
+fn column(text: &str) -> Result<ColumnPattern, Expected> {
+    ColumnPattern::parse(text).map_err(|_| {
+        Expected("SCHEMA.TABLE.COLUMN or TABLE.COLUMN, with at most one * in each name")
+    })
 }
 
 /// Parses `--prefix`. The value is used in SQL without quotes, and in the names of slots.

@@ -4,6 +4,7 @@
 
 use super::context::Context;
 use super::installed::Installed;
+use super::naming::Naming;
 use super::report::listed;
 use crate::error::SetupError;
 use crate::files::create_file;
@@ -29,9 +30,14 @@ pub(super) struct Additions {
     pub(super) has_way_back: bool,
     /// The hash by which the sources' rows are divided, if it is not the replica's.
     pub(super) source_hash: Option<&'static str>,
-    /// The tables of which only the rows of `first_source` are replicated.
-    pub(super) shared: Vec<String>,
-    pub(super) first_source: String,
+    pub(super) shared: Vec<SharedTables>,
+}
+
+/// Tables that several shards have, and of which only one's rows are replicated.
+pub(super) struct SharedTables {
+    /// There is at least one.
+    pub(super) tables: Vec<String>,
+    pub(super) server: String,
 }
 
 /// Returns the TOML line `key = [values]`, or an empty string if there are no values.
@@ -60,20 +66,26 @@ impl Additions {
             let slot = slot_name(prefix, &source.name);
             text += &source.text(&format!("source.{list}"), &context.reader);
             text += &format!("publication = \"{prefix}\"\nslot = \"{slot}\"\n");
+            if let Some(schema) = context.naming.schemas.get(&source.name) {
+                text += &format!("schema = {}\n", string(schema));
+            }
+            if let Some(path) = context.naming.search_paths.get(&source.name) {
+                text += &list_key("search_path", path);
+            }
         }
         text
     }
 
     fn shared_text(&self) -> String {
-        if self.shared.is_empty() {
-            return String::new();
-        }
-        format!(
-            "\n# Each shard has its own copy of these, and only one of them is replicated.\n\
-             [[source.shared]]\n{}server = {}\n",
-            list_key("tables", &self.shared),
-            string(&self.first_source)
-        )
+        let rule = |SharedTables { tables, server }: &SharedTables| {
+            format!(
+                "\n# Each shard has its own copy of these, and only one of them is replicated.\n\
+                 [[source.shared]]\n{}server = {}\n",
+                list_key("tables", tables),
+                string(server)
+            )
+        };
+        self.shared.iter().map(rule).collect()
     }
 
     fn way_back_text(&self, context: &Context<'_>) -> String {
@@ -97,6 +109,11 @@ impl Additions {
             format!("data_dir = {}\n\n[source]\nkind = \"postgres\"\n", string(data_dir));
         text += &list_key("include", &context.table_patterns.include);
         text += &list_key("exclude", &context.table_patterns.exclude);
+        let Naming { excluded_columns, extension_schemas, .. } = &context.naming;
+        let columns = Vec::from_iter(excluded_columns.iter().map(ToString::to_string));
+        text += &list_key("exclude_columns", &columns);
+        let moves = extension_schemas.iter().map(|(from, to)| format!("{from} -> {to}"));
+        text += &list_key("extension_schemas", &Vec::from_iter(moves));
         text += &self.sources_text("servers", context);
         text += shared;
         if !self.replicas.is_empty() {
@@ -109,6 +126,12 @@ impl Additions {
     fn replica_text(&self, context: &Context<'_>) -> String {
         let mut text = "\n[replica]\nkind = \"postgres\"\nfollow_schema = true\n".to_owned();
         text += "ignore_default_times = true\n";
+        if context.naming.has_source_column {
+            text += "source_column = true\n";
+        }
+        if let Some(union) = &context.naming.union {
+            text += &format!("union_schema = {}\n", string(union));
+        }
         text += &list_key("include_schemas", &context.schemas.include);
         text += &list_key("exclude_schemas", &context.schemas.exclude);
         if self.log.is_some() {
@@ -180,11 +203,10 @@ impl Additions {
         if self.has_way_back && !is_new {
             changes.push("add the way back; restart untorn afterward".to_owned());
         }
-        if !self.shared.is_empty() {
+        for SharedTables { tables, server } in &self.shared {
             changes.push(format!(
-                "replicate only {}'s rows of {} (see [[source.shared]] there)",
-                self.first_source,
-                listed(&self.shared)
+                "replicate only {server}'s rows of {} (see [[source.shared]] there)",
+                listed(tables)
             ));
         }
         if changes.is_empty() {

@@ -1,5 +1,6 @@
 //! What all steps of one run of `untorn init` have in common.
 
+use super::naming::Naming;
 use super::options::InitOptions;
 use super::selection::TablePatterns;
 use crate::passwords::Passwords;
@@ -21,6 +22,9 @@ pub(super) struct Context<'a> {
     /// The schemas whose definitions follow to the replica.
     pub(super) schemas: Arc<Selection>,
     pub(super) table_patterns: TablePatterns,
+    pub(super) naming: Naming,
+    /// What was noticed while the naming was decided.
+    pub(super) warnings: Vec<String>,
     /// The distribution of the configured replica, even while `schemas` is that of the way back.
     pub(super) replica_columns: Option<DistributionColumns>,
     /// The value of `replica.distribution_hash`.

@@ -6,12 +6,15 @@
 
 use super::context::Context;
 use super::databases::ReplicaDatabase;
+use super::naming::Naming;
 use super::selection::TablePatterns;
 use crate::administrator::{Administrator, Identity};
 use crate::error::SetupError;
 use crate::names::slot_name;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
+use untorn_core::naming::columns::ColumnPattern;
+use untorn_core::naming::parse_move;
 use untorn_pg_client::Target;
 use untorn_schema::Selection;
 use untorn_schema::placement::{Declaration, DistributionColumns};
@@ -43,6 +46,10 @@ struct Section {
     distribution_column: Option<String>,
     distribution_hash: Option<String>,
     placement: Vec<Declaration>,
+    exclude_columns: Vec<String>,
+    extension_schemas: Vec<String>,
+    union_schema: Option<String>,
+    source_column: bool,
 }
 
 /// A server's entry, or the `[log]` section.
@@ -52,12 +59,15 @@ struct Entry {
     name: String,
     url: String,
     password_file: Option<PathBuf>,
+    schema: Option<String>,
+    search_path: Vec<String>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct SharedRule {
     tables: Vec<String>,
+    server: String,
 }
 
 /// A source server of the configuration.
@@ -117,7 +127,34 @@ impl Installed {
                 .clone()
                 .map(|default| DistributionColumns { default, declared: placement.clone() }),
             is_for_citus: distribution_column.is_some() && self.replica_count() == 1,
+            ..Selection::default()
         }
+    }
+
+    /// Returns the file's naming. An invalid rule is skipped, because the daemon reports it.
+    pub(super) fn naming(&self) -> Naming {
+        let Sections { source, replica, .. } = &self.sections;
+        let columns = source.exclude_columns.iter();
+        let mut naming = Naming {
+            excluded_columns: columns.filter_map(|text| ColumnPattern::parse(text).ok()).collect(),
+            extension_schemas: source
+                .extension_schemas
+                .iter()
+                .filter_map(|text| parse_move(text).ok())
+                .collect(),
+            union: replica.union_schema.clone(),
+            has_source_column: replica.source_column,
+            ..Naming::default()
+        };
+        for Entry { name, schema, search_path, .. } in source.servers.iter().chain(&source.tablets)
+        {
+            if let Some(schema) = schema {
+                naming.is_per_source = true;
+                naming.schemas.insert(name.clone(), schema.clone());
+                naming.search_paths.insert(name.clone(), search_path.clone());
+            }
+        }
+        naming
     }
 
     pub(super) fn replica_count(&self) -> usize {
@@ -138,8 +175,10 @@ impl Installed {
         TablePatterns { include: source.include.clone(), exclude: source.exclude.clone() }
     }
 
-    pub(super) fn shared_patterns(&self) -> impl Iterator<Item = &String> {
-        self.sections.source.shared.iter().flat_map(|rule| &rule.tables)
+    /// Returns the patterns of the shared tables, each with the server whose rows count.
+    pub(super) fn shared_patterns(&self) -> impl Iterator<Item = (&String, &String)> {
+        let rules = self.sections.source.shared.iter();
+        rules.flat_map(|rule| rule.tables.iter().map(|pattern| (pattern, &rule.server)))
     }
 
     pub(super) fn has_way_back(&self) -> bool {
@@ -238,11 +277,19 @@ impl Installed {
 
             // Names that differ only in case or punctuation would have the same slot.
             let slot = slot_name("", &source.address.name);
-            if !source.address.is_named {
+            let is_taken = |slot: &str| names.iter().any(|name| slot_name("", name) == slot);
+            if let Some(schema) = &source.address.schema
+                && is_taken(&slot)
+            {
+                // It is a further shard of that schema.
+                let mut candidates = (2..).map(|number| format!("{schema}-{number}"));
+                let free_name = candidates.find(|name| !is_taken(&slot_name("", name)));
+                source.rename(&free_name.unwrap_or_default())?;
+            } else if !source.address.is_named {
                 let mut candidates = (names.len() + 1..).map(|number| format!("source-{number}"));
                 let free_name = candidates.find(|name| !names.contains(name)).unwrap_or_default();
                 source.rename(&free_name)?;
-            } else if names.iter().any(|name| slot_name("", name) == slot) {
+            } else if is_taken(&slot) {
                 let file = self.file.display();
                 return Err(source.error(&format!(
                     "{file} has another database of this or a similar name; choose another name"

@@ -2,6 +2,7 @@
 
 use super::selection::{Choice, TablePatterns};
 use std::path::PathBuf;
+use untorn_core::naming::columns::ColumnPattern;
 
 /// What to set up. Each field has the name of the command-line option that sets it.
 pub struct InitOptions {
@@ -28,6 +29,14 @@ pub struct InitOptions {
     pub exclude: Vec<Choice>,
     /// The tables of which only the first source's rows are replicated.
     pub shared: Vec<Choice>,
+    /// Whether each source's name is that of its schemas at the replica.
+    pub schema_per_source: bool,
+    /// The schema with the views over all sources' schemas.
+    pub union: Option<String>,
+    /// The columns that the replica does not get.
+    pub exclude_column: Vec<ColumnPattern>,
+    /// Whether the replica's rows record their source.
+    pub source_column: bool,
     /// Whether the sources' users can log in at the replica.
     pub with_logins: bool,
     /// Whether to replace the key with which the sources sign their notes.

@@ -3,7 +3,9 @@
 //! Each server's set-up is *rehearsed*: it runs in a transaction that is rolled back, and yields a
 //! `Report`. A `Plan` combines those reports with the changes to the configuration file.
 
-use super::configuration::{Additions, Entry};
+use super::advice::suggestions;
+use super::capacity;
+use super::configuration::{Additions, Entry, SharedTables};
 use super::context::Context;
 use super::databases::LogDatabase;
 use super::installed::Installed;
@@ -17,9 +19,12 @@ use super::shards::Shards;
 use super::survey::unmatched_patterns;
 use super::way_back::{set_up_replica, set_up_source};
 use crate::error::SetupError;
+use crate::limits::INIT_OMISSIONS_PRINTED;
 use std::io::{self, Write};
 use untorn_core::problem::Server;
 use untorn_core::record::split_table_name;
+use untorn_pg_client::Target;
+use untorn_schema::translation::omissions;
 use untorn_source::postgres::Pattern;
 
 #[derive(Default)]
@@ -30,6 +35,8 @@ pub(super) struct Plan {
     pub(super) replicas: Vec<(Server, Report)>,
     /// The lines of [`Placements::describe`].
     distribution: Vec<String>,
+    /// The sources' objects that the replica will not get.
+    omissions: Vec<String>,
     /// `None` if this run does not place the transaction log on the replica's server.
     pub(super) log: Option<LogDatabase>,
     /// What to write or append to the configuration.
@@ -50,21 +57,12 @@ fn is_among(table: &str, patterns: &[String]) -> bool {
 
 /// Returns the patterns of `--shared` and the migration histories, unless they are `configured`.
 fn new_shared_tables(
-    shards: &Shards,
-    servers: &Servers,
-    future_shards: Option<&Placements<'_>>,
+    histories: Vec<&String>,
     configured: &[String],
     context: &Context<'_>,
 ) -> Vec<String> {
     let mut added: Vec<String> = context.options.shared.iter().map(Choice::pattern).collect();
     added.retain(|pattern| !configured.contains(pattern));
-
-    // Migration histories are added only together with new shards, so that a rule that the user has
-    // removed does not come back with every run.
-    let mut histories = Vec::from_iter(future_shards.into_iter().flat_map(Placements::histories));
-    if !servers.new_sources.is_empty() {
-        histories.extend(shards.histories(servers.all_sources.len()));
-    }
     for table in histories {
         if !is_among(table, configured) && !is_among(table, &added) {
             added.push(table.clone());
@@ -88,8 +86,16 @@ impl Plan {
             let report = Box::pin(set_up_source(server, model, context, Mode::Rehearsal)).await?;
             plan.sources.push((server.target.label(), report));
         }
+        capacity::check(servers, &mut plan.sources, context).await?;
+        plan.warnings.clone_from(&context.warnings);
         if let Some(model) = model {
             Box::pin(plan.rehearse_replica(servers, model, installed, context)).await?;
+            if installed.is_none() {
+                let groups = context.naming.groups(&servers.shards());
+                plan.warnings.extend(suggestions(&groups, &model.survey, context));
+                let omitted = omissions(&model.survey.described.catalogs, &context.schemas);
+                plan.omissions = omitted.iter().map(ToString::to_string).collect();
+            }
         }
         let placements = model.and_then(|model| Placements::new(&model.survey, context));
         if let Some(placements) = &placements {
@@ -192,31 +198,18 @@ impl Plan {
         let options = context.options;
         let adds_way_back =
             context.way_back.is_some() && !installed.is_some_and(Installed::has_way_back);
-        // After a switchover, the replica's servers are shards that send their rows back.
-        let future_shards = if adds_way_back { placements } else { None };
-
-        let configured: Vec<String> =
-            installed.iter().flat_map(|file| file.shared_patterns()).cloned().collect();
-        let shards = Shards::read(&servers.shards(), &context.table_patterns.rules()).await?;
-        let mut shared = new_shared_tables(&shards, servers, future_shards, &configured, context);
-        let mut source_hash = None;
-        if let Some(placements) = future_shards {
-            let exempt = [configured.clone(), shared.clone()].concat();
-            let division = placements.check_sources(&servers.all_sources, &exempt, context).await?;
-            source_hash = division.other_hash;
-            self.warnings.extend(division.warning);
-            // These have just been found equal, so no row is lost. Without a key, the copies of a
-            // row from several servers could not be recognized.
-            let keyless = placements.keyless_everywhere();
-            shared.extend(keyless.filter(|table| !is_among(table, &exempt)).cloned());
+        let mut additions = Additions {
+            sources: servers.new_sources.clone(),
+            replicas: Vec::new(),
+            log: self.log.as_ref().map(|log| log.section.clone()),
+            has_way_back: adds_way_back,
+            source_hash: None,
+            shared: Vec::new(),
+        };
+        for group in context.naming.groups(&servers.shards()) {
+            self.plan_shards(&group, servers, installed, placements, context, &mut additions)
+                .await?;
         }
-
-        let is_shared = |table: &str| is_among(table, &configured) || is_among(table, &shared);
-        let is_everywhere = |table: &str| placements.is_some_and(|all| all.is_everywhere(table));
-        self.warnings.extend(shards.collision_warning(|table| {
-            is_shared(table) || context.way_back.is_some() && is_everywhere(table)
-        }));
-        self.warnings.extend(shards.keyless_warning(is_shared));
         for pattern in unmatched_patterns(&servers.all_sources, options).await? {
             self.warnings.push(format!(
                 "the pattern {pattern} matches nothing at the sources; case matters"
@@ -228,17 +221,73 @@ impl Plan {
             name: replica.address.name.clone(),
             url: replica.url_as(&context.writer),
         });
-        let additions = Additions {
-            sources: servers.new_sources.clone(),
-            replicas: replicas.collect(),
-            log: self.log.as_ref().map(|log| log.section.clone()),
-            has_way_back: adds_way_back,
-            source_hash,
-            shared,
-            first_source: servers.first_source_name(),
-        };
+        additions.replicas = replicas.collect();
         self.configuration = additions.text(installed, context)?;
         self.file_changes = additions.describe(installed, &options.config);
+        Ok(())
+    }
+
+    /// Plans the shared tables of sources whose tables merge, and warns about their keys.
+    async fn plan_shards(
+        &mut self,
+        group: &[Target],
+        servers: &Servers,
+        installed: Option<&Installed>,
+        placements: Option<&Placements<'_>>,
+        context: &Context<'_>,
+        additions: &mut Additions,
+    ) -> Result<(), SetupError> {
+        let Some(first) = group.first() else { return Ok(()) };
+        // After a switchover, the replica's servers are shards that send their rows back.
+        let future_shards = if additions.has_way_back { placements } else { None };
+
+        let schemas = &context.naming.schemas;
+        let is_in_group = |server: &str| schemas.get(server) == schemas.get(first.name());
+        let mut configured = Vec::new();
+        for (pattern, server) in installed.iter().flat_map(|file| file.shared_patterns()) {
+            if is_in_group(server) {
+                configured.push(pattern.clone());
+            }
+        }
+        let shards = Shards::read(group, &context.table_patterns.rules()).await?;
+        let count = servers.all_sources.iter().filter(|source| is_in_group(source.name())).count();
+        let has_new_shards = servers.new_sources.iter().any(|new| is_in_group(&new.name));
+        let mut histories =
+            Vec::from_iter(future_shards.into_iter().flat_map(Placements::histories));
+        // Migration histories are added only together with new shards, so that a rule that the user
+        // has removed does not come back with every run.
+        if has_new_shards {
+            histories.extend(shards.histories(count));
+        }
+        let mut shared = new_shared_tables(histories, &configured, context);
+        if let Some(placements) = future_shards {
+            let exempt = [configured.clone(), shared.clone()].concat();
+            let division = placements.check_sources(&servers.all_sources, &exempt, context).await?;
+            additions.source_hash = division.other_hash;
+            self.warnings.extend(division.warning);
+            // These have just been found equal, so no row is lost. Without a key, the copies of a
+            // row from several servers could not be recognized.
+            let keyless = placements.keyless_everywhere();
+            shared.extend(keyless.filter(|table| !is_among(table, &exempt)).cloned());
+        }
+
+        let is_shared = |table: &str| is_among(table, &configured) || is_among(table, &shared);
+        let is_everywhere = |table: &str| placements.is_some_and(|all| all.is_everywhere(table));
+        let collision = shards.collision_warning(|table| {
+            is_shared(table) || context.way_back.is_some() && is_everywhere(table)
+        });
+        if let Some(mut warning) = collision {
+            if installed.is_none() && !context.naming.is_per_source && !servers.replicas.is_empty()
+            {
+                warning +=
+                    ". If they are separate tenants or applications, use --schema-per-source";
+            }
+            self.warnings.push(warning);
+        }
+        self.warnings.extend(shards.keyless_warning(is_shared));
+        if !shared.is_empty() {
+            additions.shared.push(SharedTables { tables: shared, server: first.name().to_owned() });
+        }
         Ok(())
     }
 
@@ -307,7 +356,7 @@ impl Plan {
     /// Prints all statements and warnings, as a script with comments.
     pub(super) fn print_sql(&self, context: &Context<'_>, out: &mut dyn Write) -> io::Result<()> {
         report::print_sql(&self.reports(), out)?;
-        for line in &self.distribution {
+        for line in self.distribution.iter().chain(&self.omissions) {
             writeln!(out, "-- {}", line.replace('\n', "\n-- "))?;
         }
         if !self.configuration.is_empty() {
@@ -326,6 +375,13 @@ impl Plan {
         report::print_summary(&self.reports(), out)?;
         for line in self.distribution.iter().chain(&self.file_changes) {
             writeln!(out, "{line}")?;
+        }
+        for line in self.omissions.iter().take(INIT_OMISSIONS_PRINTED) {
+            writeln!(out, "{line}")?;
+        }
+        if self.omissions.len() > INIT_OMISSIONS_PRINTED {
+            let count = self.omissions.len();
+            writeln!(out, "{count} objects are left out; `untorn init --dry-run` lists all")?;
         }
         report::print_first_warnings(&self.warnings(), "untorn init --dry-run", out)
     }

@@ -17,6 +17,7 @@ use untorn_pg_client::{Failure, Sql, quote};
 use untorn_replica::{Interleaving, locks, side};
 use untorn_schema::extensions;
 use untorn_schema::roles::{SetupStep, passwords};
+use untorn_schema::translation::record::{self, Verdict};
 
 /// Whether something reads the database's changes, or `untorn init` has prepared it for that. A
 /// hosted service may have provided the publication and the reader of the way back beforehand.
@@ -194,6 +195,7 @@ impl ReplicaSetup<'_> {
         }
 
         create_own_objects(script, state, receiving).await?;
+        record_schemas(script, context).await?;
         if let Some(statements) = &self.way_back_sql {
             script.require(statements.clone()).await?;
         }
@@ -209,6 +211,23 @@ impl ReplicaSetup<'_> {
         }
         Ok(())
     }
+}
+
+/// Records each source's schema, or reports that the replica has other ones.
+async fn record_schemas(script: &mut Script<'_>, context: &Context<'_>) -> Result<(), Failure> {
+    match record::compare(script.sql, &context.schemas).await? {
+        Verdict::Recorded => {}
+        Verdict::Mismatch(cause) => script.report.obstacles.push(cause),
+        Verdict::Incomplete(statements) => {
+            let role = script.role;
+            script
+                .require(format!(
+                    "{statements}\nALTER TABLE untorn.source_schemas OWNER TO {role};"
+                ))
+                .await?;
+        }
+    }
+    Ok(())
 }
 
 /// Makes the administrator a member of untorn's role, and returns whether that worked. Only a

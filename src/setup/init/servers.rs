@@ -52,6 +52,7 @@ impl Servers {
         for (number, url) in (1..).zip(&options.sources) {
             source_addresses.push(Address::parse(url, &format!("source-{number}"))?);
         }
+        context.naming.name_sources(&mut source_addresses);
         let mut sources =
             try_join_all(source_addresses.into_iter().map(Administrator::connect)).await?;
         Box::pin(add_workers(&mut sources)).await?;

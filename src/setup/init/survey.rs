@@ -7,9 +7,10 @@ use crate::catalog::read_catalog;
 use crate::error::SetupError;
 use futures::future::try_join_all;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use untorn_pg_client::{Failure, Sql, Target};
 use untorn_schema::roles::{Locale, SettingValues};
-use untorn_schema::{SourceDescriptions, Watch};
+use untorn_schema::{Selection, SourceDescriptions, UnpublishedColumns, Watch};
 
 /// Lists each table, and each schema with an empty name for the table.
 const NAMES: &str = "
@@ -22,6 +23,8 @@ const NAMES: &str = "
 pub(super) struct Survey {
     /// They stay open, so that a later reading describes only what has changed.
     watches: Vec<Watch>,
+    /// The name of the sources' publication.
+    publication: String,
     pub(super) described: SourceDescriptions,
     /// The unquoted names of the roles that the sources' databases use.
     pub(super) named_roles: BTreeSet<String>,
@@ -34,7 +37,11 @@ impl Survey {
         context: &Context<'_>,
     ) -> Result<Self, SetupError> {
         let targets: Vec<Target> = watches.iter().map(|watch| watch.target.clone()).collect();
-        let mut survey = Self { watches, ..Self::default() };
+        let publication = match &context.way_back {
+            Some(way_back) if way_back.is_reversed => way_back.name.clone(),
+            _ => context.options.prefix.clone(),
+        };
+        let mut survey = Self { watches, publication, ..Self::default() };
         survey.update_descriptions().await?;
         for target in &targets {
             survey
@@ -52,19 +59,32 @@ impl Survey {
         Ok(survey)
     }
 
+    /// Makes `described` show the objects as the replica is to have them.
+    pub(super) async fn translate(&mut self, selection: &Selection) -> Result<(), SetupError> {
+        for watch in &mut self.watches {
+            watch.translate(selection.translations.get(watch.target.name()));
+        }
+        self.update_descriptions().await
+    }
+
     /// Makes `described` current.
     pub(super) async fn update_descriptions(&mut self) -> Result<(), SetupError> {
         let catalogs = try_join_all(self.watches.iter_mut().map(read_catalog)).await?;
         let mut described = SourceDescriptions::default();
-        for (watch, catalog) in self.watches.iter().zip(catalogs) {
+        let mut unpublished = UnpublishedColumns::new();
+        for (watch, catalog) in self.watches.iter_mut().zip(catalogs) {
+            let read = watch.read_unpublished(&self.publication, &mut unpublished).await;
             let target = &watch.target;
+            read.map_err(|failure| SetupError::at(target, failure.message))?;
             if catalog.has_other_objects() {
-                let read = async { described.others.read(&mut open(target).await?).await };
+                let read =
+                    async { described.others.read(&mut open(target).await?, &catalog).await };
                 read.await.map_err(|failure| SetupError::at(target, failure.message))?;
             }
             described.catalogs.insert(target.name().to_owned(), catalog);
             described.roles.extend(watch.roles());
         }
+        described.unpublished = Arc::new(unpublished);
         self.described = described;
         Ok(())
     }

@@ -1,0 +1,329 @@
+//! Decides what the sources' objects are called at the replica, and which columns stay away from
+//! it. It checks the result against the sources' catalogs before anything changes.
+//!
+//! An existing configuration keeps its settings. An option that contradicts it is an error, because
+//! the user would otherwise rely on something that does not happen.
+
+use super::context::Context;
+use super::installed::Installed;
+use super::options::InitOptions;
+use super::report::listed;
+use super::servers::Servers;
+use super::survey::{Survey, open};
+use crate::administrator::Address;
+use crate::error::SetupError;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use untorn_core::naming::columns::ColumnPattern;
+use untorn_core::naming::lexer::tokenize;
+use untorn_core::naming::{SchemaMapping, check_bases};
+use untorn_pg_client::excluded_columns::{ExcludedColumns, Found, Registry};
+use untorn_pg_client::{Failure, Target};
+use untorn_schema::SourceCatalogs;
+use untorn_schema::translation::Translation;
+
+/// The `search_path` that is set for the database, or else for its owner.
+const SEARCH_PATH: &str = "
+    SELECT pg_catalog.substr(setting, 13)
+    FROM pg_database d, pg_db_role_setting, unnest(setconfig) AS setting
+    WHERE datname = current_database() AND setdatabase IN (0, d.oid) AND setrole IN (0, datdba)
+        AND starts_with(setting, 'search_path=')
+    ORDER BY setrole, setdatabase DESC LIMIT 1";
+
+/// The settings of the configuration that this module decides.
+#[derive(Clone, Default)]
+pub(super) struct Naming {
+    /// The `schema` of each source that has one, by the source's name.
+    pub(super) schemas: BTreeMap<String, String>,
+    /// The `search_path` of each source that has one.
+    pub(super) search_paths: BTreeMap<String, Vec<String>>,
+    pub(super) extension_schemas: BTreeMap<String, String>,
+    pub(super) excluded_columns: Vec<ColumnPattern>,
+    pub(super) union: Option<String>,
+    pub(super) has_source_column: bool,
+    /// Whether each source has a schema, or is to get one.
+    pub(super) is_per_source: bool,
+}
+
+impl Naming {
+    /// Combines the options with an existing configuration.
+    pub(super) fn new(
+        options: &InitOptions,
+        installed: Option<&Installed>,
+    ) -> Result<Self, SetupError> {
+        let Some(installed) = installed else {
+            return Ok(Self {
+                excluded_columns: options.exclude_column.clone(),
+                union: options.union.clone(),
+                has_source_column: options.source_column,
+                is_per_source: options.schema_per_source,
+                ..Self::default()
+            });
+        };
+
+        let naming = installed.naming();
+        let file = options.config.display();
+        let contradiction = |what: String| Err(SetupError::other(format!("{file} {what}")));
+        if options.schema_per_source && !naming.is_per_source {
+            return contradiction(
+                "has its sources' tables under their own names; --schema-per-source needs a new \
+                 replica, with another --config and --prefix"
+                    .to_owned(),
+            );
+        }
+        let mut new_columns = options.exclude_column.iter();
+        if let Some(column) = new_columns.find(|it| !naming.excluded_columns.contains(it)) {
+            return contradiction(format!(
+                "does not exclude {column}; add it to source.exclude_columns there, and restart untorn"
+            ));
+        }
+        if let Some(union) = &options.union
+            && options.union != naming.union
+        {
+            return contradiction(format!(
+                "does not have this union; set replica.union_schema = {union:?} there, and restart untorn"
+            ));
+        }
+        if options.source_column && !naming.has_source_column {
+            return contradiction(
+                "has no source column; set replica.source_column = true there, restart untorn, and \
+                 run `untorn recopy --all`"
+                    .to_owned(),
+            );
+        }
+        if options.with_logins && naming.is_per_source {
+            return contradiction("has a replica for reading, which gets no logins".to_owned());
+        }
+        Ok(naming)
+    }
+
+    /// Gives each source on the command line the schema of its name. Those with the same name are
+    /// shards, and all but the first get a number.
+    pub(super) fn name_sources(&self, addresses: &mut [Address]) {
+        if !self.is_per_source {
+            return;
+        }
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        for address in addresses.iter_mut().filter(|address| address.is_named) {
+            let schema = address.name.clone();
+            let count = counts.entry(schema.clone()).or_default();
+            *count += 1;
+            if *count > 1 {
+                address.name = format!("{schema}-{count}");
+            }
+            address.schema = Some(schema);
+        }
+    }
+
+    /// Returns the sources that share their tables with each other, in the configuration's order.
+    pub(super) fn groups(&self, sources: &[Target]) -> Vec<Vec<Target>> {
+        let mut groups: Vec<Vec<Target>> = Vec::new();
+        for source in sources {
+            let schema = self.schemas.get(source.name());
+            match groups.iter_mut().find(|group| self.schemas.get(group[0].name()) == schema) {
+                Some(group) => group.push(source.clone()),
+                None => groups.push(vec![source.clone()]),
+            }
+        }
+        groups
+    }
+
+    fn bases(&self) -> Vec<String> {
+        Vec::from_iter(BTreeSet::from_iter(self.schemas.values().chain(&self.union).cloned()))
+    }
+
+    /// Returns the translations of those of these sources whose objects change.
+    fn translations(&self, sources: &[Target]) -> BTreeMap<String, Arc<Translation>> {
+        let registry = Registry::new(self.excluded_columns.clone(), None);
+        let mut translations = BTreeMap::new();
+        for name in sources.iter().map(Target::name) {
+            let base = self.schemas.get(name).cloned();
+            let has_exclusions = !self.excluded_columns.is_empty();
+            let translation = Translation {
+                excluded: has_exclusions.then(|| registry.of_server(name, base.as_deref())),
+                mapping: SchemaMapping { base, extension_schemas: self.extension_schemas.clone() },
+                search_path: self.search_paths.get(name).cloned().unwrap_or_default(),
+                bases: self.bases(),
+            };
+            if !translation.is_identity() {
+                translations.insert(name.to_owned(), Arc::new(translation));
+            }
+        }
+        translations
+    }
+
+    /// Records the schemas of the sources that the configuration lacks.
+    async fn add_sources(&mut self, servers: &Servers) -> Result<(), SetupError> {
+        let is_new = |name: &str| servers.new_sources.iter().any(|new| new.name == name);
+        for source in servers.sources.iter().filter(|source| is_new(&source.address.name)) {
+            let Some(schema) = source.address.schema.clone() else {
+                return Err(source.error(
+                    "each source needs a name, which becomes its schema; write NAME= before its URL",
+                ));
+            };
+            let read = source.sql.shared_text(SEARCH_PATH).await;
+            if let Some(path) = read.map_err(|failure| source.error(&failure.message))? {
+                let names = tokenize(&path).into_iter().filter_map(|token| token.name());
+                let path = names.map(|name| name.into_owned()).collect();
+                self.search_paths.insert(source.address.name.clone(), path);
+            }
+            self.schemas.insert(source.address.name.clone(), schema);
+        }
+
+        if let Some(union) = &self.union
+            && self.schemas.values().any(|schema| schema == union)
+        {
+            return Err(refusal(format!(
+                "the union and a source are both called {union:?}; rename one"
+            )));
+        }
+        check_bases(&Vec::from_iter(self.bases().iter().map(String::as_str)))
+            .map_err(|error| refusal(error.to_string()))
+    }
+}
+
+fn refusal(cause: String) -> SetupError {
+    SetupError::other(format!("{cause}\nnothing was changed"))
+}
+
+/// Returns the rules that put each extension into one schema, given those that exist. Where the
+/// sources disagree, `public` wins, and otherwise the first source in the catalogs.
+fn extension_schemas(
+    catalogs: &SourceCatalogs,
+    mut rules: BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    let mut first_schemas = BTreeMap::new();
+    for (extension, schema) in catalogs.values().flat_map(|catalog| catalog.extensions()) {
+        let first: &String = first_schemas.entry(extension).or_insert_with(|| schema.clone());
+        let mut pair = [first, &schema].map(|schema| rules.get(schema).unwrap_or(schema).clone());
+        // The members of `pg_catalog` are printed without their schema, and cannot be told apart.
+        pair.sort_by_key(|schema| (schema != "pg_catalog", schema != "public"));
+        let [kept, moved] = pair;
+        if kept != moved {
+            for target in rules.values_mut().filter(|target| **target == moved) {
+                target.clone_from(&kept);
+            }
+            rules.insert(moved, kept);
+        }
+    }
+    rules
+}
+
+/// Returns the first extension that the sources have in different schemas despite these rules.
+fn divided_extension(
+    catalogs: &SourceCatalogs,
+    rules: &BTreeMap<String, String>,
+) -> Option<String> {
+    let mut schemas = BTreeMap::new();
+    for (extension, schema) in catalogs.values().flat_map(|catalog| catalog.extensions()) {
+        let schema = rules.get(&schema).cloned().unwrap_or(schema);
+        if let Some(other) = schemas.insert(extension.clone(), schema.clone())
+            && other != schema
+        {
+            return Some(format!("the extension {extension} in the schemas {other} and {schema}"));
+        }
+    }
+    None
+}
+
+async fn find_excluded(source: &Target, excluded: &ExcludedColumns) -> Result<Vec<Found>, Failure> {
+    excluded.refresh(&open(source).await?).await
+}
+
+/// Refuses to exclude a key, and a new pattern without a `*` that matches nothing. Returns a
+/// warning for each other pattern that matches nothing.
+async fn check_exclusions(
+    servers: &Servers,
+    context: &Context<'_>,
+    is_new: bool,
+) -> Result<Vec<String>, SetupError> {
+    let mut used = BTreeSet::new();
+    for source in &servers.all_sources {
+        let translation = context.schemas.translations.get(source.name());
+        let Some(excluded) = translation.and_then(|it| it.excluded.as_ref()) else { continue };
+        let found = find_excluded(source, excluded).await;
+        for Found { column, is_key } in found.map_err(|it| SetupError::at(source, it.message))? {
+            if is_key {
+                return Err(refusal(format!(
+                    "{}: the column {} cannot be excluded, because it is part of its table's key \
+                     or partition key; give the table another key, or omit the whole table with \
+                     --exclude",
+                    source.label(),
+                    column.name
+                )));
+            }
+            used.insert(column.rule);
+        }
+    }
+
+    let mut warnings = Vec::new();
+    for pattern in &context.naming.excluded_columns {
+        if !is_new || used.contains(&pattern.to_string()) {
+            continue;
+        }
+        let unmatched = format!("--exclude-column {pattern} matches no column; case matters");
+        if !pattern.table.contains('*') && !pattern.column.contains('*') {
+            return Err(refusal(unmatched));
+        }
+        warnings.push(unmatched);
+    }
+    Ok(warnings)
+}
+
+/// Completes the context's naming, and makes the survey show the replica's names. Returns warnings.
+pub(super) async fn settle(
+    servers: &Servers,
+    survey: &mut Survey,
+    context: &mut Context<'_>,
+    is_new: bool,
+) -> Result<Vec<String>, SetupError> {
+    let catalogs = &survey.described.catalogs;
+    let naming = &mut context.naming;
+    if naming.is_per_source {
+        naming.add_sources(servers).await?;
+    }
+
+    let mut warnings = Vec::new();
+    if let Some(divided) = divided_extension(catalogs, &naming.extension_schemas) {
+        let rules = extension_schemas(catalogs, naming.extension_schemas.clone());
+        let written = Vec::from_iter(rules.iter().map(|(from, to)| format!("\"{from} -> {to}\"")));
+        if context.way_back.is_some() {
+            return Err(refusal(format!(
+                "the sources have {divided}; a way back needs them alike, so use ALTER EXTENSION … \
+                 SET SCHEMA"
+            )));
+        }
+        if !is_new {
+            return Err(refusal(format!(
+                "the sources have {divided}; set source.extension_schemas = [{}] in {}, and run \
+                 this command again",
+                written.join(", "),
+                context.options.config.display()
+            )));
+        }
+        warnings.push(format!(
+            "the sources have {divided}, so the replica moves extensions: {}",
+            listed(&written)
+        ));
+        naming.extension_schemas = rules;
+    }
+
+    let translations = naming.translations(&servers.all_sources);
+    for (server, translation) in &translations {
+        let schemas = catalogs.get(server).into_iter().flat_map(|catalog| catalog.schemas());
+        for schema in schemas.filter(|schema| context.schemas.has(schema)) {
+            let checked = translation.mapping.check_length(&schema);
+            checked.map_err(|error| refusal(format!("source {server}: {error}")))?;
+        }
+    }
+    if translations.is_empty() {
+        return Ok(warnings);
+    }
+
+    let selection = Arc::make_mut(&mut context.schemas);
+    selection.translations = translations;
+    selection.union.clone_from(&context.naming.union);
+    warnings.extend(check_exclusions(servers, context, is_new).await?);
+    survey.translate(&context.schemas).await?;
+    Ok(warnings)
+}
