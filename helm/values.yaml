@@ -46,6 +46,14 @@ init:
   insecure: false
   # The name of the publication, and the prefix of the roles and slots.
   prefix: untorn
+  # Gives each source the schema of its name at the replica. Sources with the same name are shards.
+  schemaPerSource: false
+  # With `schemaPerSource`: a schema with a view over all sources for each table.
+  union: ""
+  # Columns that the replica does not get: [public.users.password]
+  excludeColumns: []
+  # Records each row's source, so that a shard can drop a partition without reading the others.
+  sourceColumn: false
   # Further options: [--exclude, audit, --way-back]
   args: []
   # The servers' ports, for the network policy.

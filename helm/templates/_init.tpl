@@ -85,15 +85,26 @@ Arguments: (dict "name" "UNTORN" "value" $config)
 {{- $mounted := list (include "untorn.init.name" .) -}}
 {{- range $file, $_ := include "untorn.allSecretFiles" . | fromJson -}}{{- $mounted = append $mounted (dir $file) -}}{{- end -}}
 {{- include "untorn.check.secrets" (dict "server" $init "at" "init") -}}
+{{- range $key := list "schemaPerSource" "excludeColumns" "sourceColumn" -}}
+{{- if and (get $init $key) (not $init.replica) -}}{{- fail (printf "init.%s: requires init.replica" $key) -}}{{- end -}}
+{{- end -}}
+{{- if and $init.union (not $init.schemaPerSource) -}}{{- fail "init.union: requires init.schemaPerSource" -}}{{- end -}}
 {{- $names := list -}}
-{{- range $server := append $init.sources $init.replica | compact -}}
+{{- $counts := dict -}}
+{{- range $i, $server := append $init.sources $init.replica | compact -}}
 {{- $at := printf "init (%s)" .name -}}
 {{- include "untorn.check.secrets" (dict "server" $server "at" (printf "init.%s" .name)) -}}
 {{- if has .urlSecret.name $mounted -}}
 {{- fail (printf "%s: the applier mounts Secret %s; put the administrator's URL in a Secret of its own" $at .urlSecret.name) -}}
 {{- end -}}
-{{- if has .name $names -}}{{- fail (printf "%s: duplicate server name" $at) -}}{{- end -}}
-{{- $names = append $names .name -}}
+{{- /* The shards of a schema have its name, and `untorn init` numbers all but the first. */ -}}
+{{- $name := .name -}}
+{{- $_ := set $counts $name (add1 (get $counts $name | default 0)) -}}
+{{- if and $init.schemaPerSource (lt $i (len $init.sources)) (gt (get $counts $name) 1) -}}
+{{- $name = printf "%s-%d" $name (get $counts $name) -}}
+{{- end -}}
+{{- if has $name $names -}}{{- fail (printf "%s: duplicate server name" $at) -}}{{- end -}}
+{{- $names = append $names $name -}}
 {{- end -}}
 {{- /* `untorn init` never removes a source, so it would go on replicating, and outlive the release. */ -}}
 {{- if .Release.IsUpgrade -}}

@@ -53,6 +53,10 @@ spec:
 {{- if not .Values.paused }}
 ---
 {{- $options := concat (list "--data-dir" "/var/lib/untorn/data") ($init.args | default list) }}
+{{- if $init.schemaPerSource }}{{ $options = append $options "--schema-per-source" }}{{ end }}
+{{- with $init.union }}{{ $options = append $options (print "--union=" .) }}{{ end }}
+{{- range $init.excludeColumns }}{{ $options = append $options (print "--exclude-column=" .) }}{{ end }}
+{{- if $init.sourceColumn }}{{ $options = append $options "--source-column" }}{{ end }}
 {{- if include "untorn.init.hasOwnLog" . }}{{ $options = append (without $options "--local-log") "--local-log" }}{{ end }}
 {{- /* A killed pod is replaced. A sidecar's replica may also need minutes to start. */}}
 {{ include "untorn.init.job" (dict "root" . "command" "init" "hook" $setUp "replica" $init.replica "options" $options

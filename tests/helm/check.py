@@ -336,6 +336,9 @@ def accepted(chart, live, case, untorn):
         assert "volumeClaimTemplates" not in kinds["StatefulSet"][0]["spec"]
         ports = [[port["port"] for rule in policy["spec"]["egress"] for port in rule["ports"]] for policy in kinds["NetworkPolicy"]]
         assert ports == [[*DNS, 6432, 6432, 9464], [*DNS, 6432, 6432, 9464, 443, 6443]], ports
+    if case.stem == "init-reporting":
+        options = ["--schema-per-source", "--union=everyone", "--exclude-column=users.password", "--exclude-column=*.*_token", "--source-column"]
+        assert pod_of(kinds["Job"][0])["containers"][0]["args"][-5:] == options
     if case.stem == "init-tablets":
         assert "--local-log" in pod_of(kinds["Job"][0])["containers"][0]["args"], "init would create a log that is not used"
     assert "ServiceAccount" in kinds or case.stem != "usual-names"
