@@ -4,6 +4,7 @@
 //! it. The daemon never gets this login: `Address::url_as` derives the URLs for untorn's own roles.
 
 use crate::error::SetupError;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::{env, fs};
 use untorn_pg_client::parameters::Parameters;
@@ -52,6 +53,18 @@ impl Address {
             schema: None,
             url: url.trim().to_owned(),
         })
+    }
+
+    /// Appends a number to each name that an earlier address has too: `shop`, `shop-2`, `shop-3`.
+    pub(crate) fn number_repeated_names(addresses: &mut [Self]) {
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        for address in addresses {
+            let count = counts.entry(address.name.clone()).or_default();
+            *count += 1;
+            if *count > 1 {
+                address.name = format!("{}-{count}", address.name);
+            }
+        }
     }
 
     /// Parses the values of `--to`.

@@ -107,9 +107,14 @@ pub fn uninstall<'a>(
 }
 
 async fn connect(options: &UninstallOptions) -> Result<Vec<Server>, SetupError> {
-    let mut sources = Vec::new();
+    let mut addresses = Vec::new();
     for (number, url) in (1..).zip(&options.sources) {
-        let address = Address::parse(url, &format!("source-{number}"))?;
+        addresses.push(Address::parse(url, &format!("source-{number}"))?);
+    }
+    // The slots are named after the sources, as `init --schema-per-source` has called them.
+    Address::number_repeated_names(&mut addresses);
+    let mut sources = Vec::new();
+    for address in addresses {
         sources.push(Administrator::connect(address).await?);
     }
     Box::pin(add_workers(&mut sources)).await?;

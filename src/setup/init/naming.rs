@@ -103,16 +103,10 @@ impl Naming {
         if !self.is_per_source {
             return;
         }
-        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
         for address in addresses.iter_mut().filter(|address| address.is_named) {
-            let schema = address.name.clone();
-            let count = counts.entry(schema.clone()).or_default();
-            *count += 1;
-            if *count > 1 {
-                address.name = format!("{schema}-{count}");
-            }
-            address.schema = Some(schema);
+            address.schema = Some(address.name.clone());
         }
+        Address::number_repeated_names(addresses);
     }
 
     /// Returns the sources that share their tables with each other, in the configuration's order.
