@@ -2,7 +2,14 @@
 -- that sequence.
 SELECT DISTINCT nspname::text AS schema,
     relname::text AS name,
-    seqstart AS first,
+    -- After a RESTART, only the sequence itself has the value that it will give out next.
+    CASE WHEN NOT has_sequence_privilege(seqrelid, 'SELECT') THEN seqstart
+        WHEN pg_sequence_last_value(seqrelid) IS NOT NULL THEN seqstart
+        ELSE substring(
+            query_to_xml('SELECT last_value FROM ' || seqrelid::regclass, false, true, '')::text
+            FROM '<last_value>(-?[0-9]+)<'
+        )::int8
+    END AS first,
     seqincrement AS step,
     seqmin AS lowest,
     seqmax AS highest,

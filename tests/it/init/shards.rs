@@ -18,7 +18,7 @@ async fn another_url_adds_a_shard_and_keeps_the_users_edits() {
     for (start, source) in [(1, &first), (2, &second)] {
         source
             .execute(&format!(
-                "{TABLES}; ALTER TABLE orders ALTER id SET INCREMENT 2 SET START {start} RESTART"
+                "{TABLES}; ALTER TABLE orders ALTER id SET INCREMENT 2 RESTART {start}"
             ))
             .await;
     }
