@@ -35,6 +35,8 @@ mod servers;
 mod shards;
 mod source;
 mod survey;
+
+pub(crate) use shards::is_migration_history;
 mod way_back;
 
 pub use options::InitOptions;

@@ -207,7 +207,7 @@ pub fn rejoin<'a>(
             Stage::Promoted => {}
         }
 
-        reversal.check_shards(OldRows::Replaced).await?;
+        reversal.check_shards(OldRows::Replaced, out).await?;
         let question =
             format!("Lock the application out of {old}, and replace its rows with those of {new}?");
         reversal.user.confirm_for(&reversal.before.config, &question)?;

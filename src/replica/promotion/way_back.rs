@@ -209,13 +209,31 @@ pub async fn check_undistributed(
             );
             let remedy = format!(
                 "give the servers the same rows, add {} to the table, or name the column that \
-                 selects its server with `untorn init --place` or in [[replica.placement]]",
+                 selects its server with `untorn init --place` or in [[replica.placement]]; if \
+                 only the first server's rows matter, name the table with `untorn init --shared`",
                 distribution.columns.default
             );
             return Err(logins[server].label().problem(Kind::Other, message).with_remedy(remedy));
         }
     }
     Ok(())
+}
+
+/// Returns those of these tables that are shared and differ between the servers, each with the
+/// index of a server whose rows are not those of the first.
+pub async fn find_unequal_shared<'a>(
+    servers: &Servers,
+    logins: &[Target],
+    tables: &'a [TableSchema],
+) -> Result<Vec<(&'a str, usize)>, Problem> {
+    let shared = Vec::from_iter(tables.iter().filter(|table| servers.is_shared(&table.name)));
+    let mut unequal = Vec::new();
+    for (table, contents) in shared.iter().zip(compare_contents(logins, &shared).await?) {
+        if let Contents::DiffersAt(server) = contents {
+            unequal.push((table.name.as_str(), server));
+        }
+    }
+    Ok(unequal)
 }
 
 /// Returns the statement that removes a server's state as a replica, if its row in

@@ -3,7 +3,7 @@
 use super::context::Context;
 use super::report::counted;
 use super::servers::Servers;
-use super::shards::HISTORIES;
+use super::shards::is_migration_history;
 use super::survey::Survey;
 use crate::error::SetupError;
 use std::collections::BTreeMap;
@@ -104,9 +104,7 @@ impl<'a> Placements<'a> {
     }
 
     pub(super) fn histories(&self) -> impl Iterator<Item = &String> {
-        self.on_all_sources().map(|table| &table.name).filter(|table| {
-            split_table_name(table).is_some_and(|(_, name)| HISTORIES.contains(&name))
-        })
+        self.on_all_sources().map(|table| &table.name).filter(|table| is_migration_history(table))
     }
 
     pub(super) fn keyless_everywhere(&self) -> impl Iterator<Item = &String> {

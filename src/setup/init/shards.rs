@@ -10,13 +10,14 @@ use crate::error::SetupError;
 use crate::limits::INIT_SEQUENCE_GAP_MIN;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use untorn_core::record::split_table_name;
 use untorn_pg_client::{Failure, Target};
 use untorn_source::postgres::TableRules;
 
 /// The tables in which frameworks record their migrations. The shards have the same keys there, but
 /// different timestamps. Do not add a name that an application could use for its own data, such as
 /// `migrations`.
-pub(super) const HISTORIES: [&str; 28] = [
+const HISTORIES: [&str; 28] = [
     "SequelizeMeta",
     "__EFMigrationsHistory",
     "__diesel_schema_migrations",
@@ -46,6 +47,11 @@ pub(super) const HISTORIES: [&str; 28] = [
     "seaql_migrations",
     "sqlx_migrations",
 ];
+
+/// Whether a table, given as `schema.table`, is one in which a framework records its migrations.
+pub(crate) fn is_migration_history(table: &str) -> bool {
+    split_table_name(table).is_some_and(|(_, name)| HISTORIES.contains(&name))
+}
 
 const FIND_HISTORIES: &str =
     "SELECT schemaname::text, tablename::text FROM pg_tables WHERE tablename = ANY ($1)";

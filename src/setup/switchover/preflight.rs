@@ -9,6 +9,7 @@ use super::reversal::Reversal;
 use crate::catalog::read_catalog;
 use crate::error::SetupError;
 use crate::gaps::acknowledge;
+use crate::init::is_migration_history;
 use crate::names::first_names;
 use crate::promotion_text::write_gaps;
 use futures::future::try_join_all;
@@ -95,7 +96,7 @@ impl Reversal<'_> {
         options: &SwitchoverOptions,
         out: &mut dyn Write,
     ) -> Result<Plan, SetupError> {
-        self.check_way_back().await?;
+        self.check_way_back(out).await?;
         if options.clients == Clients::Redirect {
             for side in &mut self.old {
                 side.text("BEGIN").await?;
@@ -250,7 +251,7 @@ impl Reversal<'_> {
 
     /// Rehearses what the opposite direction needs: its transaction log, its publication and its
     /// slots.
-    async fn check_way_back(&mut self) -> Result<(), SetupError> {
+    async fn check_way_back(&mut self, out: &mut dyn Write) -> Result<(), SetupError> {
         self.before.require_all_rows().await?;
         self.after.require_usable_log().await?;
         // A lack of scratch space must be noticed before the promotion.
@@ -267,12 +268,16 @@ impl Reversal<'_> {
         for source in &self.after.sources {
             StartingPoint::rehearse(source).await.map_err(SetupError::other)?;
         }
-        self.check_shards(OldRows::Kept).await
+        self.check_shards(OldRows::Kept, out).await
     }
 
     /// Checks that the old primary's shards can be a replica, and that each row is on the shard
     /// that the configured sharding rule selects.
-    pub(super) async fn check_shards(&mut self, rows: OldRows) -> Result<(), SetupError> {
+    pub(super) async fn check_shards(
+        &mut self,
+        rows: OldRows,
+        out: &mut dyn Write,
+    ) -> Result<(), SetupError> {
         if self.old.len() == 1 {
             return Ok(());
         }
@@ -292,6 +297,22 @@ impl Reversal<'_> {
         let tables = Vec::from_iter(tables.into_values());
         if rows == OldRows::Kept {
             way_back::check_undistributed(&servers, &readers, &tables).await?;
+
+            // No copy follows, so each server keeps the rows that it has now. Migration histories
+            // always differ in their times.
+            let mut compared = tables.clone();
+            compared.retain(|table| !is_migration_history(&table.name));
+            for (table, server) in
+                way_back::find_unequal_shared(&servers, &readers, &compared).await?
+            {
+                let (first, other) = (readers[0].name(), readers[server].name());
+                writeln!(
+                    out,
+                    "warning: the shared table {table} has other rows on {other} than on {first}. \
+                     Only those of {first} are replicated, and {other} keeps its own; make them \
+                     equal if other tables refer to them"
+                )?;
+            }
         }
 
         let remedy = if self.after.replica.distribution.is_some() {

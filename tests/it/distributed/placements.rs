@@ -37,7 +37,8 @@ async fn placements_are_proposed_and_checked_and_hold_on_the_way_back() {
         CREATE TABLE orders (tenant_id int PRIMARY KEY REFERENCES tenants);
         CREATE TABLE members (org int PRIMARY KEY REFERENCES tenants);
         CREATE TABLE loose (owner int PRIMARY KEY); INSERT INTO loose VALUES (@ / 1000);
-        CREATE TABLE plans (id int PRIMARY KEY, name text UNIQUE); INSERT INTO plans VALUES (1), (2)").await;
+        CREATE TABLE plans (id int PRIMARY KEY, name text UNIQUE); INSERT INTO plans VALUES (1), (2);
+        CREATE TABLE kinds (id int PRIMARY KEY, name text)").await;
     for (options, expected) in [
         ("", r#""public"."loose" belongs on every server"#),
         ("--place public.Loose=owner", "no replicated table matches public.Loose"),
@@ -48,7 +49,9 @@ async fn placements_are_proposed_and_checked_and_hold_on_the_way_back() {
         let printed = cluster.dry_run(options);
         assert!(printed.contains(expected), "{options}: {printed}");
     }
-    let plan = cluster.install(&["--way-back", "--place=public.loose=owner"]).await;
+    let plan = cluster
+        .install(&["--way-back", "--place=public.loose=owner", "--shared=public.kinds"])
+        .await;
     for (column, table) in [("id", "tenants"), ("org", "members"), ("owner", "loose")] {
         assert!(plan.contains(&format!("spread by {column}:\n--     public.{table}")), "{plan}");
     }
@@ -64,6 +67,14 @@ async fn placements_are_proposed_and_checked_and_hold_on_the_way_back() {
             [expected; 2]
         );
     }
+
+    // A shared table may differ, but the operator learns of it before a return.
+    for (server, name) in cluster.replicas.iter().zip(["plan", "profile"]) {
+        server.execute(&format!("INSERT INTO kinds VALUES (9, '{name}')")).await;
+    }
+    cluster.daemon.until_green();
+    let checked = cluster.untorn(&["switchover", "--check", "--accept-gaps"]);
+    assert!(checked.contains("the shared table public.kinds has other rows on"), "{checked}");
 
     // The old servers keep their constraint, although the new ones now violate it together.
     for (id, server) in (7..).zip(&cluster.replicas) {
