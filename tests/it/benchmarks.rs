@@ -28,6 +28,14 @@ fn clusters_compares_sources_and_replicas() {
 }
 
 #[test]
+#[ignore = "another benchmark: tests/prove long"]
+fn reporting_compares_options_and_numbers_of_databases() {
+    let lines = bench("reporting --transactions 200 --databases 2 --turns 1");
+    assert_eq!(lines.len(), 6, "{lines:?}");
+    assert!(lines.iter().all(|line| line["times"].as_f64() > Some(0.0)), "{lines:?}");
+}
+
+#[test]
 fn servers_compares_with_subscriptions() {
     let lines = bench(
         "servers --servers 2 --rows 100 --transfers 20 --turns 1 --workloads items --seconds 2",

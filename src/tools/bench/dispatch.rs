@@ -18,6 +18,7 @@ pub fn run(
             Bench::Servers(args) => bench::servers::servers(&args, out).await,
             Bench::Sessions(args) => Box::pin(bench::sessions::sessions(&args, out)).await,
             Bench::Clusters(args) => Box::pin(bench::clusters::clusters(&args, out)).await,
+            Bench::Reporting(args) => Box::pin(bench::reporting::reporting(&args, out)).await,
             Bench::Failover(args) => Box::pin(bench::failover::failover(&args, out)).await,
             Bench::Changes(args) => Box::pin(bench::changes::changes(&args, out)).await,
             Bench::Impact(args) => Box::pin(bench::impact::impact(&args, out)).await,

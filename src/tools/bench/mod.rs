@@ -31,6 +31,7 @@ pub mod markers;
 pub mod process;
 pub mod race;
 pub mod report;
+pub mod reporting;
 pub mod scale;
 pub mod server;
 pub mod servers;
@@ -65,6 +66,9 @@ pub enum Bench {
     Sessions(sessions::SessionsArgs),
     /// Compare a CDC service with a PostgreSQL source, and several replica servers with one
     Clusters(clusters::ClustersArgs),
+    /// Time a backlog with each option of a reporting database and without, and compare the
+    /// daemon's cost for many databases with that for few
+    Reporting(reporting::ReportingArgs),
     /// Replicate the same transfers between two servers with and without markers
     Markers(markers::MarkersArgs),
     /// Count what migrations cost at a PostgreSQL replica, and what untorn runs at an idle source,
