@@ -21,6 +21,8 @@ pub struct Published {
     pub name: String,
     /// The name quoted for SQL.
     pub sql: String,
+    /// The same for a PostgreSQL replica.
+    pub sql_at_replica: String,
     /// Whether to select with `ONLY`, to exclude the rows of tables that inherit from it.
     only: bool,
     /// The row filter as a `WHERE` clause with a leading space, or an empty string.
@@ -107,6 +109,7 @@ async fn relations(
         Published {
             name: text(&relation["name"]),
             sql: text(&relation["sql"]),
+            sql_at_replica: text(&relation["sql"]),
             only: relation["only"] == true,
             filter: relation["filter"]
                 .as_str()
@@ -137,17 +140,14 @@ pub async fn differences(
         let columns: Vec<&Column> =
             table.columns.iter().filter(|column| replica.is_some() || !column.generated).collect();
         let quoted: Vec<&str> = columns.iter().map(|column| column.quoted.as_str()).collect();
-        let select = format!(
-            "SELECT {} FROM {}",
-            quoted.join(", "),
-            format_args!("{}{}", if table.only { "ONLY " } else { "" }, table.sql)
-        );
+        let only = if table.only { "ONLY " } else { "" };
+        let select = format!("SELECT {} FROM {only}", quoted.join(", "));
 
-        let expected = rows(source, &format!("{select}{}", table.filter))
+        let expected = rows(source, &format!("{select}{}{}", table.sql, table.filter))
             .await
             .expect("the query on the source failed");
         let actual = match replica {
-            Some(replica) => rows(replica, &select).await,
+            Some(replica) => rows(replica, &format!("{select}{}", table.sql_at_replica)).await,
             None => visible_rows(daemon, &table.name, &columns),
         };
         let what = match actual {

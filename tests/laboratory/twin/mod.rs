@@ -8,6 +8,7 @@
 mod clusters;
 mod draw;
 mod findings;
+mod names;
 mod play;
 mod session;
 mod shards;
@@ -29,13 +30,15 @@ use untorn_support::sql_file::{self, Statement};
 #[derive(Clone, Copy)]
 enum Sources {
     One(Pace),
+    /// Each has a schema at the replica. The second one draws its own SQL, with the same names.
+    Unrelated,
     /// These draw their own SQL.
     Shards(Administrator),
     Clusters(Move),
 }
 
 /// The last two need a real Citus.
-const VARIANTS: [(&str, (Variant, Sources)); 10] = [
+const VARIANTS: [(&str, (Variant, Sources)); 11] = [
     ("init", (Variant::Init, Sources::One(Pace::Live))),
     ("backlog", (Variant::Init, Sources::One(Pace::Backlog))),
     ("polling", (Variant::Polling, Sources::One(Pace::Live))),
@@ -44,6 +47,7 @@ const VARIANTS: [(&str, (Variant, Sources)); 10] = [
     ("polled-shards", (Variant::Polling, Sources::Shards(Administrator::Superuser))),
     ("hosted-shards", (Variant::Init, Sources::Shards(Administrator::Hosted))),
     ("resharding", (Variant::Init, Sources::Clusters(Move::Resharding))),
+    ("schema-per-source", (Variant::Init, Sources::Unrelated)),
     ("into-citus", (Variant::Init, Sources::Clusters(Move::IntoCitus))),
     ("out-of-citus", (Variant::Init, Sources::Clusters(Move::OutOfCitus))),
 ];
@@ -82,9 +86,14 @@ pub fn run(options: &Options) -> Report {
         let played = || match sources {
             Sources::One(pace) => runtime.block_on(play::play(
                 &case.statements,
-                Mode { variant: installed, pace },
+                Mode { variant: installed, pace, neighbor: None },
                 options.trace,
             )),
+            Sources::Unrelated => {
+                let neighbor = sql_file::parse(&draw::script(!case.seed));
+                let mode = Mode { variant: installed, pace: Pace::Live, neighbor: Some(&neighbor) };
+                runtime.block_on(play::play(&case.statements, mode, options.trace))
+            }
             Sources::Shards(_) | Sources::Clusters(_) if options.sql.is_some() => {
                 usage_error(format!("{variant} does not take --sql"))
             }

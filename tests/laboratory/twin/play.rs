@@ -1,16 +1,17 @@
 //! Runs one script on new servers.
 
 use super::findings::{Check, Findings};
+use super::names::Names;
 use super::session::Session;
 use super::states::{History, observe};
+use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tokio_postgres::Client;
-use untorn_harness::init::Init;
 use untorn_support::daemon::{Daemon, status_at};
-use untorn_support::installation::{Installation, Variant, init_of, run_init};
+use untorn_support::installation::{Variant, init_of, run_init};
 use untorn_support::postgres::Postgres;
 use untorn_support::sql_file::Statement;
 use untorn_support::{compare, schema};
@@ -34,10 +35,16 @@ const LATE_MIGRATION: &str = "the schema will be migrated after its rows";
 const OWNERS: &str = "SELECT DISTINCT rolname FROM pg_shdepend JOIN pg_roles r ON r.oid = refobjid
     WHERE deptype = 'o' AND dbid <> 0 AND NOT rolsuper";
 
+/// The schemas of the first source and of its neighbor.
+const SCHEMAS: [&str; 2] = ["first_tenant", "other_tenant"];
+const PER_SOURCE: &[&str] = &["--schema-per-source", "--union=all_tenants"];
+
 #[derive(Clone, Copy)]
-pub struct Mode {
+pub struct Mode<'a> {
     pub variant: Variant,
     pub pace: Pace,
+    /// The script of a second source. With one, each source has a schema at the replica.
+    pub neighbor: Option<&'a [Statement]>,
 }
 
 /// What untorn does between two comparisons.
@@ -50,25 +57,67 @@ pub enum Pace {
     Lagging,
 }
 
-pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings {
-    let (source, twin) = tokio::join!(Postgres::start(), Postgres::start());
-    for server in [&source, &twin] {
+/// Runs `untorn init`, and returns the errors of its final check.
+fn init(
+    daemon: &Daemon,
+    variant: Variant,
+    sources: &[Postgres],
+    replica: &Postgres,
+) -> Option<String> {
+    let mut init = init_of(daemon, sources, replica);
+    init.options = variant.init_options().expect("a variant of init");
+    if sources.len() > 1 {
+        let named = |(source, name): (&Postgres, _)| format!("{name}={}", source.url("postgres"));
+        init.sources = sources.iter().zip(SCHEMAS).map(named).collect();
+        init.options = PER_SOURCE;
+    }
+    run_init(daemon, init).errors
+}
+
+/// The second source, whose transactions alternate with the first one's statements.
+struct Neighbor<'a> {
+    session: Session<'a>,
+    observer: Client,
+    remaining: &'a [Statement],
+}
+
+impl Neighbor<'_> {
+    async fn run_transaction(&mut self, trace: bool) {
+        while let Some(statement) = self.remaining.split_off_first() {
+            let outcome = self.session.run(statement).await;
+            if trace {
+                eprintln!("neighbor: {};  -- {}", statement.sql, outcome.message);
+            }
+            let activity = self.session.activity(&self.observer).await;
+            if !activity.is_in_transaction && !activity.has_prepared {
+                return;
+            }
+        }
+    }
+}
+
+pub async fn play(statements: &[Statement], mode: Mode<'_>, trace: bool) -> Findings {
+    let count = 1 + mode.neighbor.iter().count();
+    let (sources, twin, replica) = tokio::join!(
+        join_all((0..count).map(|_| Postgres::start())),
+        Postgres::start(),
+        Postgres::start_replica()
+    );
+    for server in sources.iter().chain([&twin]) {
         server.execute("CREATE TABLE twin_first (id int PRIMARY KEY)").await;
     }
-    let Installation { mut daemon, replica, .. } =
-        Installation::new(mode.variant, std::slice::from_ref(&source)).await;
-    let replica = replica.expect("a PostgreSQL replica");
+    let mut daemon = Daemon::new("");
+    assert_eq!(init(&daemon, mode.variant, &sources, &replica), None);
     daemon.start();
     daemon.until_green();
     let longest_hold = Arc::default();
     let holds = tokio::spawn(sample_holds(daemon.admin_port(), Arc::clone(&longest_hold)));
-    let history = History::start(&replica).await;
     let mut site = Site {
         daemon,
         variant: mode.variant,
         is_running: true,
         blocker: None,
-        source: &source,
+        sources: &sources,
         replica: &replica,
         findings: Findings::default(),
         reported: BTreeSet::new(),
@@ -76,8 +125,14 @@ pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings
         log_start: 0,
     };
 
-    let observer = observe(&source).await;
-    let mut at_source = Session::open(&source).await;
+    let history = History::start(&replica, site.names(0)).await;
+    let observer = observe(&sources[0]).await;
+    let mut neighbor = None;
+    if let Some(remaining) = mode.neighbor {
+        let session = Session::open(&sources[1]).await;
+        neighbor = Some(Neighbor { session, observer: observe(&sources[1]).await, remaining });
+    }
+    let mut at_source = Session::open(&sources[0]).await;
     let mut at_twin = Session::open(&twin).await;
     let mut uncompared = 0;
     for statement in statements {
@@ -87,6 +142,9 @@ pub async fn play(statements: &[Statement], mode: Mode, trace: bool) -> Findings
             Pace::Lagging => site.block_replica().await,
         }
         let Statement { line, sql, .. } = statement;
+        if let Some(neighbor) = neighbor.as_mut().filter(|_| line % 3 == 0) {
+            neighbor.run_transaction(trace).await;
+        }
         history.begin(*line, statement.may_commit_midway());
         let expected = at_twin.run(statement).await;
         let actual = at_source.run(statement).await;
@@ -155,7 +213,7 @@ struct Site<'a> {
     is_running: bool,
     /// A session whose lock keeps the replica from advancing.
     blocker: Option<Client>,
-    source: &'a Postgres,
+    sources: &'a [Postgres],
     replica: &'a Postgres,
     findings: Findings,
     /// The tables and objects that are known to differ. Each is reported once.
@@ -167,6 +225,10 @@ struct Site<'a> {
 }
 
 impl Site<'_> {
+    fn names(&self, source: usize) -> Names {
+        Names((self.sources.len() > 1).then_some(SCHEMAS[source]))
+    }
+
     /// Exempts the reads since the last comparison if that period has one of the cases in "When a
     /// migration is not atomic" in docs/reference/schema.md.
     fn end_period(&mut self, history: &History) {
@@ -217,8 +279,10 @@ impl Site<'_> {
             return;
         }
         self.findings.comparisons += 1;
-        self.compare_rows(line).await;
-        self.compare_schemas(line).await;
+        for (index, source) in self.sources.iter().enumerate() {
+            self.compare_rows(source, self.names(index), line).await;
+            self.compare_schemas(source, self.names(index), line).await;
+        }
     }
 
     /// untorn never decides by itself to run the code of a new owner.
@@ -229,22 +293,20 @@ impl Site<'_> {
                 "SELECT rolname FROM pg_roles WHERE pg_has_role('untorn_writer', oid, 'USAGE')",
             )
             .await;
-        if self.source.execute(OWNERS).await.iter().all(|owner| trusted.contains(owner)) {
+        if self.sources[0].execute(OWNERS).await.iter().all(|owner| trusted.contains(owner)) {
             return;
         }
-        let options = self.variant.init_options().unwrap_or_default();
-        let init = Init {
-            options,
-            ..init_of(&self.daemon, std::slice::from_ref(self.source), self.replica)
-        };
-        run_init(&self.daemon, init);
+        init(&self.daemon, self.variant, self.sources, self.replica);
         self.findings.init_runs += 1;
     }
 
-    async fn compare_rows(&mut self, line: usize) {
-        let source = self.source.connect().await;
+    async fn compare_rows(&mut self, source: &Postgres, names: Names, line: usize) {
+        let source = source.connect().await;
         let replica = self.replica.connect().await;
-        let tables = compare::permanent(&source).await;
+        let mut tables = compare::permanent(&source).await;
+        for table in &mut tables {
+            table.sql_at_replica = names.at_replica(&table.sql);
+        }
         for difference in compare::differences(&source, &self.daemon, Some(&replica), &tables).await
         {
             if self.reported.insert(difference.table.clone()) {
@@ -253,8 +315,8 @@ impl Site<'_> {
         }
     }
 
-    async fn compare_schemas(&mut self, line: usize) {
-        let mut expected = schema::definitions(self.source);
+    async fn compare_schemas(&mut self, source: &Postgres, names: Names, line: usize) {
+        let mut expected = schema::definitions(source);
         // No other server can have an object that uses a session's temporary type.
         expected.retain(|_, sql| !sql.contains(" pg_temp_") && !sql.contains("(pg_temp_"));
         let started_at = Instant::now();
@@ -263,6 +325,7 @@ impl Site<'_> {
             let dumped = schema::try_definitions(self.replica);
             let is_late = started_at.elapsed() > SCHEMA_TIMEOUT;
             let actual = if is_late { dumped.unwrap() } else { dumped.unwrap_or_default() };
+            let actual = names.own_definitions(actual);
             let objects = &schema::unexplained(&self.daemon, &expected, &actual) - &self.reported;
             if objects.is_empty() || is_late {
                 for name in &objects {

@@ -4,6 +4,7 @@
 //! sees at the replica must be one of them, and not an earlier one than it saw before.
 
 use super::findings::{Check, Findings};
+use super::names::Names;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -14,10 +15,8 @@ use untorn_support::pace::throttle;
 use untorn_support::postgres::{Postgres, execute};
 
 const TABLES: &str = "
-    SELECT oid::regclass FROM pg_class
-    WHERE relkind = 'r' AND relpersistence = 'p' AND oid >= 16384
-        AND relnamespace::regnamespace::text <> 'untorn'
-    ORDER BY oid";
+    SELECT c.oid::regclass FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid >= 16384 AND nspname <> 'untorn'";
 /// It ignores NULL values and the order of columns, which the comparison of schemas covers.
 const ROW: &str = "jsonb_strip_nulls(to_jsonb(t.*))::text";
 /// The example often shows what is wrong.
@@ -44,8 +43,9 @@ async fn column(session: &Client, sql: &str) -> Option<Vec<String>> {
 }
 
 /// Reads all tables in one snapshot, unless one is locked or the set of tables changes meanwhile.
-async fn read(session: &Client) -> Option<State> {
-    let tables = column(session, TABLES).await?;
+async fn read(session: &Client, names: Names) -> Option<State> {
+    let list = format!("{TABLES} AND starts_with(nspname, '{}') ORDER BY c.oid", names.prefix());
+    let tables = column(session, &list).await?;
     // The locks precede the snapshot, because a rewritten table looks empty to an older one, even at
     // the source.
     let mut sql = "BEGIN ISOLATION LEVEL REPEATABLE READ;".to_owned();
@@ -55,14 +55,15 @@ async fn read(session: &Client) -> Option<State> {
     sql.extend(tables.iter().map(|table| {
         format!("SELECT {DIGEST} FROM (SELECT {ROW} AS row FROM ONLY {table} t) rows;")
     }));
-    let Some(mut digests) = column(session, &format!("{sql}{TABLES}; COMMIT")).await else {
+    let Some(mut digests) = column(session, &format!("{sql}{list}; COMMIT")).await else {
         session.batch_execute("ROLLBACK").await.ok();
         return None;
     };
     if digests.split_off(tables.len()) != tables {
         return None;
     }
-    Some(tables.into_iter().zip(digests).filter(|(_, digest)| !digest.is_empty()).collect())
+    let tables = tables.iter().map(|table| names.at_source(table));
+    Some(tables.zip(digests).filter(|(_, digest)| !digest.is_empty()).collect())
 }
 
 #[derive(Default)]
@@ -84,7 +85,7 @@ pub struct History {
 }
 
 impl History {
-    pub async fn start(replica: &Postgres) -> Self {
+    pub async fn start(replica: &Postgres, names: Names) -> Self {
         let committed = vec![(0, Some(State::new()))];
         let records = Arc::new(Mutex::new(Records { committed, ..Records::default() }));
         let shared = Arc::clone(&records);
@@ -92,7 +93,7 @@ impl History {
         let reader = tokio::spawn(async move {
             while !session.is_closed() {
                 let started_at = Instant::now();
-                if let Some(state) = read(&session).await {
+                if let Some(state) = read(&session, names).await {
                     let records = &mut *shared.lock().unwrap();
                     records.reads += 1;
                     if records.seen.last().is_none_or(|(_, last)| *last != state) {
@@ -116,7 +117,7 @@ impl History {
 
     /// Records the source's committed state.
     pub async fn record(&self, source: &Client) {
-        let state = read(source).await;
+        let state = read(source, Names(None)).await;
         let records = &mut *self.records.lock().unwrap();
         if records.committed.last().is_none_or(|(_, last)| *last != state) {
             records.committed.push((records.line, state));
