@@ -987,7 +987,7 @@ async fn tables_are_left_out_and_renamed_as_the_rules_say() {
             Pattern::parse("public.nowhere").unwrap(),
         ],
         rename: vec![Rename::parse("shop.kunden -> public.customers").unwrap()],
-        shared: Vec::new(),
+        ..TableRules::default()
     };
     let with = |rules| {
         PostgresSource::new(SourceOptions {

@@ -37,6 +37,13 @@ async fn adding_a_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn reporting() {
+    let mut guide = Guide::new(include_str!("../../../docs/guides/reporting.md"));
+    let _servers = start_servers_for(&mut guide).await;
+    guide.run();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn hosted_service() {
     let (source, replica) = tokio::join!(Postgres::start(), Postgres::start_replica());
     for server in [&source, &replica] {

@@ -3,6 +3,7 @@
 mod database;
 mod failures;
 pub mod hosted;
+mod reporting;
 mod schema;
 mod shards;
 

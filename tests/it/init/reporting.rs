@@ -1,0 +1,386 @@
+//! `untorn init` for a reporting database: a schema for each source, a union, excluded columns and
+//! the source column. The sources are databases of one server.
+
+use super::{Trial, in_database, start_pair};
+use crate::cdc_source::output_text;
+use crate::follow_schema::until_followed;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use std::process::Command;
+use untorn_support::postgres::{Postgres, execute};
+
+/// Creates the databases `db0`, `db1`, … with these scripts, as sources with these names.
+async fn trial_of(server: &Postgres, replica: &Postgres, sources: &[(&str, &str)]) -> Trial {
+    let mut urls = Vec::new();
+    for (index, (name, script)) in sources.iter().enumerate() {
+        let database = format!("db{index}");
+        server.execute(&format!("CREATE DATABASE {database}")).await;
+        in_database(server, &database, script).await;
+        urls.push(format!("{name}={}", server.url(&database)));
+    }
+    Trial::new(urls, replica.url("postgres"))
+}
+
+impl Trial {
+    async fn until_verified(&self) {
+        until_followed(&self.daemon).await;
+        let verified = self.daemon.config_command(&["verify"]);
+        assert!(verified.status.success(), "{}", output_text(&verified));
+    }
+
+    /// Fails if any of the replica's or the daemon's files contains this text. That includes the
+    /// replica's WAL, and so all that the transaction log has ever had.
+    fn assert_nowhere(&self, replica: &Postgres, text: &str) {
+        let mut grep = Command::new("grep");
+        grep.args(["--recursive", "--files-with-matches", text]);
+        let found = grep.arg(replica.socket_dir()).arg(self.daemon.directory()).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&found.stdout), "");
+        assert!(!self.daemon.log().contains(text));
+    }
+}
+
+const SERVICE: &str = r#"CREATE EXTENSION pg_trgm; CREATE SCHEMA "Audit";
+    CREATE TYPE status AS ENUM ('new');
+    CREATE TABLE users (id int PRIMARY KEY, mail text, s status, balance int, origin regclass);
+    CREATE INDEX ON users USING gin (mail gin_trgm_ops);
+    CREATE FUNCTION domain_of(text) RETURNS text LANGUAGE sql AS 'SELECT split_part($1, ''@'', 2)';
+    CREATE INDEX by_domain ON users (domain_of(mail));
+    CREATE TABLE "Audit".log (id int GENERATED ALWAYS AS IDENTITY, who int REFERENCES users);
+    CREATE FUNCTION total() RETURNS bigint LANGUAGE plpgsql
+        AS 'BEGIN RETURN (SELECT count(*) FROM users) + (SELECT count(*) FROM "Audit".log); END';
+    CREATE VIEW report AS SELECT total();
+    INSERT INTO users VALUES (1, current_database(), 'new', 0, 'users')"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_source_gets_its_own_schemas() {
+    let (server, replica) = start_pair().await;
+    let support = format!(
+        r#"{SERVICE}; INSERT INTO "Audit".log (who) VALUES (1); CREATE SCHEMA extensions;
+        CREATE EXTENSION citext SCHEMA extensions; CREATE TABLE tags (tag extensions.citext PRIMARY KEY);
+        INSERT INTO tags VALUES ('Urgent')"#
+    );
+    let billing = format!(
+        "{SERVICE}; CREATE EXTENSION citext; CREATE TABLE tags (tag citext PRIMARY KEY);
+        CREATE FUNCTION similarity(int) RETURNS int RETURN 1; CREATE VIEW unclear AS SELECT similarity(2)"
+    );
+    let mut trial =
+        trial_of(&server, &replica, &[("billing", &billing), ("support", &support)]).await;
+    let options = ["--yes", "--schema-per-source", "--union=everyone"];
+    trial.init(&options, 0, &["extensions -> public", "unclear", "CREATE ROLE reports"]);
+    trial.init(&options, 0, &["nothing to change"]);
+    trial.start();
+    trial.until_verified().await;
+
+    // A function counts its own source's rows, whatever the reader's path is.
+    let totals =
+        "SET search_path = billing; SELECT a.total, b.total FROM report a, support.report b";
+    assert_eq!(replica.execute(totals).await, ["1|2"]);
+    assert_eq!(
+        replica.execute("SELECT count(*) FROM support.tags WHERE tag = 'URGENT'").await,
+        ["1"]
+    );
+    let indexes = "SELECT count(*) FROM pg_indexes WHERE indexname = 'by_domain'";
+    assert_eq!(replica.execute(indexes).await, ["2"]);
+    let users = "SELECT source, mail, s, origin FROM everyone.users ORDER BY 1, id";
+    assert_eq!(
+        replica.execute(users).await,
+        ["billing|db0|new|public.users", "support|db1|new|public.users"]
+    );
+
+    // The daemon reads these migrations when the catalog no longer has the first type.
+    trial.daemon.terminate();
+    for migration in [
+        "CREATE TYPE brief AS ENUM ('x'); CREATE TABLE later (id int PRIMARY KEY, b brief);
+         INSERT INTO later VALUES (1, 'x')",
+        "ALTER TABLE later ALTER b TYPE text; DROP TYPE brief",
+        "ALTER TABLE users ALTER balance TYPE bigint, ADD age int DEFAULT 7, DROP origin",
+        r#"ALTER SCHEMA "Audit" RENAME TO history"#,
+    ] {
+        in_database(&server, "db0", migration).await;
+    }
+    trial.daemon.start();
+    trial.until_verified().await;
+    let users = "SELECT source, balance, pg_typeof(balance), coalesce(age, 0) FROM everyone.users ORDER BY 1";
+    assert_eq!(replica.execute(users).await, ["billing|0|bigint|7", "support|0|bigint|0"]);
+    assert_eq!(replica.execute("TABLE everyone.later").await, ["billing|1|x"]);
+    assert_eq!(replica.execute("SELECT count(*) FROM billing_history.log").await, ["0"]);
+
+    let promoted = output_text(&trial.daemon.admin_command(&["promote", "--accept-loss"]));
+    assert!(promoted.contains("is for reading, and cannot be promoted"), "{promoted}");
+
+    trial.daemon.terminate();
+    let edited = trial.daemon.sections().replace(r#"schema = "support""#, r#"schema = "billing""#);
+    trial.daemon.reconfigure(&edited);
+    let refused = output_text(&trial.daemon.config_command(&["run"]));
+    assert!(refused.contains(r#"support in the schema "support", but"#), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_over_shards_and_schemas_is_atomic() {
+    // The parts of a transaction have the same name, which a server allows only once.
+    let ((server, replica), other) = tokio::join!(start_pair(), Postgres::start());
+    let accounts = |id| {
+        format!(
+            "CREATE TABLE accounts (id int PRIMARY KEY, balance int); INSERT INTO accounts VALUES ({id}, 0)"
+        )
+    };
+    let mut trial =
+        trial_of(&server, &replica, &[("shop", &accounts(1)), ("shop", &accounts(2))]).await;
+    other.execute(&accounts(1)).await;
+    trial.sources.push(format!("bank={}", other.url("postgres")));
+    trial.init(&["--yes", "--schema-per-source", "--union=everyone"], 0, &["shop-2"]);
+    trial.start();
+    trial.until_verified().await;
+
+    let parts = [(server.connect_to("db1").await, 1), (other.connect().await, -1)];
+    let reader = replica.connect().await;
+    let transfers = async {
+        for number in 0..50 {
+            for (session, amount) in &parts {
+                let update = format!("UPDATE accounts SET balance = balance + {amount}");
+                execute(session, &format!("BEGIN; {update}; PREPARE TRANSACTION 't{number}'"))
+                    .await;
+            }
+            for (session, _) in &parts {
+                execute(session, &format!("COMMIT PREPARED 't{number}'")).await;
+                tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            }
+        }
+    };
+    let reads = async {
+        let totals = "SELECT sum(balance), max(balance) FROM everyone.accounts";
+        loop {
+            let row = execute(&reader, totals).await.remove(0);
+            assert!(row.starts_with("0|"), "a torn read: {row}");
+            if row == "0|50" {
+                break;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    };
+    let both = futures::future::join(transfers, reads);
+    tokio::time::timeout(untorn_support::daemon::WAIT_TIMEOUT, both).await.unwrap();
+    assert_eq!(replica.execute("TABLE shop.accounts ORDER BY id").await, ["1|0", "2|50"]);
+
+    // Even without the configuration, the same arguments find all slots.
+    trial.daemon.terminate();
+    let mut uninstall = trial.daemon.program();
+    uninstall.current_dir(trial.daemon.directory()).args(["uninstall", "--yes", "--config=none"]);
+    let output = uninstall.args(&trial.sources).args(["--to", &trial.replica]).output().unwrap();
+    assert!(output.status.success(), "{}", output_text(&output));
+    assert_eq!(server.execute("SELECT count(*) FROM pg_replication_slots").await, ["0"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn it_suggests_options_and_refuses_what_cannot_work() {
+    let (server, replica) =
+        tokio::join!(Postgres::start_with(&["max_replication_slots=2"]), Postgres::start_replica());
+    let common =
+        "CREATE TABLE events (day int, id int, PRIMARY KEY (day, id)) PARTITION BY LIST (day)";
+    let first =
+        format!("{common}; CREATE TABLE a (id int PRIMARY KEY); CREATE SCHEMA {}", "s".repeat(60));
+    let second = format!("{common}; CREATE TABLE b (id int PRIMARY KEY)");
+    let mut trial = trial_of(&server, &replica, &[("a", &first), ("b", &second)]).await;
+    trial.init(&["--dry-run"], 0, &["use --schema-per-source", "--source-column avoids that"]);
+
+    for (option, phrase) in [
+        ("--exclude-column=events.day", "cannot be excluded"),
+        ("--exclude-column=a.missing", "matches no column"),
+    ] {
+        trial.init(&["--yes", option], 1, &[phrase, "nothing was changed"]);
+    }
+    for (names, phrase) in [
+        (&["billing", "b"][..], "which is longer than"),
+        (&["a", "a_eu"], "collide"),
+        (&["a", "public"], "is reserved"),
+        (&["a", "b", "c"], "max_replication_slots is 2, but this server needs 3"),
+    ] {
+        let databases = names.iter().zip(["db0", "db1", "postgres"]);
+        trial.sources = databases.map(|(name, it)| format!("{name}={}", server.url(it))).collect();
+        trial.init(&["--yes", "--schema-per-source"], 1, &[phrase, "nothing was changed"]);
+    }
+    assert!(
+        server.execute("SELECT rolname FROM pg_roles WHERE rolname ~ 'untorn'").await.is_empty()
+    );
+}
+
+const SECRET: &str = "DoNotLeak";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_excluded_column_stays_away_under_any_name() {
+    let (server, replica) = start_pair().await;
+    let application = format!(
+        "CREATE TABLE users (id int PRIMARY KEY, mail text, password text NOT NULL, note text,
+            hint text GENERATED ALWAYS AS (left(password, 20)) STORED);
+        CREATE INDEX by_password ON users (password); CREATE VIEW logins AS SELECT id, password FROM users;
+        CREATE TABLE visits (day int, page text, api_token text) PARTITION BY LIST (day);
+        CREATE TABLE visits_1 PARTITION OF visits FOR VALUES IN (1);
+        INSERT INTO users VALUES (1, 'a', '{SECRET}'); INSERT INTO visits VALUES (1, '/', '{SECRET}')"
+    );
+    let mut trial = trial_of(&server, &replica, &[("shop", &application)]).await;
+    let options = ["--yes", "--exclude-column=users.password,*.*_token"];
+    trial.init(&options, 0, &["by_password", "logins"]);
+    trial.start();
+    trial.until_verified().await;
+
+    let source = server.connect_to("db0").await;
+    for statements in [
+        "ALTER TABLE users RENAME password TO hash; ALTER TABLE users ADD age int DEFAULT 3",
+        "UPDATE users SET hash = $secret, note = 'changed'",
+        "ALTER TABLE visits RENAME api_token TO key; CREATE TABLE visits_2 PARTITION OF visits FOR VALUES IN (2);
+         INSERT INTO visits VALUES (2, '/new', $secret)",
+        "UPDATE visits SET page = page || '?'; DELETE FROM visits WHERE day = 1",
+        "CREATE TABLE later (id int PRIMARY KEY, reset_token text); INSERT INTO later VALUES (1, $secret)",
+    ] {
+        execute(&source, &statements.replace("$secret", &format!("'{SECRET}'"))).await;
+    }
+    trial.until_verified().await;
+    assert_eq!(replica.execute("TABLE users").await, ["1|a|changed|3"]);
+    assert_eq!(replica.execute("TABLE visits").await, ["2|/new?"]);
+    assert_eq!(replica.execute("TABLE later").await, ["1"]);
+    assert!(trial.schema_report().contains("logins"));
+    let gaps = output_text(&trial.daemon.admin_command(&["promote", "--check"]));
+    assert!(gaps.contains("the replica lacks the excluded column"), "{gaps}");
+
+    // The application may make the column its key. Only replication stops then.
+    let rekey = format!(
+        "ALTER TABLE later DROP CONSTRAINT later_pkey, ADD PRIMARY KEY (reset_token);
+         INSERT INTO later VALUES (2, '{SECRET}2'); UPDATE later SET id = id + 1"
+    );
+    execute(&source, &rekey).await;
+    let has_stopped = |status: &serde_json::Value| status.to_string().contains("part of its key");
+    trial.daemon.until_status("the stream has stopped", has_stopped).await;
+    trial.assert_nowhere(&replica, SECRET);
+}
+
+/// The columns of `t` besides its key, in their order, and which of them is excluded.
+struct Columns {
+    names: Vec<String>,
+    secret: String,
+}
+
+impl Columns {
+    /// Draws a migration. Names are few, so columns often take those that others have had.
+    fn migrate(&mut self, random: &mut SmallRng) -> Option<String> {
+        let new = format!("c{}", random.random_range(0..6));
+        let index = random.random_range(0..self.names.len());
+        let old = self.names[index].clone();
+        let action = match random.random_range(0..4) {
+            0 if old != self.secret => format!("DROP {}", self.names.remove(index)),
+            _ if self.names.contains(&new) => return None,
+            1 => {
+                self.names.push(new.clone());
+                format!("ADD {new} text")
+            }
+            _ => {
+                if old == self.secret {
+                    self.secret.clone_from(&new);
+                }
+                self.names[index].clone_from(&new);
+                format!("RENAME {old} TO {new}")
+            }
+        };
+        Some(format!("ALTER TABLE t {action}"))
+    }
+
+    fn insert(&self, id: u32) -> String {
+        let value = |name: &String| if *name == self.secret { SECRET } else { "public" };
+        let values =
+            String::from_iter(self.names.iter().map(|name| format!(", '{}'", value(name))));
+        format!("INSERT INTO t VALUES ({id}{values})")
+    }
+}
+
+/// untorn may stop at an ambiguous rename, and a copy must then get it going again.
+async fn drawn_renames_never_leak(options: &[&str]) {
+    let (server, replica) = start_pair().await;
+    let table = "CREATE TABLE t (id int PRIMARY KEY, c0 text, secret text, c1 text)";
+    let mut trial = trial_of(&server, &replica, &[("shop", table)]).await;
+    trial.init(&[&["--yes", "--exclude-column=t.secret"], options].concat(), 0, &[]);
+    trial.start();
+    trial.until_verified().await;
+
+    let source = server.connect_to("db0").await;
+    let mut random = SmallRng::seed_from_u64(1);
+    let mut columns = Columns {
+        names: ["c0", "secret", "c1"].map(str::to_owned).into(),
+        secret: "secret".into(),
+    };
+    for round in 0..6 {
+        let is_down = round % 2 == 1;
+        if is_down {
+            trial.daemon.kill();
+        }
+        for step in 0..6 {
+            let Some(migration) = columns.migrate(&mut random) else { continue };
+            eprintln!("{round}: {migration}");
+            execute(&source, &format!("{migration}; {}", columns.insert(round * 10 + step))).await;
+        }
+        if is_down {
+            trial.daemon.start();
+        }
+
+        let has_stopped_or_followed = || {
+            let is_green = trial.daemon.admin_command(&["status", "--wait", "--timeout=2s"]);
+            let has_stopped = trial.daemon.status()?.to_string().contains("leaves open whether");
+            (has_stopped || is_green.status.success()).then_some(has_stopped)
+        };
+        if trial.daemon.until("a stop or a green status", has_stopped_or_followed).await {
+            let copied = trial.daemon.admin_command(&["recopy", "--all"]);
+            assert!(copied.status.success(), "{}", output_text(&copied));
+        }
+        trial.until_verified().await;
+    }
+    trial.assert_nowhere(&replica, SECRET);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drawn_renames_never_leak_with_event_triggers() {
+    drawn_renames_never_leak(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drawn_renames_never_leak_with_polling() {
+    drawn_renames_never_leak(&["--no-event-triggers"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_a_source_column_a_shard_drops_and_truncates_alone() {
+    let ((server, replica), mut other) = tokio::join!(start_pair(), Postgres::start());
+    let shard = |first: u32| {
+        format!(
+            "CREATE TABLE events (day int, id int, PRIMARY KEY (day, id)) PARTITION BY LIST (day);
+            CREATE TABLE events_1 PARTITION OF events FOR VALUES IN (1);
+            CREATE TABLE jobs (id int PRIMARY KEY, n int); CREATE TABLE countries (code text PRIMARY KEY);
+            INSERT INTO events VALUES (1, {first}); INSERT INTO countries VALUES ('fr');
+            INSERT INTO jobs SELECT i, 0 FROM generate_series({first}, {first} + 999) i"
+        )
+    };
+    let mut trial = trial_of(&server, &replica, &[("a", &shard(0))]).await;
+    other.execute(&shard(5000)).await;
+    trial.sources.push(format!("b={}", other.url("postgres")));
+    trial.init(&["--yes", "--source-column"], 0, &[]);
+    trial.start();
+    trial.until_verified().await;
+    let jobs = "SELECT untorn_source, count(*), sum(n) FROM jobs GROUP BY 1 ORDER BY 1";
+    assert_eq!(replica.execute(jobs).await, ["a|1000|0", "b|1000|0"]);
+
+    // A backlog of many transactions is applied in groups.
+    trial.daemon.terminate();
+    let backlog = "DO $$ DECLARE job int; BEGIN FOR job IN SELECT id FROM jobs LOOP
+        UPDATE jobs SET n = 1 WHERE id = job; INSERT INTO jobs VALUES (job + 1000, 0); COMMIT;
+        END LOOP; END $$";
+    in_database(&server, "db0", backlog).await;
+    other.execute(backlog).await;
+    trial.daemon.start();
+    trial.until_verified().await;
+    assert_eq!(replica.execute(jobs).await, ["a|2000|1000", "b|2000|1000"]);
+
+    other.stop();
+    let nightly = "DROP TABLE events_1; TRUNCATE jobs, countries; INSERT INTO jobs VALUES (1, 9)";
+    in_database(&server, "db0", nightly).await;
+    replica.until_rows("SELECT 1 FROM jobs WHERE n = 9").await;
+    assert_eq!(replica.execute(jobs).await, ["a|1|9", "b|2000|1000"]);
+    assert_eq!(replica.execute("SELECT id FROM events").await, ["5000"]);
+    assert_eq!(replica.execute("TABLE countries").await, ["fr|b"]);
+}
