@@ -1,5 +1,5 @@
-//! Turns a source's catalog into the one that the replica is to follow (rule "names at the
-//! entrance").
+//! Turns a source's catalog into the one that the replica is to follow
+//! (rule "names at the entrance").
 //!
 //! A [`Translation`] is applied to every reading and after every note, so the rest of this crate
 //! sees only the replica's names. The translated catalog keeps its original, which is what notes
