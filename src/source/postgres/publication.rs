@@ -142,7 +142,7 @@ impl Publication for PostgresSource {
     fn take_reading(&self, is_required: bool) -> Option<Report> {
         let positions = Arc::clone(&self.positions());
         let mut reporter = self.reports.reporter();
-        let due = reporter.take_reading(positions.reached(), is_required)?;
+        let due = reporter.take_reading(positions.reached(), is_required, &self.options.tables)?;
 
         // A reading from before the current connection says nothing about its XIDs, because a crash
         // or a failover may reuse them.

@@ -75,6 +75,25 @@ impl Tables {
         Self { by_oid, definitions: OnceLock::new() }
     }
 
+    /// Returns these tables without the columns that were found to be excluded after they had been
+    /// described. A reading is ahead of the stream, whose notes may show a column's earlier name.
+    pub fn without_excluded(self: &Arc<Self>, rules: &TableRules) -> Arc<Self> {
+        let Some(excluded) = &rules.excluded_columns else { return Arc::clone(self) };
+        let known = excluded.known();
+        let mut corrected = Vec::new();
+        for table in self.iter().filter(|table| table.entry.has_newly_excluded(&known)) {
+            let mut entry = table.entry.clone();
+            entry.exclude_columns(excluded);
+            let relation = entry.to_relation(&Names::default(), table.relation.distributed.clone());
+            corrected.push(Arc::new(Described::new(entry, relation, rules)));
+        }
+        if corrected.is_empty() {
+            Arc::clone(self)
+        } else {
+            Arc::new(self.replacing([], corrected))
+        }
+    }
+
     /// Whether both have the same entry for a table, or neither has one.
     pub fn agrees_on(&self, other: &Self, oid: u32) -> bool {
         match (self.get(oid), other.get(oid)) {

@@ -19,7 +19,7 @@ use untorn_core::coordinator::{ColumnDetails, OldValue, Scope, ScopeFields};
 use untorn_core::definition::column_types::ColumnTypes;
 use untorn_core::definition::{ColumnDefinition, Partition, TableDefinition, widens_integer};
 use untorn_core::naming::SchemaMapping;
-use untorn_pg_client::excluded_columns::{Column, ColumnName, ExcludedColumns};
+use untorn_pg_client::excluded_columns::{Column, ColumnName, ExcludedColumns, Known};
 
 /// The indexes of two of the values in [`ScopeFields::traces`].
 const STORAGE_TRACE: usize = 3;
@@ -147,7 +147,14 @@ impl Entry {
         }
     }
 
-    fn exclude_columns(&mut self, excluded: &ExcludedColumns) {
+    /// Whether it still has a column that has since been found to be excluded.
+    pub(super) fn has_newly_excluded(&self, known: &Known) -> bool {
+        known.of_table(self.oid).any(|(number, _)| {
+            self.columns.iter().any(|column| column.number == number && !column.is_excluded)
+        })
+    }
+
+    pub(super) fn exclude_columns(&mut self, excluded: &ExcludedColumns) {
         let known = excluded.known();
         let mut found = Vec::new();
         for column in &mut self.columns {

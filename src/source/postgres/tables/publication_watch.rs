@@ -258,6 +258,10 @@ impl PublicationWatch {
         stored: Option<ReadTables>,
     ) -> Result<Poll, Failure> {
         let mut last = self.last.lock().await;
+        if let Some(found) = last.as_mut() {
+            found.tables = found.tables.without_excluded(rules);
+        }
+
         // The catalog cannot have changed if the server has written nothing.
         if !has_news && let Some(found) = last.as_ref() {
             let now = Activity::read(sql).await?;

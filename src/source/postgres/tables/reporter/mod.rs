@@ -12,6 +12,7 @@ mod tests;
 
 use super::described::Tables;
 use super::note::{Note, Reading, units_of};
+use super::rules::TableRules;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_core::timeline::{Place, Timeline, Transaction};
@@ -220,7 +221,12 @@ impl Reporter {
     /// Uses the newest reading that need not be held back, and returns the resulting report, or
     /// `None` if there is no such reading. The stream has added all transactions up to `reached`.
     /// With `is_required`, no reading is held back.
-    pub fn take_reading(&mut self, reached: u64, is_required: bool) -> Option<Due> {
+    pub fn take_reading(
+        &mut self,
+        reached: u64,
+        is_required: bool,
+        rules: &TableRules,
+    ) -> Option<Due> {
         let newest = Arc::clone(self.timeline.newest_reading()?);
         let before = self.timeline.definitions().cloned();
 
@@ -231,8 +237,9 @@ impl Reporter {
         } else {
             self.timeline.pass(reached)?
         };
-        let after = self.timeline.definitions()?;
-        if before.is_none_or(|before| !before.has_same_entries(after)) {
+        let after = self.timeline.definitions()?.without_excluded(rules);
+        self.timeline.amend(Arc::clone(&after));
+        if before.is_none_or(|before| !before.has_same_entries(&after)) {
             self.dropped.clear();
             self.add_unreported(reading.position);
         }

@@ -90,7 +90,11 @@ fn started() -> Reporter {
     assert!(reporter.restore(&BTreeMap::new(), &TableRules::default()).is_none());
     read(&mut reporter, 5, &[(TABLE, 5)]);
     assert_eq!(
-        report(&mut reporter, |reporter| reporter.take_reading(0, NOT_REQUIRED)),
+        report(&mut reporter, |reporter| reporter.take_reading(
+            0,
+            NOT_REQUIRED,
+            &TableRules::default()
+        )),
         Some(vec![(TABLE, 5)])
     );
     reporter
@@ -102,7 +106,7 @@ fn a_reading_waits_until_the_stream_has_passed_it() {
 
     // The reading is at position 70, but the stream only at 50.
     read(&mut reporter, 7, &[(TABLE, 7)]);
-    assert!(reporter.take_reading(50, NOT_REQUIRED).is_none());
+    assert!(reporter.take_reading(50, NOT_REQUIRED, &TableRules::default()).is_none());
 
     // Meanwhile, the notes report each migration separately.
     for xid in [6, 7, 8] {
@@ -113,13 +117,21 @@ fn a_reading_waits_until_the_stream_has_passed_it() {
     // The stream still lags, and the older reading must not undo the note after it.
     read(&mut reporter, 9, &[(TABLE, 9)]);
     assert_eq!(
-        report(&mut reporter, |reporter| reporter.take_reading(80, NOT_REQUIRED)),
+        report(&mut reporter, |reporter| reporter.take_reading(
+            80,
+            NOT_REQUIRED,
+            &TableRules::default()
+        )),
         Some(vec![(TABLE, 8)])
     );
 
     // No note has announced the last change.
     assert_eq!(
-        report(&mut reporter, |reporter| reporter.take_reading(90, NOT_REQUIRED)),
+        report(&mut reporter, |reporter| reporter.take_reading(
+            90,
+            NOT_REQUIRED,
+            &TableRules::default()
+        )),
         Some(vec![(TABLE, 9)])
     );
 }
@@ -131,12 +143,18 @@ fn a_transaction_without_notes_needs_a_reading_that_has_seen_it() {
 
     // This reading is too old to show what transaction 7 has changed.
     read(&mut reporter, 6, &[(TABLE, 5)]);
-    report(&mut reporter, |reporter| reporter.take_reading(50, NOT_REQUIRED)).unwrap();
+    report(&mut reporter, |reporter| {
+        reporter.take_reading(50, NOT_REQUIRED, &TableRules::default())
+    })
+    .unwrap();
     assert!(!reporter.is_current());
 
     // This one has seen it, and is used although it is ahead of the stream.
     read(&mut reporter, 9, &[(TABLE, 9)]);
-    report(&mut reporter, |reporter| reporter.take_reading(70, NOT_REQUIRED)).unwrap();
+    report(&mut reporter, |reporter| {
+        reporter.take_reading(70, NOT_REQUIRED, &TableRules::default())
+    })
+    .unwrap();
     assert_eq!(add(&mut reporter, 8, alters(8, TABLE)), Coverage::Included);
     assert!(reporter.take_noted().is_none(), "the reading is newer than the note");
 }
