@@ -113,7 +113,8 @@ pub(crate) async fn compare_scope(
 ) -> Result<Comparison, Failure> {
     let mut ledger = Ledger::load_scope(sql, sources, scope, catalog).await?;
     let replica = ledger.respell(catalog.select(|_, unit| scope.includes(unit)), &[]);
-    let mut comparison = compare(sources, scope.of_sources(sources), &replica, &ledger, follower);
+    let mut comparison =
+        compare(sources, scope.of_sources(sources, catalog), &replica, &ledger, follower);
     citus::explain(sql, sources, &replica, &ledger, &mut comparison).await?;
     Ok(comparison)
 }

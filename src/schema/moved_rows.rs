@@ -33,7 +33,7 @@ pub async fn moved_rows(
     (sources, extent): (&Sources, Extent<'_>),
 ) -> Result<MovedRows, Failure> {
     let scope = Scope::new(extent, sources, catalog, &Stage::CaughtUp);
-    let bound = scope.of_sources(sources);
+    let bound = scope.of_sources(sources, catalog);
     let ledger = &Ledger::load_scope(sql, sources, &scope, catalog).await?;
     let replica = &catalog.select(|_, unit| scope.includes(unit));
     let published = &sources.published;

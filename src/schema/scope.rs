@@ -218,7 +218,7 @@ impl Scope {
     }
 
     /// Returns the sources' objects, under the replica's names.
-    pub(crate) fn of_sources(&self, sources: &Sources) -> Bound {
+    pub(crate) fn of_sources(&self, sources: &Sources, replica: &Catalog) -> Bound {
         let select = |catalog: &Catalog| catalog.select(|_, unit| self.includes(unit));
         let mut in_scope = sources.catalogs.iter().map(|(name, all)| (name, select(all))).collect();
         follow_coordinators(&mut in_scope);
@@ -232,7 +232,7 @@ impl Scope {
         }
         let mut bound = bind(&schemas, &sources.other_names);
         if let Some(union) = Union::of(&sources.selection) {
-            union.add_to(&mut bound.sources, &sources.catalogs, &sources.roles.writer);
+            union.add_to(&mut bound.sources, &sources.catalogs, replica, &sources.roles.writer);
         }
         bound
     }

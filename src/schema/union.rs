@@ -12,17 +12,17 @@
 //! The views are added to the wanted schema, so migrations keep them current like a source's own.
 
 use crate::catalog::{Catalog, SourceCatalogs};
-use crate::merge::{SourceSchemas, as_text, common_numeric, stores};
+use crate::merge::{SourceSchemas, as_text, stores};
 use crate::object::{Id, Kind, Object, Schema};
 use crate::selection::Selection;
-use crate::tokens::{split_name, unquote};
+use crate::tokens::{split_name, tokens, unquote};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_core::naming::{NAME_BYTES_MAX, schema_at_source, schema_under};
 use untorn_pg_client::{literal, quote};
 
-/// The column that names a row's tenant, and its name in a table that has such a column itself.
-const TENANT_COLUMNS: [&str; 2] = ["\"source\"", "\"untorn_source\""];
+/// The column that names a row's tenant.
+const TENANT_COLUMN: &str = "\"source\"";
 
 /// The union of a replica.
 pub(crate) struct Union<'a> {
@@ -69,6 +69,7 @@ impl<'a> Union<'a> {
         &self,
         schemas: &mut SourceSchemas,
         catalogs: &SourceCatalogs,
+        replica: &Catalog,
         owner: &str,
     ) {
         let mut branches: BTreeMap<String, BTreeMap<&str, Branch<'_>>> = BTreeMap::new();
@@ -112,8 +113,12 @@ impl<'a> Union<'a> {
             );
         }
         let domains = Domains::new(catalogs);
+        let units = replica.units().filter(|(_, unit)| unit.kind() == Some(Kind::View));
+        let existing = units.flat_map(|(_, unit)| unit.objects.of_kind("", Kind::View));
+        let existing = BTreeMap::from_iter(existing.map(|(id, view)| (&id.name, &view.definition)));
         for (view, branches) in &branches {
-            let query = query(branches, &domains);
+            let order = existing.get(view).map(|sql| output_columns(sql)).unwrap_or_default();
+            let query = query(branches, &order, &domains);
             let create =
                 format!("CREATE OR REPLACE VIEW {view} WITH (security_invoker=true) AS {query}");
             add(Kind::View, view, create, format!("DROP VIEW {view} CASCADE"));
@@ -178,32 +183,62 @@ impl<'a> Domains<'a> {
 fn common_type(columns: &[&Object], domains: &Domains<'_>) -> String {
     let resolved = Vec::from_iter(columns.iter().map(|column| domains.resolve(column)));
     let widest = resolved.iter().find(|wide| resolved.iter().all(|other| stores(wide, other)));
-    let common = widest.cloned().or_else(|| common_numeric(&resolved));
-    let sql = common.map_or_else(|| "\"text\"".to_owned(), |column| column.definition);
+    let is_exact_number =
+        |column: &Object| matches!(column.type_name(), "int2" | "int4" | "int8" | "numeric");
+    let fallback = if resolved.iter().all(is_exact_number) { "numeric" } else { "\"text\"" };
+    let sql = widest.map_or(fallback, |column| &column.definition).to_owned();
     let collations = BTreeSet::from_iter(columns.iter().map(|column| column.collate_clause()));
     if collations.len() > 1 { sql + " COLLATE \"default\"" } else { sql }
 }
 
-/// Returns the query of the view over these tables.
-fn query(branches: &BTreeMap<&str, Branch<'_>>, domains: &Domains<'_>) -> String {
+/// Returns the quoted names of the columns of a union's view, whose definition a server has printed.
+fn output_columns(definition: &str) -> Vec<&str> {
+    let mut names = Vec::new();
+    let mut last = "";
+    let mut depth = 0;
+    for token in tokens(definition).skip_while(|token| *token != "SELECT") {
+        match token {
+            "(" => depth += 1,
+            ")" => depth -= 1,
+            "," | "FROM" if depth == 0 => names.push(last),
+            _ if token.starts_with('"') => last = split_name(token).map_or(token, |(_, name)| name),
+            _ => {}
+        }
+        if token == "FROM" {
+            break;
+        }
+    }
+    names
+}
+
+/// Returns the query of the view over these tables. `order` has the columns that it has now.
+fn query(branches: &BTreeMap<&str, Branch<'_>>, order: &[&str], domains: &Domains<'_>) -> String {
     let mut versions: BTreeMap<&str, Vec<&Object>> = BTreeMap::new();
     for (name, objects) in branches.values().flat_map(|branch| &branch.columns) {
         versions.entry(name).or_default().extend(objects);
     }
-    // A new column comes last, so that the view can be replaced without dropping it.
-    let mut columns = Vec::from_iter(&versions);
-    columns.sort_by_key(|(_, objects)| objects.iter().map(|column| column.rank).min());
-    let columns =
-        Vec::from_iter(columns.iter().map(|(name, all)| (**name, common_type(all, domains))));
 
-    let [usual, fallback] = TENANT_COLUMNS;
-    let tenant_column = if versions.contains_key(usual) { fallback } else { usual };
+    // A tenant's own column must not change what the queries about `source` mean.
+    let mut renamed = "\"source_\"".to_owned();
+    while versions.contains_key(&*renamed) {
+        renamed.insert(renamed.len() - 1, '_');
+    }
+    let mut columns = Vec::new();
+    for (&name, objects) in &versions {
+        let shown = if name == TENANT_COLUMN { &renamed } else { name };
+        // A new column comes last, so that the view can be replaced under the views that use it.
+        let place = order.iter().position(|existing| *existing == shown).unwrap_or(usize::MAX);
+        let rank = objects.iter().map(|column| column.rank).min();
+        columns.push((place, rank, name, shown, common_type(objects, domains)));
+    }
+    columns.sort();
+
     let mut selects = Vec::new();
     for (tenant, Branch { table, columns: own }) in branches {
-        let mut values = vec![format!("{}::\"text\" AS {tenant_column}", literal(tenant))];
-        for (name, sql_type) in &columns {
+        let mut values = vec![format!("{}::\"text\" AS {TENANT_COLUMN}", literal(tenant))];
+        for (_, _, name, shown, sql_type) in &columns {
             let value = if own.contains_key(name) { name } else { "NULL" };
-            values.push(format!("{value}::{sql_type} AS {name}"));
+            values.push(format!("{value}::{sql_type} AS {shown}"));
         }
         selects.push(format!("SELECT {} FROM {table}", values.join(", ")));
     }

@@ -72,7 +72,7 @@ fn plan(
     catalog: &Catalog,
     mut ledger: Option<&mut Ledger>,
 ) -> Plan {
-    let mut schemas = scope.of_sources(sources).sources;
+    let mut schemas = scope.of_sources(sources, catalog).sources;
     let mut replica = catalog.select(|_, unit| scope.includes(unit));
     if let Some(ledger) = &mut ledger {
         replica = ledger.respell(replica, &[]);

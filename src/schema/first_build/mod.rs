@@ -105,7 +105,7 @@ impl<'a> Blueprint<'a> {
             is_first_build: true,
             ..Sources::default()
         };
-        let schemas = Scope::ALL.of_sources(&sources).sources;
+        let schemas = Scope::ALL.of_sources(&sources, &Catalog::default()).sources;
         Ok(Self { sources, schemas, others: &described.others, role })
     }
 

@@ -60,7 +60,7 @@ pub(super) async fn change(
         )
         .await?;
 
-        let bound = scope.of_sources(sources);
+        let bound = scope.of_sources(sources, &initial);
         let mut ledger = Ledger::load_scope(sql, sources, scope, &initial).await?;
         let before = ledger.respell(initial.select(|_, unit| scope.includes(unit)), &[]);
         let followed = &ledger.without_conflicts(&bound.sources, &before, &sources.published);

@@ -110,7 +110,8 @@ fn publications_names_and_earlier_differences_count_as_changes() {
 #[test]
 fn a_selection_always_has_the_roles_and_schemas() {
     let Baseline { sources, .. } = baseline();
-    let selected = Scope(Some(["quiet".to_owned()].into())).of_sources(&sources).sources;
+    let selected =
+        Scope(Some(["quiet".to_owned()].into())).of_sources(&sources, &Catalog::default()).sources;
     let names: Vec<&str> = selected["a"].0.keys().map(|id| &*id.name).collect();
     assert_eq!(names, ["app", "public", "quiet"]);
 }

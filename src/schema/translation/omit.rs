@@ -78,8 +78,12 @@ pub(super) fn omit(summaries: &Summaries, names: &Names, translation: &Translati
             for (id, column) in objects.columns(&table.name) {
                 let name = ColumnName::new(&qualified.schema, &qualified.name, &unquote(&id.name));
                 let number = i16::try_from(column.rank).unwrap_or_default();
-                if known.rule_for(oid, number, &name).is_some() {
-                    pruner.remove(oid, objects, id, "source.exclude_columns names it".to_owned());
+                if let Some(rule) = known.rule_for(oid, number, &name) {
+                    let reason = format!(
+                        "source.exclude_columns has {rule}, which covers every name that a matching \
+                         column has had"
+                    );
+                    pruner.remove(oid, objects, id, reason);
                 }
             }
         }

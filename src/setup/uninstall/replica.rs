@@ -97,7 +97,7 @@ async fn note_consequences(
              dropped"
                 .to_owned(),
         );
-    } else if tables.contains(&"progress") {
+    } else if tables.contains(&"progress") && !tables.contains(&"source_schemas") {
         plan.notes.push(
             "this replica is not promoted, so its sequences may be behind its rows. If \
              applications will write here, run `untorn promote` first"

@@ -105,6 +105,17 @@ async fn each_source_gets_its_own_schemas() {
     assert_eq!(replica.execute("TABLE everyone.later").await, ["billing|1|x"]);
     assert_eq!(replica.execute("SELECT count(*) FROM billing_history.log").await, ["0"]);
 
+    // New columns are appended, so that an analyst's view does not stand in their way.
+    replica
+        .execute("CREATE VIEW public.mine AS SELECT id FROM everyone.tags, everyone.later")
+        .await;
+    in_database(&server, "db1", "ALTER TABLE tags ADD a int, ADD b numeric(5, 2)").await;
+    until_followed(&trial.daemon).await;
+    in_database(&server, "db0", "ALTER TABLE tags ADD source text").await;
+    until_followed(&trial.daemon).await;
+    let columns = "SELECT attname FROM pg_attribute WHERE attrelid = 'everyone.tags'::regclass ORDER BY attnum";
+    assert_eq!(replica.execute(columns).await, ["source", "tag", "a", "b", "source_"]);
+
     let promoted = output_text(&trial.daemon.admin_command(&["promote", "--accept-loss"]));
     assert!(promoted.contains("is for reading, and cannot be promoted"), "{promoted}");
 
@@ -239,6 +250,19 @@ async fn an_excluded_column_stays_away_under_any_name() {
     assert_eq!(replica.execute("TABLE visits").await, ["2|/new?"]);
     assert_eq!(replica.execute("TABLE later").await, ["1"]);
     assert!(trial.schema_report().contains("logins"));
+
+    // After the restart, the catalog has only a name that matches no pattern.
+    trial.daemon.kill();
+    let unseen = format!(
+        "CREATE TABLE vault (id int PRIMARY KEY, api_token text); INSERT INTO vault VALUES (1, '{SECRET}')"
+    );
+    execute(&source, &unseen).await;
+    execute(&source, "ALTER TABLE vault RENAME api_token TO code").await;
+    execute(&source, &format!("INSERT INTO vault VALUES (2, '{SECRET}')")).await;
+    trial.daemon.start();
+    trial.until_verified().await;
+    assert_eq!(replica.execute("TABLE vault ORDER BY id").await, ["1", "2"]);
+
     let gaps = output_text(&trial.daemon.admin_command(&["promote", "--check"]));
     assert!(gaps.contains("the replica lacks the excluded column"), "{gaps}");
 
