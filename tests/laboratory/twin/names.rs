@@ -29,6 +29,17 @@ impl Names {
         self.0.unwrap_or_default()
     }
 
+    /// Removes the paths of functions, which the replica sets by design.
+    pub fn comparable(self, mut all: BTreeMap<String, String>) -> BTreeMap<String, String> {
+        if self.0.is_some() {
+            for sql in all.values_mut() {
+                let lines = sql.lines().filter(|line| !line.starts_with("    SET search_path TO "));
+                *sql = Vec::from_iter(lines).join("\n");
+            }
+        }
+        all
+    }
+
     /// Returns those of the replica's definitions that belong to the source, with its names.
     pub fn own_definitions(self, all: BTreeMap<String, String>) -> BTreeMap<String, String> {
         let Some(base) = self.0 else { return all };

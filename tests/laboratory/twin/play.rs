@@ -316,7 +316,7 @@ impl Site<'_> {
     }
 
     async fn compare_schemas(&mut self, source: &Postgres, names: Names, line: usize) {
-        let mut expected = schema::definitions(source);
+        let mut expected = names.comparable(schema::definitions(source));
         // No other server can have an object that uses a session's temporary type.
         expected.retain(|_, sql| !sql.contains(" pg_temp_") && !sql.contains("(pg_temp_"));
         let started_at = Instant::now();
@@ -325,7 +325,7 @@ impl Site<'_> {
             let dumped = schema::try_definitions(self.replica);
             let is_late = started_at.elapsed() > SCHEMA_TIMEOUT;
             let actual = if is_late { dumped.unwrap() } else { dumped.unwrap_or_default() };
-            let actual = names.own_definitions(actual);
+            let actual = names.comparable(names.own_definitions(actual));
             let objects = &schema::unexplained(&self.daemon, &expected, &actual) - &self.reported;
             if objects.is_empty() || is_late {
                 for name in &objects {
