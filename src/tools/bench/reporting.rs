@@ -21,7 +21,7 @@ use untorn_harness::process;
 pub struct ReportingArgs {
     /// Transactions in each backlog, on two sources together. Each further database of the second
     /// part gets a hundredth of them
-    #[arg(long, value_name = "N", default_value_t = 100_000)]
+    #[arg(long, value_name = "N", default_value_t = 20_000)]
     #[arg(value_parser = value_parser!(u64).range(100..))]
     pub transactions: u64,
     /// Databases whose cost is compared with that of a tenth of them
@@ -29,7 +29,7 @@ pub struct ReportingArgs {
     #[arg(value_parser = value_parser!(u16).range(2..=60))]
     pub databases: u16,
     /// How often to repeat each backlog
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..))]
     pub turns: u16,
     /// Directory that contains initdb and postgres
     #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
@@ -75,6 +75,7 @@ pub async fn reporting(args: &ReportingArgs, out: &mut (impl Write + Send)) -> i
         Ratio { name, value, baseline_name: "without", baseline: times[0], unit: "ms" }
             .print(args.output.format, out)?;
     }
+    out.flush()?;
 
     let fewer = args.databases.div_ceil(10);
     let few = Box::pin(follow_databases(args, fewer)).await?;
