@@ -341,17 +341,12 @@ async fn recopy_unlogged_tables(tablet: &dyn TabletLeader, leader: &LeaderHandle
     }
 }
 
-/// Tells the leader once about each direct copy that the replica has lost.
+/// Tells the leader once about each table that the replica needs again. The replica logs the cause.
 async fn repeat_lost_copies(tablet: &dyn TabletLeader, leader: &LeaderHandle) {
     let Some(mut updates) = tablet.direct_copies().map(|direct| direct.lost()) else { return };
     let mut known = LostCopies::new();
     while let Ok(lost) = updates.wait_for(|lost| *lost != known).await.map(|lost| lost.clone()) {
         for (table, position) in lost.difference(&known).cloned() {
-            warn!(
-                table,
-                "a crash of the replica server discarded a copy, or the table could not be \
-                 altered; copying it again"
-            );
             leader
                 .update(move |coordinator, now| coordinator.handle_lost_copy(now, &table, position))
                 .await

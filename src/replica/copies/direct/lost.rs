@@ -15,6 +15,7 @@ use crate::state::incomplete::IncompleteTables;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
+use tracing::warn;
 use untorn_api::direct_copy::LostCopies;
 use untorn_api::tablet::{Decided, Result, TableSwitch, Work};
 use untorn_core::mvcc::SwitchAt;
@@ -104,6 +105,7 @@ impl LostCopyCheck {
         }
 
         let mut omitted = BTreeSet::new();
+        let mut discarded = BTreeSet::new();
         let mut needed = self.unaltered.needing_copies((from, to));
         for (copy, position) in self.staging.direct_copies_of(switches).await? {
             let checked = is_intact(session, &table_name(copy)).await;
@@ -118,6 +120,7 @@ impl LostCopyCheck {
                 });
                 if is_needed {
                     needed.push((copy.table, position));
+                    discarded.insert(copy.table);
                 }
             }
         }
@@ -134,10 +137,17 @@ impl LostCopyCheck {
             // The leader would regard any later copy as the requested one. Report the position of
             // the last copy of keys, so that such a copy does not count.
             let later = key_copies.iter().filter(|(of, ..)| of == table).map(|(.., at)| *at);
-            Some((name.clone(), later.fold(*position, Ord::max)))
+            Some(((name.clone(), later.fold(*position, Ord::max)), *table))
         });
 
-        self.lost.send_replace(LostCopies::from_iter(lost));
+        let lost = BTreeMap::from_iter(lost);
+        let known = self.lost.send_replace(lost.keys().cloned().collect());
+        for (copy @ (table, _), id) in &lost {
+            // `unaltered` logs its own causes.
+            if discarded.contains(id) && !known.contains(copy) {
+                warn!(parent: None, table, "the replica server has discarded a copy; copying it again");
+            }
+        }
         if !needed.is_empty() {
             return Ok(CopyCheck::AwaitsCopies);
         }
