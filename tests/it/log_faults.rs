@@ -267,7 +267,9 @@ async fn postgresql_commits_synchronously_and_its_hazards_are_named() {
         heartbeats.put_heartbeat("a", vec![0; 400].into()).await.unwrap();
     }
     assert_contains(&hazards(&section).await, &format!("of process {} blocks vacuum", pid[0]));
-    execute(&long, "COMMIT").await;
+    execute(&long, "SET application_name = 'untorn'").await;
+    assert_eq!(hazards(&section).await, only_fsync, "untorn's own transaction ends by itself");
+    execute(&long, "ROLLBACK").await;
     assert_eq!(hazards(&section).await, only_fsync);
 }
 
