@@ -148,7 +148,7 @@ pub use statements::shared_keys::rules::SharedKeyRules;
 pub use tables::policy::MissingPolicy;
 pub use tables::types::{Types, types};
 pub use untorn_schema::Selection;
-pub use untorn_schema::translation::Translation;
+pub use untorn_schema::translation::CommonRules;
 
 use apply::Applier;
 use apply::cleanup::Cleaner;

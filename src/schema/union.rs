@@ -75,7 +75,8 @@ impl<'a> Union<'a> {
         let mut branches: BTreeMap<String, BTreeMap<&str, Branch<'_>>> = BTreeMap::new();
         let mut added = Schema::default();
         let mut add = |kind, name: &str, definition, removal| {
-            let (owner, origin) = (owner.to_owned(), name.to_owned());
+            let owner = owner.to_owned();
+            let origin = name.to_owned();
             let object = Object { definition, removal, owner, origin, ..Object::default() };
             added.0.insert(Id::new("", kind, name), object);
         };
@@ -112,13 +113,13 @@ impl<'a> Union<'a> {
                 format!("DROP SCHEMA {name}"),
             );
         }
-        let domains = Domains::new(catalogs);
+        let types = SourceTypes::new(catalogs);
         let units = replica.units().filter(|(_, unit)| unit.kind() == Some(Kind::View));
         let existing = units.flat_map(|(_, unit)| unit.objects.of_kind("", Kind::View));
         let existing = BTreeMap::from_iter(existing.map(|(id, view)| (&id.name, &view.definition)));
         for (view, branches) in &branches {
             let order = existing.get(view).map(|sql| output_columns(sql)).unwrap_or_default();
-            let query = query(branches, &order, &domains);
+            let query = query(branches, &order, &types);
             let create =
                 format!("CREATE OR REPLACE VIEW {view} WITH (security_invoker=true) AS {query}");
             add(Kind::View, view, create, format!("DROP VIEW {view} CASCADE"));
@@ -132,9 +133,9 @@ impl<'a> Union<'a> {
 }
 
 /// The definitions of the sources' types, by name.
-struct Domains<'a>(BTreeMap<&'a str, &'a str>);
+struct SourceTypes<'a>(BTreeMap<&'a str, &'a str>);
 
-impl<'a> Domains<'a> {
+impl<'a> SourceTypes<'a> {
     fn new(catalogs: &'a SourceCatalogs) -> Self {
         let units = catalogs.values().map(Arc::as_ref).flat_map(Catalog::units);
         let types = units
@@ -180,8 +181,8 @@ impl<'a> Domains<'a> {
 
 /// Returns the SQL for a type that has the values of all these columns, with a COLLATE clause if
 /// their collations conflict.
-fn common_type(columns: &[&Object], domains: &Domains<'_>) -> String {
-    let resolved = Vec::from_iter(columns.iter().map(|column| domains.resolve(column)));
+fn common_type(columns: &[&Object], types: &SourceTypes<'_>) -> String {
+    let resolved = Vec::from_iter(columns.iter().map(|column| types.resolve(column)));
     let widest = resolved.iter().find(|wide| resolved.iter().all(|other| stores(wide, other)));
     let is_exact_number =
         |column: &Object| matches!(column.type_name(), "int2" | "int4" | "int8" | "numeric");
@@ -212,7 +213,7 @@ fn output_columns(definition: &str) -> Vec<&str> {
 }
 
 /// Returns the query of the view over these tables. `order` has the columns that it has now.
-fn query(branches: &BTreeMap<&str, Branch<'_>>, order: &[&str], domains: &Domains<'_>) -> String {
+fn query(branches: &BTreeMap<&str, Branch<'_>>, order: &[&str], types: &SourceTypes<'_>) -> String {
     let mut versions: BTreeMap<&str, Vec<&Object>> = BTreeMap::new();
     for (name, objects) in branches.values().flat_map(|branch| &branch.columns) {
         versions.entry(name).or_default().extend(objects);
@@ -229,7 +230,7 @@ fn query(branches: &BTreeMap<&str, Branch<'_>>, order: &[&str], domains: &Domain
         // A new column comes last, so that the view can be replaced under the views that use it.
         let place = order.iter().position(|existing| *existing == shown).unwrap_or(usize::MAX);
         let rank = objects.iter().map(|column| column.rank).min();
-        columns.push((place, rank, name, shown, common_type(objects, domains)));
+        columns.push((place, rank, name, shown, common_type(objects, types)));
     }
     columns.sort();
 

@@ -35,12 +35,11 @@ mod servers;
 mod shards;
 mod source;
 mod survey;
-
-pub(crate) use shards::is_migration_history;
 mod way_back;
 
 pub use options::InitOptions;
 pub use selection::{Choice, ChoiceError};
+pub(crate) use shards::is_migration_history;
 
 use crate::error::SetupError;
 use crate::files::write_configuration;

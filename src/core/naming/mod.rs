@@ -117,26 +117,46 @@ pub fn parse_move(text: &str) -> Result<(String, String), MoveError> {
 
 /// Why a name cannot be that of a schema at the replica.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{}; {}", self.cause(), self.remedy())]
 pub enum NamingError {
-    #[error(
-        "{0:?} is not a usable name for a schema; use 1 to {NAME_BYTES_MAX} bytes, without `*`"
-    )]
     Invalid(String),
-    #[error(
-        "the schema {0:?} is reserved for PostgreSQL, extensions or untorn; choose another name"
-    )]
     Reserved(String),
-    #[error(
-        "the schemas {short:?} and {long:?} collide, because {long:?} is also the replica's name \
-         for a schema {rest:?} of {short:?}; choose names of which none begins with another and `_`"
-    )]
     Collision { short: String, long: String, rest: String },
-    #[error(
-        "the schema {schema:?} would be called {at_replica:?} at the replica, which is longer than \
-         {NAME_BYTES_MAX} bytes; rename or exclude that schema, or choose a shorter name for the \
-         source"
-    )]
     TooLongAtReplica { schema: String, at_replica: String },
+}
+
+impl NamingError {
+    #[must_use]
+    pub fn cause(&self) -> String {
+        match self {
+            Self::Invalid(name) => format!("{name:?} is not a usable name for a schema"),
+            Self::Reserved(name) => {
+                format!("the schema {name:?} is reserved for PostgreSQL, extensions or untorn")
+            }
+            Self::Collision { short, long, rest } => format!(
+                "the schemas {short:?} and {long:?} collide, because {long:?} is also the \
+                 replica's name for a schema {rest:?} of {short:?}"
+            ),
+            Self::TooLongAtReplica { schema, at_replica } => format!(
+                "the schema {schema:?} would be called {at_replica:?} at the replica, which is \
+                 longer than {NAME_BYTES_MAX} bytes"
+            ),
+        }
+    }
+
+    #[must_use]
+    pub fn remedy(&self) -> String {
+        match self {
+            Self::Invalid(_) => format!("use 1 to {NAME_BYTES_MAX} bytes, without `*`"),
+            Self::Reserved(_) => "choose another name".to_owned(),
+            Self::Collision { .. } => {
+                "choose names of which none begins with another and `_`".to_owned()
+            }
+            Self::TooLongAtReplica { .. } => {
+                "rename or exclude that schema, or choose a shorter name for the source".to_owned()
+            }
+        }
+    }
 }
 
 /// Checks that no two schemas under these bases can have the same name. Equal bases are shards.

@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use untorn_core::naming::SchemaMapping;
-use untorn_pg_client::excluded_columns::ExcludedColumns;
+use untorn_pg_client::excluded_columns::{ExcludedColumns, Registry};
 
 /// The settings by which one source's objects differ at the replica.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -41,6 +41,37 @@ pub struct Translation {
     /// The bases of all sources' schemas, and that of the union.
     pub bases: Vec<String>,
     pub excluded: Option<ExcludedColumns>,
+}
+
+/// What the translations of all sources have in common.
+pub struct CommonRules {
+    pub extension_schemas: BTreeMap<String, String>,
+    /// See [`Translation::bases`].
+    pub bases: Vec<String>,
+    /// `None` if no column is excluded.
+    pub excluded: Option<Arc<Registry>>,
+}
+
+impl CommonRules {
+    /// Returns the translation of a source whose schemas are under `base`, or `None` if its objects
+    /// stay as they are.
+    #[must_use]
+    pub fn for_source(
+        &self,
+        server: &str,
+        base: Option<&str>,
+        search_path: Vec<String>,
+    ) -> Option<Arc<Translation>> {
+        let mapping = SchemaMapping {
+            base: base.map(str::to_owned),
+            extension_schemas: self.extension_schemas.clone(),
+        };
+        let excluded = self.excluded.as_ref().map(|registry| registry.of_server(server, base));
+        if mapping.is_identity() && excluded.is_none() {
+            return None;
+        }
+        Some(Arc::new(Translation { mapping, search_path, bases: self.bases.clone(), excluded }))
+    }
 }
 
 /// Where a translated catalog has come from.
@@ -90,12 +121,6 @@ impl Origin {
 }
 
 impl Translation {
-    /// Whether it changes nothing, and so need not be applied.
-    #[must_use]
-    pub fn is_identity(&self) -> bool {
-        self.mapping.is_identity() && self.excluded.is_none()
-    }
-
     /// Translates a source's catalog. `previous` is any earlier result of this translation, whose
     /// units are reused, or else an empty catalog.
     #[must_use]

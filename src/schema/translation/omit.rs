@@ -204,7 +204,8 @@ impl Pruner<'_> {
 
     /// Returns why an object cannot be created at the replica, if it cannot.
     fn reason(&self, id: &Id, object: &Object) -> Option<String> {
-        let own_name = Qualified::first_in(id.top_name()).filter(|_| !is_nameless(id, object));
+        let own_name =
+            if is_nameless(id, object) { None } else { Qualified::first_in(id.top_name()) };
         let definition = tokenize(&object.definition);
         let routine =
             if id.kind == Kind::Function { Routine::parse(&object.definition) } else { None };

@@ -14,13 +14,13 @@ use crate::administrator::Address;
 use crate::error::SetupError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use untorn_core::naming::check_bases;
 use untorn_core::naming::columns::ColumnPattern;
 use untorn_core::naming::lexer::tokenize;
-use untorn_core::naming::{SchemaMapping, check_bases};
 use untorn_pg_client::excluded_columns::{ExcludedColumns, Found, Registry};
 use untorn_pg_client::{Failure, Target};
 use untorn_schema::SourceCatalogs;
-use untorn_schema::translation::Translation;
+use untorn_schema::translation::{CommonRules, Translation};
 
 /// The `search_path` that is set for the database, or else for its owner.
 const SEARCH_PATH: &str = "
@@ -128,19 +128,18 @@ impl Naming {
 
     /// Returns the translations of those of these sources whose objects change.
     fn translations(&self, sources: &[Target]) -> BTreeMap<String, Arc<Translation>> {
-        let registry = Registry::new(self.excluded_columns.clone(), None);
+        let patterns = self.excluded_columns.clone();
+        let rules = CommonRules {
+            extension_schemas: self.extension_schemas.clone(),
+            bases: self.bases(),
+            excluded: (!patterns.is_empty()).then(|| Registry::new(patterns, None)),
+        };
         let mut translations = BTreeMap::new();
         for name in sources.iter().map(Target::name) {
-            let base = self.schemas.get(name).cloned();
-            let has_exclusions = !self.excluded_columns.is_empty();
-            let translation = Translation {
-                excluded: has_exclusions.then(|| registry.of_server(name, base.as_deref())),
-                mapping: SchemaMapping { base, extension_schemas: self.extension_schemas.clone() },
-                search_path: self.search_paths.get(name).cloned().unwrap_or_default(),
-                bases: self.bases(),
-            };
-            if !translation.is_identity() {
-                translations.insert(name.to_owned(), Arc::new(translation));
+            let base = self.schemas.get(name).map(String::as_str);
+            let search_path = self.search_paths.get(name).cloned().unwrap_or_default();
+            if let Some(translation) = rules.for_source(name, base, search_path) {
+                translations.insert(name.to_owned(), translation);
             }
         }
         translations

@@ -10,10 +10,10 @@ use crate::config::source::SourceConfig;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_core::naming::columns::ColumnPattern;
-use untorn_core::naming::{SchemaMapping, check_bases, parse_move};
+use untorn_core::naming::{check_bases, parse_move};
 use untorn_pg_client::Target;
 use untorn_pg_client::excluded_columns::Registry;
-use untorn_replica::Translation;
+use untorn_replica::CommonRules;
 
 const REQUIREMENT: &str = "PostgreSQL sources, and a PostgreSQL replica with replica.follow_schema";
 
@@ -55,25 +55,20 @@ impl ConfigBuilder<'_> {
         let first = replica.servers.first().and_then(|server| {
             Target::parse(&server.name, server.url.expose(), server.password_file.clone()).ok()
         });
-        let has_exclusions = !patterns.is_empty();
-        let registry = Registry::new(patterns, first);
+        let common = CommonRules {
+            extension_schemas: moves.into_iter().collect(),
+            bases,
+            excluded: (!patterns.is_empty()).then(|| Registry::new(patterns, first)),
+        };
         let mut translations = BTreeMap::new();
         for (tablet, entry) in source.tablets.iter_mut().zip(&entries) {
             let base = entry.text("schema");
-            let translation = Translation {
-                mapping: SchemaMapping {
-                    base: base.map(str::to_owned),
-                    extension_schemas: moves.iter().cloned().collect(),
-                },
-                search_path: entry.names("search_path").unwrap_or_default(),
-                bases: bases.clone(),
-                excluded: has_exclusions.then(|| registry.of_server(&tablet.name, base)),
-            };
-            if !translation.is_identity() {
+            let search_path = entry.names("search_path").unwrap_or_default();
+            if let Some(translation) = common.for_source(&tablet.name, base, search_path) {
                 let rules = Arc::make_mut(&mut tablet.tables);
                 rules.schemas.clone_from(&translation.mapping);
                 rules.excluded_columns.clone_from(&translation.excluded);
-                translations.insert(tablet.name.clone(), Arc::new(translation));
+                translations.insert(tablet.name.clone(), translation);
             }
         }
 
@@ -120,9 +115,7 @@ impl ConfigBuilder<'_> {
             self.errors.push(&section.key("union_schema"), message, "choose another name");
         }
         if let Err(error) = check_bases(&Vec::from_iter(bases.iter().copied())) {
-            let text = error.to_string();
-            let (message, remedy) = text.rsplit_once("; ").unwrap_or((&text, ""));
-            self.errors.push(&first.key("schema"), message, remedy);
+            self.errors.push(&first.key("schema"), error.cause(), error.remedy());
         }
         bases.into_iter().map(str::to_owned).collect()
     }
