@@ -26,6 +26,27 @@ pub(crate) type SourceSchemas = BTreeMap<String, Arc<Schema>>;
 /// An object as each server that has it defines it.
 pub(crate) type Variants<'a> = Vec<(&'a str, &'a Object)>;
 
+/// An index of the servers that have each possible parent. With a schema for each source, asking
+/// every server about every object would take quadratic time.
+pub(crate) struct Parents<'a>(BTreeMap<String, BTreeMap<&'a str, &'a Schema>>);
+
+impl<'a> Parents<'a> {
+    pub(crate) fn new(sources: &'a SourceSchemas) -> Self {
+        let mut parents: BTreeMap<String, BTreeMap<_, _>> = BTreeMap::new();
+        for (server, schema) in sources {
+            for name in schema.children("").filter_map(|(id, _)| id.name_as_parent()) {
+                parents.entry(name).or_default().insert(&**server, &**schema);
+            }
+        }
+        Self(parents)
+    }
+
+    /// Returns the servers that have the object to which this one belongs, in order.
+    pub(crate) fn of(&self, id: &Id) -> impl Iterator<Item = (&'a str, &'a Schema)> {
+        self.0.get(&id.parent).into_iter().flatten().map(|(server, schema)| (*server, *schema))
+    }
+}
+
 /// The result of merging the sources' schemas.
 #[derive(Default)]
 pub(crate) struct Merged {
@@ -57,11 +78,12 @@ pub(crate) fn merge(sources: &SourceSchemas, replica: &Schema) -> Merged {
     let is_trusted = |&(server, Object { owner, .. }): &(&str, &Object)| {
         sources[server].role_is(owner, "superuser") || replica.role_is(owner, "inherited")
     };
+    let parents = Parents::new(sources);
     let mut merged = Merged::default();
     for (id, variants) in variants(sources) {
         if let Some((_, object)) = variants.iter().find(|variant| !is_trusted(variant)) {
             merged.untrusted.put(id, object);
-        } else if let Some(object) = choose(id, &variants, sources, replica) {
+        } else if let Some(object) = choose(id, &variants, &parents, replica) {
             merged.wanted.0.insert(id.clone(), object);
         }
     }
@@ -72,7 +94,7 @@ pub(crate) fn merge(sources: &SourceSchemas, replica: &Schema) -> Merged {
 fn choose(
     id: &Id,
     variants: &Variants<'_>,
-    sources: &SourceSchemas,
+    parents: &Parents<'_>,
     replica: &Schema,
 ) -> Option<Object> {
     let objects = || variants.iter().map(|(_, object)| *object);
@@ -89,11 +111,9 @@ fn choose(
     }
 
     // A server that lacks the table sends no rows for it, and so has no say.
-    let servers_with_parent =
-        || sources.values().filter(|schema| schema.has_named(&id.parent)).count();
     let must_agree = id.kind.is_constraint() || id.kind == Kind::Owner;
     let needs_all_servers = must_agree || matches!(id.kind, Kind::Default | Kind::Privileges);
-    if needs_all_servers && variants.len() < servers_with_parent() {
+    if needs_all_servers && variants.len() < parents.of(id).count() {
         return None;
     }
 
@@ -111,7 +131,7 @@ fn choose(
     // A permissive policy would also show the rows of a server that hides them.
     if id.kind == Kind::Policy && !objects().any(Object::is_restrictive) {
         let row_security = Id::new(&id.parent, Kind::Property, ROW_SECURITY);
-        if sources.values().any(|schema| schema.has(&row_security) && !schema.has(id)) {
+        if parents.of(id).any(|(_, schema)| schema.has(&row_security) && !schema.has(id)) {
             return None;
         }
     }

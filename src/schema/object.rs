@@ -125,6 +125,23 @@ impl Kind {
     }
 }
 
+/// The kinds to which other objects can belong, besides extensions.
+const PARENT_KINDS: [Kind; 10] = [
+    Kind::Table,
+    Kind::View,
+    Kind::MaterializedView,
+    Kind::Function,
+    Kind::Sequence,
+    Kind::Type,
+    Kind::Schema,
+    Kind::Dictionary,
+    Kind::Configuration,
+    Kind::Operator,
+];
+
+/// An extension often has the name of its schema, so as a parent it is named with this prefix.
+const EXTENSION_PREFIX: &str = "EXTENSION ";
+
 /// Identifies an object by its name, which unlike its OID is the same on every server.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct Id {
@@ -142,6 +159,14 @@ impl Id {
     /// The name of the parent, or of the object if it has none.
     pub(crate) fn top_name(&self) -> &str {
         if self.parent.is_empty() { &self.name } else { &self.parent }
+    }
+
+    /// Returns the `parent` of the objects that belong to this one, if any can.
+    pub(crate) fn name_as_parent(&self) -> Option<String> {
+        if self.kind == Kind::Extension {
+            return Some(format!("{EXTENSION_PREFIX}{}", self.name));
+        }
+        PARENT_KINDS.contains(&self.kind).then(|| self.name.clone())
     }
 
     pub(crate) fn table(name: &str) -> Self {
@@ -369,26 +394,10 @@ impl Schema {
 
     /// Whether an object of this name exists that can have others belonging to it.
     pub(crate) fn has_named(&self, name: &str) -> bool {
-        use Kind::{Configuration, Dictionary, Operator};
-        use Kind::{Function, MaterializedView, Schema, Sequence, Table, Type, View};
-        // An extension often has the name of its schema, so as a parent it is named with a prefix.
-        if let Some(extension) = name.strip_prefix("EXTENSION ") {
-            return self.has(&Id::new("", Kind::Extension, extension));
+        match name.strip_prefix(EXTENSION_PREFIX) {
+            Some(extension) => self.has(&Id::new("", Kind::Extension, extension)),
+            None => PARENT_KINDS.into_iter().any(|kind| self.has(&Id::new("", kind, name))),
         }
-        [
-            Table,
-            View,
-            MaterializedView,
-            Function,
-            Sequence,
-            Type,
-            Schema,
-            Dictionary,
-            Configuration,
-            Operator,
-        ]
-        .into_iter()
-        .any(|kind| self.has(&Id::new("", kind, name)))
     }
 
     /// Whether the server has the privilege MAINTAIN. The role `pg_maintain` shows that, because

@@ -82,6 +82,7 @@ pub async fn reporting(args: &ReportingArgs, out: &mut (impl Write + Send)) -> i
     let many = Box::pin(follow_databases(args, args.databases)).await?;
     for (what, value, baseline, unit) in [
         ("CPU time", many.cpu_milliseconds, few.cpu_milliseconds, "ms"),
+        ("CPU time before the migrations", many.load_milliseconds, few.load_milliseconds, "ms"),
         ("memory", many.memory_mib, few.memory_mib, "MiB"),
     ] {
         let name = &format!("the daemon's {what} with {} databases", args.databases);
@@ -225,6 +226,8 @@ async fn time_backlogs(args: &ReportingArgs) -> io::Result<Vec<f64>> {
 
 struct DaemonCost {
     cpu_milliseconds: f64,
+    /// The part of the CPU time that the start and the load have taken.
+    load_milliseconds: f64,
     memory_mib: f64,
 }
 
@@ -239,6 +242,8 @@ async fn follow_databases(args: &ReportingArgs, count: u16) -> io::Result<Daemon
     installed.until_followed().await?;
 
     site.write(0..args.transactions / 100).await?;
+    installed.until_followed().await?;
+    let load_milliseconds = cpu_seconds(daemon.pid()) * 1e3;
     for session in &site.databases {
         session.run("ALTER TABLE t1 ADD note text").await?;
         installed.until_followed().await?;
@@ -246,6 +251,7 @@ async fn follow_databases(args: &ReportingArgs, count: u16) -> io::Result<Daemon
     site.verify(&installed, rows).await?;
     Ok(DaemonCost {
         cpu_milliseconds: cpu_seconds(daemon.pid()) * 1e3,
+        load_milliseconds,
         memory_mib: memory_bytes(daemon.pid()) as f64 / f64::from(1 << 20),
     })
 }
