@@ -15,10 +15,11 @@ fn is_wider(before: &Object, after: &Object) -> bool {
     }
 }
 
-/// Whether `text` stands in for a user's type, as it does while the sources call that type by
-/// different names. The replica converts such values through their text form.
-fn is_stand_in(text: &Object, other: &Object) -> bool {
-    text.definition == as_text(other).definition && other.definition.contains("\".\"")
+/// Whether a conversion gives the values that a copy would. Rows arrive as text, so reading a text
+/// column with another type's input function does. A user's type also keeps the text that it read.
+fn is_through_text(before: &Object, after: &Object) -> bool {
+    let is_text = |column: &Object| column.definition == as_text(column).definition;
+    is_text(before) || (is_text(after) && before.definition.contains("\".\""))
 }
 
 /// Returns the columns of a table whose types differ, with their old and new definitions.
@@ -50,8 +51,7 @@ pub(crate) fn widen_together(replica: &Schema, goal: &Schema, column: &Id) -> Op
 pub(crate) fn exactly_cast_tables(before: &Schema, after: &Schema) -> BTreeSet<u32> {
     // A column with another origin was dropped and added again, and has lost its values.
     let is_exact = |old: &Object, new: &Object| {
-        old.origin == new.origin
-            && (is_wider(old, new) || is_stand_in(old, new) || is_stand_in(new, old))
+        old.origin == new.origin && (is_wider(old, new) || is_through_text(old, new))
     };
     let has_kept_values = |(id, _): &(&Id, &Object)| {
         let mut retyped = retyped(before, after, &id.name).peekable();
