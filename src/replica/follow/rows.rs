@@ -114,6 +114,7 @@ impl CopyMigrations {
         // all rows of the tables in `replaced`. `discarded` also counts hidden parts as gone.
         let mut tables = BTreeMap::new();
         let mut writers = BTreeMap::new();
+        let mut copied = BTreeSet::new();
         let mut replaced = Vec::new();
         let hidden = self.incomplete.hidden();
         let mut discarded = BTreeSet::new();
@@ -134,6 +135,7 @@ impl CopyMigrations {
             if let Some(streams) = streams
                 && !follower.state.lock().concessions.has_text_columns(&name)
             {
+                copied.insert(name.clone());
                 if written.is_subset(&streams) {
                     replaced.push(name.clone());
                 }
@@ -166,6 +168,11 @@ impl CopyMigrations {
         };
         if follower.migrate(session, &sources, &stage).await?.has_changed() {
             session.forget_layouts(&replaced).await?;
+            // The transaction's last migration must complete these tables, but must not undo what
+            // a newer reading has given them.
+            if sources.are_exact() {
+                follower.state.lock().concessions.add_changed_for_copies(copied);
+            }
         }
         Ok(())
     }

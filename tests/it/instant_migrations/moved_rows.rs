@@ -271,3 +271,28 @@ async fn a_hold_outlasts_an_unreachable_server_only_if_the_migration_moves_rows(
     site.sources[1].start_server().await;
     assert_eq!(site.replica.until_rows(ARCHIVED).await, ["0"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copied_partitions_appear_with_their_new_type() {
+    let tables = "CREATE TYPE pair AS (a int, b text); CREATE TABLE log (id int PRIMARY KEY);
+        CREATE TABLE t (id int PRIMARY KEY, p pair) PARTITION BY HASH (id);
+        CREATE TABLE t0 PARTITION OF t FOR VALUES WITH (MODULUS 2, REMAINDER 0);
+        CREATE TABLE t1 PARTITION OF t FOR VALUES WITH (MODULUS 2, REMAINDER 1);
+        INSERT INTO t SELECT n, (n, 'b')::pair FROM generate_series(1, 9) n";
+    let mut site = Site::start(1, tables).await;
+    let reader = site.replica.connect().await;
+    assert!(site.daemon.terminate().success());
+    site.sources[0].execute("ALTER TYPE pair DROP ATTRIBUTE b; INSERT INTO log VALUES (1)").await;
+    site.sources[0].execute("CREATE TABLE later (id int PRIMARY KEY)").await;
+    site.daemon.start();
+
+    let query = "SELECT to_jsonb(p)::text FROM t WHERE id = 1 AND EXISTS (TABLE log)";
+    let first = loop {
+        // The query fails if the type is replaced while it runs.
+        if let Ok(row) = reader.query_one(query, &[]).await {
+            break row.get::<_, String>(0);
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    };
+    assert_eq!(first, r#"{"a": 1}"#, "{}", site.daemon.log());
+}
