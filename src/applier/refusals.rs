@@ -12,7 +12,8 @@ use tracing::warn;
 use untorn_api::leader::LeaderError;
 use untorn_api::tablet::{SkipEffects, TabletError};
 use untorn_core::coordinator::{Coordinator, Promise, SkipResult};
-use untorn_core::record::{HybridTime, TransactionId};
+use untorn_core::problem::Kind;
+use untorn_core::record::{HybridTime, TransactionId, matches_table};
 
 /// Why a transaction could not be skipped, or a table's difference not be accepted.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +25,8 @@ pub enum SkipError {
     #[error(transparent)]
     Tablet(#[from] TabletError),
     #[error(
-        "{table} has not left a publication and is not missing skipped changes; see untorn status"
+        "{table} has not left a publication and is not missing skipped changes or rows; see \
+         untorn status"
     )]
     NoDifference { table: String },
     #[error(
@@ -140,9 +142,13 @@ impl Inspector {
     /// Status reports no acceptable difference for that table.
     pub async fn accept_table(&self, table: &str) -> Result<Vec<String>, SkipError> {
         let name = table.to_owned();
-        let tables = self
-            .update(move |coordinator, now| coordinator.handle_accept_table(now, &name))
-            .await?;
+        // This comes first, because it fails while the replica is unavailable.
+        let mut tables = self.accept_missing_rows(table).await?;
+        let closed =
+            self.update(move |coordinator, now| coordinator.handle_accept_table(now, &name));
+        tables.extend(closed.await?);
+        tables.sort_unstable();
+        tables.dedup();
         if tables.is_empty() {
             return Err(SkipError::NoDifference { table: table.to_owned() });
         }
@@ -150,6 +156,24 @@ impl Inspector {
             tables = tables.join(", "),
             "an operator accepted that tables differ from their source"
         );
+        Ok(tables)
+    }
+
+    /// Accepts that changes did not find their rows in a table, or in any with `*`. Returns the
+    /// tables in which that has happened.
+    async fn accept_missing_rows(&self, name: &str) -> Result<Vec<String>, SkipError> {
+        let Some(replica) = self.leader_view()?.reader.replica_schema() else {
+            return Ok(Vec::new());
+        };
+        let mut tables = Vec::new();
+        for (table, problem) in &replica.row_findings().problems {
+            if problem.kind == Kind::RowMissing && (name == "*" || matches_table(name, table)) {
+                tables.push(table.clone());
+            }
+        }
+        if !tables.is_empty() {
+            replica.accept_missing_rows(&tables).await?;
+        }
         Ok(tables)
     }
 

@@ -75,6 +75,9 @@ pub trait ReplicaSchema: Send + Sync {
     /// What the replica has found out about its rows while it wrote them.
     fn row_findings(&self) -> Arc<RowFindings>;
 
+    /// Forgets that changes did not find their rows in these tables, at an operator's request.
+    async fn accept_missing_rows(&self, tables: &[String]) -> Result<(), TabletError>;
+
     /// Tells the replica how a source defines these tables, in case it has to create them.
     fn define(&self, tables: &[TableDefinition]);
 

@@ -19,6 +19,7 @@ use crate::sessions::take_over::{PROMOTED_FORMAT, promoted};
 use crate::shared::Shared;
 use crate::state::connection::Connection;
 use crate::state::incomplete::IncompleteTables;
+use crate::state::sources::KnownSources;
 use crate::state::tables::ReplicaTables;
 use crate::statements::source_column::COLUMN;
 use crate::tables::at_all_servers::recorded_rules;
@@ -31,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
+use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::RowFindings;
 use untorn_api::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison, SchemaFollower};
 use untorn_core::definition::TableDefinition;
@@ -57,6 +59,7 @@ async fn with_deletion(
 pub(crate) struct SchemaCheck {
     staging: Arc<dyn Staging>,
     servers: Arc<Servers>,
+    sources: Arc<KnownSources>,
     options: ReplicaOptions,
     follower: Option<Arc<Follower>>,
     incomplete: Arc<IncompleteTables>,
@@ -77,6 +80,7 @@ impl SchemaCheck {
         Self {
             staging: Arc::clone(&shared.staging),
             servers: Arc::clone(&shared.servers),
+            sources: Arc::clone(&shared.sources),
             options: shared.options.clone(),
             follower: shared.follower.clone(),
             incomplete: Arc::clone(&shared.incomplete),
@@ -390,6 +394,18 @@ impl ReplicaSchema for SchemaCheck {
 
     fn row_findings(&self) -> Arc<RowFindings> {
         self.incomplete.findings()
+    }
+
+    async fn accept_missing_rows(&self, tables: &[String]) -> Result<(), TabletError> {
+        let mut server = self.connection.lock().await;
+        let mut session = self.connection.take_sessions(&mut server).await?;
+        let accepted = async {
+            session.accept_missing_rows(tables).await?;
+            self.incomplete.refresh_findings(&mut session, &self.sources.current()).await
+        };
+        accepted.await.map_err(|failure| session.tablet_error(&failure))?;
+        server.session = Some(session);
+        Ok(())
     }
 
     fn define(&self, tables: &[TableDefinition]) {

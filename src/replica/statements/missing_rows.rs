@@ -3,7 +3,7 @@
 //! The table then differs from its source, and probably in more than that row. Replication
 //! continues: the update inserts its row, and the delete does nothing. The same transaction records
 //! the first such key in `untorn.missing_rows`, where it stays until a copy replaces that stream's
-//! rows.
+//! rows, or an operator accepts the difference.
 //!
 //! A pipeline only counts its rows. If any is missing, its group is repeated on the path that looks
 //! the keys up here.
@@ -21,7 +21,7 @@ use futures::future::join_all;
 use std::collections::{BTreeSet, HashSet};
 use untorn_api::tablet::Sources;
 use untorn_api::tablet::schema::TableProblems;
-use untorn_core::problem::{Kind, Problem};
+use untorn_core::problem::{Kind, Problem, command};
 use untorn_core::record::{Key, SourceTabletId, TableId};
 use untorn_pg_client::Failure;
 
@@ -54,6 +54,16 @@ impl Sessions {
             if !is_elsewhere && recorded.insert((info.schema.table, *stream)) {
                 self.first().note_missing_row(info, *stream, key).await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Forgets that these tables lacked rows. Another missing row is recorded again.
+    pub(crate) async fn accept_missing_rows(&mut self, tables: &[String]) -> Result<(), Failure> {
+        for session in self.iter_mut() {
+            let delete = "DELETE FROM untorn.missing_rows WHERE name = ANY ($1)";
+            session.execute(delete, &[&tables]).await?;
+            session.are_findings_known = false;
         }
         Ok(())
     }
@@ -146,9 +156,13 @@ impl ReplicaSession {
                  have, so other rows may differ too",
                 row.get::<_, &str>("key")
             );
-            let problem = Problem::new(Kind::RowMissing, message)
-                .with_remedy("make sure that nothing else changes the table at the replica; then copy it again")
-                .with_recopy(table);
+            let remedy = format!(
+                "accept that with `{}`, or make sure that nothing else changes the table at the \
+                 replica, and copy it again",
+                command("skip --table", table)
+            );
+            let problem =
+                Problem::new(Kind::RowMissing, message).with_remedy(remedy).with_recopy(table);
             problems.insert(table.to_owned(), problem);
         }
         Ok(problems)

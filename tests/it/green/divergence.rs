@@ -53,6 +53,14 @@ async fn a_change_that_misses_its_row_makes_the_table_different() {
     site.daemon.kill();
     site.daemon.start();
     until_reported(&site, "row-missing", &tables).await;
+
+    // An accepted difference is reported again when another row is missing.
+    assert!(succeeds(&site, &["skip", "--table", "public.one"]));
+    until_reported(&site, "row-missing", &tables[1..]).await;
+    assert!(!succeeds(&site, &["skip", "--table", "public.one"]), "nothing is left to accept");
+    site.sources[0].execute("DELETE FROM one WHERE id = 100").await;
+    until_reported(&site, "row-missing", &tables).await;
+
     for table in tables {
         assert!(succeeds(&site, &["recopy", "--table", &format!("public.{table}")]));
     }
