@@ -132,6 +132,17 @@ impl Catalog {
         self.update(Some(&[oid]), objects.map(|(id, object)| (oid, id, object)));
     }
 
+    /// Returns this catalog with other objects in the units for which `replace` returns any.
+    pub(crate) fn replacing(&self, replace: impl Fn(&Unit) -> Option<Schema>) -> Self {
+        let mut catalog = self.clone();
+        for unit in catalog.units.values_mut() {
+            if let Some(objects) = replace(unit) {
+                *unit = Arc::new(Unit::new(objects));
+            }
+        }
+        catalog
+    }
+
     /// Replaces a unit with that of `other`, or removes it if `other` lacks it.
     pub(crate) fn take_unit_of(&mut self, other: &Self, oid: u32) {
         match other.units.get(&oid) {

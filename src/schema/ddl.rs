@@ -4,6 +4,7 @@
 //! *Attempts* are alternative statements, which the caller tries in order until one succeeds. All
 //! names arrive quoted.
 
+use crate::additions::drop_row_indexes;
 use crate::extensions::Change;
 use crate::ledger::{PROVISIONAL_COMMENT, PROVISIONAL_PREFIX};
 use crate::merge::{is_string, stores};
@@ -264,10 +265,9 @@ pub(crate) fn retype(column: &Id, known: &Object, wanted: &Object) -> Vec<String
     let Id { parent, name, .. } = column;
     // untorn's own index for finding rows hashes the column, which the new type may not support. An
     // empty table would accept the change and reject the next insert, so drop the index first.
-    let drop_index = format!(include_str!("drop_row_indexes.sql"), table = literal(parent));
     let mut alter = format!(
-        "DO {}; ALTER TABLE {parent} ALTER {name} TYPE {}{}",
-        literal(&drop_index),
+        "{}; ALTER TABLE {parent} ALTER {name} TYPE {}{}",
+        drop_row_indexes(parent),
         wanted.definition,
         wanted.collate_clause()
     );

@@ -11,7 +11,7 @@ use crate::distribution::omissions;
 use crate::extensions::Change;
 use crate::goal::{Stage, UnpublishedColumns};
 use crate::ledger::Ledger;
-use crate::merge::{Merged, SourceSchemas, Variants, merge, variants};
+use crate::merge::{Merged, Parents, SourceSchemas, Variants, merge, variants};
 use crate::names::Bound;
 use crate::object::{INVALID, Id, Kind, LOCKED, Object, Schema};
 use crate::roles::{self, Roles};
@@ -19,6 +19,7 @@ use crate::scope::{Baseline, Extent, Scope, Sources};
 use crate::selection::Selection;
 use crate::tokens::{pieces, tokens};
 use crate::translation;
+use crate::type_names::TypeNames;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -97,8 +98,11 @@ pub async fn compare_changed(
 ) -> Result<Comparison, Failure> {
     sql.text("BEGIN").await?;
     let catalog = describer.describe(sql).await?;
+    let types = TypeNames::load(sql, &sources.catalogs, &catalog).await?;
+    let sources = &types.apply_to_sources(sources);
     let scope = Scope::new(Extent::Changed(baseline), sources, &catalog, &Stage::CaughtUp);
-    let comparison = compare_scope(sql, sources, &scope, &catalog, follower).await?;
+    let mut comparison = compare_scope(sql, sources, &scope, &catalog, follower).await?;
+    comparison.differences.extend(types.differences());
     sql.text("COMMIT").await?;
     Ok(comparison)
 }
@@ -132,6 +136,7 @@ fn compare(
         catalogs: &inputs.catalogs,
         sources: &sources,
         variants: variants(&sources),
+        parents: Parents::new(&sources),
         merged: merge(&sources, replica),
         replica,
         ledger,
@@ -157,8 +162,7 @@ fn compare(
         let variants = comparer.variants.get(id);
         // The replica has a provisional index while only some sources have the key.
         let is_among_sources = id.name.contains(PROVISIONAL_PREFIX)
-            || variants
-                .is_some_and(|variants| disagreement(id, variants, comparer.sources).is_some());
+            || variants.is_some_and(|variants| comparer.disagreement(id, variants).is_some());
         let object = id.to_string();
         differences.push(Difference { object, cause, sql, harmless, incomplete, is_among_sources });
     }
@@ -191,6 +195,7 @@ struct Comparer<'a> {
     sources: &'a SourceSchemas,
     /// Each object's definitions at the sources that have it.
     variants: BTreeMap<&'a Id, Variants<'a>>,
+    parents: Parents<'a>,
     merged: Merged,
     replica: &'a Schema,
     ledger: &'a Ledger,
@@ -237,7 +242,7 @@ impl<'a> Comparer<'a> {
 
     /// Returns how an object differs among the sources or at the replica, or `None` if it does not.
     fn examine_source_object(&self, id: &Id, variants: &Variants<'_>) -> Option<Finding> {
-        if let Some(cause) = disagreement(id, variants, self.sources) {
+        if let Some(cause) = self.disagreement(id, variants) {
             // Servers that share a table give its sequences different values on purpose.
             let is_sequence = id.kind == Kind::Sequence || id.is_identity();
             let harmless = is_sequence || matches!(id.kind, Kind::Version | Kind::Detail);
@@ -255,6 +260,17 @@ impl<'a> Comparer<'a> {
             return Some(self.explain_unmet(id, wanted, server));
         }
         if id.kind == Kind::Table { self.examine_order(&id.name, server) } else { None }
+    }
+
+    /// Returns a message if the sources define an object differently, or if a source has the
+    /// object's parent but not the object.
+    fn disagreement(&self, id: &Id, variants: &Variants<'_>) -> Option<String> {
+        let (first, object) = variants.first()?;
+        let mut servers = BTreeMap::from_iter(self.parents.of(id));
+        servers.extend(variants.iter().map(|(server, _)| (*server, &*self.sources[*server])));
+        servers.retain(|_, schema| !schema.satisfies(id, object));
+        let others = Vec::from_iter(servers.into_keys());
+        (!others.is_empty()).then(|| format!("differs between {first} and {}", others.join(", ")))
     }
 
     /// Says why the replica lacks a server's definition of an object.
@@ -389,7 +405,7 @@ impl<'a> Comparer<'a> {
         }
 
         // The objects of a table that only the replica has are covered by that table's finding.
-        id.parent.is_empty() || self.sources.values().any(|schema| schema.has_named(&id.parent))
+        id.parent.is_empty() || self.parents.of(id).next().is_some()
     }
 
     /// Explains an object that only the replica has. Returns `None` if that is expected.
@@ -485,18 +501,6 @@ fn unfilled_column_of(
         words.contains(&*column.name) && sources.values().any(lacks)
     })?;
     Some((column.parent.clone(), column.name.clone()))
-}
-
-/// Returns a message if the sources define an object differently, or if a source has the object's
-/// parent but not the object.
-fn disagreement(id: &Id, variants: &Variants<'_>, sources: &SourceSchemas) -> Option<String> {
-    let (first, object) = variants.first()?;
-    let differs = |schema: &Schema| {
-        !schema.satisfies(id, object) && (schema.has(id) || schema.has_named(&id.parent))
-    };
-    let others: Vec<_> =
-        sources.iter().filter(|(_, schema)| differs(schema)).map(|(server, _)| &**server).collect();
-    (!others.is_empty()).then(|| format!("differs between {first} and {}", others.join(", ")))
 }
 
 fn has_parent_order_of(replica: &Schema, source: &Schema, table: &str) -> bool {

@@ -49,6 +49,7 @@ pub struct PublishedTable {
 pub type UnpublishedColumns = BTreeMap<String, BTreeSet<String>>;
 
 /// A table whose copy the same transaction will write.
+#[derive(Clone)]
 pub struct CopiedTable {
     /// The sets of columns that the copy's rows may have. Each maps a column's name to the
     /// `typname` of its base type.
@@ -66,6 +67,7 @@ impl CopiedTable {
 }
 
 /// How far the replica's rows have come, which decides what a migration may change.
+#[derive(Clone)]
 pub enum Stage {
     /// The replica has every row that was written under the sources' earlier schemas, and none
     /// under a later one.

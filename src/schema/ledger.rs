@@ -33,6 +33,9 @@ pub const PROVISIONAL_COMMENT: &str = "created by untorn until its definition ar
 pub(crate) struct Entry {
     /// The object's origin (its identity, such as an OID) by the name of each source that had it.
     pub(crate) origins: BTreeMap<String, String>,
+    /// For a type: its earlier names at the replica, which a source that lags may still use.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) former_names: BTreeSet<String>,
     /// `None` if the replica prints the definition as the source does.
     #[serde(skip_serializing_if = "Option::is_none")]
     spelling: Option<Spelling>,
@@ -501,6 +504,9 @@ impl Ledger {
                 && let Some(renamed) = after.get(new)
             {
                 spelling.follow_renames(&renamed.definition);
+            }
+            if old.kind == Kind::Type && old.name != new.name {
+                entry.former_names.insert(old.name.clone());
             }
             moved.push((new.clone(), entry));
         }

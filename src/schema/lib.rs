@@ -10,8 +10,8 @@
 //!    A [`SourceSchema`] adds the notes, and so has the catalog at the stream's position.
 //!    A [`translation`] moves it to schemas of its own, and removes its excluded columns.
 //! 2. `scope` selects the objects that may differ at the replica. The other steps see only those.
-//! 3. `names` gives the sources' objects the replica's names, `union` adds the views over all
-//!    tenants, and `merge` combines them.
+//! 3. `names` and `type_names` give the sources' objects the replica's names, `union` adds the
+//!    views over all tenants, and `merge` combines them.
 //! 4. `goal` chooses how much of that the replica may have now. A catalog is read later than the
 //!    rows that are being applied, so this is everything only once the replica has caught up.
 //! 5. `steps` chooses the statements (`ddl`) that lead to the goal, and `migrate` runs them.
@@ -21,10 +21,12 @@
 //! `source_schema`, `scope`, `merge`, `goal` and `steps` are pure. The `ledger` records which of
 //! the replica's objects came from a source. `first_build` takes the same steps for `untorn init`,
 //! and an `outline` for a table that only a stream describes. [`alterations`] makes the changes
-//! that the transaction leader has chosen instead of a copy. [`failover`] covers what differs on
-//! purpose between a primary and a replica.
+//! that the transaction leader has chosen instead of a copy, and [`repairs`] those that let a table
+//! accept rejected rows. [`additions`] has what untorn adds to a table for its own use.
+//! [`failover`] covers what differs on purpose between a primary and a replica.
 
 mod access;
+pub mod additions;
 mod builds;
 mod catalog;
 mod citus;
@@ -55,6 +57,7 @@ mod order;
 mod outline;
 mod partitions;
 mod renames;
+pub mod repairs;
 pub mod roles;
 mod scope;
 mod selection;
@@ -63,6 +66,7 @@ mod steps;
 mod swap;
 mod tokens;
 pub mod translation;
+mod type_names;
 mod union;
 mod watch;
 

@@ -14,6 +14,7 @@ use crate::goal::Stage;
 use crate::object::Id;
 use crate::scope::{Baseline, Extent, Scope, Sources};
 use crate::steps::Build;
+use crate::type_names::TypeNames;
 use futures::future::BoxFuture;
 use passes::change;
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,6 +86,18 @@ pub fn migrate<'a>(
     stage: &'a Stage,
 ) -> BoxFuture<'a, Result<Outcome, Failure>> {
     Box::pin(async move {
+        let types = TypeNames::load(sql, &sources.catalogs, describer.catalog()).await?;
+        let sources = &types.apply_to_sources(sources);
+        let stage = &*types.apply_to_stage(stage);
+        let names;
+        let extent = match extent {
+            Extent::Named(noted) => {
+                names = types.with_wanted(noted);
+                Extent::Named(&names)
+            }
+            Extent::Changed(_) => extent,
+        };
+
         let migrated = describe_and_change(sql, describer, sources, extent, stage).await;
         // The describer is used again later, so its focus must end even after an error.
         describer.end_focus();
@@ -120,7 +133,8 @@ pub fn migrate<'a>(
             !outcome.has_changed && outcome.builds.is_empty() && sources.building.is_empty();
         // What differs after a migration that found nothing to do is a lasting difference.
         if is_complete && is_settled {
-            let comparison = compare_scope(sql, sources, &scope, &initial, Some(role)).await?;
+            let mut comparison = compare_scope(sql, sources, &scope, &initial, Some(role)).await?;
+            comparison.differences.extend(types.differences());
             if outcome.refusal.is_none() {
                 let open = comparison.open.clone();
                 outcome.baseline =

@@ -71,14 +71,19 @@ fn namespace(table: &str) -> &str {
     pieces(table).next().unwrap_or_default()
 }
 
-/// Maps one server's names of schemas and tables to the replica's, where they differ.
+/// Maps one server's names to the replica's, where they differ.
 #[derive(Default)]
-struct Relabeling<'a> {
+pub(crate) struct Relabeling<'a> {
     schemas: BTreeMap<&'a str, &'a str>,
+    /// The qualified names. Tables and types share one namespace.
     tables: BTreeMap<&'a str, &'a str>,
 }
 
-impl Relabeling<'_> {
+impl<'a> Relabeling<'a> {
+    pub(crate) fn of_name(at_server: &'a str, at_replica: &'a str) -> Self {
+        Self { tables: [(at_server, at_replica)].into(), ..Self::default() }
+    }
+
     /// Replaces the names of tables and schemas in SQL.
     fn text(&self, text: &str) -> String {
         let pieces: Vec<&str> = pieces(text).collect();
@@ -117,7 +122,7 @@ impl Relabeling<'_> {
         self.schemas.get(name).map_or_else(|| self.text(name), |schema| (*schema).to_owned())
     }
 
-    fn object(&self, id: &Id, object: &Object) -> (Id, Object) {
+    pub(crate) fn object(&self, id: &Id, object: &Object) -> (Id, Object) {
         let name = if id.kind == Kind::Schema { self.name(&id.name) } else { self.text(&id.name) };
         let mut object = Object {
             definition: self.text(&object.definition),

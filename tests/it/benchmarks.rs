@@ -31,7 +31,7 @@ fn clusters_compares_sources_and_replicas() {
 #[ignore = "another benchmark: tests/prove long"]
 fn reporting_compares_options_and_numbers_of_databases() {
     let lines = bench("reporting --transactions 200 --databases 2 --turns 1");
-    assert_eq!(lines.len(), 6, "{lines:?}");
+    assert_eq!(lines.len(), 7, "{lines:?}");
     assert!(lines.iter().all(|line| line["times"].as_f64() > Some(0.0)), "{lines:?}");
 }
 
@@ -104,7 +104,7 @@ fn failover_measures_three_pauses() {
 #[test]
 fn changes_counts_the_rows_of_a_rewrite() {
     let lines = bench("changes --only rewrite --servers 1 --rows 100");
-    assert_eq!(lines.len(), 10, "{lines:?}");
+    assert_eq!(lines.len(), 8, "{lines:?}");
     assert!(lines[0]["value"] == 100.0 && lines[0]["met"] == true, "{lines:?}");
     assert!(lines[6]["name"] == "wider integer" && lines[6]["value"] == 0.0, "{lines:?}");
 }

@@ -106,6 +106,10 @@ async fn each_migration_arrives_by_polling() {
 async fn each_migration_arrives(options: &[&str]) {
     let mut site = Site::start_with(1, migrations().next().unwrap(), options).await;
     site.daemon.forbid_warnings();
+    if options == POLLING {
+        // A view is closed from its table's copy until its own new definition arrives.
+        site.daemon.expect_warning(r#"denied access to an object object="\"public\".\"paid\"""#);
+    }
     for migration in migrations().skip(1) {
         site.sources[0].execute(migration).await;
         until_followed(&site.daemon).await;

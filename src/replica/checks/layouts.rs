@@ -4,14 +4,14 @@
 use crate::rows::digits::Digits;
 use crate::tables::catalog_watch::{CatalogWatch, WatchedTable};
 use crate::tables::layout::{Layout, StoredLayout};
-use crate::tables::names::{alter_type, quoted};
+use crate::tables::names::quoted;
 use std::collections::BTreeSet;
 use untorn_api::tablet::schema::ExpectedTable;
 use untorn_core::definition::column_types::{ColumnType, ColumnTypes};
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
 use untorn_core::problem::{Kind, Problem, Server};
 use untorn_pg_client::quote;
-use untorn_schema::{Outline, Runner};
+use untorn_schema::{Outline, Runner, repairs};
 
 /// All pairs of a partitioned table on any source and one of its partitions.
 pub(super) type Partitions<'a> = BTreeSet<(&'a str, &'a str)>;
@@ -121,7 +121,7 @@ pub(super) fn rounding_problem(
                 "column {name} of table {altered} is {replica_type} here and {source_type} at \
                  the source"
             ));
-            sql.push(alter_type(&altered, (&name, replica_type), source_type));
+            sql.push(repairs::convert(&altered, (&name, replica_type), source_type));
         }
     }
 
@@ -161,7 +161,9 @@ pub(super) fn detached_problem(
     for (column, ColumnType { sql: expected, .. }) in &parent.layout.types {
         match replica_table.layout.types.get(column) {
             Some(actual) if actual.sql == *expected => {}
-            Some(actual) => sql.push(alter_type(&name, (&quote(column), &actual.sql), expected)),
+            Some(actual) => {
+                sql.push(repairs::convert(&name, (&quote(column), &actual.sql), expected))
+            }
             None => wanted.add_column(&quote(column), expected),
         }
     }

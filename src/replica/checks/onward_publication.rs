@@ -8,6 +8,7 @@ use tokio_postgres::error::SqlState;
 use untorn_core::problem::Problem;
 use untorn_core::record::TableSchema;
 use untorn_pg_client::{Failure, Sql};
+use untorn_schema::repairs;
 
 /// The SQLSTATEs for a published table with an insufficient replica identity: it has none, or the
 /// publication's column list or row filter does not fit it.
@@ -31,7 +32,7 @@ pub(crate) async fn remedy(
     if !sql.query(column_lists, &[&quoted]).await?.is_empty() {
         return Ok(None);
     }
-    Ok(Some(format!("ALTER TABLE {quoted} REPLICA IDENTITY FULL;")))
+    Ok(Some(repairs::identify_by_all_columns(quoted)))
 }
 
 /// Checks whether a publication on the server forbids changes to a table. Changes nothing, and does

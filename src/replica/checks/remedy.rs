@@ -6,23 +6,12 @@ use crate::error::{DISTRIBUTED_WITHOUT_KEY, is_data_exception, sql_state};
 use crate::tables::catalog::read_table;
 use crate::tables::find::{TypeMismatch, mismatched_types};
 use crate::tables::info::TableInfo;
-use crate::tables::names::{alter_type, quoted};
+use crate::tables::names::quoted;
 use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Details, Kind, Problem};
-use untorn_pg_client::{Failure, Sql, literal, quote};
-use untorn_schema::PROVISIONAL_PREFIX;
-
-/// Looks up a constraint or unique index by table and name, or the one on a partitioned table that
-/// it is inherited from. Returns the statement that drops it, and its columns.
-const CONSTRAINT: &str = include_str!("constraint.sql");
-
-/// The statements that turn a primary key into a unique index, if it has this column.
-const DEMOTE_KEY: &str = include_str!("demote_key.sql");
-
-/// The statements that drop the foreign keys to a partition's ancestors, which would keep it from
-/// being detached.
-const DROP_REFERENCES: &str = include_str!("drop_references.sql");
+use untorn_pg_client::{Failure, Sql, quote};
+use untorn_schema::repairs::{self, Constraint};
 
 /// Adds a remedy to `problem`, derived from the error and the catalog. The session must not be in a
 /// failed transaction.
@@ -44,11 +33,11 @@ pub(crate) async fn advise(
     // If the error names a constraint of a table, the usual remedy is to drop it.
     if !origin.constraint.is_empty()
         && let Some(constrained) = failure.table()
-        && let Some(row) = sql.query(CONSTRAINT, &[&constrained, &origin.constraint]).await?.first()
+        && let Some(Constraint { columns, removal }) =
+            repairs::find_constraint(sql, &constrained, &origin.constraint).await?
     {
-        let columns: BTreeSet<&str> = row.get::<_, Vec<&str>>("columns").into_iter().collect();
-        let key: BTreeSet<&str> =
-            info.key.iter().map(|&index| &*info.schema.columns[index].name).collect();
+        let key: BTreeSet<String> =
+            info.key.iter().map(|&index| info.schema.columns[index].name.clone()).collect();
         return Ok(match sql_state(failure) {
             SqlState::UNIQUE_VIOLATION if info.may_suppress_rows => problem.with_remedy(
                 "a trigger or rule on this server may have changed the row's key, or moved it to \
@@ -64,12 +53,12 @@ pub(crate) async fn advise(
                     "this is not, or no longer, the source's key: drop it, unless the other row \
                      is wrong",
                 )
-                .with_sql(row.get::<_, &str>("statement")),
+                .with_sql(removal),
             _ => problem
                 .with_remedy(
                     "the source has accepted the row, so drop the constraint on the replica",
                 )
-                .with_sql(row.get::<_, &str>("statement")),
+                .with_sql(removal),
         });
     }
     advise_by_state(sql, problem, failure, info).await
@@ -87,42 +76,24 @@ async fn advise_by_state(
     Ok(match sql_state(failure) {
         // An error that names a data type comes from a domain's constraint.
         SqlState::NOT_NULL_VIOLATION | SqlState::CHECK_VIOLATION if !origin.datatype.is_empty() => {
-            let what = match &*origin.constraint {
-                "" => "NOT NULL".to_owned(),
-                name => format!("CONSTRAINT {}", quote(name)),
-            };
-            let fix = format!(
-                "ALTER DOMAIN {}.{} DROP {what};",
-                quote(&origin.schema),
-                quote(&origin.datatype)
-            );
+            let domain = format!("{}.{}", quote(&origin.schema), quote(&origin.datatype));
+            let fix = repairs::drop_domain_constraint(&domain, &origin.constraint);
             problem.with_remedy("the source has accepted the value").with_sql(fix)
         }
         SqlState::NOT_NULL_VIOLATION if !origin.column.is_empty() => {
             let root = info.ancestors.last().map_or_else(|| table.clone(), |root| quoted(root));
-            // A column of a primary key cannot lose NOT NULL.
-            let demote =
-                sql.query(DEMOTE_KEY, &[&root, &origin.column, &PROVISIONAL_PREFIX]).await?;
-            let demote: &str = demote.first().map_or("", |row| row.get("statement"));
-            let fix = format!(
-                "{demote}ALTER TABLE {root} ALTER COLUMN {} DROP NOT NULL;",
-                quote(&origin.column)
-            );
+            let fix = repairs::allow_null(sql, &root, &origin.column).await?;
             problem.with_remedy("the source has no value for that column").with_sql(fix)
         }
         // PostgreSQL reports a row outside the partition bounds as a check violation without a
         // constraint name. The table may be the partitioned one, as here, or a partition, as below.
         SqlState::CHECK_VIOLATION if info.partitioned && origin.constraint.is_empty() => {
             let partition = quoted(&format!("{}_default", info.schema.name));
-            let fix = format!("CREATE TABLE {partition} PARTITION OF {table} DEFAULT;");
+            let fix = repairs::add_default_partition(&partition, table);
             problem.with_remedy("none of its partitions accepts the row").with_sql(fix)
         }
         SqlState::CHECK_VIOLATION if origin.constraint.is_empty() && !info.ancestors.is_empty() => {
-            let parent = quoted(&info.ancestors[0]);
-            let references = sql.query(DROP_REFERENCES, &[&parent]).await?;
-            let mut fix: String =
-                references.iter().map(|row| row.get::<_, &str>("statement")).collect();
-            fix += &format!("ALTER TABLE {parent} DETACH PARTITION {table};");
+            let fix = repairs::detach_referenced(sql, table, &quoted(&info.ancestors[0])).await?;
             problem
                 .with_remedy(
                     "at the source, the table has different partition bounds or is not a partition",
@@ -140,7 +111,7 @@ async fn advise_by_state(
         ),
         _ if is_data_exception(failure) => advise_on_types(sql, problem, info).await?,
         _ if failure.code == DISTRIBUTED_WITHOUT_KEY => {
-            problem.with_sql(format!("SELECT undistribute_table({});", literal(table)))
+            problem.with_sql(repairs::undistribute(table))
         }
         // untorn raises this itself if a change needs a row that the replica lacks.
         SqlState::NO_DATA => problem.with_remedy("restore the row"),
@@ -158,7 +129,7 @@ async fn advise_on_types(
     let mut fixes = Vec::new();
     for mismatch in mismatched_types(&info.schema, &found) {
         let TypeMismatch { column, replica_type, source_type } = mismatch;
-        fixes.push(alter_type(&info.quoted, (&column, &replica_type), &quote(&source_type)));
+        fixes.push(repairs::convert(&info.quoted, (&column, &replica_type), &quote(&source_type)));
     }
     if fixes.is_empty() {
         return Ok(problem);

@@ -28,6 +28,7 @@ use untorn_api::tablet::{ReadPage, ReadRequest, TabletError, VersionedRow};
 use untorn_core::coordinator::ReadPoint;
 use untorn_core::problem::Kind;
 use untorn_core::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableId};
+use untorn_schema::repairs;
 
 /// Describes the writing of one table's copy, with its rows as of a log position.
 #[derive(Clone, Copy)]
@@ -224,12 +225,13 @@ impl ReplicaSession {
     /// server must have written them.
     async fn trigger_rows_error(&mut self, info: &TableInfo) -> Result<ReplicaError, ReplicaError> {
         let query = "
-            SELECT pg_catalog.format('ALTER TABLE %s ENABLE TRIGGER %I;', tgrelid::regclass, tgname)
-                   AS statement
+            SELECT tgrelid::regclass::text AS table_name, pg_catalog.quote_ident(tgname) AS name
             FROM pg_catalog.pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal
-            ORDER BY 1";
+            ORDER BY 1, 2";
         let rows = self.sql.query(query, &[]).await?;
-        let fix: Vec<String> = rows.iter().map(|row| row.get("statement")).collect();
+        let fix =
+            rows.iter().map(|row| repairs::skip_trigger(row.get("table_name"), row.get("name")));
+        let fix = Vec::from_iter(fix);
         let message = format!(
             "a trigger or rule on this server writes to table {} when another table is loaded, \
              but the source also sends that table's rows",

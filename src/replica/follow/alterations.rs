@@ -97,17 +97,19 @@ impl Alterations {
         // A retry surrounds the steps with two migrations, which are too rarely needed to run on
         // the first attempt. The first migration detaches the partitions that the sources have
         // detached, so that the steps do not affect them.
-        let exact = follower.state.lock().noted.clone();
-        if !alterations.is_empty()
-            && let Some(exact) = &exact
-        {
-            follower.migrate(session, exact, &Stage::Detach).await?;
+        let is_exact = follower.state.lock().noted.is_some();
+        // A reading may detach a partition before the transaction that did so. That is acceptable
+        // only if a source is polled, because migrations are then not atomic anyway.
+        let may_detach = is_exact || follower.notes.lock().relies_on_polling();
+        if !alterations.is_empty() && may_detach {
+            let sources = follower.schemas_for(&[]).await;
+            follower.migrate(session, &sources, &Stage::Detach).await?;
         }
 
         self.take_steps(session, span, &alterations, is_retry).await?;
         // The rows may need the wider types of the same migration, or violate constraints that it
         // has dropped.
-        if !alterations.is_empty() || exact.is_some() {
+        if !alterations.is_empty() || is_exact {
             let sources = follower.schemas_for(&[]).await;
             follower.migrate(session, &sources, &Stage::Rejected).await?;
         }
@@ -137,7 +139,7 @@ impl Alterations {
 
         let mut failures = Failures::new();
         for server in 0..session.count() {
-            failures = self.alter_server(session, server, alterations, &kept).await?;
+            failures = self.alter_server(session, server, alterations, &kept, is_retry).await?;
             if !failures.is_empty() {
                 break;
             }
@@ -168,6 +170,7 @@ impl Alterations {
         server: usize,
         alterations: &[(LogPosition, Alteration)],
         kept: &BTreeMap<TableId, String>,
+        is_retry: bool,
     ) -> Result<Failures, ReplicaError> {
         let session = sessions.at(server);
         let ids = Vec::from_iter(kept.keys().map(|table| i64::from(table.0)));
@@ -182,6 +185,7 @@ impl Alterations {
                 .first()
                 .map(|row| row.get("displaced"))
                 .unwrap_or_default(),
+            has_new_types: is_retry,
         };
         let describer = match &self.follower {
             Some(follower) => follower.servers[server].describer(),

@@ -21,11 +21,10 @@ use crate::sessions::all_servers::Sessions;
 use crate::shared::Shared;
 use crate::state::ServerState;
 use crate::state::history::{Span, TableHistory};
-use crate::tables::names::quoted;
+use crate::tables::names::{is_built_in, quoted};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::Type;
 use tracing::info;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::Alteration;
@@ -182,15 +181,13 @@ fn suspected_columns(
         )
     );
 
-    // PostgreSQL reserves the OIDs below 10,000 for built-in objects.
-    let built_in: Vec<Type> = (0..10_000).filter_map(Type::from_oid).collect();
     let all = || versions.iter().flat_map(|schema| &schema.columns);
     let suspects_changed_type = problem.kind == Kind::ColumnType || is_invalid;
 
     let mut likely = BTreeSet::new();
     let mut possible = BTreeSet::new();
     for Column { name, type_name, .. } in all() {
-        let is_built_in = built_in.iter().any(|known| known.name() == type_name);
+        let is_built_in = is_built_in(type_name);
         // The name of an array type is that of its element after an underscore.
         let element = type_name.trim_start_matches('_');
         let has_changed_type =

@@ -10,6 +10,7 @@ use crate::rows::digits::Digits;
 use crate::tables::info::TableInfo;
 use tokio_postgres::error::SqlState;
 use untorn_pg_client::Failure;
+use untorn_schema::repairs;
 
 /// The SQLSTATEs for a string that is too long, and for a number or a time that is out of range.
 pub(crate) const TOO_NARROW: [SqlState; 3] = [
@@ -101,10 +102,7 @@ fn widening_statements(rows: &ColumnarRows) -> impl Iterator<Item = String> {
             Some(digits) if !digits.preserves(text) => Some(&*info.columns[index].type_name),
             _ => wider_type(exact, std::str::from_utf8(text).ok()?),
         })?;
-        Some(format!(
-            "ALTER TABLE {} ALTER COLUMN {} TYPE {wider};",
-            info.quoted, info.columns[index].name
-        ))
+        Some(repairs::widen(&info.quoted, &info.columns[index].name, wider))
     };
     rows.column_indexes().zip(&rows.columns).filter_map(widen_column)
 }

@@ -10,9 +10,7 @@ use crate::tables::info::TableInfo;
 use tracing::{info, warn};
 use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql, quote};
-
-/// The beginning of the index's name. The table's OID follows it.
-const PREFIX: &str = "untorn_rows_";
+use untorn_schema::additions::{self, ROW_INDEX_PREFIX};
 
 const INDEXED: &str = include_str!("indexed_columns.sql");
 const HASHABLE: &str = include_str!("hashable_columns.sql");
@@ -66,7 +64,8 @@ impl ReplicaSession {
         &mut self,
         info: &TableInfo,
     ) -> Result<Option<RowIndex>, Failure> {
-        Ok(RowIndex::of(info, &self.sql.query_cached(INDEXED, &[&info.quoted, &PREFIX]).await?))
+        let rows = self.sql.query_cached(INDEXED, &[&info.quoted, &ROW_INDEX_PREFIX]).await?;
+        Ok(RowIndex::of(info, &rows))
     }
 
     /// Allows or forbids sequential scans. Returns a running count of the rows read from the table,
@@ -114,11 +113,9 @@ impl ReplicaSession {
         else {
             return Ok(());
         };
-        let rows = self.sql.query("SELECT $1::text::regclass::oid AS oid", &[table]).await?;
-        let oid: u32 = rows.first().map_or(0, |row| row.get("oid"));
         let hash = index.hash(|position| info.columns[position].name.clone());
-        match self.sql.attempt(&format!("CREATE INDEX {PREFIX}{oid} ON {table} (({hash}))")).await?
-        {
+        let create = additions::create_row_index(&mut self.sql, table, &hash).await?;
+        match self.sql.attempt(&create).await? {
             Ok(()) => info!(parent: None, table, "created an index for a table without a key"),
             // This is tried again after the next few scans.
             Err(failure) if failure.is_lock_conflict() => {}
@@ -144,13 +141,9 @@ impl ReplicaSession {
 /// Drops all such indexes, in the open transaction. Returns a warning for each whose table is in
 /// use.
 pub(crate) async fn drop_all(sql: &mut Sql) -> Result<Vec<String>, Failure> {
-    let query = "SELECT 'DROP INDEX ' || indexrelid::regclass AS statement
-                 FROM pg_catalog.pg_index JOIN pg_catalog.pg_class c ON c.oid = indexrelid
-                 WHERE pg_catalog.starts_with(relname, $1)";
     let mut warnings = Vec::new();
-    for row in sql.query(query, &[&PREFIX]).await? {
-        let statement: &str = row.get("statement");
-        if sql.attempt(&briefly(statement)).await?.is_err() {
+    for statement in additions::drop_each_row_index(sql).await? {
+        if sql.attempt(&briefly(&statement)).await?.is_err() {
             warnings.push(format!(
                 "an index that only untorn needed is in use; run later: {statement};"
             ));

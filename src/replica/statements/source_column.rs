@@ -26,10 +26,9 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::SourceTabletId;
 use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, literal, quote};
+use untorn_schema::additions::add_source_column;
 
-pub(crate) const COLUMN: &str = "untorn_source";
-/// The server whose changes the session is applying. NULL in the sessions of other clients.
-pub(crate) const CURRENT: &str = "NULLIF(pg_catalog.current_setting('untorn.source', true), '')";
+pub(crate) use untorn_schema::additions::{CURRENT_SOURCE as CURRENT, SOURCE_COLUMN as COLUMN};
 
 /// The entry in `columns` that marks a displaced row as equal to the table's. No column has this
 /// name.
@@ -42,14 +41,6 @@ const DISPLACED_TABLES: &str = "WITH RECURSIVE tables(name) AS (
     UNION ALL
     SELECT (SELECT pg_catalog.min(table_name) FROM untorn.displaced_rows WHERE table_name > name)
     FROM tables WHERE name IS NOT NULL)";
-
-/// Returns the statements that give a table the column and its default, if it lacks them.
-pub(crate) fn add_column_sql(table: &str) -> String {
-    format!(
-        "ALTER TABLE {table} ADD COLUMN IF NOT EXISTS {COLUMN} text;\n\
-         ALTER TABLE {table} ALTER COLUMN {COLUMN} SET DEFAULT {CURRENT};"
-    )
-}
 
 /// Some of a table's rows.
 pub(crate) enum Scope {
@@ -170,7 +161,7 @@ impl ReplicaSession {
             return Ok(());
         }
 
-        let alter = add_column_sql(&root);
+        let alter = add_source_column(&root);
         let lacks = problem(Kind::ColumnMissing, "lacks the column for replica.source_column")
             .with_sql(&alter);
 

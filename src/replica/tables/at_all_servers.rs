@@ -9,13 +9,13 @@ use crate::error::ReplicaError;
 use crate::promotion::jobs;
 use crate::servers::sharding::Sharding;
 use crate::sessions::all_servers::Sessions;
-use crate::tables::names::alter_type;
 use crate::tables::policy::{CURRENT_VERSION, Emptying, LookupPolicy, OldRows};
 use std::collections::BTreeMap;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Kind, REBUILD, Server};
 use untorn_core::record::{TableId, TableSchema};
 use untorn_pg_client::{Failure, Sql};
+use untorn_schema::repairs;
 
 /// Returns the rule by which each table was placed, as a server has recorded it.
 pub(crate) async fn recorded_rules(sql: &mut Sql) -> Result<BTreeMap<TableId, String>, Failure> {
@@ -152,7 +152,7 @@ impl Sessions {
                     "column {name} of table {table} has type {here}, but type {there} on \
                      {other}: a sharded table must have the same types on every server"
                 );
-                let sql = alter_type(table, (name, here), there);
+                let sql = repairs::convert(table, (name, here), there);
                 return Err(TableLookupError::Mismatch(
                     label.problem(Kind::ColumnType, message).with_sql(sql),
                 ));

@@ -6,6 +6,7 @@ use super::names::relation_expr;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use untorn_core::record::table_name;
 use untorn_pg_client::{Failure, Sql};
+use untorn_schema::repairs::Generation;
 
 /// A column of the server's table.
 pub(crate) struct CatalogColumn {
@@ -15,14 +16,15 @@ pub(crate) struct CatalogColumn {
     pub(crate) exact_type: String,
     /// The unqualified name of the type, or of its base type if it is a domain.
     pub(crate) base_type: String,
+    /// Whether its values, or their elements, have an enum, composite or range type that a schema
+    /// defines.
+    pub(crate) has_defined_type: bool,
     /// The column's `attnum`, by which indexes refer to it.
     pub(crate) number: i16,
     /// Whether its collation is nondeterministic, so that different strings may be equal.
     pub(crate) is_nondeterministic: bool,
-    /// If the column is GENERATED ALWAYS: the `ALTER TABLE` action that makes it writable.
-    pub(crate) make_writable: Option<String>,
-    /// Whether it is GENERATED ALWAYS AS IDENTITY, which rejects only updates.
-    pub(crate) is_identity: bool,
+    /// Set if the column is GENERATED ALWAYS.
+    pub(crate) generation: Option<Generation>,
     /// Whether it rejects rows that supply no value for it.
     pub(crate) is_required: bool,
     /// Whether it is part of the primary key.
@@ -35,14 +37,19 @@ impl CatalogColumn {
     /// Reads a row of [`COLUMNS`].
     fn from_row(row: &tokio_postgres::Row) -> Self {
         let comparison_cast: Option<String> = row.get("comparison_cast");
+        let generation = match row.get("generated") {
+            "" => row.get::<_, bool>("is_identity").then_some(Generation::Identity),
+            "s" => Some(Generation::Stored),
+            _ => Some(Generation::Virtual),
+        };
         Self {
             type_name: row.get("type_name"),
             exact_type: row.get("exact_type"),
             base_type: row.get("base_type"),
+            has_defined_type: row.get("has_defined_type"),
             number: row.get("number"),
             is_nondeterministic: row.get("is_nondeterministic"),
-            make_writable: row.get("make_writable"),
-            is_identity: row.get("is_identity"),
+            generation,
             is_required: row.get("is_required"),
             is_primary: row.get("is_primary"),
             comparison_cast: comparison_cast.unwrap_or_default(),
@@ -62,8 +69,8 @@ pub(crate) struct CatalogTable {
     pub(crate) partitioned: bool,
     /// The columns of the partition key.
     pub(crate) partition_key: Vec<String>,
-    /// If foreign keys fire on replicated changes: the SQL that stops them.
-    pub(crate) foreign_key_fix: Option<String>,
+    /// The quoted triggers of those foreign keys that fire on replicated changes.
+    pub(crate) firing_foreign_keys: Vec<String>,
     /// A description of the relation if it is not a table that stores rows.
     pub(crate) non_table_kind: Option<&'static str>,
     /// Whether a server crash empties it.
@@ -141,7 +148,7 @@ pub(crate) async fn read_table(
         uniques,
         partitioned: kind == "p",
         partition_key: properties.get("partition_key"),
-        foreign_key_fix: properties.get("foreign_key_fix"),
+        firing_foreign_keys: properties.get("firing_foreign_keys"),
         non_table_kind,
         unlogged: properties.get("is_unlogged"),
         is_order_sensitive: properties.get("is_order_sensitive"),

@@ -6,7 +6,7 @@
 
 use super::catalog::{CatalogColumn, CatalogTable, read_table};
 use super::info::{ColumnInfo, StreamKey, TableInfo};
-use super::names::{alter_type, relation_expr, type_in_sql};
+use super::names::{is_built_in, relation_expr, type_in_sql};
 use super::renamed::current_name;
 use super::{create, partitions};
 use crate::promotion::jobs;
@@ -17,6 +17,7 @@ use untorn_core::definition::Partition;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Column, TableSchema};
 use untorn_pg_client::{Failure, Sql, quote};
+use untorn_schema::repairs::{self, Generation};
 
 /// Types whose equal values always have the same text. Omitting such a type only costs an extra
 /// query.
@@ -162,7 +163,7 @@ pub async fn find(
     if create::alter(sql, schema, &quoted, &table, policy, lineage).await? {
         table = read_table(sql, &quoted).await?.unwrap_or(table);
     }
-    table_info(schema, quoted, &table)
+    table_info(schema, quoted, &table, policy)
 }
 
 /// A column whose type on the replica may alter or refuse the source's values.
@@ -192,6 +193,7 @@ fn table_info(
     schema: &TableSchema,
     quoted: String,
     table: &CatalogTable,
+    policy: LookupPolicy,
 ) -> Result<TableInfo, TableLookupError> {
     let written = written_columns(schema, &quoted, table)?;
     let typed = |(column, stored): (&Column, &&CatalogColumn)| ColumnInfo {
@@ -204,19 +206,21 @@ fn table_info(
     };
     let columns = schema.columns.iter().zip(&written).map(typed).collect();
     let exact_types = written.iter().map(|stored| stored.exact_type.clone()).collect();
-    if let Some(fix) = &table.foreign_key_fix {
+    if !table.firing_foreign_keys.is_empty() {
+        let triggers = table.firing_foreign_keys.iter();
+        let fix = Vec::from_iter(triggers.map(|name| repairs::skip_trigger(&quoted, name)));
         let message = format!(
             "foreign keys of table {quoted} also fire on replicated changes, and could delete \
              rows that the source keeps; the source has already checked them"
         );
-        return Err(mismatch(Kind::TableDefinition, message, fix));
+        return Err(mismatch(Kind::TableDefinition, message, fix.join("\n")));
     }
 
     let key: Vec<usize> =
         (0..schema.columns.len()).filter(|&index| schema.columns[index].key).collect();
     let numbers: BTreeSet<i16> = key.iter().map(|&index| written[index].number).collect();
     for &index in &key {
-        check_key_column(&schema.columns[index], &quoted, table)?;
+        check_key_column(&schema.columns[index], written[index], &quoted, policy)?;
     }
     let arbiter = arbiter(schema, &quoted, table, &key, &numbers)?;
 
@@ -293,19 +297,17 @@ fn written_columns<'a>(
             mismatch(Kind::ColumnMissing, format!("table {quoted} lacks column {name}"), "")
         })?;
         let is_updated = !column.key && has_key;
-        if found.is_identity && !is_updated {
-            // Inserts override the identity, so only an update would be rejected.
-            return Ok(found);
-        }
-        match &found.make_writable {
+        match found.generation {
             None => Ok(found),
-            Some(fix) => Err(mismatch(
+            // Inserts override the identity, so only an update would be rejected.
+            Some(Generation::Identity) if !is_updated => Ok(found),
+            Some(generation) => Err(mismatch(
                 Kind::TableDefinition,
                 format!(
                     "table {quoted} does not accept the source's values for column {name}, \
                      because it is GENERATED ALWAYS"
                 ),
-                format!("ALTER TABLE {quoted} {fix};"),
+                repairs::make_writable(quoted, &name, &found.exact_type, generation),
             )),
         }
     };
@@ -315,32 +317,31 @@ fn written_columns<'a>(
 /// Refuses a key column that may treat different source values as equal.
 fn check_key_column(
     column: &Column,
+    stored: &CatalogColumn,
     quoted: &str,
-    table: &CatalogTable,
+    policy: LookupPolicy,
 ) -> Result<(), TableLookupError> {
-    let replica_type = table.columns.get(&column.name).map_or("", |found| found.base_type.as_str());
-    if table.columns.get(&column.name).is_some_and(|found| found.is_nondeterministic) {
-        let name = quote(&column.name);
+    let name = quote(&column.name);
+    let replica_type = &stored.base_type;
+    if stored.is_nondeterministic {
         let message = format!(
             "table {quoted} has a nondeterministic collation on key column {name}, so distinct \
              source rows could be merged"
         );
-        let sql = format!(
-            "ALTER TABLE {quoted} ALTER COLUMN {name} TYPE {} COLLATE \"C\";",
-            type_in_sql(replica_type)
-        );
+        let sql = repairs::compare_by_bytes(quoted, &name, &type_in_sql(replica_type));
         return Err(mismatch(Kind::TableDefinition, message, sql));
     }
 
-    if !stays_distinct(&column.type_name, replica_type) {
-        let name = quote(&column.name);
-        let source_type = type_in_sql(&column.type_name);
+    // While the sources rename a type, some of them have another name for it than the replica.
+    let may_be_renamed =
+        policy.missing.follows && stored.has_defined_type && !is_built_in(&column.type_name);
+    if !may_be_renamed && !stays_distinct(&column.type_name, replica_type) {
         let message = format!(
             "table {quoted} has type {replica_type} in key column {name}, but the source has {}, \
              so distinct values may become equal",
             column.type_name
         );
-        let sql = alter_type(quoted, (&name, replica_type), &source_type);
+        let sql = repairs::convert(quoted, (&name, replica_type), &type_in_sql(&column.type_name));
         return Err(mismatch(Kind::ColumnType, message, sql));
     }
     Ok(())

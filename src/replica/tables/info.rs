@@ -12,6 +12,7 @@ use untorn_api::tablet::Sources;
 use untorn_core::coordinator::Labels;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Cell, Key, Row, SourceTabletId, TableId, TableSchema};
+use untorn_schema::repairs;
 
 /// A column, as statements refer to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -161,7 +162,7 @@ impl TableInfo {
              at the source"
         );
         Err(Problem::new(Kind::TableDefinition, message)
-            .with_sql(format!("ALTER TABLE {parent} DETACH PARTITION {partition};")))
+            .with_sql(repairs::detach(partition, &parent)))
     }
 
     /// Whether its sources currently identify rows by different columns.

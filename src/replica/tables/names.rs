@@ -1,6 +1,8 @@
 //! The SQL names of tables and types.
 
 use std::borrow::Cow;
+use std::sync::LazyLock;
+use tokio_postgres::types::Type;
 use untorn_core::record::split_table_name;
 use untorn_pg_client::quote;
 
@@ -22,14 +24,10 @@ pub(crate) fn type_in_sql(name: &str) -> String {
     quote(name)
 }
 
-/// Builds the statement that changes a column from type `from` to type `to`. All names except
-/// `from` must be quoted already.
-pub(crate) fn alter_type(table: &str, (column, from): (&str, &str), to: &str) -> String {
-    // Every type can be cast through text. But the text of a float may have an exponent, and that
-    // of `money` has a currency sign, so they are cast to exact numbers through `numeric`.
-    let is_decorated = ["real", "double precision", "float4", "float8", "money"].contains(&from);
-    let exact = ["smallint", "integer", "bigint", "int2", "int4", "int8", "numeric"];
-    let is_exact = to.trim_matches('"').split('(').next().is_some_and(|name| exact.contains(&name));
-    let via = if is_decorated && is_exact { "numeric" } else { "text" };
-    format!("ALTER TABLE {table} ALTER COLUMN {column} TYPE {to} USING {column}::{via}::{to};")
+/// Whether every server has a type with this `typname`.
+pub(crate) fn is_built_in(type_name: &str) -> bool {
+    // PostgreSQL reserves the OIDs below 10,000 for built-in objects.
+    static TYPES: LazyLock<Vec<Type>> =
+        LazyLock::new(|| (0..10_000).filter_map(Type::from_oid).collect());
+    TYPES.iter().any(|known| known.name() == type_name)
 }

@@ -12,11 +12,10 @@ SELECT
           JOIN pg_catalog.pg_attribute a
             ON a.attrelid = p.partrelid AND a.attnum = ANY (p.partattrs::int2[])
           WHERE p.partrelid = c.oid) AS partition_key,
-    (SELECT pg_catalog.string_agg(
-                pg_catalog.format('ALTER TABLE %s ENABLE TRIGGER %I;', $1::text, g.tgname), E'\n')
-     FROM pg_catalog.pg_trigger g
-     JOIN pg_catalog.pg_constraint f ON f.oid = g.tgconstraint AND f.contype = 'f'
-     WHERE g.tgrelid = c.oid AND g.tgisinternal AND g.tgenabled IN ('A', 'R')) AS foreign_key_fix,
+    ARRAY(SELECT pg_catalog.quote_ident(g.tgname)
+          FROM pg_catalog.pg_trigger g
+          JOIN pg_catalog.pg_constraint f ON f.oid = g.tgconstraint AND f.contype = 'f'
+          WHERE g.tgrelid = c.oid AND g.tgisinternal AND g.tgenabled IN ('A', 'R')) AS firing_foreign_keys,
     EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus') AS has_citus,
     k.is_mutable IS NOT NULL AS has_check_functions,
     pg_catalog.obj_description(c.oid, 'pg_class') AS comment,

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::Problem;
 use untorn_pg_client::{Failure, Sql, Target};
+use untorn_schema::repairs;
 
 /// An enum or composite type as one server defines it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -107,11 +108,10 @@ impl ReplicaSession {
         problem: Problem,
         TypedValues { types, texts }: TypedValues,
     ) -> Result<Problem, Failure> {
-        let rows = self.query(include_str!("missing_labels.sql"), &[&types, &texts]).await?;
-        let statements: Vec<&str> = rows.iter().map(|row| row.get("statement")).collect();
+        let fix = repairs::add_labels(&mut self.sql, &types, &texts).await?;
         let remedy = "the source's type has labels that are missing here (if it renamed them, \
                       rename them here, too)";
-        Ok(problem.with_remedy(remedy).with_sql(statements.join("\n")))
+        Ok(problem.with_remedy(remedy).with_sql(fix))
     }
 }
 

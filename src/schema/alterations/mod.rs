@@ -12,6 +12,7 @@ mod tests;
 
 use crate::describe::Describer;
 use crate::migrate::attempt;
+use crate::type_names::FormerNames;
 use plan::{EntrySteps, Plan, Tables, split};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::coordinator::{Alteration, Step, TableMapping};
@@ -29,6 +30,9 @@ pub struct Request<'a> {
     pub kept_oids: BTreeSet<u32>,
     /// The tables that have rows stored elsewhere, which `ALTER TABLE` would not reach.
     pub with_displaced_rows: Vec<String>,
+    /// Whether the new types that the steps need have been created. A type that is still missing
+    /// may then be one that the replica has renamed.
+    pub has_new_types: bool,
 }
 
 /// Why a table could not be altered in place.
@@ -85,8 +89,11 @@ pub async fn alter<'a>(
         describer.focus_on(names);
     }
     let before = describer.describe(sql).await?;
-    let mut runner =
-        Runner { sql, tables: Tables::new(&before, request), altered: Altered::default() };
+    let mut tables = Tables::new(&before, request);
+    if request.has_new_types {
+        tables.former_types = FormerNames::load(sql).await?;
+    }
+    let mut runner = Runner { sql, tables, altered: Altered::default() };
 
     // Alterations with the same position belong to one log entry. The tables come first, so that
     // their columns are found under the final names.

@@ -10,6 +10,7 @@ use crate::ddl;
 use crate::ledger::{PROVISIONAL_PREFIX, forbid_own_views_sql};
 use crate::object::{Id, Kind};
 use crate::tokens::{split_name, unquote};
+use crate::type_names::FormerNames;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use untorn_core::coordinator::{Alteration, Step, TableMapping};
 use untorn_core::record::{LogPosition, table_name};
@@ -99,6 +100,7 @@ pub(super) struct Tables<'a> {
     kept: BTreeSet<String>,
     kept_oids: BTreeSet<u32>,
     with_displaced_rows: BTreeSet<u32>,
+    pub(super) former_types: FormerNames,
 }
 
 impl<'a> Tables<'a> {
@@ -127,6 +129,7 @@ impl<'a> Tables<'a> {
             kept: request.kept.values().map(|name| quote_table(name)).collect(),
             kept_oids: request.kept_oids.clone(),
             columns: BTreeMap::new(),
+            former_types: FormerNames::default(),
             catalog,
             oids,
             names,
@@ -366,7 +369,7 @@ impl<'a> Tables<'a> {
                 statements.push(ddl::add_filled_column_sql(
                     self.name(top),
                     column,
-                    sql_type,
+                    &self.former_types.translate(sql_type),
                     *value,
                 ));
                 effect.columns = vec![(column.to_owned(), true)];

@@ -28,6 +28,7 @@ fn tables<'a>(catalog: &'a Catalog, with_displaced_rows: &[&str]) -> Tables<'a> 
         kept: &(2..).map(TableId).zip(["a", "b", "t"].map(String::from)).collect(),
         kept_oids: [2, 3, 4].into(),
         with_displaced_rows: with_displaced_rows.iter().map(ToString::to_string).collect(),
+        has_new_types: false,
     };
     Tables::new(catalog, &request)
 }

@@ -68,6 +68,88 @@ async fn a_rename_is_a_rename_while_only_some_servers_have_made_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_type_that_only_some_servers_have_renamed_rewrites_no_table() {
+    let tables = "CREATE TYPE mood AS ENUM ('calm'); CREATE DOMAIN temper AS mood;
+        CREATE TYPE pair AS (a int, m mood);
+        CREATE TABLE t (id int, m mood DEFAULT 'calm', all_ mood[], t temper, p pair, PRIMARY KEY (id, m));
+        CREATE INDEX ON t (id) WHERE m = 'calm'; CREATE VIEW calm AS SELECT id FROM t WHERE m = 'calm';
+        INSERT INTO t VALUES (inet_server_port(), 'calm', '{calm}', 'calm', '(1,calm)')";
+    let mut site = Site::start(2, tables).await;
+    site.daemon.forbid_warnings();
+    let before = site.copies();
+    let files = site.files().await;
+
+    // The first server gets ahead by two names, and the second then takes the same steps.
+    let migrations = [
+        "ALTER TYPE mood RENAME TO feeling; ALTER TYPE pair RENAME TO couple",
+        "ALTER TYPE feeling ADD VALUE 'cross'; ALTER TABLE t ADD later feeling",
+        "CREATE SCHEMA kinds; ALTER TYPE feeling SET SCHEMA kinds; ALTER DOMAIN temper RENAME TO nature",
+    ];
+    let mut id = 0;
+    for (server, migrated) in site.sources.iter().enumerate() {
+        for (step, migration) in migrations.iter().enumerate() {
+            migrated.execute(migration).await;
+            for source in &site.sources {
+                id += 1;
+                let write = format!(
+                    "INSERT INTO t VALUES ({id}, 'calm', '{{calm}}', 'calm', '(2,calm)');
+                     UPDATE t SET all_ = NULL WHERE id < {id}"
+                );
+                source.execute(&write).await;
+            }
+            site.daemon.until_green();
+            let case = format!("server {server}: {migration}");
+            site.assert_verified(&case).await;
+            assert_eq!(site.files().await, files, "{case}\n{}", site.daemon.log());
+            let name = site.replica.execute("SELECT DISTINCT pg_typeof(m) FROM t").await;
+            assert_eq!(name, [if server == 0 && step < 2 { "feeling" } else { "kinds.feeling" }]);
+        }
+        site.daemon.kill();
+        site.daemon.start();
+    }
+
+    until_followed(&site.daemon).await;
+    site.assert_no_copy(before, "both have migrated");
+    assert_eq!(site.files().await, files);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_lags_may_use_the_former_name_of_a_type() {
+    let tables = "CREATE TYPE mood AS ENUM ('calm');
+        CREATE TABLE t (id int PRIMARY KEY, m mood) PARTITION BY RANGE (id);
+        CREATE TABLE old PARTITION OF t FOR VALUES FROM (9) TO (MAXVALUE);
+        INSERT INTO t VALUES (inet_server_port(), 'calm')";
+    let mut site = Site::start(2, tables).await;
+    site.daemon.forbid_warnings();
+    let before = site.copies();
+    let files = site.files().await;
+    site.sources[0].execute("ALTER TYPE mood RENAME TO feeling").await;
+    site.daemon.until_green();
+
+    // After this restart, no source has the replica's name for the type.
+    site.daemon.kill();
+    site.sources[0].execute("ALTER TYPE feeling RENAME TO emotion").await;
+    site.daemon.start();
+    site.daemon.until_green();
+    for migration in [
+        "ALTER TABLE t ADD more mood[] DEFAULT '{calm}'",
+        "CREATE TABLE new PARTITION OF t FOR VALUES FROM (0) TO (9); INSERT INTO t VALUES (1, 'calm')",
+    ] {
+        site.sources[1].execute(migration).await;
+        site.daemon.until_green();
+        site.assert_no_copy(before, migration);
+        let now = site.files().await;
+        assert!(files.iter().all(|file| now.contains(file)), "{migration}\n{}", site.daemon.log());
+    }
+    let rows = site.replica.execute("SELECT pg_typeof(more), count(more) FROM t GROUP BY 1").await;
+    assert_eq!(rows, ["emotion[]|3"]);
+
+    let compared = output_text(&site.daemon.config_command(&["verify", "--schema"]));
+    assert!(compared.contains(r#"is called "public"."mood" at shard-b"#), "{compared}");
+    assert!(!compared.contains("CREATE TYPE"), "{compared}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_lags_is_copied_under_the_new_names() {
     // The table is large enough for a direct copy.
     let tables = "CREATE TABLE t (id int PRIMARY KEY, note text); CREATE TABLE small (LIKE t INCLUDING ALL);

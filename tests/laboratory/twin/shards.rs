@@ -88,12 +88,14 @@ pub async fn play(
     let is_finished = Arc::new(AtomicBool::new(false));
     let reader = tokio::spawn(read(cluster.replica.connect().await, Arc::clone(&is_finished)));
     let mut schema = Schema::default();
-    for _ in 0..DEPLOYMENTS {
+    let mut type_name = "state".to_owned();
+    for deployment in 0..DEPLOYMENTS {
         let length = cluster.random.random_range(1..=6);
         let migrations = Vec::from_iter(
             (0..length).map(|_| schema.draw(&mut cluster.random, Kinds::All, TABLES)),
         );
-        cluster.roll(&migrations).await;
+        let scripts = with_renamed_type(&migrations, &mut type_name, seed + deployment as u64);
+        cluster.roll(&scripts).await;
         if let Err((check, what)) = cluster.compare(&schema).await {
             cluster.findings.add(check, cluster.findings.statements as usize, &what);
             break;
@@ -108,6 +110,21 @@ pub async fn play(
         eprintln!("{}", cluster.daemon.log());
     }
     cluster.findings
+}
+
+/// Returns the SQL of these migrations. Before one of them, `number` may rename the enum, which is
+/// called `name`. The simulation has no names for types, so its histories always say `state`.
+fn with_renamed_type(migrations: &[Migration], name: &mut String, number: u64) -> Vec<String> {
+    let mut scripts = Vec::new();
+    for (index, migration) in (0..).zip(migrations) {
+        if index == number % 4 {
+            let new = format!("status{number}");
+            scripts.push(format!("ALTER TYPE {name} RENAME TO {new}"));
+            *name = new;
+        }
+        scripts.push(migration.to_string().replace(" state", &format!(" {name}")));
+    }
+    scripts
 }
 
 async fn start_shard(number: usize) -> Postgres {
@@ -161,7 +178,7 @@ async fn read(replica: Client, is_finished: Arc<AtomicBool>) -> Findings {
 }
 
 impl Cluster {
-    async fn roll(&mut self, migrations: &[Migration]) {
+    async fn roll(&mut self, migrations: &[String]) {
         let is_finished = Arc::new(AtomicBool::new(false));
         let sessions = futures::future::join_all(self.shards.iter().map(Postgres::connect)).await;
         let writer = tokio::spawn(write(sessions, self.random.random(), Arc::clone(&is_finished)));
@@ -184,7 +201,7 @@ impl Cluster {
         writer.await.unwrap();
     }
 
-    async fn migrate(&mut self, shard: usize, migration: &Migration) {
+    async fn migrate(&mut self, shard: usize, migration: &str) {
         self.findings.statements += 1;
         let line = self.findings.statements as usize;
         if self.trace {
@@ -192,7 +209,7 @@ impl Cluster {
         }
         let session = self.shards[shard].connect().await;
         session.batch_execute("SET SESSION AUTHORIZATION admin").await.unwrap();
-        if let Err(error) = session.batch_execute(&migration.to_string()).await {
+        if let Err(error) = session.batch_execute(migration).await {
             self.findings.add(Check::Statements, line, &format!("{migration}: {error:?}"));
         }
     }

@@ -5,12 +5,12 @@ use super::ServerCheck;
 use crate::checks::{onward_publication, remedy};
 use crate::tables::catalog::{CatalogTable, read_table};
 use crate::tables::find::{Lineage, TableLookupError, TypeMismatch, find, mismatched_types};
-use crate::tables::names::alter_type;
 use crate::tables::policy::{LookupPolicy, MissingPolicy};
 use crate::tables::{create, names, partitions};
 use untorn_core::problem::Kind;
 use untorn_core::record::TableSchema;
 use untorn_pg_client::{Failure, Sql, quote};
+use untorn_schema::repairs;
 use untorn_schema::{Outline, Runner};
 
 impl ServerCheck<'_> {
@@ -193,7 +193,7 @@ impl ServerCheck<'_> {
                     "column {name} of table {quoted} is {replica_type} here and {source_type} at \
                      the source: values may be changed or rejected"
                 ),
-                alter_type(quoted, (&name, &replica_type), &sql_type),
+                repairs::convert(quoted, (&name, &replica_type), &sql_type),
             );
         }
 

@@ -26,6 +26,7 @@ use untorn_core::definition::column_types::{ColumnType, ColumnTypes};
 use untorn_core::record::{LogPosition, TableSchema};
 use untorn_pg_client::column_types::read_column_types;
 use untorn_pg_client::{Failure, Sql, literal, quote};
+use untorn_schema::additions::add_source_column;
 use untorn_store::staging::{CopyId, Staging};
 
 /// The names of a table's columns that are not generated.
@@ -290,7 +291,7 @@ async fn create(
     );
     sql.shared_text(&create).await?;
     if has_source_column {
-        sql.shared_text(&source_column::add_column_sql(&rows)).await?;
+        sql.shared_text(&add_source_column(&rows)).await?;
     }
     Ok(())
 }

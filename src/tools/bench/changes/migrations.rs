@@ -42,7 +42,7 @@ struct Change {
 
 /// The changes that leave the rows as they are. They run in this order, and each uses the names
 /// that the earlier ones have given.
-const INSTANT: [Change; 12] = [
+const INSTANT: [Change; 13] = [
     Change {
         name: "VACUUM FULL",
         action: Action::Sql("VACUUM FULL shop.items"),
@@ -121,6 +121,12 @@ const INSTANT: [Change; 12] = [
         table: "archive.products",
         free_with: FreeWith::TriggersAndOneSource,
     },
+    Change {
+        name: "renamed type",
+        action: Action::Sql("ALTER TYPE state RENAME TO status"),
+        table: "archive.products",
+        free_with: FreeWith::Triggers,
+    },
 ];
 
 /// The changes for which each row may be copied once, as clauses of `ALTER TABLE`.
@@ -192,10 +198,6 @@ pub(super) async fn run(
         let cost = roll_statement(&site, table, &statement).await?;
         let rows_limit = has_triggers.then_some(Limit::AtMost(0.0));
         cost.print("wider integer", rows_limit, None, printer)?;
-
-        // While the sources' names for a type differ, the replica stores its values as text.
-        let cost = roll_statement(&site, table, "ALTER TYPE state RENAME TO status").await?;
-        cost.print("renamed type", rows_limit, None, printer)?;
     }
     Ok(())
 }
