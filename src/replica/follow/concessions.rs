@@ -29,9 +29,6 @@ pub(super) struct Concessions {
     /// The tables whose copies have the sources' current columns, but violate a later key or
     /// constraint.
     older_copies: BTreeSet<String>,
-    /// The tables that were changed for their copies. A partition's columns may be `text` then,
-    /// because its siblings can still have rows of the former type.
-    changed_for_copies: BTreeSet<String>,
     /// The statements that detach a table or drop one of its constraints, by table.
     remedies: BTreeMap<String, Vec<String>>,
 }
@@ -62,10 +59,6 @@ impl Concessions {
         self.older_copies.insert(table.to_owned())
     }
 
-    pub(super) fn add_changed_for_copies(&mut self, tables: impl IntoIterator<Item = String>) {
-        self.changed_for_copies.extend(tables);
-    }
-
     /// Returns the migrations that make a table's concessions.
     pub(super) fn stages(&self, table: &str) -> Vec<Stage> {
         let as_text = self.text_columns.get(table).map(|columns| as_text_stage(table, columns));
@@ -86,7 +79,6 @@ impl Concessions {
 
     /// Returns the tables that have concessions, possibly with duplicates.
     pub(super) fn tables(&self) -> impl Iterator<Item = &String> {
-        let for_copies = self.older_copies.iter().chain(&self.changed_for_copies);
-        self.text_columns.keys().chain(for_copies).chain(self.remedies.keys())
+        self.text_columns.keys().chain(&self.older_copies).chain(self.remedies.keys())
     }
 }

@@ -158,6 +158,9 @@ struct State {
     /// The server's reason for the last rejection.
     rejection: Option<Failure>,
     concessions: Concessions,
+    /// The quoted tables that were migrated for their copies, and may need a further migration. A
+    /// partition's column is `text` while its siblings can have rows of the former type.
+    changed_for_copies: BTreeSet<String>,
     /// The names that the replica's tables and columns have at the sources, according to the
     /// mappings.
     other_names: Arc<[OtherNames]>,
@@ -270,6 +273,7 @@ impl State {
     /// Forgets the concessions and the published columns that only older rows needed.
     fn catch_up(&mut self, published: Arc<Published>) {
         self.concessions = Concessions::default();
+        self.changed_for_copies.clear();
         if !Arc::ptr_eq(&self.published, &published) {
             self.columns.retain(|table, _| published.contains_key(&quoted(table)));
             self.published = published;

@@ -278,9 +278,8 @@ impl Notes {
         }
     }
 
-    /// Returns whether migrating to `noted` could undo a change that the replica has already taken
-    /// from a newer reading. If so, the changed objects are carried over to the next due schemas.
-    pub(super) fn postpone_if_overtaken(&mut self, noted: &Noted) -> bool {
+    /// Returns the objects that the replica may have taken from a reading newer than `noted`.
+    fn overtaken(&self, noted: &Noted) -> Names {
         let mut overtaken = Names::empty();
         for (name, Server { schema, .. }) in &self.servers {
             if let Some((catalog, reached)) = noted.catalogs.get(name).zip(noted.reached.get(name))
@@ -288,7 +287,20 @@ impl Notes {
                 overtaken.add(schema.overtaken(catalog, *reached).into());
             }
         }
-        if let Names::Only(overtaken) = &overtaken
+        overtaken
+    }
+
+    /// Extends the migration to `noted` to further objects, except where that could undo a change.
+    pub(super) fn add_unless_overtaken(&self, noted: &mut Noted, names: &BTreeSet<String>) {
+        if let Names::Only(overtaken) = self.overtaken(noted) {
+            noted.names.add(Names::Only(names - &overtaken));
+        }
+    }
+
+    /// Returns whether migrating to `noted` could undo a change that the replica has already taken
+    /// from a newer reading. If so, the changed objects are carried over to the next due schemas.
+    pub(super) fn postpone_if_overtaken(&mut self, noted: &Noted) -> bool {
+        if let Names::Only(overtaken) = &self.overtaken(noted)
             && !noted.names.includes_any(overtaken)
         {
             return false;

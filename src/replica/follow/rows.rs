@@ -135,7 +135,7 @@ impl CopyMigrations {
             if let Some(streams) = streams
                 && !follower.state.lock().concessions.has_text_columns(&name)
             {
-                copied.insert(name.clone());
+                copied.insert(quoted(&name));
                 if written.is_subset(&streams) {
                     replaced.push(name.clone());
                 }
@@ -168,11 +168,7 @@ impl CopyMigrations {
         };
         if follower.migrate(session, &sources, &stage).await?.has_changed() {
             session.forget_layouts(&replaced).await?;
-            // The transaction's last migration must complete these tables, but must not undo what
-            // a newer reading has given them.
-            if sources.are_exact() {
-                follower.state.lock().concessions.add_changed_for_copies(copied);
-            }
+            follower.state.lock().changed_for_copies.append(&mut copied);
         }
         Ok(())
     }

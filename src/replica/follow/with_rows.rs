@@ -61,9 +61,14 @@ impl Follower {
     /// Returns the schemas to migrate to, and the publications, unless they no longer fit the rows.
     fn take_schemas(&self, definitions: Definitions) -> Option<(Schemas, Arc<Published>)> {
         match definitions {
-            Definitions::Stream(noted) => {
-                let is_overtaken = self.notes.lock().postpone_if_overtaken(&noted);
-                (!is_overtaken).then(|| (noted.schemas(), noted.published))
+            Definitions::Stream(mut noted) => {
+                let copied = self.state.lock().changed_for_copies.clone();
+                let mut notes = self.notes.lock();
+                if notes.postpone_if_overtaken(&noted) {
+                    return None;
+                }
+                notes.add_unless_overtaken(&mut noted, &copied);
+                Some((noted.schemas(), noted.published))
             }
             Definitions::Catalog(due, kept) => {
                 let current = {

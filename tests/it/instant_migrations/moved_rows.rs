@@ -279,12 +279,12 @@ async fn copied_partitions_appear_with_their_new_type() {
         CREATE TABLE t0 PARTITION OF t FOR VALUES WITH (MODULUS 2, REMAINDER 0);
         CREATE TABLE t1 PARTITION OF t FOR VALUES WITH (MODULUS 2, REMAINDER 1);
         INSERT INTO t SELECT n, (n, 'b')::pair FROM generate_series(1, 9) n";
-    let mut site = Site::start(1, tables).await;
+    let site = Site::start(1, tables).await;
+    // After a first migration, the next one examines only the objects that its notes name.
+    site.sources[0].execute("COMMENT ON TABLE log IS 'first'").await;
+    until_followed(&site.daemon).await;
     let reader = site.replica.connect().await;
-    assert!(site.daemon.terminate().success());
     site.sources[0].execute("ALTER TYPE pair DROP ATTRIBUTE b; INSERT INTO log VALUES (1)").await;
-    site.sources[0].execute("CREATE TABLE later (id int PRIMARY KEY)").await;
-    site.daemon.start();
 
     let query = "SELECT to_jsonb(p)::text FROM t WHERE id = 1 AND EXISTS (TABLE log)";
     let first = loop {
