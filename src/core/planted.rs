@@ -214,6 +214,8 @@ pub enum Bug {
     DisputeNeverSettled,
     /// A server's new column keeps the value that another server gave the old rows.
     OtherDefaultAccepted,
+    /// A row without a key must match in a column that one of the servers has dropped.
+    AbandonedValuesCompared,
     /// A dropped column is followed although no note says when it was dropped.
     DropWithoutNoteFollowed,
     /// Rows from before a drop are attributed as if they came after it.
@@ -325,6 +327,7 @@ impl Bug {
         Self::ReusedNameIsSameColumn,
         Self::DisputeNeverSettled,
         Self::OtherDefaultAccepted,
+        Self::AbandonedValuesCompared,
         Self::DropWithoutNoteFollowed,
         Self::DropNotesIgnored,
         Self::CopyMatchedByName,

@@ -277,6 +277,10 @@ impl TabletLeader for PostgresReplica {
         self.applier.skip(transaction).await
     }
 
+    async fn extend_hold(&self, position: LogPosition) {
+        self.applier.extend_hold(position).await;
+    }
+
     fn set_joint_commit_log(&self, commit_log: Arc<dyn JointCommitLog>) {
         self.connection.set_commit_log(commit_log);
     }

@@ -139,6 +139,7 @@ pub fn for_bug(bug: Bug, seed: u64) -> RunConfig {
         Bug::ReusedNameIsSameColumn
         | Bug::DisputeNeverSettled
         | Bug::OtherDefaultAccepted
+        | Bug::AbandonedValuesCompared
         | Bug::DropWithoutNoteFollowed
         | Bug::DropNotesIgnored
         | Bug::CopyMatchedByName

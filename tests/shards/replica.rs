@@ -7,7 +7,7 @@ use std::rc::Rc;
 use untorn_core::coordinator::{
     Alteration, Decided, HoldChange, Step, TableMapping, TableSwitch, Work,
 };
-use untorn_core::record::{HybridTime, LogPosition, SourceTabletId, TableId, TableSchema};
+use untorn_core::record::{Column, HybridTime, LogPosition, SourceTabletId, TableId, TableSchema};
 
 /// A row's values by column name, without its NULLs.
 pub type Values = BTreeMap<String, String>;
@@ -33,12 +33,16 @@ struct Row {
     values: Values,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Table {
     mapping: TableMapping,
     columns: BTreeSet<String>,
     rows: Vec<Row>,
     writers: BTreeSet<SourceTabletId>,
+}
+
+fn has_key(schema: &TableSchema) -> bool {
+    schema.columns.iter().any(|column| column.key)
 }
 
 impl Table {
@@ -66,15 +70,38 @@ impl Table {
         Ok(())
     }
 
-    /// Finds a row by its key, or else by the columns that its server has sent.
+    /// Returns a row's value in each column of its version, and in the columns that it lacks but
+    /// that have a fill.
+    fn complete(&self, schema: &TableSchema, cells: &Cells) -> Vec<(Column, Option<String>)> {
+        let value = |(index, column): (usize, Column)| {
+            let fill = || Some(self.mapping.fill_of(&column.name)?.value.clone());
+            let value = cells.get(index).cloned().unwrap_or_else(fill);
+            (column, value)
+        };
+        self.mapping.bind(schema).columns.into_iter().enumerate().map(value).collect()
+    }
+
+    /// Finds a row by its key. Without a key, it compares all columns, and then only those that are
+    /// not being dropped. Columns that the row's server has yet to add should be NULL.
     fn find(&self, schema: &TableSchema, cells: &Cells) -> Option<usize> {
-        let columns = self.mapping.bind(schema).columns;
-        let has_key = columns.iter().any(|column| column.key);
-        let compared = columns.iter().zip(cells).filter(|(column, _)| {
-            if has_key { column.key } else { !self.mapping.is_dropped(&column.name) }
-        });
-        self.rows.iter().position(|row| {
-            compared.clone().all(|(column, cell)| row.values.get(&column.name) == cell.as_ref())
+        let wanted = self.complete(schema, cells);
+        let is_equal = |row: &Row, is_compared: &dyn Fn(&Column) -> bool| {
+            let mut compared = wanted.iter().filter(|(column, _)| is_compared(column));
+            compared.all(|(column, value)| row.values.get(&column.name) == value.as_ref())
+        };
+        if has_key(schema) {
+            return self.rows.iter().position(|row| is_equal(row, &|column| column.key));
+        }
+        let stays = |name: &str| !self.mapping.is_being_dropped(name);
+        let unadded_values = |row: &Row| {
+            let is_sent = |name| wanted.iter().any(|(column, _)| column.name == name);
+            row.values.keys().filter(|name| stays(name) && !is_sent(name.as_str())).count()
+        };
+        let exact = |row| is_equal(row, &|_| true) && unadded_values(row) == 0;
+        self.rows.iter().position(exact).or_else(|| {
+            let rows = self.rows.iter().enumerate();
+            let loose = rows.filter(|(_, row)| is_equal(row, &|column| stays(&column.name)));
+            Some(loose.min_by_key(|(_, row)| unadded_values(row))?.0)
         })
     }
 
@@ -87,11 +114,12 @@ impl Table {
         let found = old.as_ref().and_then(|old| self.take(schema, old));
         let is_found = found.is_some() == old.is_some();
         let Some(cells) = new else { return is_found };
+        // Without a key, an update is a delete and an insert.
+        let found = found.filter(|_| has_key(schema));
         let mut values = found.map(|row| row.values).unwrap_or_default();
-        for (index, column) in self.mapping.bind(schema).columns.into_iter().enumerate() {
+        for (column, value) in self.complete(schema, cells) {
             self.columns.insert(column.name.clone());
-            let fill = || Some(self.mapping.fill_of(&column.name)?.value.clone());
-            match cells.get(index).cloned().unwrap_or_else(fill) {
+            match value {
                 Some(value) => values.insert(column.name, value),
                 None => values.remove(&column.name),
             };
@@ -108,10 +136,13 @@ pub struct Replica {
     pub copies: BTreeMap<(Part, HybridTime), StagedCopy>,
     pub queue: Vec<Decided>,
     pub received: LogPosition,
-    /// The parts without a key in which a change did not find its row. The real replica asks for a
-    /// copy.
-    pub lacking: BTreeSet<Part>,
-    /// The other parts in which that has happened.
+    /// A part without a key in which a change did not find its row. Nothing was applied then.
+    pub lacking: Option<Part>,
+    /// The tables for which that was reported. They may lack rows until their next copy.
+    pub tolerated: BTreeSet<TableId>,
+    /// Readers see no position between their current one and this.
+    pub inconsistent_until: LogPosition,
+    /// The parts with a key in which a change did not find its row.
     pub missed: BTreeSet<Part>,
     tables: BTreeMap<TableId, Table>,
     visible: BTreeSet<Part>,
@@ -160,11 +191,30 @@ impl Replica {
         let last_hold =
             self.queue.iter().rposition(|decided| matches!(decided.work, Work::Hold(_)));
         let end = last_hold.filter(|index| self.queue[*index].work != Work::Hold(HoldChange::End));
+        let through = end.map_or(self.received.0, |index| self.queue[index].position.0 - 1);
+        if through < self.inconsistent_until.0 {
+            return Ok(());
+        }
+
         let span = Vec::from_iter(self.queue.drain(..end.unwrap_or(self.queue.len())));
+        let before = (self.tables.clone(), self.visible.clone(), self.applied.clone());
+        let findings = (self.tolerated.clone(), self.missed.clone());
+        self.apply_span(&span)?;
+        if self.lacking.is_some() {
+            (self.tables, self.visible, self.applied) = before;
+            (self.tolerated, self.missed) = findings;
+            self.queue.splice(..0, span);
+        } else if let Some(table) = self.tolerated.first() {
+            return Err(format!("readers see an old row of {table} next to the new one"));
+        }
+        Ok(())
+    }
+
+    fn apply_span(&mut self, span: &[Decided]) -> Result<(), String> {
         let entries = || span.chunk_by(|one, next| one.position == next.position);
 
         let mut awaited = Vec::from_iter(entries().flat_map(row_copies).map(|(part, _)| part));
-        for Alteration { table: id, steps, mapping } in alterations(&span) {
+        for Alteration { table: id, steps, mapping } in alterations(span) {
             let table = self.tables.entry(*id).or_default();
             table.mapping = mapping.clone();
             steps.iter().try_for_each(|step| table.alter(step))?;
@@ -197,10 +247,10 @@ impl Replica {
                 // A copy that replaces rows by key does not have the keys that were deleted.
                 write.old.as_ref().and_then(|old| table.take(&write.schema, old));
             } else if self.visible.contains(&part) && !table.write(stream, write) {
-                if write.schema.columns.iter().any(|column| column.key) {
+                if has_key(&write.schema) {
                     self.missed.insert(part);
-                } else {
-                    self.lacking.insert(part);
+                } else if !self.tolerated.contains(&part.0) {
+                    self.lacking.get_or_insert(part);
                 }
             }
         }
@@ -220,7 +270,8 @@ impl Replica {
             let StagedCopy { rows, snapshot } = &self.copies[&(part, base)];
             let table = self.tables.entry(id).or_default();
             for row in rows {
-                table.write(stream, &Write { old: row.new.clone(), ..row.clone() });
+                let old = row.new.clone().filter(|_| has_key(&row.schema));
+                table.write(stream, &Write { old, ..row.clone() });
             }
             for position in snapshot + 1..=self.applied.get(&stream).copied().unwrap_or_default() {
                 for write in
@@ -232,6 +283,7 @@ impl Replica {
             table.writers.insert(stream);
             self.visible.insert(part);
             self.missed.remove(&part);
+            self.tolerated.remove(&id);
         }
     }
 }

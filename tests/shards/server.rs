@@ -91,6 +91,11 @@ impl Table {
         })
     }
 
+    fn new_row(&self, schema: &Schema, random: &mut SmallRng, id: usize) -> Cells {
+        let values = self.attributes.iter().map(|own| Some(schema.value(random, own.as_ref()?.of)));
+        [Some(id.to_string())].into_iter().chain(values.skip(1)).collect()
+    }
+
     fn update(&mut self, row: usize, column: usize, value: String) -> Event {
         let old = Some(self.cells(&self.rows[row]));
         self.rows[row][column] = Some(value);
@@ -227,6 +232,17 @@ impl Server {
         Some((table.relation(), table.rows.iter().map(|row| table.cells(row)).collect()))
     }
 
+    /// Gives the tables without a key some rows that the other servers have too, provided that they
+    /// draw the same numbers. It must precede the first copy.
+    pub fn insert_equal_rows(&mut self, random: &mut SmallRng) {
+        for table in self.tables.iter_mut().filter(|table| table.key_columns == 0) {
+            for _ in 0..3 {
+                let row = table.new_row(&self.schema, random, 0);
+                table.rows.push(row);
+            }
+        }
+    }
+
     /// Commits an insert, an update or a delete in each table.
     pub fn write(&mut self, random: &mut SmallRng) {
         let mut events = Vec::new();
@@ -234,12 +250,7 @@ impl Server {
             let row = random.random_range(0..=table.rows.len().max(4));
             if row >= table.rows.len() {
                 self.next_id += 1;
-                let mut row: Cells = table
-                    .attributes
-                    .iter()
-                    .map(|own| Some(self.schema.value(random, own.as_ref()?.of)))
-                    .collect();
-                row[0] = Some(self.next_id.to_string());
+                let row = table.new_row(&self.schema, random, self.next_id);
                 events.push(Event::Row {
                     relation: table.relation(),
                     old: None,

@@ -119,11 +119,13 @@ impl World {
     ) -> Result<Vec<usize>, String> {
         let mut done = Vec::new();
         let has_dumps = self.has_fault(0.3);
+        let common = self.random.random();
         let drawn = if self.variant.has_faults { self.random.random_range(1..=4) } else { 3 };
         for number in 0..shards.unwrap_or(drawn) {
             let dropped = if has_dumps { self.random.random_range(0..3) } else { 0 };
             let mut server =
                 Server::new(number, self.tables, dropped, self.variant.notes != Notes::None);
+            server.insert_equal_rows(&mut SmallRng::seed_from_u64(common));
             (0..6).for_each(|_| server.write(&mut self.random));
             let count = if self.variant.has_strays {
                 self.random.random_range(0..=migrations.len())
@@ -218,11 +220,18 @@ impl World {
 
     fn apply(&mut self) -> Result<(), String> {
         self.replica.apply()?;
-        for (table, _) in std::mem::take(&mut self.replica.lacking) {
-            let name = self.leader.machine.state().tables.get(table).unwrap().name.clone();
-            self.trace(format_args!("  {name} lacks a row"));
-            self.leader.machine.handle_recopy(self.leader.now(), None, Some(&name)).unwrap();
+        let Some((table, stream)) = self.replica.lacking.take() else { return Ok(()) };
+        // Only polling can learn of a migration after the rows that follow it.
+        if self.variant.notes != Notes::None {
+            return Err(format!("a change to {table} of {stream} did not find its row"));
         }
+        self.trace(format_args!("  {table} of {stream} lacks a row"));
+        let until = self.leader.machine.handle_missing_row(self.leader.now(), stream, table).value;
+        if self.leader.machine.state().is_held_at(until) {
+            self.replica.inconsistent_until = until;
+        }
+        self.replica.tolerated.insert(table);
+        self.leader.flush(&mut self.replica);
         Ok(())
     }
 
@@ -298,7 +307,8 @@ impl World {
                         || table.columns.iter().any(|(own, _)| own == name)
                 });
             }
-            let missing = expected.iter().find(|row| !found.contains(row));
+            let count = |rows: &[Values], row| rows.iter().filter(|other| *other == row).count();
+            let missing = expected.iter().find(|row| count(&found, *row) < count(&expected, *row));
             if missing.is_some() || found.len() != expected.len() {
                 let extra = found.iter().find(|row| {
                     missing.map_or(!expected.contains(row), |missing| {

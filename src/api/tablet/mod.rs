@@ -341,6 +341,11 @@ pub trait TabletLeader: Send + Sync {
         ))
     }
 
+    /// Extends the hold that is in progress at this position back to what readers see now, because
+    /// the tablet could not apply a decision in between correctly. This need not be durable: after
+    /// a restart, that decision fails again.
+    async fn extend_hold(&self, _position: LogPosition) {}
+
     /// Sets where joint commit decisions are recorded. An owner calls this before it announces
     /// itself. A tablet that makes rows visible on a single server has no joint commits.
     fn set_joint_commit_log(&self, _log: Arc<dyn JointCommitLog>) {}

@@ -203,6 +203,12 @@ impl Applier {
         mark_to_skip(&*self.staging, &mut server, transaction).await
     }
 
+    /// Keeps readers where they are until they can advance at least to this position.
+    pub(crate) async fn extend_hold(&self, position: LogPosition) {
+        let mut server = self.connection.lock().await;
+        server.inconsistent_until = server.inconsistent_until.max(position);
+    }
+
     /// Records a rebuild. If the server has not been reset for it yet, this also discards all that
     /// is known about the server.
     pub(crate) async fn begin_rebuild(&self, position: LogPosition) -> Result<(), TabletError> {

@@ -95,6 +95,7 @@ impl BatchApplier {
 
         // A direct copy may turn out to be lost, and then what follows it must be queued.
         let must_queue = server.is_held()
+            || server.progress.position < server.inconsistent_until
             || has_alterations
             || !self.unaltered.is_empty()
             || work.iter().any(|decided| matches!(decided.work, Work::Hold(_)))

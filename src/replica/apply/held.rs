@@ -85,7 +85,7 @@ impl HeldApplier {
         server.hold =
             self.staging.queue_held(Arc::clone(&work), through, server.progress.position).await?;
         let to = server.hold.consistent_through(server.hold.queued_through);
-        if to > server.progress.position {
+        if to > server.progress.position && to >= server.inconsistent_until {
             let from = server.progress.position;
 
             let released = self.release(server, to, may_end_hold).await;

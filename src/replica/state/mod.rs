@@ -77,6 +77,9 @@ pub struct ServerState {
     /// The skips that are not yet recorded on the server.
     pub(crate) skipped: Vec<Skip>,
     pub(crate) hold: HoldState,
+    /// Readers must see no position between the server's and this one, because a change in between
+    /// does not find its row.
+    pub(crate) inconsistent_until: LogPosition,
     /// While held decisions are applied: the position at which their transaction commits.
     pub(crate) releasing_to: LogPosition,
     /// The copies, by table and position, that are skipped when the held decisions are applied. The

@@ -6,9 +6,13 @@
 //! that few rows must be converted to text and an index can be used. If none helps, the table gets
 //! a [`RowIndex`].
 //!
-//! A row that predates an ALTER of its table may have other values in the altered columns. Until
-//! the table is recopied, such a row is matched by the other columns, and its added columns must be
-//! NULL or equal.
+//! A row that is not found may have other values in the columns that an ALTER has changed, so a
+//! second attempt matches it by the other columns. If the schema follows, that concerns only the
+//! columns that a source has dropped. Otherwise it concerns the added and retyped ones until the
+//! table is recopied, and the added ones must be NULL or equal.
+//!
+//! While servers migrate, their rows may differ only in columns that a deleted row lacks. If its
+//! server has yet to add such a column, the row with NULL there is the right one.
 
 use super::row_index::RowIndex;
 use super::source_column::{COLUMN, CURRENT};
@@ -18,10 +22,11 @@ use crate::rows::array::Array;
 use crate::rows::changes::ColumnarRows;
 use crate::sessions::citus;
 use crate::sessions::session::ReplicaSession;
+use crate::tables::info::TableInfo;
 use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
 use untorn_core::record::SourceTabletId;
-use untorn_pg_client::Failure;
+use untorn_pg_client::{Failure, quote};
 
 /// Types whose values are compared with `=`, which can use an index.
 const COMPARABLE_TYPES: [&str; 13] = [
@@ -40,6 +45,27 @@ const COMPARABLE_TYPES: [&str; 13] = [
     "pg_catalog.inet",
 ];
 
+/// Returns a table's columns other than those in `$2`, provided that it has one of those in `$3`.
+const OTHER_COLUMNS: &str = "
+    WITH live AS (
+        SELECT attname::text AS name FROM pg_catalog.pg_attribute
+        WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+    )
+    SELECT name FROM live
+    WHERE name <> ALL ($2) AND EXISTS (SELECT FROM live WHERE name = ANY ($3)) ORDER BY name";
+
+/// How stored rows are matched with deleted ones.
+#[derive(Clone, Copy)]
+struct Matching<'a> {
+    /// The indexes of the columns that must be equal.
+    columns: &'a [usize],
+    /// The quoted names of the columns that the rows' server has yet to add. Rows with NULL in them
+    /// are preferred.
+    unadded: &'a [String],
+    /// Whether only such rows match.
+    requires_null: bool,
+}
+
 impl ReplicaSession {
     /// Deletes one matching row for each of `rows`, which these streams have deleted.
     pub(crate) async fn remove(
@@ -54,16 +80,21 @@ impl ReplicaSession {
             return self.remove_empty(rows).await.map_err(StatementError::at("DELETE"));
         }
 
-        let all_columns: Vec<usize> = (0..rows.info.columns.len()).collect();
-        let (missing, statement) = self.remove_by(rows, &all_columns).await?;
-        if !missing.contains(&true) || rows.info.awaits_copy {
+        let info = &rows.info;
+        let unadded =
+            self.unadded_columns(info).await.map_err(StatementError::at("pg_attribute"))?;
+        let all_columns: Vec<usize> = (0..info.columns.len()).collect();
+        // Where a dropped column's value has been lost with another server's delete, a row of a
+        // server that is further ahead must not be taken merely because it has that value.
+        let requires_null = !info.dropped.is_empty();
+        let exact = Matching { columns: &all_columns, unadded: &unadded, requires_null };
+        let (missing, statement) = self.remove_by(rows, exact).await?;
+        if !missing.contains(&true) || info.awaits_copy {
             return Ok(());
         }
 
         // Some rows were not found. They may predate an ALTER, so try again without the altered
-        // columns.
-        let info = &rows.info;
-        // If the schema follows, old rows have the right values in all columns that remain.
+        // columns. If the schema follows, old rows have the right values in all columns that remain.
         let is_altered = |index: &usize| {
             if info.follows_source {
                 info.dropped.contains(index)
@@ -79,7 +110,8 @@ impl ReplicaSession {
         if unaltered.len() < all_columns.len() && !self.is_early() {
             let mut rest = rows.subset(&missing);
             if !unaltered.is_empty() {
-                rest = rest.subset(&self.remove_by(&rest, &unaltered).await?.0);
+                let loose = Matching { columns: &unaltered, requires_null: false, ..exact };
+                rest = rest.subset(&self.remove_by(&rest, loose).await?.0);
             }
             let Some(content) = rest.keys().next() else { return Ok(()) };
 
@@ -104,6 +136,21 @@ impl ReplicaSession {
             rows.info.quoted
         );
         Err(StatementError { failure: Failure::new(SqlState::NO_DATA.code(), message), statement })
+    }
+
+    /// Returns the columns that other servers have added before this version's, while the table
+    /// also has one that is being dropped. At other times, preferring the shortest row is enough.
+    ///
+    /// It asks the catalog, because rows of a later version may have added a column in this group.
+    async fn unadded_columns(&mut self, info: &TableInfo) -> Result<Vec<String>, Failure> {
+        if info.abandoned.is_empty() || !info.has_several_sources || info.sources.is_some() {
+            return Ok(Vec::new());
+        }
+        let own = info.schema.columns.iter().map(|column| &column.name);
+        let known = Vec::from_iter(own.chain(&info.abandoned));
+        let rows =
+            self.sql.query_cached(OTHER_COLUMNS, &[&info.quoted, &known, &info.abandoned]).await?;
+        Ok(rows.iter().map(|row| quote(row.get("name"))).collect())
     }
 
     /// Deletes rows that have no columns. They are all alike, unless another server's rows have
@@ -140,19 +187,19 @@ impl ReplicaSession {
         Err(Failure::new(DISTRIBUTED_WITHOUT_KEY, message))
     }
 
-    /// Deletes rows that match on these columns. Returns for each row whether no match was found,
-    /// and the statement.
+    /// Deletes the matching rows. Returns for each row whether no match was found, and the
+    /// statement.
     async fn remove_by(
         &mut self,
         rows: &ColumnarRows,
-        columns: &[usize],
+        matching: Matching<'_>,
     ) -> Result<(Vec<bool>, String), StatementError> {
         let info = &rows.info;
         let index = self.row_index(info).await.map_err(StatementError::at("pg_index"))?;
 
         // The index is useless if its hash includes a column that is not compared.
-        let index = index.filter(|index| index.is_within(columns));
-        let statement = statement(rows, columns, index.as_ref());
+        let index = index.filter(|index| index.is_within(matching.columns));
+        let statement = statement(rows, matching, index.as_ref());
         let parameters = parameters(rows, rows.column_indexes());
         let found = async {
             if index.is_some() {
@@ -191,7 +238,8 @@ fn column_list(columns: &[usize], format_column: impl Fn(usize) -> String) -> St
 /// Builds the DELETE. Identical rows are numbered on both sides, and rows with the same number are
 /// paired. The planner assumes that the arrays are short, so the query must not allow a nested-loop
 /// join of all rows.
-fn statement(rows: &ColumnarRows, columns: &[usize], row_index: Option<&RowIndex>) -> String {
+fn statement(rows: &ColumnarRows, matching: Matching<'_>, row_index: Option<&RowIndex>) -> String {
+    let Matching { columns, unadded, requires_null } = matching;
     let info = &rows.info;
     let Unnested { arrays, names, .. } = unnested(rows, rows.column_indexes());
     let arrays = arrays.join(", ");
@@ -231,12 +279,23 @@ fn statement(rows: &ColumnarRows, columns: &[usize], row_index: Option<&RowIndex
     };
     let mut conditions = candidates;
 
-    // An added column that is not compared must be NULL, or have one of the given values.
-    for &index in info.added.iter().filter(|index| !columns.contains(index)) {
+    // An added column that is not compared must be NULL, or have one of the given values. A dropped
+    // column may have any value.
+    let is_restricted = |index: &&usize| !columns.contains(index) && !info.dropped.contains(index);
+    for &index in info.added.iter().filter(is_restricted) {
         let name = &info.columns[index].name;
         conditions += &format!(
             " AND (h.{name} IS NULL OR h.{name}::text IN (SELECT c{index}::text FROM gone))"
         );
+    }
+
+    // IS NULL would also be true for a composite value whose fields are NULL.
+    let mut preference = String::new();
+    for name in unadded {
+        preference += &format!("num_nonnulls(h.{name}), ");
+        if requires_null {
+            conditions += &format!(" AND num_nonnulls(h.{name}) = 0");
+        }
     }
 
     if info.sources.is_some() {
@@ -257,7 +316,7 @@ fn statement(rows: &ColumnarRows, columns: &[usize], row_index: Option<&RowIndex
          ), found AS (
              SELECT h.tableoid AS part, h.ctid AS at, ROW({stored_list})::text AS content,
                     row_number() OVER (PARTITION BY ROW({stored_list})::text
-                                       ORDER BY length(ROW(h.*)::text)) AS nth
+                                       ORDER BY {preference}length(ROW(h.*)::text)) AS nth
              FROM {table} AS h
              WHERE {conditions}
          ), pair AS (

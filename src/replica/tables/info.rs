@@ -103,8 +103,10 @@ pub struct TableInfo {
     pub marks_inserts: bool,
     /// Whether an update or a delete that does not find its key shows that the table differs.
     pub expects_old_rows: bool,
-    /// The columns that no source has any more, and whose values may be incomplete.
+    /// The columns that a source has dropped, and whose values may differ from the sources'.
     pub dropped: Vec<usize>,
+    /// The names of all such columns, including those that this version or the server lacks.
+    pub abandoned: Vec<String>,
     /// The stream whose version of a shared key is visible, whichever was written last.
     pub preferred_stream: Option<SourceTabletId>,
     /// The distribution of its rows over the servers.

@@ -69,6 +69,37 @@ async fn a_change_that_misses_its_row_makes_the_table_different() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn readers_are_held_while_a_row_without_a_key_has_other_values() {
+    let tables =
+        "CREATE TABLE keyless (note text, balance int); INSERT INTO keyless VALUES ('a', 100);
+        CREATE TABLE keyed (id int PRIMARY KEY, balance int); INSERT INTO keyed VALUES (1, 100)";
+    let mut site = Site::start(1, tables).await;
+    let balances = "SELECT balance FROM keyless UNION ALL SELECT balance FROM keyed ORDER BY 1";
+    let transfer =
+        "UPDATE keyless SET balance = balance - 1; UPDATE keyed SET balance = balance + 1";
+    site.replica.execute("UPDATE keyless SET note = 'other'").await;
+
+    // The replica does not store that the hold begins earlier, so a new daemon must find that out.
+    let delay = site.sources[0].delay_copies().await;
+    for attempts in 1..=2 {
+        site.sources[0].execute(transfer).await;
+        let is_reported =
+            || site.daemon.log().matches("a changed row is missing").count() >= attempts;
+        site.daemon.until("the missing row", || is_reported().then_some(())).await;
+        let is_held = |status: &Value| status["hold"]["seconds"].as_f64() > Some(1.0);
+        site.daemon.until_status("a hold", is_held).await;
+        assert_eq!(site.replica.execute(balances).await, ["100", "100"], "{}", site.daemon.log());
+        site.daemon.kill();
+        site.daemon.start();
+    }
+
+    drop(delay);
+    site.daemon.until_green();
+    assert_eq!(site.replica.execute(balances).await, ["98", "102"], "{}", site.daemon.log());
+    site.assert_rows("after the copy").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rules_settle_the_versions_of_seed_rows() {
     let tables =
         "CREATE TABLE models (id int PRIMARY KEY, name text, created timestamptz DEFAULT now(),

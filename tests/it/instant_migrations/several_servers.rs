@@ -265,3 +265,42 @@ async fn a_server_keeps_its_tables_while_another_swaps_them() {
     site.daemon.until_green();
     site.assert_rows("swapped at one server").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_without_a_key_are_found_while_only_some_servers_have_dropped_a_column() {
+    let site = Site::start(2, "CREATE TABLE t (id int, n int, plain int)").await;
+    let before = site.copies();
+
+    // The rows with ID 0 differ only in the columns that will be dropped. The second server's comes
+    // first, so the first server's update removes it in place of its own.
+    for (number, source) in [(2, &site.sources[1]), (1, &site.sources[0])] {
+        source.execute("ALTER TABLE t ADD filled int DEFAULT 5").await;
+        let rows = format!("({number}, 0, {number}, {number}), (0, 0, {number}, {number})");
+        source.execute(&format!("INSERT INTO t VALUES {rows}")).await;
+        site.daemon.until_green();
+    }
+
+    site.sources[0].execute("ALTER TABLE t DROP plain, DROP filled").await;
+    for (n, source) in (1..).zip(&site.sources) {
+        source.execute(&format!("UPDATE t SET n = {n}")).await;
+        site.daemon.until_green();
+    }
+    let rows = site.replica.execute("SELECT id, n FROM t ORDER BY 1, 2").await;
+    assert_eq!(rows, ["0|1", "0|2", "1|1", "2|2"], "{}", site.daemon.log());
+    site.assert_no_copy(before, "one server has dropped the columns");
+
+    // Both servers get a row whose only difference is a column that the second one has yet to add.
+    // The second server's is the longer one, because of the dropped column.
+    let added = "ALTER TABLE t ADD later int; INSERT INTO t VALUES (7, 7, 7)";
+    site.sources[1].execute("INSERT INTO t VALUES (7, 7, 1000000, 5)").await;
+    site.sources[0].execute(added).await;
+    site.daemon.until_green();
+    site.sources[1].execute("ALTER TABLE t DROP plain; DELETE FROM t WHERE id = 7").await;
+    site.daemon.until_green();
+    assert_eq!(site.replica.execute("SELECT later FROM t WHERE id = 7").await, ["7"]);
+
+    site.sources[1].execute("ALTER TABLE t DROP filled, ADD later int; UPDATE t SET n = 3").await;
+    until_followed(&site.daemon).await;
+    site.assert_rows("both have dropped them").await;
+    site.assert_no_copy(before, "both have dropped them");
+}

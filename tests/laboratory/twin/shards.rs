@@ -48,6 +48,7 @@ struct Cluster {
     replica: Postgres,
     random: SmallRng,
     findings: Findings,
+    has_triggers: bool,
     trace: bool,
 }
 
@@ -72,6 +73,7 @@ pub async fn play(
     let mut init = init_of(&daemon, &shards, &replica);
     init.options = variant.init_options().expect("a variant of init");
     init.sources = init.sources.iter().map(|url| url.replace("postgres@", "admin@")).collect();
+    let has_triggers = variant != Variant::Polling;
     assert_eq!(run_init(&daemon, init).errors, None);
     if administrator == Administrator::Hosted {
         for shard in &shards {
@@ -82,8 +84,15 @@ pub async fn play(
     daemon.until_green();
 
     let random = SmallRng::seed_from_u64(seed);
-    let mut cluster =
-        Cluster { daemon, shards, replica, random, findings: Findings::default(), trace };
+    let mut cluster = Cluster {
+        daemon,
+        shards,
+        replica,
+        random,
+        findings: Findings::default(),
+        has_triggers,
+        trace,
+    };
 
     let is_finished = Arc::new(AtomicBool::new(false));
     let reader = tokio::spawn(read(cluster.replica.connect().await, Arc::clone(&is_finished)));
@@ -219,6 +228,13 @@ impl Cluster {
         let waited = self.daemon.admin_command(&["status", "--wait", "--timeout=90s"]);
         if !waited.status.success() {
             return Err((Check::Operator, String::from_utf8_lossy(&waited.stderr).into_owned()));
+        }
+
+        // Only polling can learn of a migration after the rows that follow it.
+        let log = self.daemon.log();
+        let missing = log.lines().find(|line| line.contains("a changed row is missing"));
+        if let Some(line) = missing.filter(|_| self.has_triggers) {
+            return Err((Check::Rows, line.to_owned()));
         }
 
         let started = Instant::now();

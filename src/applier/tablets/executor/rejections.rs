@@ -136,6 +136,13 @@ impl Executor {
             key,
             "a changed row is missing from the replica; copying its table again"
         );
+
+        // The leader can begin a hold only at its own position, which is after the change.
+        let is_held =
+            self.leader.query(move |coordinator, _| coordinator.state().is_held_at(until));
+        if is_held.await.map_err(|error| SessionError::Retry(error.to_string().into()))? {
+            self.tablet.leader.extend_hold(until).await;
+        }
         self.awaited.push(awaited);
         Ok(())
     }

@@ -8,11 +8,15 @@
 //!
 //! A replica tablet may also lack a row that a change needs: rows of an attached partition, or rows
 //! admitted by a wider filter, were never sent. In that case the table is recopied automatically.
+//!
+//! In a table without a key, the row may instead be there with other values, for example after a
+//! rewrite that polling has not found yet. The change would then leave the old row next to the new
+//! one, so readers are held until the copy is visible.
 
 use super::copy_requests::OldRows;
 use super::distributed;
 use super::distributed::Hide;
-use crate::coordinator::log::{CdcItem, CopyState, Item};
+use crate::coordinator::log::{Awaited, CdcItem, CopyState, Item};
 use crate::coordinator::transactions::state::Refused;
 use crate::coordinator::{Coordinator, Promise};
 use crate::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId, TableId};
@@ -96,7 +100,9 @@ impl Coordinator {
 
     /// Handles a replica tablet that lacks a row which the stream changes. A copy of the table will
     /// contain the row, and is requested unless one is in progress. Until then the table is hidden,
-    /// except on a server that is read directly, where its other rows continue to be replicated.
+    /// except on a server that is read directly, where its other rows continue to be replicated if
+    /// it has a key.
+    ///
     /// Returns the log position that records this: the tablet need not have the writes before it.
     pub fn handle_missing_row(
         &mut self,
@@ -123,10 +129,18 @@ impl Coordinator {
         let after = copy.after;
         if !self.replacement_rules().replaces_tables() {
             distributed::hide(&mut self.log, now, stream, table, Hide::AsIncomplete);
-        } else if copy.state == CopyState::Pending && !self.copies_only_keys(stream, table) {
-            // The requested copy has not taken its snapshot yet, so it will contain the row.
-            return;
+        } else {
+            // A requested copy has not taken its snapshot yet, so it will contain the row.
+            let is_requested =
+                copy.state == CopyState::Pending && !self.copies_only_keys(stream, table);
+            if self.state().tables.lacks_key(stream, table) {
+                self.log.hold_for(now, Awaited::Table(table.to_owned()));
+            }
+            if is_requested {
+                return;
+            }
         }
+        self.parts.copy_reasons.note(table, "a changed row was not found at the replica");
         self.copy_requests().request_copy(now, stream, table, after, OldRows::Keep);
         self.copy_requests().request_other_parts(now, stream, table);
         self.settle(now);

@@ -7,6 +7,7 @@ use super::Labels;
 use crate::coordinator::released::EarlierNames;
 use crate::definition::PROVISIONAL_PREFIX;
 use crate::definition::TableDefinition;
+use crate::planted::{Bug, planted};
 use crate::record::{Column, HybridTime, LogPosition, SourceTabletId, TableSchema};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,6 +55,10 @@ pub struct MappedColumn {
     pub attributes: BTreeMap<SourceTabletId, Attribute>,
     /// Whether no server has the column any more.
     pub is_dropped: bool,
+    /// Whether one of several servers has dropped it from a table without a key. That server no
+    /// longer says which value a changed row had, and may so have removed another server's row in
+    /// place of its own.
+    pub(crate) has_abandoned_values: bool,
     /// What the rows of a server contain until it adds the column. `None` is NULL.
     pub(crate) fill: Option<Fill>,
     /// Whether those rows may contain something else, so that such a server needs a copy.
@@ -70,6 +75,10 @@ pub struct MappedColumn {
 impl MappedColumn {
     pub(crate) fn named(name: &str) -> Self {
         Self { name: name.to_owned(), source_names: [name.to_owned()].into(), ..Self::default() }
+    }
+
+    fn is_being_dropped(&self) -> bool {
+        self.is_dropped || self.has_abandoned_values && !planted(Bug::AbandonedValuesCompared)
     }
 }
 
@@ -158,12 +167,18 @@ impl TableMapping {
         self.fills().find(|(column, _)| *column == name).map(|(_, fill)| fill)
     }
 
-    /// Whether the replica's column of this name is about to be dropped, so that its values may be
-    /// incomplete.
+    /// Whether the replica's column of this name is about to be dropped. Its values may then differ
+    /// from the servers', so a row without a key must be found by its other columns.
     #[must_use]
-    pub fn is_dropped(&self, name: &str) -> bool {
+    pub fn is_being_dropped(&self, name: &str) -> bool {
         let listed = self.columns.values().find(|column| column.name == name);
-        listed.map_or(name.starts_with(PROVISIONAL_PREFIX), |column| column.is_dropped)
+        listed.map_or(name.starts_with(PROVISIONAL_PREFIX), MappedColumn::is_being_dropped)
+    }
+
+    /// Returns the replica's names for the listed columns that are being dropped, or have been.
+    pub fn names_being_dropped(&self) -> impl Iterator<Item = &str> {
+        let dropped = self.columns.values().filter(|column| column.is_being_dropped());
+        dropped.map(|column| column.name.as_str())
     }
 
     /// Returns the renamed labels, with their columns under the replica's names.

@@ -158,6 +158,7 @@ impl Change<'_> {
         if self.is_same_table() {
             let reason = columns.follow_values(&before, &self.explained, table);
             self.reason = self.reason.take().or(reason);
+            columns.abandon_values(table);
             self.follow_key(columns.own());
             self.extend_window(&columns, &dropped);
         } else {

@@ -110,8 +110,9 @@ impl ReplicaTables {
         if mapping.fills().next().is_some() {
             info.fills = columns.iter().map(fill_of).collect();
         }
-        info.dropped =
-            (0..columns.len()).filter(|index| mapping.is_dropped(&columns[*index].name)).collect();
+        let is_being_dropped = |index: &usize| mapping.is_being_dropped(&columns[*index].name);
+        info.dropped = (0..columns.len()).filter(is_being_dropped).collect();
+        info.abandoned = mapping.names_being_dropped().map(str::to_owned).collect();
         info.labels = mapping.replica_labels();
 
         let sources = self.sources.current();

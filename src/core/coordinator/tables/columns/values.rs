@@ -141,6 +141,18 @@ impl Columns {
         }
     }
 
+    /// Marks the columns that this server has dropped from a table without a key, if other servers
+    /// have the table too.
+    pub(crate) fn abandon_values(&mut self, table: &PublishedTable) {
+        if !table.scope.key_columns().is_empty() || self.others().next().is_none() {
+            return;
+        }
+        let dropped = self.own().iter().filter(|column| !column.is_live);
+        for id in Vec::from_iter(dropped.map(|column| column.id.clone())) {
+            self.get_mut(&id).has_abandoned_values = true;
+        }
+    }
+
     /// Whether a new column's values may already have arrived under its name instead of its ID, as
     /// when the schema was not followed at that time.
     pub(crate) fn has_unaccounted_values(&self) -> bool {
