@@ -138,8 +138,6 @@ pub struct Replica {
     pub received: LogPosition,
     /// A part without a key in which a change did not find its row. Nothing was applied then.
     pub lacking: Option<Part>,
-    /// The tables for which that was reported. They may lack rows until their next copy.
-    pub tolerated: BTreeSet<TableId>,
     /// Readers see no position between their current one and this.
     pub inconsistent_until: LogPosition,
     /// The parts with a key in which a change did not find its row.
@@ -198,14 +196,12 @@ impl Replica {
 
         let span = Vec::from_iter(self.queue.drain(..end.unwrap_or(self.queue.len())));
         let before = (self.tables.clone(), self.visible.clone(), self.applied.clone());
-        let findings = (self.tolerated.clone(), self.missed.clone());
+        let missed = self.missed.clone();
         self.apply_span(&span)?;
         if self.lacking.is_some() {
             (self.tables, self.visible, self.applied) = before;
-            (self.tolerated, self.missed) = findings;
+            self.missed = missed;
             self.queue.splice(..0, span);
-        } else if let Some(table) = self.tolerated.first() {
-            return Err(format!("readers see an old row of {table} next to the new one"));
         }
         Ok(())
     }
@@ -249,7 +245,7 @@ impl Replica {
             } else if self.visible.contains(&part) && !table.write(stream, write) {
                 if has_key(&write.schema) {
                     self.missed.insert(part);
-                } else if !self.tolerated.contains(&part.0) {
+                } else {
                     self.lacking.get_or_insert(part);
                 }
             }
@@ -283,7 +279,6 @@ impl Replica {
             table.writers.insert(stream);
             self.visible.insert(part);
             self.missed.remove(&part);
-            self.tolerated.remove(&id);
         }
     }
 }

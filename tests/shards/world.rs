@@ -10,6 +10,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use untorn_core::coordinator::{Fence, TableCopy};
 use untorn_core::limits::ROLLING_MIGRATION_EXPECTED;
+use untorn_core::record::LogPosition;
 
 const DEPLOYMENTS: usize = 3;
 
@@ -226,11 +227,11 @@ impl World {
             return Err(format!("a change to {table} of {stream} did not find its row"));
         }
         self.trace(format_args!("  {table} of {stream} lacks a row"));
-        let until = self.leader.machine.handle_missing_row(self.leader.now(), stream, table).value;
-        if self.leader.machine.state().is_held_at(until) {
-            self.replica.inconsistent_until = until;
+        let reply = self.leader.machine.handle_missing_row(self.leader.now(), stream, table).value;
+        if !reply.is_held {
+            return Err(format!("readers see an old row of {table} next to the new one"));
         }
-        self.replica.tolerated.insert(table);
+        self.replica.inconsistent_until = reply.position;
         self.leader.flush(&mut self.replica);
         Ok(())
     }
@@ -247,6 +248,7 @@ impl World {
         if self.has_fault(0.01) {
             self.trace(format_args!("  crash"));
             self.leader.restart(self.random.random_range(0..3));
+            self.replica.inconsistent_until = LogPosition::default();
             self.shards.iter_mut().for_each(|shard| shard.restart(&mut self.leader));
         }
         self.leader.flush(&mut self.replica);

@@ -14,8 +14,8 @@ use untorn_api::leader::{
 };
 use untorn_core::coordinator::CopiedRelation;
 use untorn_core::coordinator::{
-    Applied, Coordinator, Fence, JointCommitId, Notice, NoticeResult, Promise, PublishedTable,
-    RelationInfo, Report, SkipResult,
+    Applied, Coordinator, Fence, JointCommitId, MissingRow, Notice, NoticeResult, Promise,
+    PublishedTable, RelationInfo, Report, SkipResult,
 };
 use untorn_core::problem::Problem;
 use untorn_core::record::{
@@ -77,9 +77,8 @@ pub(crate) enum LeaderCommand {
     Copied { puller: PullerId, copied: CopyFinished, reply: Reply<()> },
     /// Asks to omit changes that a copy will contain.
     LeaveOut { puller: PullerId, left_out: LeftOut, reply: Reply<()> },
-    /// A replica tablet lacks a row that the stream changes. The reply is the log position at which
-    /// the table's new copy is requested.
-    LacksRow { stream: SourceTabletId, table: TableId, reply: Reply<LogPosition> },
+    /// A replica tablet lacks a row that the stream changes.
+    LacksRow { stream: SourceTabletId, table: TableId, reply: Reply<MissingRow> },
     /// Passes on a CDC service's notice.
     Notify { puller: PullerId, notice: Notice, reply: Reply<NoticeResult> },
     /// Skips a CDC service's transaction for an operator.

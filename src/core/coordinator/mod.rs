@@ -162,6 +162,7 @@ pub use output::{OpenBranchView, Output, Promise, StreamOpening};
 pub use parts::notices::{
     NewTablets, Notice, NoticeResult, StreamLifecycle, StreamTerms, Subscription,
 };
+pub use parts::omitted_changes::MissingRow;
 pub use parts::publication::PullerTables;
 pub use parts::recopying::RecopyError;
 pub use parts::rewrites::{Rewrite, RewriteNote};

@@ -45,14 +45,14 @@ const COMPARABLE_TYPES: [&str; 13] = [
     "pg_catalog.inet",
 ];
 
-/// Returns a table's columns other than those in `$2`, provided that it has one of those in `$3`.
+/// Returns a table's columns other than those in `$2`. One that gets values by itself may be the
+/// user's own, so it is included only if it is among the sources' columns in `$3`.
 const OTHER_COLUMNS: &str = "
-    WITH live AS (
-        SELECT attname::text AS name FROM pg_catalog.pg_attribute
-        WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
-    )
-    SELECT name FROM live
-    WHERE name <> ALL ($2) AND EXISTS (SELECT FROM live WHERE name = ANY ($3)) ORDER BY name";
+    SELECT attname::text AS name FROM pg_catalog.pg_attribute
+    WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped
+      AND attname::text <> ALL ($2)
+      AND (attname::text = ANY ($3) OR NOT atthasdef AND attidentity = '')
+    ORDER BY attnum";
 
 /// How stored rows are matched with deleted ones.
 #[derive(Clone, Copy)]
@@ -89,7 +89,7 @@ impl ReplicaSession {
         let requires_null = !info.dropped.is_empty();
         let exact = Matching { columns: &all_columns, unadded: &unadded, requires_null };
         let (missing, statement) = self.remove_by(rows, exact).await?;
-        if !missing.contains(&true) || info.awaits_copy {
+        if !missing.contains(&true) {
             return Ok(());
         }
 
@@ -117,12 +117,16 @@ impl ReplicaSession {
 
             // The copy that follows the ALTER clears this record. Without one, the table stays
             // different.
-            if !info.follows_source {
+            if !info.follows_source && !info.awaits_copy {
                 for stream in streams {
                     self.note_missing_row(info, *stream, &content).await?;
                 }
                 return Ok(());
             }
+        }
+
+        if info.awaits_copy {
+            return Ok(());
         }
 
         let trigger = if info.may_suppress_rows {
@@ -148,8 +152,8 @@ impl ReplicaSession {
         }
         let own = info.schema.columns.iter().map(|column| &column.name);
         let known = Vec::from_iter(own.chain(&info.abandoned));
-        let rows =
-            self.sql.query_cached(OTHER_COLUMNS, &[&info.quoted, &known, &info.abandoned]).await?;
+        let absent = Vec::from_iter(&info.absent);
+        let rows = self.sql.query_cached(OTHER_COLUMNS, &[&info.quoted, &known, &absent]).await?;
         Ok(rows.iter().map(|row| quote(row.get("name"))).collect())
     }
 

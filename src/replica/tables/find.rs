@@ -274,6 +274,7 @@ fn table_info(
         marks_inserts: true,
         expects_old_rows: false,
         dropped: Vec::new(),
+        stored_columns: table.columns.keys().cloned().collect(),
         abandoned: Vec::new(),
         preferred_stream: None,
         sharding: Sharding::default(),

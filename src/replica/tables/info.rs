@@ -105,7 +105,9 @@ pub struct TableInfo {
     pub expects_old_rows: bool,
     /// The columns that a source has dropped, and whose values may differ from the sources'.
     pub dropped: Vec<usize>,
-    /// The names of all such columns, including those that this version or the server lacks.
+    /// The names of the server's columns.
+    pub stored_columns: Vec<String>,
+    /// Those of them that a source has dropped, even if this version lacks them.
     pub abandoned: Vec<String>,
     /// The stream whose version of a shared key is visible, whichever was written last.
     pub preferred_stream: Option<SourceTabletId>,

@@ -10,7 +10,7 @@ use crate::leader::LeaderCommand;
 use crate::tablets::QueuedDecisions;
 use tracing::warn;
 use untorn_api::tablet::{RefusedWrite, TabletError};
-use untorn_core::coordinator::CommitOrder;
+use untorn_core::coordinator::{CommitOrder, MissingRow};
 use untorn_core::planted::{Bug, planted};
 use untorn_core::problem::{Details, Kind, Problem, REBUILD, Server};
 use untorn_core::record::{LogPosition, SourceTabletId, TableId, TransactionId};
@@ -104,8 +104,8 @@ impl Executor {
         response.await.map_err(|error| SessionError::Retry(error.to_string().into()))
     }
 
-    /// Handles a changed row that the tablet lacks: its table is copied again, and may lack rows
-    /// until then.
+    /// Handles a changed row that the tablet lacks: its table is copied again. Until then, either
+    /// readers are held, or the table may lack rows.
     async fn await_copy(
         &mut self,
         stream: SourceTabletId,
@@ -114,7 +114,8 @@ impl Executor {
     ) -> Result<(), SessionError> {
         let response =
             self.leader.request(|reply| LeaderCommand::LacksRow { stream, table, reply }).await;
-        let until = response.map_err(|error| SessionError::Retry(error.to_string().into()))?;
+        let MissingRow { position: until, is_held } =
+            response.map_err(|error| SessionError::Retry(error.to_string().into()))?;
         let awaited = AwaitedCopy { table, stream, until };
 
         // The tablet was already told to tolerate this, so sending the batch again would loop.
@@ -136,14 +137,12 @@ impl Executor {
             key,
             "a changed row is missing from the replica; copying its table again"
         );
-
-        // The leader can begin a hold only at its own position, which is after the change.
-        let is_held =
-            self.leader.query(move |coordinator, _| coordinator.state().is_held_at(until));
-        if is_held.await.map_err(|error| SessionError::Retry(error.to_string().into()))? {
+        if is_held {
+            // The leader can begin a hold only at its own position, which is after the change.
             self.tablet.leader.extend_hold(until).await;
+        } else {
+            self.awaited.push(awaited);
         }
-        self.awaited.push(awaited);
         Ok(())
     }
 

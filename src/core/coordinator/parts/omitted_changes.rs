@@ -21,6 +21,16 @@ use crate::coordinator::transactions::state::Refused;
 use crate::coordinator::{Coordinator, Promise};
 use crate::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId, TableId};
 
+/// What a replica tablet must do with a change whose row it lacks, until the table's copy arrives.
+#[derive(Clone, Copy, Debug)]
+pub struct MissingRow {
+    /// The entry at which the copy has been requested.
+    pub position: LogPosition,
+    /// If set, readers are held at that entry, and must not see the change either. Otherwise the
+    /// tablet omits the writes before that entry that it cannot apply.
+    pub is_held: bool,
+}
+
 impl Coordinator {
     /// Records that the requested copies will begin after the server had flushed this position.
     pub(super) fn note_pending_copies(&mut self, stream: SourceTabletId, flushed: OpId) {
@@ -102,47 +112,59 @@ impl Coordinator {
     /// contain the row, and is requested unless one is in progress. Until then the table is hidden,
     /// except on a server that is read directly, where its other rows continue to be replicated if
     /// it has a key.
-    ///
-    /// Returns the log position that records this: the tablet need not have the writes before it.
     pub fn handle_missing_row(
         &mut self,
         now: HybridTime,
         stream: SourceTabletId,
         table: TableId,
-    ) -> Promise<LogPosition> {
+    ) -> Promise<MissingRow> {
+        let mut is_held = false;
         if !self.copies_per_stream() {
             self.log.add(now, Item::Cdc(CdcItem::WriteLost));
         } else if let Some(table) = self.state().tables.get(table) {
             let name = table.name.clone();
-            self.copy_incomplete_part(now, stream, &name);
+            is_held = self.copy_incomplete_part(now, stream, &name);
         }
-        self.log.promise(self.state().commits.position)
+        self.log.promise(MissingRow { position: self.state().commits.position, is_held })
     }
 
-    /// Requests a copy of a visible part that lacks a row.
-    fn copy_incomplete_part(&mut self, now: HybridTime, stream: SourceTabletId, table: &str) {
-        let Some(copy) = self.state().table_copy(stream, table) else { return };
+    /// Requests a copy of a visible part that lacks a row. Returns whether readers are held for it.
+    fn copy_incomplete_part(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        table: &str,
+    ) -> bool {
+        let state = self.state();
+        let Some(copy) = state.table_copy(stream, table) else { return false };
         if copy.visible_base.is_none() {
-            return;
+            return false;
         }
 
         let after = copy.after;
-        if !self.replacement_rules().replaces_tables() {
+        let replaces_tables = self.replacement_rules().replaces_tables();
+        let needs_hold = replaces_tables && state.tables.lacks_key(stream, table);
+        let awaited = Awaited::Table(table.to_owned());
+        // A requested copy has not taken its snapshot yet, so it will contain the row. The copy that
+        // ends a hold replaces the change itself, which a restarted replica reports again.
+        let is_covered = replaces_tables
+            && !self.copies_only_keys(stream, table)
+            && (copy.state == CopyState::Pending
+                || needs_hold
+                    && !copy.is_complete()
+                    && state.parts.holds.awaited.contains(&awaited));
+
+        if needs_hold {
+            self.log.hold_for(now, awaited);
+        } else if !replaces_tables {
             distributed::hide(&mut self.log, now, stream, table, Hide::AsIncomplete);
-        } else {
-            // A requested copy has not taken its snapshot yet, so it will contain the row.
-            let is_requested =
-                copy.state == CopyState::Pending && !self.copies_only_keys(stream, table);
-            if self.state().tables.lacks_key(stream, table) {
-                self.log.hold_for(now, Awaited::Table(table.to_owned()));
-            }
-            if is_requested {
-                return;
-            }
         }
-        self.parts.copy_reasons.note(table, "a changed row was not found at the replica");
-        self.copy_requests().request_copy(now, stream, table, after, OldRows::Keep);
-        self.copy_requests().request_other_parts(now, stream, table);
-        self.settle(now);
+        if !is_covered {
+            self.parts.copy_reasons.note(table, "a changed row was not found at the replica");
+            self.copy_requests().request_copy(now, stream, table, after, OldRows::Keep);
+            self.copy_requests().request_other_parts(now, stream, table);
+            self.settle(now);
+        }
+        needs_hold && self.state().is_held()
     }
 }

@@ -175,12 +175,6 @@ impl TableMapping {
         listed.map_or(name.starts_with(PROVISIONAL_PREFIX), MappedColumn::is_being_dropped)
     }
 
-    /// Returns the replica's names for the listed columns that are being dropped, or have been.
-    pub fn names_being_dropped(&self) -> impl Iterator<Item = &str> {
-        let dropped = self.columns.values().filter(|column| column.is_being_dropped());
-        dropped.map(|column| column.name.as_str())
-    }
-
     /// Returns the renamed labels, with their columns under the replica's names.
     #[must_use]
     pub fn replica_labels(&self) -> Option<Labels> {

@@ -616,6 +616,7 @@ mod tests {
             marks_inserts: true,
             expects_old_rows: false,
             dropped: Vec::new(),
+            stored_columns: Vec::new(),
             abandoned: Vec::new(),
             preferred_stream: None,
             sharding: Sharding::default(),

@@ -112,7 +112,8 @@ impl ReplicaTables {
         }
         let is_being_dropped = |index: &usize| mapping.is_being_dropped(&columns[*index].name);
         info.dropped = (0..columns.len()).filter(is_being_dropped).collect();
-        info.abandoned = mapping.names_being_dropped().map(str::to_owned).collect();
+        info.abandoned = info.stored_columns.clone();
+        info.abandoned.retain(|name| mapping.is_being_dropped(name));
         info.labels = mapping.replica_labels();
 
         let sources = self.sources.current();

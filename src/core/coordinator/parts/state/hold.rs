@@ -95,12 +95,6 @@ impl State {
         self.parts.holds.current().is_some()
     }
 
-    /// Whether readers were held at this entry.
-    #[must_use]
-    pub fn is_held_at(&self, position: LogPosition) -> bool {
-        self.parts.holds.at(position).is_some()
-    }
-
     pub(super) fn apply_hold(&mut self, item: &HoldItem) {
         let change = match item {
             HoldItem::Began { read_directly } => self.begin_hold(*read_directly),
