@@ -69,6 +69,9 @@ pub struct ReplicaSession {
     /// Whether a key has become shared since this was last reset.
     pub(crate) has_shared_new_keys: bool,
     pub(super) mode: TransactionMode,
+    /// Whether the last transaction was rolled back. The next group is then written statement by
+    /// statement, so that an error says which one has failed.
+    has_rolled_back: bool,
     /// Whether copied rows are written with COPY FREEZE, so that older snapshots see them too.
     pub(crate) freezes: bool,
     /// The number of tables that the open transaction has compared with their copies.
@@ -150,6 +153,7 @@ impl ReplicaSession {
             displaced_tables: None,
             has_shared_new_keys: false,
             mode: TransactionMode::PerGroup,
+            has_rolled_back: false,
             freezes: false,
             compared_tables: 0,
             filled: BTreeSet::new(),
@@ -272,9 +276,9 @@ impl ReplicaSession {
         self.mode == TransactionMode::Nested
     }
 
-    /// Whether no transaction is open, and a plain COMMIT ends the next one.
+    /// Whether the last transaction has committed, and a plain COMMIT ends the next one.
     pub(crate) fn may_pipeline(&self) -> bool {
-        self.mode == TransactionMode::PerGroup && self.citus.is_none()
+        self.mode == TransactionMode::PerGroup && self.citus.is_none() && !self.has_rolled_back
     }
 
     /// See [`CitusSession::on_begin`].
@@ -289,6 +293,7 @@ impl ReplicaSession {
     /// # Errors
     /// If there is no response to COMMIT, the outcome is unknown.
     pub async fn commit(&mut self) -> Result<(), Failure> {
+        self.has_rolled_back = false;
         if self.citus.is_some() {
             return CitusSession::commit(&mut self.sql).await;
         }
@@ -322,6 +327,7 @@ impl ReplicaSession {
     /// The session is lost.
     pub async fn roll_back(&mut self) -> Result<(), Failure> {
         self.clear_caches();
+        self.has_rolled_back = true;
         let statement = if self.is_nested() { "ROLLBACK TO done" } else { "ROLLBACK" };
         self.sql.text(statement).await?;
         Ok(())

@@ -159,7 +159,7 @@ impl ReplicaSession {
             let table = info.schema.table;
             // A pipeline does not maintain untorn's own tables. So the table and its writers must
             // be recorded already, and it must have no shared keys.
-            if !self.relations.contains(&table)
+            if !self.is_relation_noted(info).await?
                 || self.has_shared_keys(table).await.map_err(|error| error.failure)?
             {
                 return Ok(false);

@@ -16,6 +16,25 @@ const JOIN_CREATION: &str =
     "JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = 'tableoid'";
 
 impl ReplicaSession {
+    /// Whether [`Self::note_relation`] has nothing to change, as is usual after a restart.
+    pub(crate) async fn is_relation_noted(&mut self, info: &TableInfo) -> Result<bool, Failure> {
+        let table = info.schema.table;
+        if self.relations.contains(&table) {
+            return Ok(true);
+        }
+        let noted = format!(
+            "SELECT FROM untorn.relations r
+             JOIN pg_catalog.pg_class c ON c.oid = r.relation {JOIN_CREATION}
+             WHERE r.table_id = $1 AND r.name = $2 AND c.oid = pg_catalog.to_regclass($2)
+                 AND a.xmin::text = r.made"
+        );
+        let is_noted = !self.query(&noted, &[&i64::from(table.0), &info.quoted]).await?.is_empty();
+        if is_noted {
+            self.relations.insert(table);
+        }
+        Ok(is_noted)
+    }
+
     /// Records which server relation this table is, in the open transaction.
     pub(crate) async fn note_relation(&mut self, info: &TableInfo) -> Result<(), Failure> {
         if self.relations.contains(&info.schema.table) {
