@@ -29,6 +29,10 @@ pub const COMPARED_TABLES_MAX: usize = 250;
 /// is written before its end.
 pub const REPLICA_RUN_BYTES: usize = 4 << 20;
 
+/// The staged bytes that count as one row of a group. A group then fills half of a run, which leaves
+/// room for errors of the estimate.
+pub const GROUP_BYTES_PER_ROW: usize = REPLICA_RUN_BYTES / 2 / REPLICA_GROUP_ROWS;
+
 /// The least number of values that a promotion skips after a loss. It covers a burst that began
 /// after the last reading.
 pub const SEQUENCE_MARGIN_MIN: i128 = 1_000_000;

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Decided, Work};
 use untorn_core::record::{LogPosition, TableId};
+use untorn_store::format::StoredWrite;
 use untorn_store::staging::{Cursor, StagedWrites, Staging};
 
 /// A prepared run, and the start of the next one.
@@ -87,7 +88,10 @@ pub(crate) fn build_run(
         }
     });
     match changes {
-        Ok(changes) => Ok(Ok(changes)),
+        Ok(changes) => {
+            let writes = staged.iter().flat_map(|item| &item.writes);
+            Ok(Ok(Changes { staged_bytes: writes.map(StoredWrite::bytes).sum(), ..changes }))
+        }
         Err(RunError::UnknownTables(tables)) => Ok(Err(tables)),
         Err(RunError::Tablet(error)) => Err(error),
     }

@@ -124,7 +124,7 @@ impl GroupWriter {
             && session.count() == 1
             && session.first().needs_no_results(&run.changes).await?
         {
-            let rows = run.changes.row_count();
+            let rows = run.changes.weight();
             let tables = run.changes.tables.len();
             let (committed, next_run) = tokio::join!(
                 Box::pin(session.first().commit_pipelined(&advance, run.changes.tables)),
@@ -184,7 +184,7 @@ impl GroupWriter {
         let tables = run.changes.tables.len();
         loop {
             let PreparedRun { changes, next, writers, .. } = run;
-            rows += changes.row_count();
+            rows += changes.weight();
             let is_last_run = next.decision >= end;
 
             // While the server executes a run, the next one is prepared. After the last run, that
@@ -375,7 +375,7 @@ impl GroupWriter {
 
 /// The result of committing a group.
 pub(crate) struct AppliedGroup {
-    /// The number of changed rows.
+    /// The number of changed rows, in which wide ones count as several.
     rows: u64,
     /// The number of tables that its first run has changed.
     tables: usize,

@@ -223,7 +223,7 @@ impl OverlapWriter {
                 source_progress(&self.sources.current(), &batch.work[decisions.clone()]),
             );
             progress = ProgressRow { started: true, position: to };
-            sent.push(SentGroup { decisions, progress, rows: changes.row_count() });
+            sent.push(SentGroup { decisions, progress, rows: changes.weight() });
             let (successor, committed) = oneshot::channel();
             writes.push(write_in_turn(
                 writer,

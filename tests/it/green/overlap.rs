@@ -23,11 +23,11 @@ const STATE: &str =
 /// The additional sessions that write groups.
 const ASSISTANTS: &str = "FROM pg_stat_activity WHERE application_name = 'untorn assistant'";
 
-/// Runs `BACKLOG` while the replica is locked, and releases the lock once untorn has staged it all.
-async fn stage_backlog(site: &Site) {
+/// Runs a script while the replica is locked, and releases the lock once untorn has staged it all.
+async fn stage_backlog(site: &Site, script: &str) {
     let blocker = site.replica().connect().await;
     execute(&blocker, "BEGIN; LOCK accounts IN SHARE MODE").await;
-    site.at_source(BACKLOG).await;
+    site.at_source(script).await;
     let end =
         site.sources[0].execute("SELECT pg_logical_emit_message(true, '', '')").await.remove(0);
     until_true(
@@ -63,7 +63,7 @@ async fn groups_commit_in_order_despite_rejections_and_kills() {
     site.start();
     site.green("the first copy").await;
 
-    stage_backlog(&site).await;
+    stage_backlog(&site, BACKLOG).await;
     read_until(&site, 600).await;
     let is_idle = format!("SELECT count(*) > 0 AND bool_and(state = 'idle') {ASSISTANTS}");
     assert_eq!(site.replica().execute(&is_idle).await, ["t"], "an error would have closed them");
@@ -73,14 +73,14 @@ async fn groups_commit_in_order_despite_rejections_and_kills() {
         "SET session_replication_role = replica; INSERT INTO accounts VALUES (100050, 0)",
     )
     .await;
-    stage_backlog(&site).await;
+    stage_backlog(&site, BACKLOG).await;
     read_until(&site, 1200).await;
 
     // The daemon is killed while a group waits for this key, and later ones have written their
     // rows.
     site.restart();
     let blocker = site.replica().connect().await;
-    stage_backlog(&site).await;
+    stage_backlog(&site, BACKLOG).await;
     execute(
         &blocker,
         "BEGIN; SET session_replication_role = replica; INSERT INTO accounts VALUES (165050, 0)",
@@ -93,4 +93,24 @@ async fn groups_commit_in_order_despite_rejections_and_kills() {
     read_until(&site, 1800).await;
     site.green("the backlogs").await;
     until_true(site.replica(), &format!("SELECT count(*) = 0 {ASSISTANTS}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn groups_of_wide_rows_overlap_too() {
+    let mut site = Site::new(Setup::default()).await;
+    site.at_source("CREATE TABLE accounts (id serial PRIMARY KEY, note text)").await;
+    site.start();
+    site.green("the first copy").await;
+
+    // By their number alone, these rows would be one group, which is too large for one run.
+    let script = "DO $$ BEGIN FOR i IN 1..120 LOOP
+        SET LOCAL synchronous_commit = off;
+        INSERT INTO accounts (note) SELECT repeat('x', 10000) FROM generate_series(1, 10);
+        COMMIT;
+    END LOOP; END $$";
+    stage_backlog(&site, script).await;
+    site.green("the backlog that shows the rows' size").await;
+    stage_backlog(&site, script).await;
+    until_true(site.replica(), &format!("SELECT count(*) > 0 {ASSISTANTS}")).await;
+    site.green("the second backlog").await;
 }

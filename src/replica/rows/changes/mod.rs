@@ -16,6 +16,7 @@ pub use self::column::ColumnValues;
 use super::array::Array;
 use super::binary;
 use super::coalesce::{CellRef, Origin, RunError};
+use crate::limits::GROUP_BYTES_PER_ROW;
 use crate::tables::info::{TableCache, TableInfo};
 use build::ChangesBuilder;
 use std::collections::BTreeSet;
@@ -126,6 +127,8 @@ pub struct Changes {
     /// Changes that are applied afterward, one row at a time and in this order; see
     /// [`super::coalesce::NetEffect::row_by_row`].
     pub row_by_row: Vec<TableChanges>,
+    /// The size of the staged writes from which the changes were merged.
+    pub staged_bytes: usize,
 }
 
 impl ColumnarRows {
@@ -345,6 +348,13 @@ impl Changes {
             table.rows().map(|rows| rows.count).sum::<u64>() + table.moved.len() as u64
         };
         self.tables.iter().chain(&self.row_by_row).map(count).sum()
+    }
+
+    /// How many rows the changes count as in the size of a group. Wide rows count as several, so
+    /// that a group of them also fits into one run, as pipelines and assistants require.
+    #[must_use]
+    pub fn weight(&self) -> u64 {
+        self.row_count().max((self.staged_bytes / GROUP_BYTES_PER_ROW) as u64)
     }
 
     /// Returns the first table that has a change.
