@@ -5,7 +5,7 @@
 //! needs a reading still gets it at once, and the status is not green before the first one.
 
 use crate::inspector::LeaderView;
-use crate::limits::{FIRST_ROWS_POLL, FIRST_ROWS_WAIT};
+use crate::limits::{FIRST_ROWS_POLL, FIRST_ROWS_WAIT, FIRST_ROWS_WAITING};
 use crate::pull::StreamContext;
 use std::sync::Arc;
 use tokio::time::{sleep, timeout};
@@ -42,7 +42,9 @@ async fn is_flowing(view: &LeaderView, streams: &[Arc<StreamContext>]) -> bool {
     let is_applying = view.queues.iter().any(|queue| queue.undelivered() > 0);
     let query = view.leader.query(move |coordinator, _| {
         let is_reading = ends.iter().any(|(name, end)| coordinator.head(name) < Some(*end));
-        !needs_catalogs(coordinator) && (is_opening || is_reading || is_applying)
+        // A two-phase backlog is in no queue while it waits for discovery, or for the log.
+        let is_deciding = coordinator.state().commits.unapplied() > FIRST_ROWS_WAITING;
+        !needs_catalogs(coordinator) && (is_opening || is_reading || is_deciding || is_applying)
     });
     query.await == Ok(true)
 }

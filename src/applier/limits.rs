@@ -261,4 +261,6 @@ pub const CYCLE_BUFFERED_BYTES: usize = 64 << 10;
 pub const LOST_STREAM_DRAIN: Duration = Duration::from_secs(1);
 /// The longest that a restart's backlog delays the first poll of the sources' catalogs.
 pub const FIRST_ROWS_WAIT: Duration = Duration::from_secs(8);
+/// More waiting transactions than this count as that backlog. A steady load always has a few.
+pub const FIRST_ROWS_WAITING: usize = 1_000;
 pub const FIRST_ROWS_POLL: Duration = Duration::from_millis(20);

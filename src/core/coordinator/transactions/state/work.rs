@@ -125,6 +125,12 @@ impl ReplicaWork {
 }
 
 impl CommitState {
+    /// Counts the undecided records, and the decisions that some tablet has not applied durably.
+    #[must_use]
+    pub fn unapplied(&self) -> usize {
+        self.undecided.len() + self.work.all().len()
+    }
+
     /// Returns the branches of the transactions that a work item refers to.
     fn branches_of<'a>(&'a self, work_item: &'a WorkItem) -> impl Iterator<Item = &'a Branch> {
         work_item
