@@ -20,6 +20,8 @@ pub struct Target {
     /// The server's name in the configuration.
     name: String,
     pub(super) parameters: Parameters,
+    /// The parameter `user`, which a stream needs for every message.
+    user: String,
     pub(super) hosts: Vec<HostAddress>,
     /// The index of the host that last accepted a session. The next attempt begins there.
     pub(super) last_host: Arc<AtomicUsize>,
@@ -65,9 +67,7 @@ impl Target {
         let parameters = Parameters::from_url(url, &|name| std::env::var(name).ok())
             .map_err(TargetError::Url)?;
         let hosts = parameters.host_addresses().map_err(TargetError::Url)?;
-        if parameters.text("user").is_none() {
-            return Err(TargetError::NoUser);
-        }
+        let user = parameters.text("user").ok_or(TargetError::NoUser)?.to_owned();
 
         let tls = Tls::new(&parameters)?;
         // Several hosts are a primary and its standbys: the one that accepts writes is used.
@@ -87,6 +87,7 @@ impl Target {
             is_optional: false,
             require_primary: wants_primary || hosts.len() > 1,
             parameters,
+            user,
             hosts,
             last_host: Arc::default(),
             tls,
@@ -184,7 +185,7 @@ impl Target {
     /// The user who logs in.
     #[must_use]
     pub fn user(&self) -> &str {
-        self.parameters.text("user").unwrap_or_default()
+        &self.user
     }
 
     /// The database's name. As in libpq, it defaults to the user's name.
