@@ -31,7 +31,7 @@ fn clusters_compares_sources_and_replicas() {
 #[ignore = "another benchmark: tests/prove long"]
 fn reporting_compares_options_and_numbers_of_databases() {
     let lines = bench("reporting --transactions 200 --databases 2 --turns 1");
-    assert_eq!(lines.len(), 7, "{lines:?}");
+    assert_eq!(lines.len(), 8, "{lines:?}");
     assert!(lines.iter().all(|line| line["times"].as_f64() > Some(0.0)), "{lines:?}");
 }
 

@@ -57,6 +57,9 @@ const OTHER_TABLES: &str = "DO $$ BEGIN FOR n IN 1..30 LOOP
 /// It is equal for equal rows, and those of several databases can be added.
 const CHECKSUM: &str = "SELECT sum(hashtext((id, n, body)::text)) FROM";
 
+/// How many migrations of a single database are averaged.
+const LONE_MIGRATIONS: u8 = 3;
+
 const SETTINGS: [&str; 4] = [
     "max_replication_slots=150",
     "max_wal_senders=150",
@@ -83,6 +86,7 @@ pub async fn reporting(args: &ReportingArgs, out: &mut (impl Write + Send)) -> i
     for (what, value, baseline, unit) in [
         ("CPU time", many.cpu_milliseconds, few.cpu_milliseconds, "ms"),
         ("CPU time before the migrations", many.load_milliseconds, few.load_milliseconds, "ms"),
+        ("CPU time for one more migration", many.lone_milliseconds, few.lone_milliseconds, "ms"),
         ("memory", many.memory_mib, few.memory_mib, "MiB"),
     ] {
         let name = &format!("the daemon's {what} with {} databases", args.databases);
@@ -228,6 +232,8 @@ struct DaemonCost {
     cpu_milliseconds: f64,
     /// The part of the CPU time that the start and the load have taken.
     load_milliseconds: f64,
+    /// The further CPU time for migrating a single database, and for waiting until that has arrived.
+    lone_milliseconds: f64,
     memory_mib: f64,
 }
 
@@ -246,11 +252,20 @@ async fn follow_databases(args: &ReportingArgs, count: u16) -> io::Result<Daemon
     let load_milliseconds = cpu_seconds(daemon.pid()) * 1e3;
     for session in &site.databases {
         session.run("ALTER TABLE t1 ADD note text").await?;
+    }
+    installed.until_followed().await?;
+    let cpu_milliseconds = cpu_seconds(daemon.pid()) * 1e3;
+
+    // The wait asks every source, and the union's view has a branch for each.
+    for table in 1..=LONE_MIGRATIONS {
+        site.databases[0].run(&format!("ALTER TABLE t{table} ADD remark text")).await?;
         installed.until_followed().await?;
     }
+    let added_milliseconds = cpu_seconds(daemon.pid()) * 1e3 - cpu_milliseconds;
     site.verify(&installed, rows).await?;
     Ok(DaemonCost {
-        cpu_milliseconds: cpu_seconds(daemon.pid()) * 1e3,
+        cpu_milliseconds,
+        lone_milliseconds: added_milliseconds / f64::from(LONE_MIGRATIONS),
         load_milliseconds,
         memory_mib: memory_bytes(daemon.pid()) as f64 / f64::from(1 << 20),
     })
