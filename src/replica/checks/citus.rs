@@ -3,9 +3,23 @@
 
 use crate::sessions::citus::is_distributed;
 use crate::tables::names::quoted;
+use std::collections::BTreeSet;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::TableSchema;
-use untorn_pg_client::{Failure, Sql, citus_version, literal};
+use untorn_pg_client::{Failure, Sql, citus_version, literal, quote};
+
+/// Returns a row if the current role may see who has a password for the workers.
+const MAY_LIST_PASSWORDS: &str = "SELECT true WHERE pg_catalog.has_column_privilege(
+    pg_catalog.to_regclass('pg_catalog.pg_dist_authinfo'), 'rolename', 'SELECT')";
+
+/// Returns the roles that have no password for the workers, although the current role needs one.
+const WITHOUT_PASSWORD: &str = "SELECT rolname::text AS name FROM pg_catalog.pg_roles
+    WHERE rolname NOT IN (SELECT rolename FROM pg_catalog.pg_dist_authinfo)
+        AND current_user IN (SELECT rolename FROM pg_catalog.pg_dist_authinfo)";
+
+/// Returns a row for each worker that rejects the current role.
+const REJECTING_WORKERS: &str =
+    "SELECT true FROM pg_catalog.run_command_on_workers('SELECT 1') WHERE NOT success";
 
 /// Why the session's role cannot use a worker.
 pub struct WorkerFault {
@@ -65,6 +79,35 @@ pub async fn worker_faults(sql: &mut Sql) -> Result<Vec<WorkerFault>, Failure> {
 
 pub(crate) async fn probe_workers(sql: &mut Sql) -> Result<Vec<Problem>, Failure> {
     Ok(worker_faults(sql).await?.iter().map(WorkerFault::problem).collect())
+}
+
+/// Returns the roles as which the coordinator cannot log in to every worker. A role that the
+/// session may not act as is judged by whether it has a stored password. The session is consumed,
+/// because its role changes.
+pub(crate) async fn rejected_logins(mut sql: Sql) -> Result<BTreeSet<String>, Failure> {
+    let mut without_password = BTreeSet::<String>::new();
+    if sql.text(MAY_LIST_PASSWORDS).await?.is_some() {
+        for row in sql.query(WITHOUT_PASSWORD, &[]).await? {
+            without_password.insert(row.try_get("name")?);
+        }
+    }
+
+    let mut rejected = BTreeSet::new();
+    let logins = sql.query(include_str!("citus_logins.sql"), &[]).await?;
+    for row in logins {
+        let role: String = row.try_get("name")?;
+        let can_probe: bool = row.try_get("can_probe")?;
+        let is_rejected = if can_probe {
+            sql.text(&format!("SET ROLE {}", quote(&role))).await?;
+            sql.text(REJECTING_WORKERS).await?.is_some()
+        } else {
+            without_password.contains(&role)
+        };
+        if is_rejected {
+            rejected.insert(role);
+        }
+    }
+    Ok(rejected)
 }
 
 /// Checks the workers' privileges and the distributed tables. Finds nothing without Citus.

@@ -205,8 +205,9 @@ impl Follower {
         let unreplicated = left_behind(sources, roles, &self.own_consumers);
         gaps.extend(unreplicated.into_iter().map(gap_for_obstacle));
 
-        let doubts =
-            readiness.doubts(&application_logins(sources, roles, self.first().target.user()));
+        let logins = application_logins(sources, roles, self.first().target.user());
+        gaps.extend(readiness.worker_gaps(&logins));
+        let doubts = readiness.doubts(&logins);
         if readiness.is_strict() {
             gaps.extend(doubts);
         } else {

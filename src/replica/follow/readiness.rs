@@ -2,7 +2,7 @@
 //! compare. `gaps` adds those of each server.
 
 use super::Follower;
-use crate::checks::citus::probe_workers;
+use crate::checks::citus::{probe_workers, rejected_logins};
 use crate::limits::{PASSWORDS_READ_EVERY, PASSWORDS_READ_TIMEOUT, WORKERS_PROBED_EVERY};
 use crate::promotion::acknowledged;
 use futures::future::join_all;
@@ -27,6 +27,8 @@ pub(super) struct Readiness {
     source_passwords: Vec<Fingerprints>,
     /// What is wrong with the workers of a Citus replica.
     worker_problems: Vec<Problem>,
+    /// The roles that those workers do not admit.
+    rejected_logins: BTreeSet<String>,
 }
 
 /// When the parts of the [`Readiness`] were last read.
@@ -51,6 +53,20 @@ impl Readiness {
         };
         let passwords = logins.iter().filter_map(|role| self.password_doubt(role));
         passwords.chain(self.removed_servers.iter().map(removal)).collect()
+    }
+
+    /// Returns what keeps the application's `logins` from using the workers of a Citus replica.
+    pub(super) fn worker_gaps(&self, logins: &[String]) -> Vec<Problem> {
+        let remedy = "admit it in their pg_hba.conf, and add its password to pg_dist_authinfo at \
+                      the coordinator";
+        let mut gaps = self.worker_problems.clone();
+        for role in logins {
+            if self.rejected_logins.contains(role) {
+                let description = format!("role {role} has no login for the Citus workers");
+                gaps.push(Problem::from(description).with_remedy(remedy));
+            }
+        }
+        gaps
     }
 
     fn password_doubt(&self, role: &str) -> Option<Problem> {
@@ -117,6 +133,11 @@ impl Follower {
         let sql = first.session().await?;
         let acknowledged = acknowledged::read(&sql).await?;
         let recorded_passwords = passwords::recorded(&sql).await?;
+        // A worker that is down would seem to reject every role.
+        if is_for_citus && self.worker_problems().is_empty() {
+            let rejected = rejected_logins(sql).await?;
+            self.readiness.lock().rejected_logins = rejected;
+        }
 
         self.readiness_read_at.lock().records = Some(Instant::now());
         let mut readiness = self.readiness.lock();

@@ -24,6 +24,8 @@ async fn store_password(sql: &mut Sql, role: &str, password: &str) -> Result<(),
     );
     sql.text("BEGIN").await?;
     secret::attempt(sql, &insert).await?.ok();
+    // The daemon checks that the application's roles have a password too, but cannot read any.
+    sql.attempt(&format!("GRANT SELECT (rolename) ON pg_dist_authinfo TO {role}")).await?.ok();
     sql.text("COMMIT").await.map(drop)
 }
 

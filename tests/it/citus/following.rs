@@ -122,3 +122,53 @@ async fn tables_are_distributed_and_follow_their_migrations() {
         ["t|8001"]
     );
 }
+
+/// Starts a cluster whose nodes require passwords, and a source with one table.
+async fn servers_with_passwords() -> (Cluster, [Postgres; 1]) {
+    let cluster = Cluster::start().await;
+    assert!(cluster.is_real, "set UNTORN_CITUS: the imitation cannot distribute tables");
+    for node in &cluster.nodes {
+        node.require_passwords().await;
+    }
+    let source = Postgres::start().await;
+    let schema = "CREATE ROLE shop LOGIN PASSWORD 'a'; CREATE ROLE analyst LOGIN PASSWORD 'b';
+        ALTER DATABASE postgres OWNER TO shop; SET ROLE shop;
+        CREATE TABLE orders (tenant_id int PRIMARY KEY); GRANT SELECT ON orders TO analyst";
+    source.execute(schema).await;
+    (cluster, [source])
+}
+
+fn install(sources: &[Postgres], coordinator: &Postgres) -> Daemon {
+    let daemon = Daemon::new("");
+    let init = Init {
+        options: &["--distribute-by", "tenant_id", "--with-logins"],
+        ..init_of(&daemon, sources, coordinator)
+    };
+    assert_eq!(run_init(&daemon, init).errors, None);
+    daemon
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "another variant: tests/prove long, with UNTORN_CITUS"]
+async fn workers_that_the_application_cannot_use_are_gaps() {
+    let (mut cluster, sources) = servers_with_passwords().await;
+    let mut daemon = install(&sources, &cluster.nodes[0]);
+    daemon.start();
+    crate::follow_schema::until_followed(&daemon).await;
+    let check = || output_text(&daemon.config_command(&["promote", "--check"]));
+
+    let report = check();
+    for role in ["shop", "analyst"] {
+        assert!(report.contains(&format!("gap: role {role} has no login")), "{report}");
+    }
+
+    let remedy = "INSERT INTO pg_dist_authinfo
+        VALUES (0, 'shop', 'password=a'), (0, 'analyst', 'password=b')";
+    cluster.nodes[0].execute(remedy).await;
+    let report = check();
+    assert!(!report.contains("gap:"), "{report}");
+
+    cluster.nodes[1].kill();
+    let report = check();
+    assert!(report.contains("cannot use the Citus worker"), "{report}");
+}
