@@ -18,8 +18,11 @@ async fn faults_of(sql: &mut Sql, role: &str) -> Result<Vec<WorkerFault>, Failur
 /// Lets the coordinator log in to the workers with the role's password.
 async fn store_password(sql: &mut Sql, role: &str, password: &str) -> Result<(), Failure> {
     let escaped = password.replace('\\', r"\\").replace('\'', r"\'");
+    // An outdated password is replaced. An entry with other settings is an administrator's.
     let insert = format!(
-        "INSERT INTO pg_dist_authinfo VALUES (0, '{role}', {}) ON CONFLICT DO NOTHING",
+        "INSERT INTO pg_dist_authinfo AS stored VALUES (0, '{role}', {})
+         ON CONFLICT (rolename, nodeid) DO UPDATE SET authinfo = excluded.authinfo
+         WHERE stored.authinfo ~ '^password=[^ ]*$'",
         literal(&format!("password='{escaped}'"))
     );
     sql.text("BEGIN").await?;

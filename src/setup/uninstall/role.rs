@@ -7,7 +7,7 @@
 use super::plan::Plan;
 use super::server::Server;
 use std::collections::BTreeSet;
-use untorn_pg_client::{Failure, quote};
+use untorn_pg_client::{Failure, literal, quote};
 
 /// The state of untorn's role, and what the administrator may do with it.
 pub(super) struct Role {
@@ -36,6 +36,20 @@ pub(super) struct Role {
     reset: Option<String>,
     /// The statement that removes it from the initial privileges of extensions' objects.
     forget_initial_privileges: Option<String>,
+    /// The statement that removes its password for the workers of a Citus cluster.
+    forget_worker_password: Option<String>,
+}
+
+/// Returns `None` unless Citus stores a password of the role that the administrator may delete.
+async fn forget_worker_password_sql(server: &Server) -> Result<Option<String>, Failure> {
+    let may_delete = "SELECT true FROM to_regclass('pg_catalog.pg_dist_authinfo') AS stored
+        WHERE has_table_privilege(stored, 'SELECT') AND has_table_privilege(stored, 'DELETE')";
+    if server.sql.shared_text(may_delete).await?.is_none() {
+        return Ok(None);
+    }
+    let entries = format!("FROM pg_dist_authinfo WHERE rolename = {}", literal(&server.role));
+    let found = server.sql.shared_text(&format!("SELECT true {entries}")).await?;
+    Ok(found.map(|_| format!("DELETE {entries};")))
 }
 
 impl Role {
@@ -45,6 +59,7 @@ impl Role {
         let Some(row) = rows.first() else { return Ok(None) };
         let mut databases = BTreeSet::from_iter(row.try_get::<_, Vec<String>>("databases")?);
         let is_used_here = databases.remove(server.target.database());
+        let forget_worker_password = forget_worker_password_sql(server).await?;
         Ok(Some(Self {
             name: quote(&server.role),
             is_joined: row.try_get("is_joined")?,
@@ -58,6 +73,7 @@ impl Role {
             give_back: row.try_get("give_back")?,
             reset: row.try_get("reset")?,
             forget_initial_privileges: row.try_get("forget_initial_privileges")?,
+            forget_worker_password,
         }))
     }
 
@@ -70,6 +86,7 @@ impl Role {
         let administrator = &self.administrator;
         let release = format!("REASSIGN OWNED BY {name} TO {administrator}; DROP OWNED BY {name};");
         plan.add(self.forget_initial_privileges.clone());
+        plan.add(self.forget_worker_password.clone());
         if is_dropped {
             plan.add([format!("{release} DROP ROLE {name};")]);
         } else {

@@ -172,3 +172,21 @@ async fn workers_that_the_application_cannot_use_are_gaps() {
     let report = check();
     assert!(report.contains("cannot use the Citus worker"), "{report}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "another variant: tests/prove long, with UNTORN_CITUS"]
+async fn the_password_for_the_workers_is_replaced_and_removed() {
+    let (cluster, sources) = servers_with_passwords().await;
+    let coordinator = &cluster.nodes[0];
+    coordinator.execute("CREATE ROLE untorn_writer").await;
+    coordinator
+        .execute("INSERT INTO pg_dist_authinfo VALUES (0, 'untorn_writer', 'password=old')")
+        .await;
+    coordinator.execute("DROP ROLE untorn_writer").await;
+    let daemon = install(&sources, coordinator);
+
+    let to = format!("--to={}", coordinator.url("postgres"));
+    let output = daemon.config_command(&["uninstall", "--yes", &to, &sources[0].url("postgres")]);
+    assert!(output.status.success(), "{}", output_text(&output));
+    assert_eq!(coordinator.execute("SELECT rolename FROM pg_dist_authinfo").await, [""; 0]);
+}
