@@ -123,6 +123,12 @@ impl CopyInstaller {
         }
 
         parts.retain(|part| part.is_visible);
+        // The copies may replace the rows that have kept a constraint from being created.
+        if !parts.is_empty()
+            && let Some(follower) = &self.follower
+        {
+            follower.retry_differences();
+        }
         Box::pin(self.reconciler.take_key_copies(session, &mut parts)).await?;
         if parts.is_empty() {
             return Ok(());

@@ -372,9 +372,20 @@ impl Follower {
         (sources, schema.baseline.clone())
     }
 
+    /// Makes the next poll migrate again if the last migration has left differences.
+    pub(crate) fn retry_differences(&self) {
+        if self.has_schema_warning() {
+            self.state.lock().settled = None;
+        }
+    }
+
+    fn has_schema_warning(&self) -> bool {
+        self.servers.iter().any(|server| server.schema.lock().warning.is_some())
+    }
+
     /// Whether another migration would change nothing.
     fn is_settled(&self, replica: &[Arc<Catalog>]) -> bool {
-        let has_warning = self.servers.iter().any(|server| server.schema.lock().warning.is_some());
+        let has_warning = self.has_schema_warning();
         let state = self.state.lock();
         let Some(settled) = &state.settled else { return false };
         let is_same_replica =

@@ -129,3 +129,20 @@ async fn keys_that_collide_are_reported_and_lose_no_row() {
     }
     cluster.daemon.until_status("the overlap", |it| it.to_string().contains("key-overlap")).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_child_table_gets_its_foreign_key_once_it_is_spread() {
+    let mut cluster = Cluster::new(1, 2).await;
+    let tables = "CREATE TABLE orders (id int PRIMARY KEY, tenant_id int);
+        CREATE TABLE items (id int PRIMARY KEY REFERENCES orders);
+        INSERT INTO orders VALUES (0, 0), (1, 1); INSERT INTO items VALUES (0), (1)";
+    cluster.execute(tables).await;
+    cluster.install(&[]).await;
+
+    // The foreign key fails until the copy has removed the other server's items.
+    cluster.execute("ALTER TABLE items ADD tenant_id int; UPDATE items SET tenant_id = id").await;
+    for replica in &cluster.replicas {
+        replica.until_rows("SELECT true FROM pg_constraint WHERE conname = 'items_id_fkey'").await;
+    }
+    cluster.assert_equal("the new column").await;
+}
