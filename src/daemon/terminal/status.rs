@@ -9,7 +9,7 @@ use crate::status::{
 use std::collections::BTreeMap;
 use std::fmt;
 use untorn_core::pg_text::timestamp;
-use untorn_core::problem::Problem;
+use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::HybridTime;
 use untorn_txn_log::WARNING_PREFIX;
 
@@ -166,6 +166,10 @@ fn write_transactions(status: &Status, f: &mut fmt::Formatter<'_>) -> fmt::Resul
         counts.oldest_waiting_seconds,
         counts.committed_not_applied
     )?;
+    let mut causes = status.streams.iter().filter_map(|stream| stream.cause.as_ref());
+    if causes.any(|cause| cause.kind == Kind::ReplicaPromoted) {
+        return Ok(());
+    }
     if let Some(failover) = &status.failover {
         let loss = format!("would lose the last {:.1} s", status.safe_time_lag_seconds);
         let is_in_doubt = status.problems.iter().any(Problem::is_error)

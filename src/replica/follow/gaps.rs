@@ -216,11 +216,21 @@ impl Follower {
         Ok(gaps)
     }
 
-    /// Returns the last gaps of all servers, or `None` until each has been examined.
+    /// Returns the last gaps of all servers, or `None` until each has been examined. Having found
+    /// no gaps says nothing once a later comparison has found new differences.
     pub(crate) fn known_gaps(&self) -> Option<Arc<[Problem]>> {
         let mut gaps = Vec::new();
+        let mut has_new_differences = false;
         for server in &self.servers {
-            gaps.extend_from_slice(&server.gaps.lock().as_ref()?.gaps);
+            let differences = server.schema.lock().differences.clone()?;
+            let last = server.gaps.lock();
+            let found = last.as_ref()?;
+            gaps.extend_from_slice(&found.gaps);
+            has_new_differences |=
+                !differences.is_empty() && differences != found.inputs.differences;
+        }
+        if gaps.is_empty() && has_new_differences {
+            return None;
         }
         Some(gaps.into())
     }

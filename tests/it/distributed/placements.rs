@@ -146,3 +146,31 @@ async fn a_child_table_gets_its_foreign_key_once_it_is_spread() {
     }
     cluster.assert_equal("the new column").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_says_nothing_outdated_about_a_failover() {
+    let mut cluster = Cluster::new(1, 2).await;
+    let table = "CREATE TABLE orders (id serial PRIMARY KEY, tenant_id int, parent int);
+        INSERT INTO orders (tenant_id, parent) VALUES (1, 2), (1, 1)";
+    cluster.execute(table).await;
+    cluster.install(&[]).await;
+    cluster.daemon.until_status("no gaps", |it| it["failover"]["gap_count"] == 0).await;
+
+    // Only the replica's rows violate the new constraint.
+    let damage = "SET session_replication_role = replica; UPDATE orders SET parent = 0";
+    cluster.replicas[1].execute(damage).await;
+    cluster.execute("ALTER TABLE orders ADD UNIQUE (tenant_id, parent)").await;
+    let status = cluster
+        .daemon
+        .until_status("a difference", |it| it["warnings"].to_string().contains("parent_key"))
+        .await;
+    assert_ne!(status["failover"]["gap_count"], 0, "{status}");
+
+    cluster.untorn(&["promote", "--yes", "--accept-loss"]);
+    let ended = || {
+        let text = output_text(&cluster.daemon.config_command(&["status"]));
+        text.contains("replication ended").then_some(text)
+    };
+    let text = cluster.daemon.until("the end of replication", ended).await;
+    assert!(!text.contains("a failover would"), "{text}");
+}
