@@ -235,6 +235,7 @@ impl PostgresSource {
         sql: &Sql,
         catalog: &dyn Catalog,
     ) -> Result<NoteSupport, Failure> {
+        self.reports.schemas.restart();
         let restart = self.reports.new_tables.restart(sql, &self.options.publication);
         let check_notes = async { Ok(catalog.follows_schema() && are_notes_reliable(sql).await?) };
 

@@ -215,6 +215,35 @@ async fn it_suggests_options_and_refuses_what_cannot_work() {
     );
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renamed_schema_includes_or_excludes_its_tables() {
+    let (server, replica) = start_pair().await;
+    let staging = "CREATE SCHEMA staging CREATE TABLE t (id int PRIMARY KEY)";
+    let tables = format!("{staging}; CREATE TABLE other (id int PRIMARY KEY)");
+    let mut trial = trial_of(&server, &replica, &[("shop", &tables)]).await;
+    trial.init(&["--yes", "--exclude=staging.*"], 0, &[]);
+    trial.start();
+    trial.until_verified().await;
+
+    let load = format!("{staging}; INSERT INTO staging.t VALUES (3)");
+    let load_and_publish = format!("{load}; ALTER SCHEMA staging RENAME TO fresh");
+    for transaction in [
+        "INSERT INTO staging.t VALUES (1)",
+        "ALTER SCHEMA staging RENAME TO live",
+        "INSERT INTO live.t VALUES (2)",
+        load_and_publish.as_str(),
+        "INSERT INTO fresh.t VALUES (4); INSERT INTO live.t VALUES (5)",
+        load.as_str(),
+        "ALTER SCHEMA live RENAME TO x; ALTER SCHEMA staging RENAME TO live;
+         ALTER SCHEMA x RENAME TO staging",
+        "INSERT INTO live.t VALUES (6); INSERT INTO staging.t VALUES (7)",
+    ] {
+        in_database(&server, "db0", transaction).await;
+        trial.until_verified().await;
+    }
+    assert_eq!(replica.execute("TABLE live.t ORDER BY id").await, ["3", "6"]);
+}
+
 const SECRET: &str = "DoNotLeak";
 
 #[tokio::test(flavor = "multi_thread")]

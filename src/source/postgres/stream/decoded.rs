@@ -24,6 +24,7 @@ use crate::postgres::server::stream_session::StreamSessions;
 use crate::postgres::tables::relation::Relation;
 use crate::postgres::tables::reports::Reports;
 use crate::postgres::tables::rules::TableRules;
+use crate::postgres::tables::schema_watch::SCHEMA_RENAMED;
 use untorn_pg_client::triggers::notes::Signer;
 
 use bytes::Bytes;
@@ -105,8 +106,9 @@ pub struct DecodeState {
     /// the text by which their rows are found, so the catalog is checked before a removal is
     /// delivered.
     pub(super) identified_by_types: BTreeSet<u32>,
-    /// Whether a row of such a table has been updated or deleted since the last check.
-    needs_refresh: bool,
+    /// Whether the leader needs a new report before the next event, as after a row of such a table
+    /// has been updated or deleted.
+    pub(super) needs_refresh: bool,
     pub(super) ddl: DdlWatch,
     pub(super) schema: SchemaChanges,
     /// The source's flag that requests binary values. It is present only on a connection that
@@ -195,6 +197,11 @@ impl StreamDecoder {
         sent_at: HybridTime,
         message: &mut Message,
     ) -> Result<(), ProtocolError> {
+        if self.reports.schemas.ends_before(change.wal_at) {
+            self.state.failed = Some(reconnect(&self.target.label(), SCHEMA_RENAMED));
+            return Ok(());
+        }
+
         self.sessions.note_received();
         self.state.excluded.remove_from(message);
         self.state.ignored.remove_from(message);

@@ -32,6 +32,7 @@ pub mod reporter;
 pub mod reports;
 pub mod row_identity;
 pub mod rules;
+pub mod schema_watch;
 pub mod shards;
 mod small_tables;
 pub mod snapshot;

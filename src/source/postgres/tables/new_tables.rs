@@ -41,6 +41,9 @@ struct State {
     /// cannot be told apart from it in the transaction log.
     streamed_ids: HashSet<u32>,
     streamed_names: HashSet<String>,
+    /// The tables whose changes the stream has ignored. A renamed schema leaves no trace in their
+    /// catalog rows.
+    ignored_ids: HashSet<u32>,
 }
 
 /// One way in which a publication covers future tables, and how long it has been unchanged.
@@ -130,6 +133,7 @@ impl NewTables {
             before.get(oid).is_none()
                 && table.relation.distributed.is_none()
                 && (created.contains(&oid) || is_covered(table))
+                && !state.ignored_ids.contains(&oid)
                 && !state.streamed_ids.contains(&oid)
                 && !state.streamed_names.contains(&table.relation.name)
         };
@@ -142,6 +146,11 @@ impl NewTables {
         let mut state = self.0.lock();
         state.streamed_ids.insert(id);
         state.streamed_names.insert(name.to_owned());
+    }
+
+    /// Records that the stream ignores changes of a table, because its name is not replicated.
+    pub fn note_ignored(&self, id: u32) {
+        self.0.lock().ignored_ids.insert(id);
     }
 
     /// Whether the last report has the table under this name.

@@ -8,6 +8,7 @@ use super::column_watch::ColumnWatch;
 use super::described::Tables;
 use super::new_tables::NewTables;
 use super::reporter::{Due, Reporter, Saved};
+use super::schema_watch::SchemaWatch;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use untorn_api::source::publication::{RecordChanges, Report};
@@ -20,6 +21,7 @@ pub struct Reports {
     reporter: Mutex<Reporter>,
     pub columns: ColumnWatch,
     pub new_tables: NewTables,
+    pub schemas: SchemaWatch,
     /// The tables of the last report.
     last: Mutex<Option<Arc<Tables>>>,
     /// What will have been saved once the last result of [`Self::unsaved`] is durable.
@@ -41,6 +43,7 @@ impl Reports {
         let before = self.last.lock().replace(Arc::clone(&tables)).unwrap_or_default();
         let rules = reading.as_ref().map(|reading| &*reading.details.rules);
         let new = self.new_tables.update(&tables, rules, &created);
+        self.schemas.note_report(&tables, until);
         self.columns
             .note_published(tables.newer_than(&before).map(|table| &table.relation.relation));
         self.columns.retain(tables.iter().map(|table| table.entry.oid));
