@@ -145,7 +145,7 @@ struct State {
     last_publications: Vec<Arc<[TableDefinition]>>,
     /// The last result of [`Self::published_in`].
     last_published: Arc<Published>,
-    /// The columns of each published table, from the source that reported it last.
+    /// The columns that each published table has had at any source, as they were last reported.
     columns: BTreeMap<String, Vec<ColumnDefinition>>,
     /// The inputs of the last catch-up. `None` makes the next poll cause a migration.
     settled: Option<Settled>,
@@ -332,7 +332,10 @@ impl Follower {
         let mut state = self.state.lock();
         for table in tables {
             add_published(Arc::make_mut(&mut state.published), table);
-            state.columns.insert(table.name.clone(), table.columns.clone());
+            // A shard that lags must not erase the exact type of another shard's new column.
+            let known = state.columns.entry(table.name.clone()).or_default();
+            known.retain(|old| table.columns.iter().all(|new| new.column != old.column));
+            known.extend(table.columns.iter().cloned());
         }
     }
 

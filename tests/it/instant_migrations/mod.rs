@@ -8,6 +8,7 @@ mod labels;
 mod merged;
 mod moved_rows;
 mod needs_copy;
+mod own_changes;
 mod random;
 mod readings;
 mod removed_rows;
