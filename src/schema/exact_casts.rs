@@ -2,7 +2,7 @@
 //! their table, but it needs no copy (rule "exact casts").
 
 use crate::merge::as_text;
-use crate::object::{Id, Kind, Object, Schema};
+use crate::object::{ENUM, Id, Kind, Object, Schema};
 use std::collections::BTreeSet;
 
 const BY_WIDTH: [&str; 3] = ["smallint", "integer", "bigint"];
@@ -22,6 +22,20 @@ fn is_through_text(before: &Object, after: &Object) -> bool {
     is_text(before) || (is_text(after) && before.definition.contains("\".\""))
 }
 
+/// Whether a column has gone from one enum to another, which may have taken the first one's name.
+/// The conversion keeps each value's label, or fails.
+fn has_other_enum(before: &Schema, after: &Schema, column: &Id) -> bool {
+    let enum_origin = |schema: &Schema| {
+        let name = schema.get(column)?.definition.trim_end_matches("[]");
+        let found = schema.get(&Id::new("", Kind::Type, name))?;
+        (found.definition == ENUM).then(|| found.origin.clone())
+    };
+    match (enum_origin(before), enum_origin(after)) {
+        (Some(old), Some(new)) => old != new,
+        _ => false,
+    }
+}
+
 /// Returns the columns of a table whose types differ, with their old and new definitions.
 fn retyped<'a>(
     before: &'a Schema,
@@ -30,7 +44,9 @@ fn retyped<'a>(
 ) -> impl Iterator<Item = (&'a Id, &'a Object, &'a Object)> {
     let columns = after.of_kind(table, Kind::Column);
     let both = columns.filter_map(|(id, new)| Some((id, before.get(id)?, new)));
-    both.filter(|(_, old, new)| old.definition != new.definition)
+    both.filter(move |(id, old, new)| {
+        old.definition != new.definition || has_other_enum(before, after, id)
+    })
 }
 
 /// Returns a statement that widens `column` and the table's other integer columns in one rewrite.
@@ -50,12 +66,15 @@ pub(crate) fn widen_together(replica: &Schema, goal: &Schema, column: &Id) -> Op
 /// values.
 pub(crate) fn exactly_cast_tables(before: &Schema, after: &Schema) -> BTreeSet<u32> {
     // A column with another origin was dropped and added again, and has lost its values.
-    let is_exact = |old: &Object, new: &Object| {
-        old.origin == new.origin && (is_wider(old, new) || is_through_text(old, new))
+    let is_exact = |column: &Id, old: &Object, new: &Object| {
+        old.origin == new.origin
+            && (is_wider(old, new)
+                || is_through_text(old, new)
+                || has_other_enum(before, after, column))
     };
     let has_kept_values = |(id, _): &(&Id, &Object)| {
         let mut retyped = retyped(before, after, &id.name).peekable();
-        retyped.peek().is_some() && retyped.all(|(_, old, new)| is_exact(old, new))
+        retyped.peek().is_some() && retyped.all(|(column, old, new)| is_exact(column, old, new))
     };
     let tables = after.of_kind("", Kind::Table).filter(has_kept_values);
     tables.filter_map(|(_, table)| table.origin.parse().ok()).collect()

@@ -36,6 +36,8 @@ pub struct Outcome {
     /// The OIDs of the tables that were rewritten for other column types, and have kept their
     /// values.
     pub exactly_cast: BTreeSet<u32>,
+    /// The OIDs of the tables that were dropped without a successor.
+    pub dropped_tables: BTreeSet<u32>,
     /// What remains to be done by [`crate::build`], after the commit.
     pub builds: Vec<Build>,
     /// Why nothing was changed, and how to fix that.

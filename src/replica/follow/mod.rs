@@ -476,6 +476,8 @@ impl Follower {
 
             // Otherwise the new types would look like somebody else's migration, and cause a copy.
             forget_layouts_of(&session.sql, &outcome.exactly_cast).await?;
+            // So would a later table with the name of a dropped one.
+            forget_layouts_of(&session.sql, &outcome.dropped_tables).await?;
         }
 
         let mut schema = server.schema.lock();

@@ -121,6 +121,18 @@ fn has_changed(before: &Schema, after: &Schema) -> bool {
         })
 }
 
+/// Returns the OIDs of the tables that are gone, and whose names no other table has taken.
+fn dropped_tables(before: &Schema, after: &Schema) -> BTreeSet<u32> {
+    let kept = BTreeSet::from_iter(after.of_kind("", Kind::Table).map(|(_, table)| &table.origin));
+    let mut dropped = BTreeSet::new();
+    for (id, table) in before.of_kind("", Kind::Table) {
+        if !after.has(id) && !kept.contains(&table.origin) {
+            dropped.extend(table.origin.parse::<u32>().ok());
+        }
+    }
+    dropped
+}
+
 /// Whether a sequence may be new, or feed other columns than before.
 fn affects_sequences(before: &Schema, after: &Schema) -> bool {
     let mut changed = after.iter().filter(|(id, object)| before.get(id) != Some(object));
@@ -209,6 +221,7 @@ impl Migration<'_> {
             has_changed: has_changed(before, &replica),
             affects_sequences: affects_sequences(before, &replica),
             exactly_cast: exactly_cast_tables(before, &replica),
+            dropped_tables: dropped_tables(before, &replica),
             builds,
             steps: results,
             ..Outcome::default()

@@ -33,3 +33,36 @@ async fn a_new_column_gets_its_exact_type_while_another_shard_lags() {
     until_followed(&site.daemon).await;
     assert_eq!(site.replica.execute(file).await, before);
 }
+
+/// Runs each list of migrations on one shard after the other.
+async fn assert_nobody_is_blamed(deployments: &[&[&str]]) {
+    let site = Site::start(2, TABLES).await;
+    for migrations in deployments {
+        for (shard, source) in site.sources.iter().enumerate() {
+            for migration in *migrations {
+                source.execute(&migration.replace("$shard", &shard.to_string())).await;
+                assert!(site.daemon.admin_command(&["status", "--wait"]).status.success());
+            }
+        }
+    }
+    until_followed(&site.daemon).await;
+    let log = site.daemon.log();
+    site.assert_rows(&log).await;
+    assert!(!log.contains("was replaced or rewritten"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reordered_enum_causes_no_further_copy() {
+    let replace = "CREATE TYPE next AS ENUM ('a', 'new', 'z');
+        ALTER TABLE t ALTER s TYPE next USING s::text::next;
+        DROP TYPE e; ALTER TYPE next RENAME TO e";
+    let insert = "INSERT INTO t VALUES ($shard, 'z')";
+    assert_nobody_is_blamed(&[&[insert], &["ALTER TYPE e ADD VALUE 'new'", replace]]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_name_of_a_dropped_table_causes_no_further_copy() {
+    let remove = ["INSERT INTO u VALUES ($shard)", "DROP TABLE u"];
+    let create = ["CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES ($shard)"];
+    assert_nobody_is_blamed(&[&remove, &create]).await;
+}
