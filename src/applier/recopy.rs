@@ -64,7 +64,9 @@ impl Inspector {
         } else {
             let stream = stream.map(str::to_owned);
             let table = table.map(str::to_owned);
-            leader.request(|reply| LeaderCommand::Recopy { stream, table, reply }).await?
+            leader
+                .request(|reply| LeaderCommand::Recopy { stream, table, reason: None, reply })
+                .await?
         };
         let Ok(copied) = result else { return Ok(result) };
 

@@ -86,7 +86,13 @@ pub(crate) enum LeaderCommand {
     /// Modifies the coordinator. The reply is sent once the change is durable.
     Update(Update),
     /// Requests new copies of a stream's tables, of a table, or of a table part.
-    Recopy { stream: Option<String>, table: Option<String>, reply: Reply<RecopyResult> },
+    Recopy {
+        stream: Option<String>,
+        table: Option<String>,
+        /// Why untorn itself needs the copies. It is `None` if an operator has asked for them.
+        reason: Option<&'static str>,
+        reply: Reply<RecopyResult>,
+    },
     /// A puller's heartbeat.
     State { stream: SourceTabletId, puller: Epoch, state: StreamState, reply: Reply<Directives> },
     /// The result of reading the start fence, or `None` if that failed.

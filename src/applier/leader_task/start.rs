@@ -358,8 +358,13 @@ async fn repeat_lost_copies(tablet: &dyn TabletLeader, leader: &LeaderHandle) {
 
 /// Requests a copy of an emptied table from all servers, and logs the result.
 async fn recopy(leader: &LeaderHandle, table: &str) {
-    let request =
-        |reply| LeaderCommand::Recopy { stream: None, table: Some(table.to_owned()), reply };
+    let reason = Some("a crash of the replica server emptied it");
+    let request = |reply| LeaderCommand::Recopy {
+        stream: None,
+        table: Some(table.to_owned()),
+        reason,
+        reply,
+    };
     match leader.request(request).await {
         Ok(Ok(_)) => warn!(
             table,

@@ -502,8 +502,8 @@ impl LeaderTask {
                 let Promise { after, value } = update(&mut self.coordinator, now);
                 self.when_durable(after, value);
             }
-            LeaderCommand::Recopy { stream, table, reply } => {
-                self.recopy(now, stream.as_deref(), table.as_deref(), reply);
+            LeaderCommand::Recopy { stream, table, reason, reply } => {
+                self.recopy(now, stream.as_deref(), table.as_deref(), reason, reply);
             }
             LeaderCommand::State { stream, puller, state, reply } => {
                 reply.send(self.on_puller_state(now, stream, puller, state)).ok();
@@ -530,6 +530,7 @@ impl LeaderTask {
         now: HybridTime,
         stream: Option<&str>,
         table: Option<&str>,
+        reason: Option<&str>,
         reply: Reply<RecopyResult>,
     ) {
         // The coordinator assumes that a stream that is being reopened is running, so tell it which
@@ -540,7 +541,7 @@ impl LeaderTask {
             }
         }
 
-        match self.coordinator.handle_recopy(now, stream, table) {
+        match self.coordinator.handle_recopy_because(now, stream, table, reason) {
             Ok(promise) => self.map_reply_when_durable(Ok(promise), reply, Ok),
             Err(refusal) => {
                 reply.send(Ok(Err(refusal.to_string()))).ok();

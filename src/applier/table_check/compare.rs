@@ -91,9 +91,9 @@ impl TableChecker {
             results.entry(stream.clone()).or_default().insert(name, check);
         }
 
-        for (table, cause) in &to_copy {
+        for (table, &cause) in &to_copy {
             warn!(table, "{cause}; copying the table again");
-            self.recopy(table).await?;
+            self.recopy(table, cause).await?;
         }
 
         // Later comparisons start from the saved layouts. So they are saved only after the copies

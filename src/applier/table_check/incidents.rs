@@ -246,7 +246,7 @@ impl TableChecker {
         if is_removed {
             return Ok(Review::Closed);
         }
-        let is_copied = self.recopy(table).await?;
+        let is_copied = self.recopy(table, "one of the servers that share it dropped it").await?;
         if is_copied {
             return Ok(Review::Closed);
         }

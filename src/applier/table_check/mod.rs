@@ -489,10 +489,15 @@ impl TableChecker {
     }
 
     /// Requests a copy of a table from all servers, and returns whether that was accepted.
-    async fn recopy(&self, table: &str) -> Result<bool, Problem> {
+    async fn recopy(&self, table: &str, reason: &'static str) -> Result<bool, Problem> {
+        let reason = Some(reason);
         let table = Some(table.to_owned());
-        let request =
-            self.view.leader.request(|reply| LeaderCommand::Recopy { stream: None, table, reply });
+        let request = self.view.leader.request(|reply| LeaderCommand::Recopy {
+            stream: None,
+            table,
+            reason,
+            reply,
+        });
         Ok(request.await.map_err(|error| error.to_string())?.is_ok())
     }
 

@@ -66,3 +66,12 @@ async fn the_name_of_a_dropped_table_causes_no_further_copy() {
     let create = ["CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES ($shard)"];
     assert_nobody_is_blamed(&[&remove, &create]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_after_a_rewrite_by_somebody_else_has_that_reason() {
+    let site = Site::start(1, TABLES).await;
+    site.replica.until_rows("SELECT 1 FROM untorn.layouts WHERE name = 'public.u'").await;
+    site.replica.execute("ALTER TABLE u ALTER id TYPE int USING id + 1").await;
+    let is_logged = || site.daemon.log().contains("reason=\"the replica").then_some(());
+    site.daemon.until("the copy has a reason", is_logged).await;
+}

@@ -56,6 +56,20 @@ impl Coordinator {
         stream: Option<&str>,
         table: Option<&str>,
     ) -> Result<Promise<RecopiedTables>, RecopyError> {
+        self.handle_recopy_because(now, stream, table, None)
+    }
+
+    /// Like [`Self::handle_recopy`]. `reason` is `None` if an operator has asked for the copies.
+    ///
+    /// # Errors
+    /// There is no such stream or table.
+    pub fn handle_recopy_because(
+        &mut self,
+        now: HybridTime,
+        stream: Option<&str>,
+        table: Option<&str>,
+        reason: Option<&str>,
+    ) -> Result<Promise<RecopiedTables>, RecopyError> {
         if self.state().commits.commit_order == CommitOrder::CommonClock {
             return self.recopy_source(now, stream, table).map(|tables| self.log.promise(tables));
         }
@@ -94,7 +108,7 @@ impl Coordinator {
             // been read before the event that prompted this request.
             let after =
                 self.state().table_copy(*stream, table).map_or(OpId::ZERO, |copy| copy.after);
-            self.parts.copy_reasons.note(table, "a copy was requested");
+            self.parts.copy_reasons.note(table, reason.unwrap_or("a copy was requested"));
             self.copy_requests().request_copy(now, *stream, table, after, OldRows::Keep);
         }
         self.settle(now);
