@@ -111,6 +111,8 @@ pub(super) struct SchemaPacer {
     has_migrated: bool,
     /// Why the last step failed.
     error: Option<Problem>,
+    /// Since when every step has failed.
+    failing_since: Option<HybridTime>,
 }
 
 /// Returns the position of the last copy or alteration, unless a copy is under way.
@@ -191,10 +193,26 @@ impl SchemaPacer {
             .is_some_and(|since| since.seconds_behind(now) < SCHEMA_PENDING_MAX.as_secs_f64())
     }
 
+    /// Returns the last error, unless a step has succeeded recently. During a long series of
+    /// migrations, single readings fail on their locks, which may be untorn's own.
+    fn lasting_error(&self, now: HybridTime) -> Option<&Problem> {
+        let seconds = self.failing_since?.seconds_behind(now);
+        if seconds < SCHEMA_PENDING_MAX.as_secs_f64() { None } else { self.error.as_ref() }
+    }
+
+    fn record(&mut self, result: Result<(), Problem>, began_at: HybridTime) {
+        self.error = result.err();
+        if self.error.is_some() {
+            self.failing_since.get_or_insert(began_at);
+        } else {
+            self.failing_since = None;
+        }
+    }
+
     /// Returns why the replica's schema differs from the sources'. Except for a lock conflict, an
     /// error is reported only if it outlasts a normal migration.
     pub(super) fn warning(&self, follower: &dyn SchemaFollower, now: HybridTime) -> Option<String> {
-        let lasting = if self.is_migrating(now) { None } else { self.error.clone() };
+        let lasting = self.lasting_error(now).cloned();
         let conflict = follower.lock_conflict().filter(|conflict| !conflict.kind.is_handled());
         let Some(error) = conflict.or(lasting) else { return follower.warning() };
         Some(format!("the replica's schema may be behind: {}", error.sentence()))
@@ -209,7 +227,9 @@ impl SchemaPacer {
         publications: &Publications,
         clock: &Clock,
     ) {
-        self.error = self.try_step(follower, view, streams, publications, clock).await.err();
+        let began_at = clock.now();
+        let result = self.try_step(follower, view, streams, publications, clock).await;
+        self.record(result, began_at);
         advance_notes(follower, view, streams).await;
     }
 
@@ -272,5 +292,22 @@ impl SchemaPacer {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_error_that_lasts_is_reported() {
+        let hour = |number: u64| HybridTime::from_micros(number * 3_600_000_000);
+        let mut pacer = SchemaPacer { pending_since: Some(hour(1)), ..SchemaPacer::default() };
+        pacer.record(Err("locked".into()), hour(1));
+        pacer.record(Ok(()), hour(2));
+        pacer.record(Err("locked".into()), hour(3));
+        assert!(pacer.lasting_error(hour(3)).is_none());
+        pacer.record(Err("locked".into()), hour(4));
+        assert!(pacer.lasting_error(hour(4)).is_some());
     }
 }
