@@ -14,9 +14,9 @@ use crate::administrator::Address;
 use crate::error::SetupError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use untorn_core::naming::check_bases;
 use untorn_core::naming::columns::ColumnPattern;
 use untorn_core::naming::lexer::tokenize;
+use untorn_core::naming::{SchemaMapping, check_bases};
 use untorn_pg_client::excluded_columns::{ExcludedColumns, Found, Registry};
 use untorn_pg_client::{Failure, Target};
 use untorn_schema::SourceCatalogs;
@@ -302,11 +302,18 @@ pub(super) async fn settle(
     }
 
     let translations = naming.translations(&servers.all_sources);
+    let union = SchemaMapping { base: naming.union.clone(), ..SchemaMapping::default() };
     for (server, translation) in &translations {
         let schemas = catalogs.get(server).into_iter().flat_map(|catalog| catalog.schemas());
         for schema in schemas.filter(|schema| context.schemas.has(schema)) {
             let checked = translation.mapping.check_length(&schema);
             checked.map_err(|error| refusal(format!("source {server}: {error}")))?;
+            if union.check_length(&schema).is_err() {
+                return Err(refusal(format!(
+                    "the union's name for the schema {schema:?} of {server} would be too long; \
+                     choose a shorter name for the union, or exclude that schema"
+                )));
+            }
         }
     }
     if translations.is_empty() {

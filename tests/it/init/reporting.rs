@@ -200,6 +200,8 @@ async fn it_suggests_options_and_refuses_what_cannot_work() {
     ] {
         trial.init(&["--yes", option], 1, &[phrase, "nothing was changed"]);
     }
+    let long_union = ["--yes", "--schema-per-source", "--union=everyone"];
+    trial.init(&long_union, 1, &["a shorter name for the union", "nothing was changed"]);
     for (names, phrase) in [
         (&["billing", "b"][..], "which is longer than"),
         (&["a", "a_eu"], "collide"),
