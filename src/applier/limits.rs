@@ -61,8 +61,8 @@ pub const REPORTS_IN_FLIGHT: usize = 4;
 /// limits bursts, not throughput.
 pub const LEADER_INPUTS: usize = 256;
 
-/// Decisions queued for a working replica tablet above which streams are throttled: two calls'
-/// worth, so that the next batch is ready when a call ends.
+/// Decisions queued for a working replica tablet above which streams are throttled, for each batch
+/// that it applies concurrently. It is two calls' worth, so that the next is ready when one ends.
 pub const DECISIONS_AHEAD: usize = 2 * APPLY_BATCH_DECISIONS;
 
 /// The rate at which a throttled stream pulls. It is not zero, because the apply may be waiting for

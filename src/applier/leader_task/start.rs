@@ -125,7 +125,7 @@ impl LocalLeader {
                 background.spawn(publish.instrument(span.clone()));
             }
 
-            let queue = Arc::new(ApplyQueue::default());
+            let queue = Arc::new(ApplyQueue::new(tablet.leader.concurrency()));
             outboxes.insert(tablet.id, Outbox { queue: Arc::clone(&queue), decisions: Vec::new() });
             let executor =
                 Executor::new(tablet, queue, leader.clone(), &coordinator, &log_id, epoch, host);

@@ -6,7 +6,6 @@
 //! decisions throttles nothing: its records take disk space, and the source need not retain its
 //! WAL.
 
-use crate::limits::DECISIONS_AHEAD;
 use crate::tablets::ApplyQueue;
 use std::sync::Arc;
 
@@ -26,11 +25,11 @@ impl ApplyBacklog {
     /// Waits until the first queue that exceeds the limit is back within it.
     pub(crate) async fn shortened(&self) {
         if let Some(queue) = self.long_queue() {
-            queue.wait_for_undelivered(DECISIONS_AHEAD).await;
+            queue.shortened().await;
         }
     }
 
     fn long_queue(&self) -> Option<&ApplyQueue> {
-        self.0.iter().map(Arc::as_ref).find(|queue| queue.undelivered() > DECISIONS_AHEAD)
+        self.0.iter().map(Arc::as_ref).find(|queue| queue.is_long())
     }
 }

@@ -4,6 +4,7 @@
 //! tablet's executor empties it. The queue also carries the executor's state to other tasks: its
 //! backlog to the pullers, and its failure to the status.
 
+use crate::limits::DECISIONS_AHEAD;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use tokio::sync::{Notify, watch};
@@ -25,6 +26,8 @@ pub(crate) struct ApplyQueue {
     retry: Notify,
     /// The number of queued decisions that the tablet has not received.
     undelivered: watch::Sender<usize>,
+    /// The number of undelivered decisions above which streams are throttled.
+    ahead_max: usize,
 }
 
 /// Why a replica tablet does not accept decisions.
@@ -54,6 +57,11 @@ pub(crate) struct QueuedDecisions {
 }
 
 impl ApplyQueue {
+    /// Creates the queue for a tablet that applies this many batches in one call.
+    pub(crate) fn new(concurrency: usize) -> Self {
+        Self { ahead_max: DECISIONS_AHEAD * concurrency, ..Self::default() }
+    }
+
     /// Enqueues decisions, which must be all those up to `through`.
     pub(crate) fn hand_over(
         &self,
@@ -102,10 +110,15 @@ impl ApplyQueue {
         if self.failure.borrow().is_some() { 0 } else { *self.undelivered.borrow() }
     }
 
-    /// Waits until at most `limit` decisions are undelivered.
-    pub(crate) async fn wait_for_undelivered(&self, limit: usize) {
+    /// Whether more decisions are undelivered than the tablet's current and next call take.
+    pub(crate) fn is_long(&self) -> bool {
+        self.undelivered() > self.ahead_max
+    }
+
+    /// Waits until the queue is not long.
+    pub(crate) async fn shortened(&self) {
         // This cannot fail, because `self` owns the sender.
-        self.undelivered.subscribe().wait_for(|undelivered| *undelivered <= limit).await.ok();
+        self.undelivered.subscribe().wait_for(|count| *count <= self.ahead_max).await.ok();
     }
 
     /// Waits until decisions are enqueued or the queue is closed.
@@ -143,5 +156,23 @@ impl ApplyQueue {
     /// Waits for [`Self::request_retry`].
     pub(crate) async fn retry_requested(&self) {
         self.retry.notified().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use untorn_api::limits::APPLY_BATCH_DECISIONS;
+
+    #[test]
+    fn streams_can_fill_the_next_call_while_one_is_applied() {
+        for concurrency in [1, 4, 8] {
+            let queue = ApplyQueue::new(concurrency);
+            let call = concurrency * APPLY_BATCH_DECISIONS;
+            queue.set_undelivered(2 * call);
+            assert!(!queue.is_long());
+            queue.set_undelivered(3 * call);
+            assert!(queue.is_long());
+        }
     }
 }
