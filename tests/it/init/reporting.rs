@@ -246,6 +246,50 @@ async fn a_renamed_schema_includes_or_excludes_its_tables() {
     assert_eq!(replica.execute("TABLE live.t ORDER BY id").await, ["3", "6"]);
 }
 
+/// Two schemas move among two replicated and two excluded names, while the daemon runs or is down.
+/// `UNTORN_TEST_SEEDS=FROM..TO` selects other seeds.
+#[tokio::test(flavor = "multi_thread")]
+async fn drawn_renames_of_schemas_lose_no_rows() {
+    let seeds = std::env::var("UNTORN_TEST_SEEDS").unwrap_or_else(|_| "0..1".into());
+    let (from, to) = seeds.split_once("..").unwrap();
+    for seed in from.parse().unwrap()..to.parse().unwrap() {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let (server, replica) = start_pair().await;
+        let table = "CREATE TABLE t (id serial PRIMARY KEY, n int)";
+        let tables = format!("{table}; CREATE SCHEMA a {table}; CREATE SCHEMA x {table}");
+        let mut trial = trial_of(&server, &replica, &[("shop", &tables)]).await;
+        trial.init(&["--yes", "--exclude=x.*", "--exclude=y.*"], 0, &[]);
+        trial.start();
+        trial.until_verified().await;
+
+        let mut used = ["a", "x"];
+        let mut free = ["b", "y"];
+        for round in 0..6 {
+            let is_down = random.random_bool(0.3);
+            if is_down {
+                trial.daemon.kill();
+            }
+            let mut renames = String::new();
+            for _ in 0..random.random_range(1..4) {
+                let old = &mut used[random.random_range(0..2)];
+                let new = &mut free[random.random_range(0..2)];
+                renames += &format!("ALTER SCHEMA {old} RENAME TO {new};");
+                std::mem::swap(old, new);
+            }
+            eprintln!("seed {seed}, down: {is_down}: {renames}");
+            in_database(&server, "db0", &renames).await;
+            for (number, schema) in used.iter().enumerate() {
+                let write = format!("INSERT INTO {schema}.t (n) VALUES ({round}{number})");
+                in_database(&server, "db0", &write).await;
+            }
+            if is_down {
+                trial.daemon.start();
+            }
+            trial.until_verified().await;
+        }
+    }
+}
+
 const SECRET: &str = "DoNotLeak";
 
 #[tokio::test(flavor = "multi_thread")]

@@ -197,7 +197,7 @@ impl StreamDecoder {
         sent_at: HybridTime,
         message: &mut Message,
     ) -> Result<(), ProtocolError> {
-        if self.reports.schemas.ends_before(change.wal_at) {
+        if self.has_outdated_table(change, message) {
             self.state.failed = Some(reconnect(&self.target.label(), SCHEMA_RENAMED));
             return Ok(());
         }
@@ -234,6 +234,22 @@ impl StreamDecoder {
             return Ok(());
         }
         self.assembler.message(change, sent_at, message)
+    }
+
+    /// Whether a message changes a table that the connection has under its schema's former name.
+    fn has_outdated_table(&self, change: Change, message: &Message) -> bool {
+        let tables = match message {
+            Message::Insert { relation_id, .. }
+            | Message::Update { relation_id, .. }
+            | Message::Delete { relation_id, .. } => std::slice::from_ref(relation_id),
+            Message::Truncate { relation_ids, .. } => relation_ids,
+            _ => return false,
+        };
+        // A transaction that is sent before its end has its own descriptions.
+        let is_streamed = change.sub_xid != 0;
+        let xid = self.state.ddl.current.xid;
+        let is_outdated = |oid: &u32| self.reports.schemas.is_outdated(*oid, xid, change.wal_at);
+        !is_streamed && tables.iter().any(is_outdated)
     }
 
     /// Records what the stream itself must remember of a message that goes to the assembler.

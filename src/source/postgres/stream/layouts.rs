@@ -121,7 +121,7 @@ impl StreamDecoder {
 
         // A Citus shard is mapped first, because the rules name its distributed table.
         let logged_id = self.citus.relation(&mut relation, &self.assembler);
-        self.reports.schemas.note_sent(&relation, &self.rules);
+        self.reports.schemas.note_sent(id, &relation.namespace, xid);
         if logged_id.is_none() || self.rules.name_of(&relation.namespace, &relation.name).is_none()
         {
             // A replicated table misses the rows that were written while it had an excluded name.
