@@ -34,10 +34,11 @@ SELECT pg_catalog.json_build_object(
             WHEN 'c' THEN '(' || f.definitions || ')'
             WHEN 'r' THEN (SELECT 'RANGE (SUBTYPE = ' || pg_catalog.format_type(rngsubtype, NULL) || ')'
                 FROM pg_catalog.pg_range WHERE rngtypid = t.oid) END)),
-    -- A value that was sent with a composite type's dropped attribute would get it as a new one, and a label that was
-    -- written after the table may have had another name in its rows.
+    -- A value that was sent with a composite type's dropped attribute would get it as a new one. The table's rows may
+    -- lack an attribute that was written after the table, and may have another name for such a label.
     'may_postdate_rows', pg_catalog.bool_or(
-        EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = t.typrelid AND attisdropped)
+        EXISTS (SELECT FROM pg_catalog.pg_attribute f WHERE attrelid = t.typrelid AND (attisdropped
+            OR NOT (f.xmin = t.xmin AND f.cmin = t.cmin) AND pg_catalog.age(f.xmin) <= pg_catalog.age(:created_by)))
         OR EXISTS (SELECT FROM pg_catalog.pg_enum l WHERE enumtypid = t.oid AND NOT (l.xmin = t.xmin AND l.cmin = t.cmin)
             AND pg_catalog.age(l.xmin) <= pg_catalog.age(:created_by))),
     'renamed_labels', pg_catalog.pg_stat_get_tuples_updated('pg_catalog.pg_enum'::regclass),

@@ -239,9 +239,11 @@ impl Reporter {
         };
         let after = self.timeline.definitions()?.without_excluded(rules);
         self.timeline.amend(Arc::clone(&after));
-        if before.is_none_or(|before| !before.has_same_entries(&after)) {
+        if before.as_ref().is_none_or(|before| !before.has_same_entries(&after)) {
             self.dropped.clear();
-            self.add_unreported(reading.position);
+            // As after a note, a table that has changed again no longer counts as newly created.
+            let is_same = |oid: &u32| before.as_ref().is_some_and(|it| it.agrees_on(&after, *oid));
+            self.add_unreported(reading.position).created.retain(is_same);
         }
 
         // A copy that the stream has requested meanwhile begins after the newest reading.
