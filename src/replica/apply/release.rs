@@ -114,6 +114,7 @@ impl ReleaseWriter {
 
         let is_retry = trial.adaptations > 0;
         Box::pin(self.alterations.alter_tables(session, span, is_retry)).await?;
+        Box::pin(self.dropped_parts.empty_displaced(session, span)).await?;
         Box::pin(self.key_changes.change_keys(session, span, &trial.to_skip)).await?;
 
         // This deletes the rows that upserted copies make obsolete. It precedes the decisions, in

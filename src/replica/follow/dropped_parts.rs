@@ -17,6 +17,7 @@ use crate::shared::Shared;
 use crate::state::history::{Span, TableHistory};
 use crate::state::incomplete::IncompleteTables;
 use crate::state::sources::KnownSources;
+use crate::state::table_parts::visible_tables;
 use crate::state::tables::ReplicaTables;
 use crate::statements::source_column::Scope;
 use crate::tables::names::quoted;
@@ -35,6 +36,13 @@ const REMAINING: &str = "
     SELECT quoted
     FROM ROWS FROM (pg_catalog.unnest($1::int8[]), pg_catalog.unnest($2::text[])) AS t (id, quoted)
     JOIN untorn.relations ON table_id = id AND relation = pg_catalog.to_regclass(quoted)";
+
+/// Returns the relations to which the tables $1 were written, if they still have their names, and
+/// none of the tables $2 has taken them over.
+const DISPLACED: &str = "
+    SELECT name FROM untorn.relations
+    WHERE table_id = ANY ($1) AND relation = pg_catalog.to_regclass(name)
+        AND relation NOT IN (SELECT relation FROM untorn.relations WHERE table_id = ANY ($2))";
 
 impl Follower {
     /// Returns source schemas that are at least as new as the rows being applied, or `None` if a
@@ -120,6 +128,32 @@ impl DroppedParts {
             history: Arc::clone(&shared.history),
             tables: Arc::clone(&shared.tables),
         }
+    }
+
+    /// Empties the dropped tables that still have the names which others take within a span. Call
+    /// this after the renames.
+    ///
+    /// A rename drops such a table. But it does not happen if the replica has yet to get the
+    /// renamed table, or if a view uses the dropped one. A copy then fills the table of that name.
+    pub(crate) async fn empty_displaced(
+        &self,
+        session: &mut Sessions,
+        span: Span,
+    ) -> Result<(), Failure> {
+        let ids = |tables: BTreeSet<TableId>| -> Vec<i64> {
+            tables.iter().map(|table| i64::from(table.0)).collect()
+        };
+        let displaced = ids(self.history.displaced_tables(span));
+        if displaced.is_empty() {
+            return Ok(());
+        }
+        let visible = ids(visible_tables(&*self.staging));
+        for server in session.iter_mut() {
+            for row in server.sql.query(DISPLACED, &[&displaced, &visible]).await? {
+                empty(&mut server.sql, row.try_get("name")?).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the tables that their last writer has dropped within a span. Call this before the

@@ -93,6 +93,13 @@ impl TableHistory {
         alterations
     }
 
+    /// Returns the dropped tables whose names other tables take within a span.
+    pub(crate) fn displaced_tables(&self, (from, to): Span) -> BTreeSet<TableId> {
+        let mut alterations = self.staging.alterations(from, to);
+        alterations.retain(|(_, alteration)| alteration.gives_up_name());
+        alterations.iter().map(|(_, alteration)| alteration.table).collect()
+    }
+
     /// Returns the parts that have a [`Step::DeleteRows`] within a span.
     pub(crate) fn deleted_parts(&self, (from, to): Span) -> Vec<(TableId, SourceTabletId)> {
         let mut parts = Vec::new();

@@ -171,3 +171,48 @@ async fn a_constant_default_does_not_overtake_a_column_that_needs_a_copy() {
     drop(blocker);
     site.assert_equal("two new columns").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_written_and_then_displaced_within_one_hold() {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (0);
+        CREATE TABLE shadow (id int PRIMARY KEY); CREATE TABLE other (id int PRIMARY KEY)";
+    let site = Site::start(1, tables).await;
+    let source = &site.sources[0];
+    let delay = source.delay_copies().await;
+    site.migrate_each(&["ALTER TABLE other ADD r float DEFAULT random()"]).await;
+
+    // The rows must be decided before untorn learns that their table is gone.
+    let write = "INSERT INTO t VALUES (1); INSERT INTO shadow VALUES (2);
+        SELECT pg_current_wal_insert_lsn()";
+    let end = source.execute(write).await.concat();
+    let is_read = format!("SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'");
+    source.until_rows(&is_read).await;
+    site.migrate_each(&["DROP TABLE t; ALTER TABLE shadow RENAME TO t"]).await;
+    drop(delay);
+    site.assert_equal("a displaced table").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_the_replica_lacks_displaces_another() {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (0)";
+    let site = Site::start(1, &format!("{MARKS}; {tables}")).await;
+    let delay = site.sources[0].delay_copies().await;
+    site.migrate_each(&[
+        "ALTER TABLE marks ADD r float DEFAULT random()",
+        "CREATE TABLE shadow (id int PRIMARY KEY, n int); INSERT INTO shadow VALUES (1, 2)",
+        "DROP TABLE t; ALTER TABLE shadow RENAME TO t",
+    ])
+    .await;
+    drop(delay);
+    site.assert_equal("a new table in place of another").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_table_is_copied_if_its_type_gains_an_attribute_after_its_rows() {
+    let site = Site::start(1, &format!("{MARKS}; CREATE TYPE pair AS (a int)")).await;
+    // The first report of the table then has the new attribute already.
+    let migration = "CREATE TABLE t (id int PRIMARY KEY, p pair); INSERT INTO t VALUES (1, ROW(2));
+        ALTER TYPE pair ADD ATTRIBUTE b int";
+    site.sources[0].execute(migration).await;
+    site.assert_equal("a later attribute").await;
+}

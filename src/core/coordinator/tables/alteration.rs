@@ -99,4 +99,20 @@ impl Alteration {
     pub(super) fn of_mapping(table: TableId, mapping: TableMapping) -> Self {
         Self { table, steps: Vec::new(), mapping }
     }
+
+    /// Returns the change by which a dropped table gives its name up to a renamed one.
+    pub(super) fn giving_up(table: TableId, name: &str) -> Self {
+        Self::of_mapping(table, TableMapping::new(&format!("{name}{}", dropped_suffix(table))))
+    }
+
+    /// Whether another table takes this one's name, so that the replica drops it.
+    #[must_use]
+    pub fn gives_up_name(&self) -> bool {
+        self.mapping.name.ends_with(&dropped_suffix(self.table))
+    }
+}
+
+/// Returns what makes a dropped table's name unique. Released logs have such names.
+fn dropped_suffix(table: TableId) -> String {
+    format!(" (dropped, {})", table.0)
 }

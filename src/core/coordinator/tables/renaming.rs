@@ -4,7 +4,7 @@
 //! from then on. The log and the replica take a new name with the first server. For each of the
 //! others, the mapping records the name that it still uses.
 
-use super::{Alteration, Judge, Progress, PublishedTable, SourceTable, Step, TableMapping};
+use super::{Alteration, Judge, Progress, PublishedTable, SourceTable, Step};
 use crate::coordinator::log::Item;
 use crate::record::SourceTabletId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -133,8 +133,7 @@ impl Judge<'_> {
             renames.dropped.push(to.clone());
         }
         if let Some((dropped, _)) = self.tables.find(to) {
-            let name = format!("{to} (dropped, {})", dropped.0);
-            renames.alterations.push(Alteration::of_mapping(dropped, TableMapping::new(&name)));
+            renames.alterations.push(Alteration::giving_up(dropped, to));
         }
         // If the schema's OID is unchanged, another schema name means that the schema was renamed.
         let with_schema = source.scope().traces.namespace == table.scope.traces.namespace;

@@ -22,7 +22,9 @@ impl ReplicaTables {
     /// Recomputes the hidden parts and the mappings as of the server's position. Called when the
     /// server has passed a part switch, or may have done so before its session was opened.
     pub(crate) fn refresh_hidden_parts(&self, server: &ServerState) {
-        self.refresh_mappings(server.progress.position.max(server.releasing_to));
+        let until = server.progress.position.max(server.releasing_to);
+        self.refresh_mappings(until);
+        let displaced = self.history.displaced_tables((server.progress.position, until));
         let mut hidden = TableParts::new();
         let mut bases = BTreeMap::new();
         let sources = self.sources.current();
@@ -49,7 +51,9 @@ impl ReplicaTables {
                     hidden.remove(&(table, stream));
                     bases.insert((table, stream), base);
                 }
-                None if is_passed => {
+                // Renames precede the rows of their hold, so a displaced table is gone before its
+                // last writes.
+                None if is_passed || displaced.contains(&table) => {
                     hidden.insert((table, stream));
                 }
                 // The transaction that ends the hold will replace this part with a copy. The
