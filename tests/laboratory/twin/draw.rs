@@ -172,10 +172,36 @@ impl Draw {
             1..8 => self.alter_column(&mut table),
             8..15 => self.alter_table(&mut table),
             15..23 => self.insert(&table),
+            23..26 => return self.pass_name_on(table),
             _ => self.change_rows(&table),
         };
         self.push(sql);
         self.tables.push(table);
+    }
+
+    /// Lets another table take this one's name. This one is dropped, or gets some other name.
+    fn pass_name_on(&mut self, mut table: Table) {
+        let mut heir = self.tables.swap_remove(self.rng.random_range(0..self.tables.len()));
+        let name = table.name.clone();
+        if self.rng.random_bool(0.5) {
+            self.push(format!("DROP TABLE {} CASCADE", table.qualified()));
+            self.rename(&mut heir, name);
+        } else {
+            let aside = self.name("old");
+            let freed = heir.name.clone();
+            self.rename(&mut table, aside);
+            self.rename(&mut heir, name);
+            if self.rng.random_bool(0.5) {
+                self.rename(&mut table, freed);
+            }
+            self.tables.push(table);
+        }
+        self.tables.push(heir);
+    }
+
+    fn rename(&mut self, table: &mut Table, name: String) {
+        self.push(format!("ALTER TABLE {} RENAME TO {name}", table.qualified()));
+        table.name = name;
     }
 
     fn create(&mut self) {

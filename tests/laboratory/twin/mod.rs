@@ -38,7 +38,7 @@ enum Sources {
 }
 
 /// The last two need a real Citus.
-const VARIANTS: [(&str, (Variant, Sources)); 11] = [
+const VARIANTS: [(&str, (Variant, Sources)); 12] = [
     ("init", (Variant::Init, Sources::One(Pace::Live))),
     ("backlog", (Variant::Init, Sources::One(Pace::Backlog))),
     ("polling", (Variant::Polling, Sources::One(Pace::Live))),
@@ -48,6 +48,7 @@ const VARIANTS: [(&str, (Variant, Sources)); 11] = [
     ("hosted-shards", (Variant::Init, Sources::Shards(Administrator::Hosted))),
     ("resharding", (Variant::Init, Sources::Clusters(Move::Resharding))),
     ("schema-per-source", (Variant::Init, Sources::Unrelated)),
+    ("held", (Variant::Init, Sources::One(Pace::Held))),
     ("into-citus", (Variant::Init, Sources::Clusters(Move::IntoCitus))),
     ("out-of-citus", (Variant::Init, Sources::Clusters(Move::OutOfCitus))),
 ];

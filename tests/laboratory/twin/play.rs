@@ -55,6 +55,8 @@ pub enum Pace {
     Backlog,
     /// The daemon receives the changes, but the replica is blocked. It then applies them all at once.
     Lagging,
+    /// A copy of another table cannot begin, so all changes fall into one hold.
+    Held,
 }
 
 /// Runs `untorn init`, and returns the errors of its final check.
@@ -140,6 +142,7 @@ pub async fn play(statements: &[Statement], mode: Mode<'_>, trace: bool) -> Find
             Pace::Live => {}
             Pace::Backlog => site.stop(),
             Pace::Lagging => site.block_replica().await,
+            Pace::Held => site.hold_readers().await,
         }
         let Statement { line, sql, .. } = statement;
         if let Some(neighbor) = neighbor.as_mut().filter(|_| line % 3 == 0) {
@@ -260,9 +263,20 @@ impl Site<'_> {
         }
     }
 
+    async fn hold_readers(&mut self) {
+        if self.blocker.is_none() {
+            // The copy after the rewrite waits for the table's open writer.
+            let rewrite = "BEGIN; ALTER TABLE twin_first ALTER id TYPE int USING -id; COMMIT;
+                BEGIN; INSERT INTO twin_first VALUES (1)";
+            let blocker = self.sources[0].connect().await;
+            blocker.batch_execute(rewrite).await.unwrap();
+            self.blocker = Some(blocker);
+        }
+    }
+
     async fn compare(&mut self, line: usize) {
         if let Some(blocker) = self.blocker.take() {
-            blocker.batch_execute("COMMIT").await.unwrap();
+            blocker.batch_execute("ROLLBACK").await.unwrap();
         }
         // Nobody follows a remedy, so every later wait would time out too.
         if self.findings.count(Check::Operator) > 0 {
