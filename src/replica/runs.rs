@@ -41,7 +41,7 @@ pub(crate) struct PreparedRun {
 
 /// The result of preparing a run.
 pub(crate) enum Preparation {
-    Ready(PreparedRun),
+    Ready(Box<PreparedRun>),
     /// These tables must be looked up first. Then the same run is prepared again.
     UnknownTables(UncachedTables),
 }
@@ -155,7 +155,7 @@ impl RunReader {
             self.staging.read_versioned(Arc::clone(work), at, end, max_bytes, build_run).await?;
         Ok(match built {
             Ok((changes, writers)) => {
-                Preparation::Ready(PreparedRun { changes, next, writers, version })
+                Preparation::Ready(Box::new(PreparedRun { changes, next, writers, version }))
             }
             Err(unknown) => Preparation::UnknownTables(unknown),
         })
@@ -173,7 +173,7 @@ impl RunReader {
     ) -> Result<PreparedRun, ReplicaError> {
         loop {
             match self.build_run(work, at, end, writers.clone(), only.clone()).await? {
-                Preparation::Ready(run) => return Ok(run),
+                Preparation::Ready(run) => return Ok(*run),
                 Preparation::UnknownTables(tables) => {
                     let policy = LookupPolicy::for_changes(self.options.missing);
                     self.tables.look_up(session, &tables, policy).await?;
@@ -192,7 +192,7 @@ impl RunReader {
         end: Option<usize>,
     ) -> Option<PreparedRun> {
         match self.build_run(work, Cursor::at(from), end?, KeyWriters::default(), None).await {
-            Ok(Preparation::Ready(run)) => Some(run),
+            Ok(Preparation::Ready(run)) => Some(*run),
             // Its missing table information, or its error, is handled when that group starts.
             Ok(Preparation::UnknownTables(_)) | Err(_) => None,
         }

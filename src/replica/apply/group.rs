@@ -205,7 +205,7 @@ impl GroupWriter {
             );
             changed?;
             run = match built? {
-                Preparation::Ready(run) => run,
+                Preparation::Ready(run) => *run,
                 // Looking tables up needs the session, which was busy until now.
                 Preparation::UnknownTables(tables) => {
                     let policy = LookupPolicy::for_changes(self.options.missing);
