@@ -156,6 +156,35 @@ async fn a_postgresql_replica_follows_moves_and_truncations() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn shards_are_followed_once_their_schema_is_no_longer_excluded() {
+    let cluster = bank("ALL TABLES").await;
+    cluster.ddl("CREATE SCHEMA other").await;
+    cluster.ddl("CREATE TABLE other.marks (id int PRIMARY KEY)").await;
+    let mut daemon = Daemon::new(&source(&cluster, &[0, 1, 2], "exclude = ['public.*']"));
+    daemon.start();
+    daemon.until_ready().await;
+
+    // The connections get their descriptions of the shards under the excluded name.
+    let sessions = cluster.sessions().await;
+    let transfer = [
+        ("accounts", Some(0), "UPDATE {} SET balance = balance - 1 WHERE id = 0".into()),
+        ("accounts", Some(15), "UPDATE {} SET balance = balance + 1 WHERE id = 15".into()),
+    ];
+    cluster.write(&sessions, 0, &transfer).await;
+    until_verified(&daemon).await;
+
+    cluster.ddl("ALTER SCHEMA public RENAME TO live").await;
+    let rows = || daemon.scan("live.accounts", "latest", "csv").ok();
+    let before = daemon.until("the copy", rows).await;
+    for session in &sessions {
+        execute(session, "SET search_path = live").await;
+    }
+    cluster.write(&sessions, 0, &transfer).await;
+    daemon.until("a later transfer", || rows().filter(|rows| *rows != before)).await;
+    until_verified(&daemon).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_missing_or_named_twice_never_shows_part_of_a_table() {
     let cluster = bank("ALL TABLES").await;
     let mut daemon = Daemon::new(&source(&cluster, &[0, 1], ""));

@@ -121,18 +121,18 @@ impl StreamDecoder {
 
         // A Citus shard is mapped first, because the rules name its distributed table.
         let logged_id = self.citus.relation(&mut relation, &self.assembler);
-        self.reports.schemas.note_sent(id, &relation.namespace, xid);
+        self.reports.schemas.note_sent(id, &relation, xid);
         if logged_id.is_none() || self.rules.name_of(&relation.namespace, &relation.name).is_none()
         {
             // A replicated table misses the rows that were written while it had an excluded name.
             // A later report must not call it new, and after an earlier one it needs a copy.
             self.reports.new_tables.note_ignored(id);
-            let listed = self.reports.new_tables.listed_name(id);
+            let listed = self.reports.new_tables.listed_name(relation.id);
             let listed = listed.as_deref().and_then(split_table_name);
             let is_replicated =
                 listed.is_some_and(|(schema, table)| self.rules.name_of(&schema, table).is_some());
-            if logged_id.is_some() && is_replicated {
-                self.state.ddl.unreliable.insert(id.into());
+            if is_replicated && let Some(logged_id) = logged_id {
+                self.state.ddl.unreliable.insert(logged_id.into());
                 // The report that lists the table may not have reached the leader yet.
                 self.state.needs_refresh = true;
             }

@@ -8,6 +8,7 @@
 //! copy corrects everything up to there, and the connection must deliver no later change.
 
 use super::described::Tables;
+use super::relation::Relation;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub struct SchemaWatch {
 
 #[derive(Default)]
 struct State {
-    /// The connection's last description of each table, by OID.
+    /// The connection's last description of each table, by its OID in the stream.
     sent: HashMap<u32, Sent>,
     /// The tables of the last report.
     listed: Arc<Tables>,
@@ -35,6 +36,8 @@ struct State {
 }
 
 struct Sent {
+    /// The OID in the reports, which is that of the distributed table for a Citus shard.
+    table: u32,
     schema: String,
     /// The transaction in which the description arrived.
     xid: u32,
@@ -44,8 +47,9 @@ struct Sent {
 
 impl Sent {
     /// Compares the description with a report, and returns whether it is outdated.
-    fn compare(&mut self, oid: u32, listed: &Tables, until: u64) -> bool {
-        let has_moved = listed.get(oid).is_some_and(|table| table.entry.namespace != self.schema);
+    fn compare(&mut self, listed: &Tables, until: u64) -> bool {
+        let has_moved =
+            listed.get(self.table).is_some_and(|table| table.entry.namespace != self.schema);
         if has_moved {
             self.outdated_from.get_or_insert(until);
         } else {
@@ -61,11 +65,12 @@ impl SchemaWatch {
         self.state.lock().sent.clear();
     }
 
-    /// Records a RELATION message of the transaction `xid`.
-    pub fn note_sent(&self, oid: u32, schema: &str, xid: u32) {
+    /// Records that the transaction `xid` has described the stream's table `oid` as `relation`.
+    pub fn note_sent(&self, oid: u32, relation: &Relation, xid: u32) {
         let mut state = self.state.lock();
-        let mut sent = Sent { schema: schema.to_owned(), xid, outdated_from: None };
-        let is_outdated = sent.compare(oid, &state.listed, state.until);
+        let schema = relation.namespace.clone();
+        let mut sent = Sent { table: relation.id, schema, xid, outdated_from: None };
+        let is_outdated = sent.compare(&state.listed, state.until);
         state.sent.insert(oid, sent);
         self.has_outdated.fetch_or(is_outdated, Ordering::AcqRel);
     }
@@ -76,8 +81,8 @@ impl SchemaWatch {
         state.listed = Arc::clone(tables);
         state.until = until;
         let mut has_outdated = false;
-        for (&oid, sent) in &mut state.sent {
-            has_outdated |= sent.compare(oid, tables, until);
+        for sent in state.sent.values_mut() {
+            has_outdated |= sent.compare(tables, until);
         }
         self.has_outdated.store(has_outdated, Ordering::Release);
     }
