@@ -34,13 +34,17 @@ SELECT pg_catalog.json_build_object(
             WHEN 'c' THEN '(' || f.definitions || ')'
             WHEN 'r' THEN (SELECT 'RANGE (SUBTYPE = ' || pg_catalog.format_type(rngsubtype, NULL) || ')'
                 FROM pg_catalog.pg_range WHERE rngtypid = t.oid) END)),
-    -- A value that was sent with a composite type's dropped attribute would get it as a new one. The table's rows may
-    -- lack an attribute that was written after the table, and may have another name for such a label.
-    'may_postdate_rows', pg_catalog.bool_or(
-        EXISTS (SELECT FROM pg_catalog.pg_attribute f WHERE attrelid = t.typrelid AND (attisdropped
-            OR NOT (f.xmin = t.xmin AND f.cmin = t.cmin) AND pg_catalog.age(f.xmin) <= pg_catalog.age(:created_by)))
-        OR EXISTS (SELECT FROM pg_catalog.pg_enum l WHERE enumtypid = t.oid AND NOT (l.xmin = t.xmin AND l.cmin = t.cmin)
-            AND pg_catalog.age(l.xmin) <= pg_catalog.age(:created_by))),
+    -- Whether an attribute or label was written after its type, and possibly after rows that the stream has yet to send.
+    -- XIDs are not in the order of the writes, so each one counts that a slot may not have passed. In the transaction that
+    -- creates the table, only its own writes count.
+    'may_postdate_rows', pg_catalog.bool_or(EXISTS (
+        SELECT FROM (
+            SELECT xmin, cmin FROM pg_catalog.pg_attribute WHERE attrelid = t.typrelid AND attnum > 0
+            UNION ALL SELECT xmin, cmin FROM pg_catalog.pg_enum WHERE enumtypid = t.oid) written (by_xid, by_command)
+        WHERE NOT (by_xid = t.xmin AND by_command = t.cmin)
+            AND (pg_catalog.age(by_xid) > CASE WHEN pg_catalog.age(:created_by) <= 0 THEN 0 ELSE (
+                SELECT pg_catalog.max(pg_catalog.age(catalog_xmin)) FROM pg_catalog.pg_replication_slots
+                WHERE database = pg_catalog.current_database()) END) IS NOT TRUE)),
     'renamed_labels', pg_catalog.pg_stat_get_tuples_updated('pg_catalog.pg_enum'::regclass),
     -- Any transaction that is running now may have started before the state that is read here.
     'running', pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()) || '.'

@@ -1,7 +1,7 @@
 //! A replica that is behind applies many migrations in one transaction, and runs only the
 //! definitions after the last. The rows from between them need not satisfy those.
 
-use crate::follow_schema::{Site, until_followed};
+use crate::follow_schema::{POLLING, Site, until_followed};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
@@ -208,11 +208,25 @@ async fn a_table_that_the_replica_lacks_displaces_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_table_is_copied_if_its_type_gains_an_attribute_after_its_rows() {
-    let site = Site::start(1, &format!("{MARKS}; CREATE TYPE pair AS (a int)")).await;
-    // The first report of the table then has the new attribute already.
-    let migration = "CREATE TABLE t (id int PRIMARY KEY, p pair); INSERT INTO t VALUES (1, ROW(2));
-        ALTER TYPE pair ADD ATTRIBUTE b int";
-    site.sources[0].execute(migration).await;
-    site.assert_equal("a later attribute").await;
+async fn a_new_table_is_copied_if_its_type_changes_after_its_rows() {
+    tokio::join!(change_types_of_new_tables(&[]), change_types_of_new_tables(POLLING));
+}
+
+async fn change_types_of_new_tables(options: &[&str]) {
+    let types = "CREATE TYPE pair AS (a int); CREATE TYPE mood AS ENUM ('sad')";
+    let site = Site::start_with(1, &format!("{MARKS}; {types}"), options).await;
+    // The first report of each table has the changed type already. After a savepoint, that change
+    // has an earlier XID than the table.
+    for migration in [
+        "CREATE TABLE s (id int PRIMARY KEY, p pair); INSERT INTO s VALUES (1, ROW(2));
+         ALTER TYPE pair ADD ATTRIBUTE b int",
+        "BEGIN; SAVEPOINT s; CREATE TABLE t (id int PRIMARY KEY, p pair);
+         INSERT INTO t VALUES (1, (2, 3)); RELEASE s; ALTER TYPE pair ADD ATTRIBUTE c int; COMMIT",
+        "BEGIN; SAVEPOINT s; CREATE TABLE u (id int PRIMARY KEY, m mood);
+         INSERT INTO u VALUES (1, 'sad'); RELEASE s;
+         ALTER TYPE mood RENAME VALUE 'sad' TO 'glad'; COMMIT",
+    ] {
+        site.sources[0].execute(migration).await;
+        site.assert_equal(migration).await;
+    }
 }

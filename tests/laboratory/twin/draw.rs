@@ -78,6 +78,8 @@ struct Draw {
     rng: SmallRng,
     tables: Vec<Table>,
     statements: Vec<String>,
+    /// The first label of the type `mood`.
+    label: String,
     /// Makes names unique.
     last_name: u32,
     last_id: u32,
@@ -89,6 +91,7 @@ pub fn script(seed: u64) -> String {
         rng: SmallRng::seed_from_u64(seed),
         tables: Vec::new(),
         statements: TYPES_AND_SCHEMAS.map(str::to_owned).into(),
+        label: "sad".to_owned(),
         last_name: 0,
         last_id: 0,
     };
@@ -113,7 +116,7 @@ impl Draw {
     }
 
     fn transaction(&mut self) {
-        match self.rng.random_range(0..12) {
+        match self.rng.random_range(0..13) {
             0..5 => self.step(),
             5..8 => self.block("BEGIN", "COMMIT"),
             8 => {
@@ -126,6 +129,15 @@ impl Draw {
                 self.step();
                 self.undone_block("SAVEPOINT s", "ROLLBACK TO s");
                 self.step();
+                self.push("COMMIT");
+            }
+            // The type changes after the table's first rows, but under an earlier XID.
+            11 if self.tables.len() <= TABLES_MAX => {
+                self.push("BEGIN");
+                self.push("SAVEPOINT s");
+                self.create();
+                self.push("RELEASE s");
+                self.alter_type();
                 self.push("COMMIT");
             }
             _ => self.maintain(),
@@ -148,17 +160,29 @@ impl Draw {
 
     /// Adds a statement that needs a transaction of its own, or that may fail.
     fn maintain(&mut self) {
+        if self.rng.random_bool(0.3) {
+            return self.alter_type();
+        }
         let Some(table) = self.tables.choose(&mut self.rng).map(Table::qualified) else { return };
         let name = self.name("m");
         let sql = self.pick(&[
             format!("VACUUM FULL {table}"),
             format!("CREATE INDEX CONCURRENTLY {name} ON {table} (id DESC)"),
             format!("ALTER TYPE mood ADD VALUE '{name}'"),
-            format!("ALTER TYPE mood RENAME VALUE 'sad' TO '{name}'"),
-            format!("ALTER TYPE pair ADD ATTRIBUTE {name} int"),
             "ALTER TYPE pair DROP ATTRIBUTE b".to_owned(),
         ]);
         self.push(sql);
+    }
+
+    /// Changes the text of a type's existing values.
+    fn alter_type(&mut self) {
+        let name = self.name("m");
+        if self.rng.random_bool(0.5) {
+            self.push(format!("ALTER TYPE pair ADD ATTRIBUTE {name} int"));
+        } else {
+            self.push(format!("ALTER TYPE mood RENAME VALUE '{}' TO '{name}'", self.label));
+            self.label = name;
+        }
     }
 
     fn step(&mut self) {
