@@ -109,10 +109,27 @@ pub(super) struct SchemaPacer {
     pending_since: Option<HybridTime>,
     /// Whether a migration has run since the schema fell behind.
     has_migrated: bool,
-    /// Why the last step failed.
-    error: Option<Problem>,
-    /// Since when every step has failed.
-    failing_since: Option<HybridTime>,
+    failed_steps: Failures,
+    /// These are counted apart, because the steps between two migrations succeed by waiting.
+    failed_migrations: Failures,
+}
+
+/// When a series of consecutive failures began, and its last error.
+#[derive(Default)]
+struct Failures(Option<(HybridTime, Problem)>);
+
+impl Failures {
+    fn record(&mut self, result: Result<(), Problem>, began_at: HybridTime) {
+        let since = self.0.take().map_or(began_at, |(since, _)| since);
+        self.0 = result.err().map(|error| (since, error));
+    }
+
+    /// Returns the last error, unless an attempt has succeeded recently. During a long series of
+    /// migrations, single readings fail on their locks, which may be untorn's own.
+    fn lasting(&self, now: HybridTime) -> Option<&Problem> {
+        let (since, error) = self.0.as_ref()?;
+        (since.seconds_behind(now) >= SCHEMA_PENDING_MAX.as_secs_f64()).then_some(error)
+    }
 }
 
 /// Returns the position of the last copy or alteration, unless a copy is under way.
@@ -193,28 +210,12 @@ impl SchemaPacer {
             .is_some_and(|since| since.seconds_behind(now) < SCHEMA_PENDING_MAX.as_secs_f64())
     }
 
-    /// Returns the last error, unless a step has succeeded recently. During a long series of
-    /// migrations, single readings fail on their locks, which may be untorn's own.
-    fn lasting_error(&self, now: HybridTime) -> Option<&Problem> {
-        let seconds = self.failing_since?.seconds_behind(now);
-        if seconds < SCHEMA_PENDING_MAX.as_secs_f64() { None } else { self.error.as_ref() }
-    }
-
-    fn record(&mut self, result: Result<(), Problem>, began_at: HybridTime) {
-        self.error = result.err();
-        if self.error.is_some() {
-            self.failing_since.get_or_insert(began_at);
-        } else {
-            self.failing_since = None;
-        }
-    }
-
     /// Returns why the replica's schema differs from the sources'. Except for a lock conflict, an
     /// error is reported only if it outlasts a normal migration.
     pub(super) fn warning(&self, follower: &dyn SchemaFollower, now: HybridTime) -> Option<String> {
-        let lasting = self.lasting_error(now).cloned();
+        let lasting = self.failed_steps.lasting(now).or(self.failed_migrations.lasting(now));
         let conflict = follower.lock_conflict().filter(|conflict| !conflict.kind.is_handled());
-        let Some(error) = conflict.or(lasting) else { return follower.warning() };
+        let Some(error) = conflict.as_ref().or(lasting) else { return follower.warning() };
         Some(format!("the replica's schema may be behind: {}", error.sentence()))
     }
 
@@ -229,7 +230,7 @@ impl SchemaPacer {
     ) {
         let began_at = clock.now();
         let result = self.try_step(follower, view, streams, publications, clock).await;
-        self.record(result, began_at);
+        self.failed_steps.record(result, began_at);
         advance_notes(follower, view, streams).await;
     }
 
@@ -255,6 +256,7 @@ impl SchemaPacer {
         // During a hold, continue even if the schema is unchanged: the migration may have rewritten
         // a table, and its hold must still be ended.
         if is_settled && change.is_none() {
+            self.failed_migrations = Failures::default();
             let count = follower.builds();
             if count > 0 {
                 return Err(format!("indexes and constraints are being built: {count}").into());
@@ -279,10 +281,14 @@ impl SchemaPacer {
         if let Some(change) = change {
             // Readers are held, so the replica applies the rows and the definitions together.
             follower.catch_up_with_rows(position, number, &publications.tables);
+            self.failed_migrations = Failures::default();
             end_hold(view, change).await;
         } else if view.reader.is_visible(position) {
             // Without a hold, the migration runs on its own, after the old rows are applied.
-            follower.catch_up(number, &publications.tables).await?;
+            let began_at = clock.now();
+            let result = follower.catch_up(number, &publications.tables).await;
+            self.failed_migrations.record(result.clone(), began_at);
+            result?;
 
             // The timer restarts because the rows may have taken long. It does so only once, so
             // that frequent DDL cannot postpone the checks forever.
@@ -302,12 +308,12 @@ mod tests {
     #[test]
     fn only_an_error_that_lasts_is_reported() {
         let hour = |number: u64| HybridTime::from_micros(number * 3_600_000_000);
-        let mut pacer = SchemaPacer { pending_since: Some(hour(1)), ..SchemaPacer::default() };
-        pacer.record(Err("locked".into()), hour(1));
-        pacer.record(Ok(()), hour(2));
-        pacer.record(Err("locked".into()), hour(3));
-        assert!(pacer.lasting_error(hour(3)).is_none());
-        pacer.record(Err("locked".into()), hour(4));
-        assert!(pacer.lasting_error(hour(4)).is_some());
+        let mut failures = Failures::default();
+        failures.record(Err("locked".into()), hour(1));
+        failures.record(Ok(()), hour(2));
+        failures.record(Err("locked".into()), hour(3));
+        assert!(failures.lasting(hour(3)).is_none());
+        failures.record(Err("locked".into()), hour(4));
+        assert!(failures.lasting(hour(4)).is_some());
     }
 }
