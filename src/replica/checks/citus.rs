@@ -1,9 +1,11 @@
 //! The additional checks on a Citus coordinator. `untorn init`, `untorn check --connect` and the
 //! status all probe the workers with [`worker_faults`].
 
+use crate::error::sql_state;
 use crate::sessions::citus::is_distributed;
 use crate::tables::names::quoted;
 use std::collections::BTreeSet;
+use tokio_postgres::error::SqlState;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::TableSchema;
 use untorn_pg_client::{Failure, Sql, citus_version, literal, quote};
@@ -81,8 +83,17 @@ pub(crate) async fn probe_workers(sql: &mut Sql) -> Result<Vec<Problem>, Failure
     Ok(worker_faults(sql).await?.iter().map(WorkerFault::problem).collect())
 }
 
+/// Whether a worker rejects a role. Returns `None` if that role may not ask the workers.
+async fn is_rejected(sql: &mut Sql, role: &str) -> Result<Option<bool>, Failure> {
+    match sql.text(&format!("SET ROLE {}; {REJECTING_WORKERS}", quote(role))).await {
+        Ok(row) => Ok(Some(row.is_some())),
+        Err(failure) if sql_state(&failure) == SqlState::INSUFFICIENT_PRIVILEGE => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
 /// Returns the roles as which the coordinator cannot log in to every worker. A role that the
-/// session may not act as is judged by whether it has a stored password. The session is consumed,
+/// session cannot probe is judged by whether it has a stored password. The session is consumed,
 /// because its role changes.
 pub(crate) async fn rejected_logins(mut sql: Sql) -> Result<BTreeSet<String>, Failure> {
     let mut without_password = BTreeSet::<String>::new();
@@ -97,13 +108,8 @@ pub(crate) async fn rejected_logins(mut sql: Sql) -> Result<BTreeSet<String>, Fa
     for row in logins {
         let role: String = row.try_get("name")?;
         let can_probe: bool = row.try_get("can_probe")?;
-        let is_rejected = if can_probe {
-            sql.text(&format!("SET ROLE {}", quote(&role))).await?;
-            sql.text(REJECTING_WORKERS).await?.is_some()
-        } else {
-            without_password.contains(&role)
-        };
-        if is_rejected {
+        let probed = if can_probe { is_rejected(&mut sql, &role).await? } else { None };
+        if probed.unwrap_or_else(|| without_password.contains(&role)) {
             rejected.insert(role);
         }
     }

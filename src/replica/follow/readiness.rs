@@ -59,7 +59,11 @@ impl Readiness {
     pub(super) fn worker_gaps(&self, logins: &[String]) -> Vec<Problem> {
         let remedy = "admit it in their pg_hba.conf, and add its password to pg_dist_authinfo at \
                       the coordinator";
-        let mut gaps = self.worker_problems.clone();
+        // A worker that is down seems to reject every role.
+        if !self.worker_problems.is_empty() {
+            return self.worker_problems.clone();
+        }
+        let mut gaps = Vec::new();
         for role in logins {
             if self.rejected_logins.contains(role) {
                 let description = format!("role {role} has no login for the Citus workers");
@@ -133,7 +137,6 @@ impl Follower {
         let sql = first.session().await?;
         let acknowledged = acknowledged::read(&sql).await?;
         let recorded_passwords = passwords::recorded(&sql).await?;
-        // A worker that is down would seem to reject every role.
         if is_for_citus && self.worker_problems().is_empty() {
             let rejected = rejected_logins(sql).await?;
             self.readiness.lock().rejected_logins = rejected;

@@ -27,8 +27,6 @@ async fn store_password(sql: &mut Sql, role: &str, password: &str) -> Result<(),
     );
     sql.text("BEGIN").await?;
     secret::attempt(sql, &insert).await?.ok();
-    // The daemon checks that the application's roles have a password too, but cannot read any.
-    sql.attempt(&format!("GRANT SELECT (rolename) ON pg_dist_authinfo TO {role}")).await?.ok();
     sql.text("COMMIT").await.map(drop)
 }
 
@@ -48,6 +46,10 @@ pub(super) async fn prepare_workers(
             store_password(sql, role, context.passwords.of(role)).await?;
             faults = faults_of(sql, role).await?;
         }
+    }
+    if mode == Mode::Commit {
+        // The daemon checks that the application's roles have a password too, but cannot read any.
+        sql.text(&format!("GRANT SELECT (rolename) ON pg_dist_authinfo TO {role}")).await.ok();
     }
     for fault in faults {
         let Some(grant) = fault.grant_sql() else { continue };
