@@ -23,6 +23,7 @@ use crate::schema_pacer::{awaited_change, end_hold};
 use crate::tablets::ApplyFailure;
 use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -231,6 +232,9 @@ impl Inspector {
             report.risks.extend(risks);
         }
         report.risks.extend(differences.await);
+        // Several servers can report the same problem of a table.
+        let mut seen = BTreeSet::new();
+        report.risks.retain(|risk| seen.insert(risk.clone()));
 
         // The query is passed as a future, so that the replica chooses when it runs.
         let received = self.query(move |coordinator, _| received(coordinator, &read, report));

@@ -124,9 +124,10 @@ pub(super) fn divide(plans: &mut [Vec<Planned>]) -> Option<String> {
     }
 
     let (name, all) = interleaved.first()?;
+    let count = interleaved.len();
+    let noun = if count == 1 { "sequence" } else { "sequences" };
     Some(format!(
-        "each server gets its own series of values in {} sequences; {name} advances by {}",
-        interleaved.len(),
+        "each server gets its own series of values in {count} {noun}; {name} advances by {}",
         all.first()?.step
     ))
 }
