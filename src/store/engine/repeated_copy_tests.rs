@@ -54,8 +54,29 @@ fn decisions(copy: u8) -> [Work; 3] {
     ]
 }
 
-/// `lead` is by how many decisions a copy's rows precede the one that makes them visible.
-async fn check(lead: u64, are_reversed: bool) {
+/// `lead` is by how many decisions a copy's rows precede the one that makes them visible. The
+/// decisions arrive `per_call` at a time. A copy that is `abandoned` has no rows, and never becomes
+/// visible.
+#[derive(Clone, Copy, Debug)]
+struct Schedule {
+    lead: u64,
+    per_call: usize,
+    abandoned: Option<u8>,
+}
+
+fn schedules() -> Vec<Schedule> {
+    let mut all = Vec::new();
+    for lead in 0..start_of(COPIES) {
+        for per_call in [1, 2, 4, 9] {
+            all.extend([None, Some(1)].map(|abandoned| Schedule { lead, per_call, abandoned }));
+        }
+    }
+    all
+}
+
+async fn check(schedule: Schedule, are_reversed: bool) {
+    let Schedule { lead, per_call, abandoned } = schedule;
+    let finished = || (0..COPIES).filter(|copy| Some(*copy) != abandoned);
     let tablet = running(MemoryStore::default());
     tablet.announce("log", ReplicaTabletId(1), Epoch(1)).await.unwrap();
     tablet.announce_puller(S1, Epoch(1), Epoch(1)).await.unwrap();
@@ -71,18 +92,27 @@ async fn check(lead: u64, are_reversed: bool) {
         tablet.write_provisional(writes).await.unwrap();
     }
 
-    let mut unsent = (0..COPIES).peekable();
+    let mut all = Vec::new();
     for (position, work) in (1..).zip((0..COPIES).flat_map(decisions)) {
-        while let Some(copy) = unsent.next_if(|copy| start_of(*copy) + 2 <= position + lead) {
+        if abandoned.is_none_or(|copy| position != start_of(copy) + 2) {
+            all.push(Decided { position: LogPosition(position), work });
+        }
+    }
+    let mut unsent = finished().peekable();
+    for call in all.chunks(per_call) {
+        let through = call[call.len() - 1].position.0;
+        while let Some(copy) = unsent.next_if(|copy| start_of(*copy) + 2 <= through + lead) {
             tablet.copy_rows(copied_rows(copy, are_reversed)).await.unwrap();
         }
-        tablet
-            .apply_to_copies(vec![Decided { position: LogPosition(position), work }], true)
-            .await
-            .unwrap();
+        tablet.apply_to_copies(call.to_vec(), true).await.unwrap();
     }
 
-    for copy in 0..COPIES {
+    // A delete that has found no row would stop the stream.
+    let next = batch(S1, u64::from(COPIES) + 1, Vec::new(), None);
+    let accepted = tablet.write_provisional(next).await;
+    assert!(accepted.is_ok(), "{schedule:?}: {accepted:?}");
+
+    for copy in finished() {
         let at = ReadPoint { position: LogPosition(start_of(copy) + 2), time: HybridTime::MAX };
         let request = ReadRequest {
             table: TABLE,
@@ -96,20 +126,20 @@ async fn check(lead: u64, are_reversed: bool) {
         let found = Vec::from_iter(page.rows.into_iter().filter_map(|found| found.row));
         let is_right = found.len() == usize::from(COPIES - copy)
             && (copy + 1..=COPIES).all(|value| found.contains(&row(value)));
-        assert!(is_right, "copy {copy}, lead {lead}, reversed {are_reversed}: {found:?}");
+        assert!(is_right, "copy {copy}, {schedule:?}, reversed {are_reversed}: {found:?}");
     }
 }
 
 #[tokio::test]
 async fn a_delete_removes_the_row_of_its_own_copy() {
-    for lead in 0..start_of(COPIES) {
-        check(lead, false).await;
+    for schedule in schedules() {
+        check(schedule, false).await;
     }
 }
 
 #[tokio::test]
 async fn no_delete_is_lost_if_several_copies_overtake_their_decisions() {
-    for lead in 0..start_of(COPIES) {
-        check(lead, true).await;
+    for schedule in schedules() {
+        check(schedule, true).await;
     }
 }

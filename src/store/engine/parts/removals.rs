@@ -58,7 +58,7 @@ impl Removals {
         let Some((table, _)) = pending else { return Ok(()) };
         let name = lookup.schemas.name(*table);
         let message = format!(
-            "stream {stream} removed a row of table {name}, which has no primary key, but no \
+            "the source removed a row of table {name}, which has no primary key, but no \
              such row exists on the replica: a column was added and dropped in between, or \
              rows were lost; run `untorn recopy --table {name}` to copy the table again, and \
              the stream then continues"

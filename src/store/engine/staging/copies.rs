@@ -124,6 +124,9 @@ impl<S: Store> TabletState<S> {
         for Decided { position, work } in work {
             match work {
                 Work::TableSwitch { stream, table, switch } => {
+                    // The switch reads pending entries that earlier decisions may have added to
+                    // this step.
+                    self.write_step(&mut step)?;
                     self.switch(&mut step, *position, (*table, *stream), *switch)?;
                     // Later decisions must see the switch.
                     self.write_step(&mut step)?;
