@@ -214,6 +214,10 @@ impl TableChecker {
         };
 
         let Some(problem) = problem else { return Ok(Review::Closed) };
+        // The rows are gone, and the migration that is due may still drop the table.
+        if follows && requested.is_some() && !self.pacer.is_settled() {
+            return Ok(Review::Pending);
+        }
         // Rows are deleted automatically only if the schema follows, and only once.
         if !follows || requested.is_some() {
             return Ok(Review::Open(problem));
