@@ -270,7 +270,7 @@ impl<'a> Blueprint<'a> {
     async fn batches(
         &self,
         sql: &mut Sql,
-        Progress { catalog, replica, .. }: &Progress,
+        Progress { catalog, replica, ledger, .. }: &Progress,
     ) -> Result<Vec<BTreeSet<String>>, Failure> {
         let populated = populated_tables(sql, catalog).await?;
         let wanted = merge(&self.schemas, replica).wanted;
@@ -278,8 +278,10 @@ impl<'a> Blueprint<'a> {
         // Estimate the locks of each top-level object, with one more for each of its unmet objects.
         let mut locks: BTreeMap<&str, usize> = BTreeMap::new();
         for (id, object) in wanted.iter() {
+            // A table that Citus has refused to distribute has the right definition already.
+            let has_failed = ledger.entries.get(id).is_some_and(|entry| entry.failure.is_some());
             if id.kind.is_followed()
-                && !replica.satisfies(id, object)
+                && (has_failed || !replica.satisfies(id, object))
                 && !populated.contains(id.top_name())
             {
                 *locks.entry(id.top_name()).or_insert(LOCKS_OF_UNIT) += 1;

@@ -190,3 +190,15 @@ async fn the_password_for_the_workers_is_replaced_and_removed() {
     assert!(output.status.success(), "{}", output_text(&output));
     assert_eq!(coordinator.execute("SELECT rolename FROM pg_dist_authinfo").await, [""; 0]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "another variant: tests/prove long, with UNTORN_CITUS"]
+async fn init_distributes_a_table_whose_schema_the_workers_had_yet_to_grant() {
+    let cluster = Cluster::start().await;
+    assert!(cluster.is_real, "set UNTORN_CITUS: the imitation cannot distribute tables");
+    let sources = [Postgres::start().await];
+    sources[0].execute("CREATE TABLE orders (tenant_id int PRIMARY KEY)").await;
+    install(&sources, &cluster.nodes[0]);
+    let spread = "SELECT logicalrelid FROM pg_dist_partition WHERE partmethod = 'h'";
+    assert_eq!(cluster.nodes[0].execute(spread).await, ["orders"]);
+}
