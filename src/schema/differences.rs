@@ -45,6 +45,9 @@ pub struct Difference {
     /// Whether the sources differ from each other, as they do while they migrate one by one.
     #[serde(skip)]
     pub is_among_sources: bool,
+    /// Whether the object could not be compared, because a materialized view is being refreshed.
+    #[serde(skip)]
+    pub is_locked: bool,
 }
 
 impl fmt::Display for Difference {
@@ -164,7 +167,15 @@ fn compare(
         let is_among_sources = id.name.contains(PROVISIONAL_PREFIX)
             || variants.is_some_and(|variants| comparer.disagreement(id, variants).is_some());
         let object = id.to_string();
-        differences.push(Difference { object, cause, sql, harmless, incomplete, is_among_sources });
+        differences.push(Difference {
+            object,
+            cause,
+            sql,
+            harmless,
+            incomplete,
+            is_among_sources,
+            is_locked: comparer.is_locked(id),
+        });
     }
     differences.extend(inputs.roles.differences.iter().cloned());
     Comparison { differences, other_names, open }
@@ -235,6 +246,10 @@ impl<'a> Comparer<'a> {
         findings
     }
 
+    fn is_locked(&self, id: &Id) -> bool {
+        self.replica.get(id).is_some_and(|known| known.definition == LOCKED)
+    }
+
     /// Returns why the last attempt to change an object failed.
     fn failure(&self, id: &Id) -> Option<&str> {
         self.ledger.entries.get(id)?.failure.as_deref()
@@ -248,7 +263,7 @@ impl<'a> Comparer<'a> {
             let harmless = is_sequence || matches!(id.kind, Kind::Version | Kind::Detail);
             return Some(Finding { cause, sql: None, harmless });
         }
-        if self.replica.get(id).is_some_and(|known| known.definition == LOCKED) {
+        if self.is_locked(id) {
             let cause = "cannot be compared while the replica refreshes a materialized view";
             return Some(Finding::harmful(cause, None));
         }

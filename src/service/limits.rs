@@ -37,3 +37,7 @@ pub const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often a daemon reports the progress of its start and of the first copy.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long `untorn verify --schema` waits for a refresh that keeps it from comparing an object.
+pub const REFRESH_WAIT: Duration = Duration::from_secs(30);
+pub const REFRESH_POLL: Duration = Duration::from_millis(500);

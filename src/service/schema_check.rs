@@ -4,9 +4,11 @@
 use crate::components::source_targets;
 use crate::direction;
 use crate::error::ServiceError;
+use crate::limits::{REFRESH_POLL, REFRESH_WAIT};
 use futures::future::LocalBoxFuture;
 use std::path::Path;
 use std::sync::Arc;
+use tokio::time::{Instant, sleep};
 use untorn_daemon::config::{DaemonConfig, PostgresReplicaConfig, ReplicaConfig, SourceConfig};
 use untorn_pg_client::{Failure, Target};
 use untorn_schema::{Difference, SourceCatalogs, UnpublishedColumns, Watch, differences};
@@ -41,16 +43,21 @@ pub fn compare(config_file: &Path) -> LocalBoxFuture<'_, Result<Vec<Difference>,
             let target =
                 Target::parse(&server.name, server.url.expose(), server.password_file.clone())
                     .map_err(ServiceError::other)?;
-            let expected = (catalogs.clone(), Arc::clone(&replica.schemas));
-            let at_server = differences(
-                &target,
-                expected,
-                &roles,
-                Arc::clone(&unpublished),
-                replica.follow_schema,
-            )
-            .await
-            .map_err(|failure| read_failed(&target, &failure))?;
+            let deadline = Instant::now() + REFRESH_WAIT;
+            let at_server = loop {
+                let expected = (catalogs.clone(), Arc::clone(&replica.schemas));
+                let unpublished = Arc::clone(&unpublished);
+                let found =
+                    differences(&target, expected, &roles, unpublished, replica.follow_schema)
+                        .await
+                        .map_err(|failure| read_failed(&target, &failure))?;
+                // The daemon refreshes materialized views by itself, usually for a moment.
+                let is_locked = found.iter().any(|it| it.is_locked && !it.harmless);
+                if !is_locked || Instant::now() >= deadline {
+                    break found;
+                }
+                sleep(REFRESH_POLL).await;
+            };
             for mut difference in at_server {
                 if replica.servers.len() > 1 {
                     difference.object = format!("{} at {}", difference.object, server.name);

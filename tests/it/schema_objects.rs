@@ -273,6 +273,17 @@ async fn identities_inherited_checks_and_refreshes_stop_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn verify_waits_for_the_refresh_of_a_materialized_view() {
+    let site = Site::start("CREATE TABLE t (n int); CREATE MATERIALIZED VIEW m AS TABLE t").await;
+    let refresh = site.replica.connect().await;
+    refresh.batch_execute("BEGIN; REFRESH MATERIALIZED VIEW m").await.unwrap();
+    let ended = tokio::spawn(async move { refresh.batch_execute("SELECT pg_sleep(5); END").await });
+    let output = site.daemon.config_command(&["verify", "--schema"]);
+    assert!(output.status.success(), "{output:?}");
+    ended.await.unwrap().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn another_order_of_columns_is_harmful_if_a_function_returns_the_rows() {
     let site = Site::start("CREATE TABLE items (id int PRIMARY KEY, price int, total int GENERATED ALWAYS AS (1) STORED, quantity int)").await;
     site.replica
