@@ -137,6 +137,7 @@ impl Follower {
         let sql = first.session().await?;
         let acknowledged = acknowledged::read(&sql).await?;
         let recorded_passwords = passwords::recorded(&sql).await?;
+        // Rejections that were read during a worker's outage would outlast it.
         if is_for_citus && self.worker_problems().is_empty() {
             let rejected = rejected_logins(sql).await?;
             self.readiness.lock().rejected_logins = rejected;
