@@ -1,4 +1,4 @@
-# Publishes a release when a tag such as v0.4.0 is pushed.
+# Publishes a release when a tag such as v0.5.0 is pushed.
 #
 # The repository variable IMAGE_PREFIX names a registry and a path in it, such as
 # registry.example/team. The image becomes PREFIX/untorn, and the chart oci://PREFIX/charts/untorn.
