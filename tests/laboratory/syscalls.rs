@@ -25,10 +25,13 @@ const CRASHES: u64 = 32;
 /// The default number of failing calls.
 const FAILURES: u64 = 60;
 /// The number of fault points per seed. A thread makes about a hundred calls for the load, so five
-/// seeds of one variant crash it at every call, and twenty make each call fail in each way.
+/// seeds of one variant crash it at every call.
 const PER_SEED: u64 = 20;
 /// The distance between the calls that one seed tests.
 const STEP: u64 = 5;
+/// The number of consecutive seeds that combine each offset within a step with each variant and
+/// each fault.
+const ROUND: u64 = 40;
 /// The number of transfers in the load.
 const TRANSFERS: u64 = 8;
 /// The system calls that modify a directory's contents.
@@ -67,9 +70,11 @@ pub fn io(options: &Options) -> Report {
     })
 }
 
-/// Returns the number of the call that a point tests. Fewer points are further apart.
+/// Returns the number of the call that a point tests. Fewer points are further apart, and later
+/// rounds of seeds test the calls between them.
 fn call_of(seed: u64, point: u64, points: u64) -> u64 {
-    1 + seed % STEP + point * PER_SEED / points * STEP
+    let step = (point * PER_SEED / points + seed / ROUND) % PER_SEED;
+    1 + seed % STEP + step * STEP
 }
 
 async fn kill_at_messages(seed: u64, points: u64, counts: &mut Counts) {
@@ -112,7 +117,8 @@ async fn run_seed(seed: u64, variant: Variant, points: u64, faults: &[Fault], co
     assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
     let mut oracle = Oracle::new(&bank, replica.as_ref());
     for point in 0..points {
-        let fault = faults[((point + seed / STEP) % faults.len() as u64) as usize];
+        // The fault changes only when both variants of `io` have had it at each offset.
+        let fault = faults[((point + seed / (2 * STEP)) % faults.len() as u64) as usize];
         let call = call_of(seed, point, points);
         let log_start = daemon.log().len();
         let context = format!("{fault:?} at call {call}");

@@ -33,7 +33,9 @@ pub fn run_all(
 ) -> Report {
     let named: Vec<_> = variants.iter().map(|variant| (variant.name(), *variant)).collect();
     let mut variants = Variants::new(options, &named);
-    let per_seed = (n / variants.cycle()).clamp(1, per_seed);
+    // Each seed costs an installation, so a partial run does not spread its trials over variants.
+    let seeds = if options.partial { 1 } else { variants.cycle() };
+    let per_seed = (n / seeds).clamp(1, per_seed);
     let mut report = Report::default();
     let mut counts = Counts::new();
     for seed in options.seed.. {

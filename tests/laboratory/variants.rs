@@ -1,4 +1,5 @@
-//! Assigns a campaign's seeds to its variants, and fails the campaign if one was never exercised.
+//! Assigns a campaign's seeds to its variants. Unless the run is partial, the campaign fails if one
+//! was never exercised.
 
 use std::collections::BTreeMap;
 use untorn_report::{Options, Report};
@@ -38,7 +39,7 @@ impl<T: Copy> Variants<T> {
     }
 
     pub fn report(self, options: &Options, report: &mut Report) {
-        for (name, _) in self.runs.iter().filter(|(_, runs)| **runs == 0) {
+        for (name, _) in self.runs.iter().filter(|(_, runs)| **runs == 0 && !options.partial) {
             report.failures.push((
                 format!(
                     "variant {name} was never exercised; raise --n, or select one with --variant"

@@ -48,6 +48,9 @@ pub struct Options {
     pub sql: Option<String>,
     /// Whether to search for bugs only in the ordinary seeds of `sim`.
     pub plain: bool,
+    /// Whether the run is one of a series with consecutive seeds, which together cover the
+    /// variants.
+    pub partial: bool,
     /// Whether to print the end of a failed run's trace.
     pub trace: bool,
     started_at: Instant,
@@ -71,6 +74,7 @@ impl Options {
             variant: None,
             sql: None,
             plain: false,
+            partial: false,
             trace: false,
             started_at: Instant::now(),
         };
@@ -84,6 +88,7 @@ impl Options {
                 "--sql" => options.sql = Some(args.next().ok_or_else(usage)?),
                 "--json" => options.json = true,
                 "--plain" => options.plain = true,
+                "--partial" => options.partial = true,
                 "--trace" => options.trace = true,
                 _ => return Err(usage()),
             }

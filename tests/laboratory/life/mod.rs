@@ -85,7 +85,7 @@ pub fn run(options: &Options) -> Report {
         ));
     }
     for option in OPTIONS {
-        if options.variant.is_none() && !counts.contains_key(option) {
+        if options.variant.is_none() && !options.partial && !counts.contains_key(option) {
             let message = format!("option {option} was never exercised; raise --n");
             report.failures.push((message, "tests/prove life".to_owned()));
         }
