@@ -3,7 +3,7 @@
 //! Creating a `Target` does not connect. Its methods that open sessions are in `login` and
 //! `open_sql`.
 
-use super::parameters::{HostAddress, Parameters, UrlError};
+use super::parameters::{ConnectionString, HostAddress, Parameters, UrlError};
 use super::tls::{Tls, TlsError};
 use crate::catalog_changes::Watcher;
 use std::path::PathBuf;
@@ -42,12 +42,12 @@ pub struct Target {
     pub(super) is_optional: bool,
 }
 
-/// Why a URL does not give a usable [`Target`].
+/// Why a connection string does not give a usable [`Target`].
 #[derive(Debug, thiserror::Error)]
 pub enum TargetError {
-    #[error("the URL {0}")]
+    #[error("the connection string {0}")]
     Url(UrlError),
-    #[error("the URL does not specify a user")]
+    #[error("the connection string does not specify a user")]
     NoUser,
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -55,7 +55,7 @@ pub enum TargetError {
 
 impl Target {
     /// Creates a target from the `name`, `url` and `password_file` of a configuration entry. The
-    /// URL accepts libpq's parameters.
+    /// `url` may be in either of libpq's forms.
     ///
     /// # Errors
     /// The URL is invalid, or a TLS file that it names is unusable.
@@ -64,7 +64,16 @@ impl Target {
         url: &str,
         password_file: Option<PathBuf>,
     ) -> Result<Self, TargetError> {
-        let parameters = Parameters::from_url(url, &|name| std::env::var(name).ok())
+        Self::new(name, ConnectionString::parse(url).map_err(TargetError::Url)?, password_file)
+    }
+
+    /// Like [`Self::parse`], for a connection string that has been parsed.
+    pub fn new(
+        name: &str,
+        string: ConnectionString,
+        password_file: Option<PathBuf>,
+    ) -> Result<Self, TargetError> {
+        let parameters = Parameters::resolve(string, &|name| std::env::var(name).ok())
             .map_err(TargetError::Url)?;
         let hosts = parameters.host_addresses().map_err(TargetError::Url)?;
         let user = parameters.text("user").ok_or(TargetError::NoUser)?.to_owned();
@@ -210,7 +219,7 @@ mod tests {
             target("postgres://u@h1:5433,h2:5434").unwrap().label().label,
             "a (h1:5433,h2:5434/u)"
         );
-        assert!(target("http://u@h/app").err().unwrap().to_string().contains("URL"));
+        assert!(target("http://u@h/app").err().unwrap().to_string().contains("postgres://"));
     }
 
     #[test]

@@ -1,13 +1,17 @@
-//! libpq's connection parameters, taken from the URL, then from the service that it names, then
-//! from the environment. Both configuration validation and the connection itself use them.
+//! libpq's connection parameters, taken from the connection string, then from the service that it
+//! names, then from the environment. Both configuration validation and the connection itself use
+//! them.
 
+mod connection_string;
 mod error;
+mod keywords;
+mod url;
 
+pub use super::service::EnvLookup;
+pub use connection_string::ConnectionString;
 pub use error::UrlError;
 
 use super::require_auth::RequireAuth;
-use super::service::{self, EnvLookup};
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
@@ -92,10 +96,11 @@ const CHOICES: [(&str, &[&str]); 8] = [
 /// The resolved parameters of a connection.
 #[derive(Clone, Default)]
 pub struct Parameters {
-    /// The values from the URL, the service and the environment, and the paths of libpq's default
-    /// files. All except the password are UTF-8.
-    values: BTreeMap<&'static str, Vec<u8>>,
-    /// Whether the password is in the URL, in which case no other password source is consulted.
+    /// The values from the connection string, the service and the environment, and the paths of
+    /// libpq's default files.
+    values: ConnectionString,
+    /// Whether the password is in the connection string, in which case no other password source is
+    /// consulted.
     pub password_in_url: bool,
 }
 
@@ -140,70 +145,27 @@ impl fmt::Display for HostAddress {
 }
 
 impl Parameters {
-    /// Parses a URL and fills in the values from its service and the environment.
-    pub fn from_url(url: &str, env: EnvLookup<'_>) -> Result<Self, UrlError> {
-        let mut parameters = Self::default();
-        parameters.read_url(url)?;
-        parameters.password_in_url = parameters.has("password");
+    /// Parses a connection string, and fills in the values from its service and the environment.
+    pub fn parse(text: &str, env: EnvLookup<'_>) -> Result<Self, UrlError> {
+        Self::resolve(ConnectionString::parse(text)?, env)
+    }
 
-        // Each step fills in only what is still unset, which gives libpq's order of precedence.
-        parameters.add_service(env)?;
-        parameters.add_environment(env);
+    /// Fills in what a connection string leaves unset, and validates the result.
+    pub fn resolve(stated: ConnectionString, env: EnvLookup<'_>) -> Result<Self, UrlError> {
+        let password_in_url = stated.bytes("password").is_some();
+        let mut parameters = Self { values: stated.completed(env)?, password_in_url };
         parameters.add_default_files(env);
         if let Some(user) = system_user() {
-            parameters.set_default("user", user);
+            parameters.set_default("user", &user);
         }
 
         parameters.check()?;
         Ok(parameters)
     }
 
-    /// Returns the values that a URL takes from its service or from the environment.
-    pub fn inherited(
-        url: &str,
-        env: EnvLookup<'_>,
-    ) -> Result<Vec<(&'static str, String)>, UrlError> {
-        let mut own = Self::default();
-        own.read_url(url)?;
-        let mut all = own.clone();
-        all.add_service(env)?;
-        all.add_environment(env);
-
-        let mut inherited = Vec::new();
-        for (name, _) in SUPPORTED {
-            if !own.has(name)
-                && let Some(value) = all.text(name)
-            {
-                inherited.push((name, value.to_owned()));
-            }
-        }
-        Ok(inherited)
-    }
-
-    fn set_default(&mut self, name: &'static str, value: String) {
-        self.values.entry(name).or_insert(value.into_bytes());
-    }
-
-    fn add_service(&mut self, env: EnvLookup<'_>) -> Result<(), UrlError> {
-        let service = self.text("service").map(str::to_owned).or_else(|| env("PGSERVICE"));
-        let Some(service) = service else { return Ok(()) };
-        for (name, value) in service::read(&service, env)? {
-            let Some(known) = known(&name) else {
-                return Err(UrlError::ServiceParameter { service, name });
-            };
-            self.set_default(known, value);
-        }
-        Ok(())
-    }
-
-    fn add_environment(&mut self, env: EnvLookup<'_>) {
-        for (name, variable) in SUPPORTED {
-            if !variable.is_empty()
-                && let Some(value) = env(variable)
-                && !value.is_empty()
-            {
-                self.set_default(name, value);
-            }
+    fn set_default(&mut self, name: &'static str, value: &str) {
+        if !self.has(name) {
+            self.values.set(name, value);
         }
     }
 
@@ -215,86 +177,9 @@ impl Parameters {
             if path.exists()
                 && let Some(path) = path.to_str()
             {
-                self.set_default(name, path.to_owned());
+                self.set_default(name, path);
             }
         }
-    }
-
-    /// Parses a URL as libpq does.
-    fn read_url(&mut self, url: &str) -> Result<(), UrlError> {
-        let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"));
-        let rest = rest.ok_or(UrlError::Scheme)?;
-
-        // The rest has the form `[user[:password]@][hosts][/database][?query]`.
-        let before_path = &rest[..rest.find('/').unwrap_or(rest.len())];
-        let rest = match before_path.split_once('@') {
-            Some((user, _)) => {
-                let (name, password) = user.split_once(':').unwrap_or((user, ""));
-                self.put("user", name)?;
-                self.put("password", password)?;
-                &rest[user.len() + 1..]
-            }
-            None => rest,
-        };
-        let (hosts, rest) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-        let (database, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let database = database.strip_prefix('/').unwrap_or(database);
-
-        // Another `@` suggests a password with unescaped characters. Parts of that password would
-        // otherwise appear in messages, as the name of a host or a database.
-        if hosts.contains('@') || database.contains('@') {
-            return Err(UrlError::MisplacedAt);
-        }
-        self.read_hosts(hosts)?;
-        self.put("dbname", database)?;
-        self.read_query(query)
-    }
-
-    fn read_query(&mut self, query: &str) -> Result<(), UrlError> {
-        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-            let (name, value) = pair.split_once('=').ok_or(UrlError::MissingValue)?;
-            match known(name) {
-                Some(name) => self.put(name, value)?,
-                // libpq also accepts JDBC's spelling.
-                None if name == "ssl" && value == "true" => self.put("sslmode", "require")?,
-                // The unknown name may be a piece of a password, and so must not be shown.
-                None if query.contains('@') => return Err(UrlError::MisplacedAt),
-                None => return Err(UrlError::UnsupportedParameter { name: name.to_owned() }),
-            }
-        }
-        Ok(())
-    }
-
-    /// Splits `host:port,host:port` into the two parallel lists `host` and `port`.
-    fn read_hosts(&mut self, text: &str) -> Result<(), UrlError> {
-        let mut hosts = Vec::new();
-        let mut ports = Vec::new();
-        for entry in text.split(',') {
-            let (host, port) = split_port(entry)?;
-            hosts.push(host);
-            ports.push(port);
-        }
-
-        // A list of only empty items stays unset, so that the service or the environment can set
-        // it.
-        let join_list = |list: Vec<&str>| {
-            if list.iter().all(|one| one.is_empty()) { String::new() } else { list.join(",") }
-        };
-        self.put("host", &join_list(hosts))?;
-        self.put("port", &join_list(ports))
-    }
-
-    /// Decodes and stores a value from the URL. An empty value counts as not set.
-    fn put(&mut self, name: &'static str, encoded: &str) -> Result<(), UrlError> {
-        if encoded.is_empty() {
-            return Ok(());
-        }
-        let value = decode(encoded).ok_or(UrlError::PercentEncoding)?;
-        if name != "password" && std::str::from_utf8(&value).is_err() {
-            return Err(UrlError::NotUtf8 { name });
-        }
-        self.values.insert(name, value);
-        Ok(())
     }
 
     /// Validates everything that can be validated without connecting.
@@ -333,13 +218,13 @@ impl Parameters {
     /// A parameter's value, if it has one.
     #[must_use]
     pub fn text(&self, name: &str) -> Option<&str> {
-        self.values.get(name).and_then(|value| std::str::from_utf8(value).ok())
+        self.values.text(name)
     }
 
     /// Whether a parameter is set.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
-        self.values.contains_key(name)
+        self.values.bytes(name).is_some()
     }
 
     /// A parameter's value as a path.
@@ -348,10 +233,10 @@ impl Parameters {
         self.text(name).map(Path::new)
     }
 
-    /// The password from the URL, its service or the environment.
+    /// The password from the connection string, its service or the environment.
     #[must_use]
     pub fn password(&self) -> Option<&[u8]> {
-        self.values.get("password").map(Vec::as_slice)
+        self.values.bytes("password")
     }
 
     /// `sslmode`, or libpq's default if it is not set.
@@ -405,19 +290,6 @@ impl Parameters {
     }
 }
 
-/// Splits `host:port` or `[IPv6 address]:port`. A missing port is returned as an empty string.
-fn split_port(entry: &str) -> Result<(&str, &str), UrlError> {
-    let Some(bracketed) = entry.strip_prefix('[') else {
-        return Ok(entry.split_once(':').unwrap_or((entry, "")));
-    };
-    let (address, rest) = bracketed.split_once(']').ok_or(UrlError::UnmatchedBracket)?;
-    if rest.is_empty() {
-        return Ok((address, ""));
-    }
-    let port = rest.strip_prefix(':').ok_or(UrlError::Port)?;
-    Ok((address, port))
-}
-
 /// Looks up a name among the supported and the ignored parameters.
 fn known(name: &str) -> Option<&'static str> {
     SUPPORTED.iter().map(|(known, _)| *known).chain(IGNORED).find(|known| *known == name)
@@ -442,29 +314,6 @@ fn system_user() -> Option<String> {
 fn default_socket_dir() -> PathBuf {
     let existing = SOCKET_DIRS.iter().find(|dir| Path::new(dir).is_dir());
     PathBuf::from(existing.unwrap_or(&SOCKET_DIRS[0]))
-}
-
-/// Decodes percent-encoding. Returns `None` for a malformed escape or `%00`.
-fn decode(text: &str) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        if byte != b'%' {
-            out.push(byte);
-            continue;
-        }
-        let digits = [bytes.next()?, bytes.next()?];
-        if !digits.iter().all(u8::is_ascii_hexdigit) {
-            return None;
-        }
-        let byte = u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?;
-        // Neither the protocol nor a file name can contain a NUL byte.
-        if byte == 0 {
-            return None;
-        }
-        out.push(byte);
-    }
-    Some(out)
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ pub(crate) fn watch(config: &DaemonConfig, keys: &mut Keyring) {
 /// by the client that uses it.
 fn watch_url(section: &str, url: &Secret, keys: &mut Keyring) {
     let environment = |name: &str| std::env::var(name).ok();
-    let Ok(parameters) = Parameters::from_url(url.expose(), &environment) else { return };
+    let Ok(parameters) = Parameters::parse(url.expose(), &environment) else { return };
     for name in ["sslcert", "sslrootcert"] {
         if let Some(file) = parameters.file(name) {
             keys.watch(format!("{section}.{name}"), file);

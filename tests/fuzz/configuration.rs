@@ -4,6 +4,7 @@ use untorn_core::record::{HybridTime, OpId};
 use untorn_daemon::admin::scan::ScanAt;
 use untorn_daemon::config::{Configuration, Vars, value};
 use untorn_pg_client::Target;
+use untorn_pg_client::parameters::ConnectionString;
 use untorn_source::postgres::{GidPattern, Pattern, Rename};
 
 /// Parses a configuration file whose last line is an environment variable. Every error must have a
@@ -33,12 +34,15 @@ pub fn files() -> Vec<Vec<u8>> {
     [sample, cdc, tablet].map(|text| text.as_bytes().to_vec()).into()
 }
 
-/// Runs every parser on one text. Positions and times must round-trip.
+/// Runs every parser on one text. Connection strings, positions and times must round-trip.
 pub fn address(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     if let Ok(target) = Target::parse("shard-a", text, None) {
         assert!(target.servers().count() > 0);
         let _ = target.label();
+    }
+    if let Ok(string) = ConnectionString::parse(text) {
+        assert!(ConnectionString::parse(&string.to_url()).ok() == Some(string));
     }
     let _ = (
         value::postgres_url(text, &Vars::new()),
@@ -66,6 +70,7 @@ pub fn addresses() -> Vec<Vec<u8>> {
         "postgres://replicator:secret@10.0.0.1:5432,10.0.0.2/app?sslmode=verify-full&sslrootcert=/ca.crt",
         "postgres://u@%2Ftmp%2Fsocket/db",
         "host=/tmp port=5432 user=u dbname=d",
+        r"host = a,::1 port=1,2 password='b \'c\\' options=''",
         "http://[::1]:7200",
         "127.0.0.1:7100",
         "512MiB",

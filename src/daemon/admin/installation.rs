@@ -48,7 +48,7 @@ pub fn of(config: &DaemonConfig) -> Installation {
 /// Returns a URL's hosts and database.
 fn address(url: &Secret) -> String {
     let parameters =
-        Parameters::from_url(url.expose(), &|name| std::env::var(name).ok()).unwrap_or_default();
+        Parameters::parse(url.expose(), &|name| std::env::var(name).ok()).unwrap_or_default();
     let hosts: Vec<_> =
         parameters.host_addresses().iter().flatten().map(ToString::to_string).collect();
 

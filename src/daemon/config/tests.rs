@@ -142,8 +142,8 @@ fn all_errors_are_reported_together() {
          PUBLICATION",
         "source.tablets[1].password_file: could not read /nonexistent/password: No such file or \
          directory (os error 2); specify a file that this user can read",
-        "source.tablets[1].url: does not begin with postgres://; use the form \
-         postgres://user@host:5432/database?sslmode=verify-full",
+        "source.tablets[1].url: does not begin with postgres://, or with a keyword such as host=; \
+         use the form postgres://user@host:5432/database?sslmode=verify-full",
         "source.poll[1]: \"nobody\" is not a configured source; use a name from [[source.tablets]]",
         "replica.tablet_count: requires replica.kind = \"embedded\"; set that, or remove the key",
         "replica.tablets[0].name: \"r 0\" is not a valid name; use at most 63 letters, digits, \

@@ -121,13 +121,13 @@ pub struct PostgresParts {
     pub database: String,
 }
 
-/// Parses a `postgres://` URL, including the defaults that libpq takes from `vars` and from the
+/// Parses a connection string, including the defaults that libpq takes from `vars` and from the
 /// user's files.
 ///
 /// # Errors
 /// Says what is wrong, as the rest of a sentence about the URL ("has …"). Never repeats a password.
 pub fn postgres_url(url: &str, vars: &Vars) -> Result<PostgresParts, UrlError> {
-    let parameters = Parameters::from_url(url, &|name| vars.get(name).cloned())?;
+    let parameters = Parameters::parse(url, &|name| vars.get(name).cloned())?;
     let addresses = parameters.host_addresses()?;
     let is_local = |target: &HostAddress| match (&target.host, target.address) {
         (Host::Unix(_), _) => true,

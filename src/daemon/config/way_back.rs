@@ -15,6 +15,7 @@ use WayBackError::NotConfigured;
 use std::sync::Arc;
 use untorn_api::access::Secret;
 use untorn_pg_client::Target;
+use untorn_pg_client::parameters::ConnectionString;
 use untorn_pg_client::timeline::PinnedTimeline;
 use untorn_replica::Selection;
 use untorn_replica::servers::ServerTables;
@@ -30,15 +31,12 @@ pub enum WayBackError {
     Url(Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// Overrides a connection parameter by appending it, since the last value in a URL counts.
-fn with_parameter(url: &Secret, name: &str, value: &str) -> Secret {
-    let url = url.expose();
-    let mark = if url.contains('?') { '&' } else { '?' };
-    let encode = |byte: u8| match byte {
-        b'a'..=b'z' | b'0'..=b'9' | b'_' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    Secret::new(format!("{url}{mark}{name}={}", String::from_iter(value.bytes().map(encode))))
+/// Overrides a connection parameter.
+fn with_parameter(url: &Secret, name: &'static str, value: &str) -> Result<Secret, WayBackError> {
+    let mut string =
+        ConnectionString::parse(url.expose()).map_err(|error| WayBackError::Url(error.into()))?;
+    string.set(name, value);
+    Ok(Secret::new(string.to_url()))
 }
 
 fn parse(url: &Secret) -> Result<Target, WayBackError> {
@@ -65,7 +63,7 @@ impl DaemonConfig {
         if !reversals.is_multiple_of(2) {
             let reader = source.tablets.first().ok_or(NotConfigured)?;
             let writer = replica.servers.first().ok_or(NotConfigured)?;
-            let new_sources = way_back.sources(replica, reader);
+            let new_sources = way_back.sources(replica, reader)?;
             let new_replica = way_back.replica(source, replica, writer)?;
             log_server = new_replica.servers.first().cloned();
 
@@ -115,7 +113,7 @@ impl DaemonConfig {
             if let Some(server) = server {
                 // The log's database has the same name on both sides.
                 let database = parse(&log.url)?.database().to_owned();
-                log.url = with_parameter(&server.url, "dbname", &database);
+                log.url = with_parameter(&server.url, "dbname", &database)?;
                 log.database = format!("{}/{database}", server.name);
                 log.password_file.clone_from(&server.password_file);
             }
@@ -131,7 +129,7 @@ impl WayBackConfig {
         &self,
         replica: &PostgresReplicaConfig,
         model: &PostgresTabletConfig,
-    ) -> Vec<PostgresTabletConfig> {
+    ) -> Result<Vec<PostgresTabletConfig>, WayBackError> {
         let mut sources = Vec::new();
         for (index, server) in replica.servers.iter().enumerate() {
             // Every server has the shared tables, and only the first one's rows are replicated.
@@ -144,7 +142,7 @@ impl WayBackConfig {
                 .collect();
             sources.push(PostgresTabletConfig {
                 name: server.name.clone(),
-                url: with_parameter(&server.url, "user", &format!("{}_reader", self.name)),
+                url: with_parameter(&server.url, "user", &format!("{}_reader", self.name))?,
                 password_file: model.password_file.clone(),
                 publication: self.name.clone(),
                 slot: self.name.clone(),
@@ -152,7 +150,7 @@ impl WayBackConfig {
                 watcher: Default::default(),
             });
         }
-        sources
+        Ok(sources)
     }
 
     /// Returns the configured sources as a replica, with the settings of `model` and the login of
@@ -164,16 +162,23 @@ impl WayBackConfig {
         writer: &PostgresServerConfig,
     ) -> Result<PostgresReplicaConfig, WayBackError> {
         let login = parse(&writer.url)?;
-        let server = |(index, shard): (usize, &PostgresTabletConfig)| PostgresServerConfig {
-            name: shard.name.clone(),
-            url: with_parameter(&shard.url, "user", login.user()),
-            password_file: writer.password_file.clone(),
-            tables: if index == 0 { ServerTables::Rest } else { ServerTables::Named(Vec::new()) },
-            timeline: Some(PinnedTimeline::default()),
-        };
+        let mut servers = Vec::new();
+        for (index, shard) in source.tablets.iter().enumerate() {
+            servers.push(PostgresServerConfig {
+                name: shard.name.clone(),
+                url: with_parameter(&shard.url, "user", login.user())?,
+                password_file: writer.password_file.clone(),
+                tables: if index == 0 {
+                    ServerTables::Rest
+                } else {
+                    ServerTables::Named(Vec::new())
+                },
+                timeline: Some(PinnedTimeline::default()),
+            });
+        }
         let shared = source.tablets.iter().take(1).flat_map(|first| &first.tables.shared);
         Ok(PostgresReplicaConfig {
-            servers: source.tablets.iter().enumerate().map(server).collect(),
+            servers,
             key: source.key.clone(),
             sharded: self.sharded.clone(),
             shared: shared.map(|(pattern, _)| pattern.to_string()).collect(),

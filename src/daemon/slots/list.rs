@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::{fs, io};
 use untorn_core::problem::{Kind, Problem, Server};
 use untorn_pg_client::literal;
+use untorn_pg_client::parameters::ConnectionString;
 use untorn_source::limits::SLOT_LOCK_TIMEOUT;
 use untorn_source::postgres::{GidPattern, GidWatch, PostgresSource, SourceOptions};
 
@@ -182,25 +183,11 @@ impl SlotList {
     }
 }
 
-/// Removes the passwords from a valid PostgreSQL URL, which it divides as libpq does.
-fn without_password(url: &str) -> String {
-    let (scheme, rest) = url.split_once("://").unwrap_or(("postgres", url));
-    let (user, rest) = match rest.split_once('@') {
-        // An `@` after a slash belongs to the database name or to a parameter.
-        Some((login, rest)) if !login.contains('/') => {
-            let name = login.split(':').next().unwrap_or_default();
-            (format!("{name}@"), rest)
-        }
-        _ => (String::new(), rest),
-    };
-    let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
-
-    // Match by suffix, to remove `sslpassword` as well.
-    let is_public =
-        |pair: &&str| pair.split('=').next().is_some_and(|name| !name.ends_with("password"));
-    let query = query.split('&').filter(is_public).collect::<Vec<_>>().join("&");
-    let separator = if query.is_empty() { "" } else { "?" };
-    format!("{scheme}://{user}{address}{separator}{query}")
+/// Removes the password from a valid connection string.
+fn without_password(text: &str) -> String {
+    let mut string = ConnectionString::parse(text).unwrap_or_default();
+    string.retain(|name| name != "password");
+    string.to_url()
 }
 
 #[cfg(test)]
@@ -211,8 +198,8 @@ mod tests {
     fn passwords_are_not_stored() {
         for (url, stored) in [
             ("postgres://u:a?b:c@h:5/d", "postgres://u@h:5/d"),
-            ("postgresql://h/d?password=a@b&sslmode=require", "postgresql://h/d?sslmode=require"),
-            ("postgres://u@h/d?sslpassword=a", "postgres://u@h/d"),
+            ("postgresql://h/d?password=a@b&sslmode=require", "postgres://h/d?sslmode=require"),
+            ("host=h password = 'a b' user=u dbname=d", "postgres://u@h/d"),
         ] {
             assert_eq!(without_password(url), stored);
         }

@@ -3,13 +3,25 @@
 use crate::require_auth::method_names;
 use std::path::PathBuf;
 
-/// What is wrong with a URL, or with the service or the environment that completes it.
+/// What is wrong with a connection string, or with the service or environment that completes it.
 ///
-/// Each message is the end of a sentence about the URL, and contains no part of a password.
+/// Each message is the end of a sentence about the string, and contains no part of a password.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
-    #[error("does not begin with postgres://")]
-    Scheme,
+    #[error("does not begin with postgres://, or with a keyword such as host=")]
+    Form,
+    /// This quotes nothing, because the word may belong to the password.
+    #[error(
+        "has a word that is not a supported keyword=value; put a value with spaces in single quotes"
+    )]
+    NotAPair,
+    #[error("has no value for {name}; write an empty value as ''")]
+    PairAsValue { name: &'static str },
+    #[error("has an unmatched '; write ' and \\ in a value as \\' and \\\\")]
+    UnmatchedQuote,
+    /// Neither the protocol nor a file name can contain one.
+    #[error("has a NUL byte")]
+    Nul,
     /// This quotes nothing from the URL, because any part of it may belong to the password.
     #[error(
         "has a misplaced @; write the characters @ / ? : # % of a password as \

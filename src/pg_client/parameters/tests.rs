@@ -5,7 +5,7 @@ use super::*;
 
 /// Parses a URL in an empty environment.
 fn parse(url: &str) -> Result<Parameters, String> {
-    Parameters::from_url(url, &|_| None).map_err(|error| error.to_string())
+    Parameters::parse(url, &|_| None).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -45,6 +45,44 @@ fn a_url_is_parsed_like_libpq() {
     assert_eq!(parse("postgres://u@h/d?sslrootcert=system").unwrap().ssl_mode(), "verify-full");
 }
 
+#[test]
+fn keywords_are_parsed_like_libpq() {
+    for (keywords, url) in [
+        // The first three are the examples in PostgreSQL's manual.
+        (
+            "host=localhost port=5432 dbname=mydb connect_timeout=10",
+            "postgres://localhost:5432/mydb?connect_timeout=10",
+        ),
+        ("host=host1,host2 port=123,456", "postgres://host1:123,host2:456/"),
+        ("dbname = 'a value'", "postgres:///a%20value"),
+        (r"user='it\'s \\'dbname=a\ b\", "postgres://it%27s%20%5C@/a%20b"),
+        ("\thost=::1\npassword=a=b'c ", "postgres://[::1]/?password=a%3Db%27c"),
+        ("host=/run/a,b port=1", "postgres:///?host=/run/a,b&port=1"),
+        ("user=a user=b options='' passfile=", "postgres://b@/?options=&passfile="),
+    ] {
+        let parsed = ConnectionString::parse(keywords).unwrap();
+        assert_eq!(parsed.to_url(), url);
+        assert!(ConnectionString::parse(url).unwrap() == parsed, "{url}");
+    }
+}
+
+/// Tries every value of up to three special characters, in the parameters with a place in a URL.
+#[test]
+fn every_value_survives_both_forms() {
+    let pieces = ["", "a", "1", " ", "'", "\\", "=", ",", ":", "/", "@", "?", "&", "%", "[", "é"];
+    for number in 0..pieces.len().pow(3) {
+        let piece = |place| pieces[number / pieces.len().pow(place) % pieces.len()];
+        let value = String::from_iter([0, 1, 2].map(piece));
+        let quoted = value.replace('\\', r"\\").replace('\'', r"\'");
+        for name in ["user", "password", "host", "port", "dbname"] {
+            let keywords = format!("host=h port=1 {name}='{quoted}'");
+            let parsed = ConnectionString::parse(&keywords).unwrap();
+            assert_eq!(parsed.text(name).unwrap_or_default(), value);
+            assert!(ConnectionString::parse(&parsed.to_url()).unwrap() == parsed, "{keywords}");
+        }
+    }
+}
+
 /// No part of a password appears in an error, even if it is parsed as another part of the URL.
 #[test]
 fn errors_do_not_contain_the_password() {
@@ -59,6 +97,11 @@ fn errors_do_not_contain_the_password() {
         "postgres://u:p@h:secretpass/d",
         "postgres://u:secretpass@h/d?x",
         "mysql://u:secretpass@h/d",
+        "host=h password=my secret",
+        "host=h password=my secret=pass",
+        "host=h password='secret",
+        "host=h user= password=secret",
+        "Host=h;Password=secret",
     ] {
         let error = parse(url).err().unwrap_or_else(|| panic!("{url} was accepted"));
         assert!(!error.contains("secret") && !error.contains("pass@"), "{url}: {error}");
@@ -90,13 +133,17 @@ fn url_overrides_service_and_service_overrides_environment() {
 
     // The user comes from the URL, the address and password from the service, and only the database
     // from the environment.
-    let parameters = Parameters::from_url("postgres://u@/?service=shop", &env).unwrap();
+    let parameters = Parameters::parse("postgres://u@/?service=shop", &env).unwrap();
     assert_eq!(parameters.host_addresses().unwrap()[0].to_string(), "h2:5433");
     assert_eq!((parameters.text("user"), parameters.text("dbname")), (Some("u"), Some("e")));
     assert_eq!(parameters.password(), Some(&b"of the service"[..]));
     assert!(!parameters.password_in_url);
 
+    // An empty value hides those of the service and the environment.
+    let parameters = Parameters::parse("service=shop password=''", &env).unwrap();
+    assert_eq!((parameters.text("user"), parameters.password()), (Some("s"), None));
+
     // Without a service, the environment supplies the user and the password too.
-    let parameters = Parameters::from_url("postgres://h/d", &env).unwrap();
+    let parameters = Parameters::parse("postgres://h/d", &env).unwrap();
     assert_eq!((parameters.text("user"), parameters.password()), (Some("e"), Some(&b"e"[..])));
 }
