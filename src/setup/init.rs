@@ -15,6 +15,7 @@ pub(crate) mod citus_source;
 mod configuration;
 mod context;
 mod databases;
+mod destination;
 mod distribution;
 mod imitation;
 mod installed;

@@ -6,8 +6,10 @@
 //!
 //! **Uses** `service` and the crates that it uses. A running daemon uses nothing from here.
 
+mod address;
 mod administrator;
 mod catalog;
+mod daemon_login;
 mod error;
 mod files;
 pub mod gaps;

@@ -4,7 +4,8 @@
 //! logins than the daemon's sessions have: it closes the old primary, and takes the steps that are
 //! left to an administrator.
 
-use crate::administrator::{Address, Administrator};
+use crate::address::Address;
+use crate::administrator::Administrator;
 use crate::error::SetupError;
 use crate::gaps;
 use crate::user::{User, connect_confirmed};

@@ -14,7 +14,8 @@ mod server;
 mod source;
 mod way_back;
 
-use crate::administrator::{Address, Administrator};
+use crate::address::Address;
+use crate::administrator::Administrator;
 use crate::error::SetupError;
 use crate::init::citus_source::add_workers;
 use crate::limits::{

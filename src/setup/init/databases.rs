@@ -6,7 +6,8 @@
 
 use super::context::Context;
 use super::report::Report;
-use crate::administrator::{Address, Administrator};
+use crate::address::Address;
+use crate::administrator::Administrator;
 use crate::error::SetupError;
 use untorn_daemon::config::pgdog::string;
 use untorn_pg_client::{Target, quote};

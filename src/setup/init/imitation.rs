@@ -82,6 +82,12 @@ pub(super) async fn imitate_sources(
     }
 
     // The preview runs as untorn's role, which will also build the schema.
+    let has_assumed_superuser = "SELECT true FROM pg_roles
+        WHERE rolname = current_user AND rolname <> session_user AND rolsuper";
+    if script.sql.text(has_assumed_superuser).await?.is_some() {
+        // SET ROLE considers only the role that has logged in. The rehearsal rolls this back.
+        script.sql.text(&format!("GRANT {role} TO SESSION_USER")).await?;
+    }
     script.sql.text(&format!("SET LOCAL ROLE {role}")).await?;
     let preview = blueprint.preview(script.sql).await?;
     script.sql.text("RESET ROLE").await?;

@@ -33,6 +33,7 @@ struct Sections {
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct Section {
+    kind: String,
     servers: Vec<Entry>,
     /// Another name for `servers`.
     tablets: Vec<Entry>,
@@ -189,8 +190,18 @@ impl Installed {
         self.sections.replica.staging == "log"
     }
 
+    /// Whether the transaction log is in the database of this URL, however the file spells it.
     pub(super) fn has_log(&self, url: &str) -> bool {
-        self.sections.log.url == url
+        match [self.sections.log.url.as_str(), url].map(|url| Target::parse("log", url, None)) {
+            [Ok(own), Ok(other)] => is_same_address(&own, &other) && own.user() == other.user(),
+            _ => false,
+        }
+    }
+
+    /// Returns the daemon's logins at the replica's servers. The built-in store has none.
+    pub(super) fn postgres_replicas(&self) -> Result<Vec<Target>, SetupError> {
+        let replica = &self.sections.replica;
+        if replica.kind == "postgres" { self.targets(replica) } else { Ok(Vec::new()) }
     }
 
     /// Returns the daemon's logins at a section's servers.

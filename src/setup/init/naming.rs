@@ -10,7 +10,7 @@ use super::options::InitOptions;
 use super::report::listed;
 use super::servers::Servers;
 use super::survey::{Survey, open};
-use crate::administrator::Address;
+use crate::address::Address;
 use crate::error::SetupError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

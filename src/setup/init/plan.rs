@@ -8,6 +8,7 @@ use super::capacity;
 use super::configuration::{Additions, Entry, SharedTables};
 use super::context::Context;
 use super::databases::LogDatabase;
+use super::destination;
 use super::installed::Installed;
 use super::model::Model;
 use super::placement::Placements;
@@ -18,8 +19,10 @@ use super::servers::Servers;
 use super::shards::Shards;
 use super::survey::unmatched_patterns;
 use super::way_back::{set_up_replica, set_up_source};
+use crate::address::Address;
 use crate::error::SetupError;
 use crate::limits::INIT_OMISSIONS_PRINTED;
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use untorn_core::problem::Server;
 use untorn_core::record::split_table_name;
@@ -29,6 +32,8 @@ use untorn_source::postgres::Pattern;
 
 #[derive(Default)]
 pub(super) struct Plan {
+    /// The line that says where the rows go.
+    destination: String,
     /// The rehearsal at each source, in the order of [`Servers::sources`].
     pub(super) sources: Vec<(Server, Report)>,
     /// The rehearsal at each of the replica's servers.
@@ -79,7 +84,8 @@ impl Plan {
         installed: Option<&Installed>,
         context: &Context<'_>,
     ) -> Result<Self, SetupError> {
-        let mut plan = Self::default();
+        let destination = destination::describe(servers, installed, context)?;
+        let mut plan = Self { destination, ..Self::default() };
         // The sources are rehearsed one after the other, because the databases of one server share
         // its roles.
         for server in &mut servers.sources {
@@ -316,9 +322,25 @@ impl Plan {
             ));
         }
 
+        if installed.is_none() {
+            self.warn_about_logins(servers, context);
+        }
+    }
+
+    /// Warns about the parts of the administrators' logins that untorn's roles may miss.
+    fn warn_about_logins(&mut self, servers: &Servers, context: &Context<'_>) {
+        let file = context.options.config.display();
         let replica = servers.replicas.iter().map(|replica| &replica.address);
         let mut addresses = servers.sources.iter().map(|source| &source.address).chain(replica);
-        if installed.is_none() && addresses.any(|address| address.has_client_certificate()) {
+        let withheld = BTreeSet::from_iter(addresses.clone().flat_map(Address::withheld_options));
+        if !withheld.is_empty() {
+            self.warnings.push(format!(
+                "untorn does not get the administrator's options {}; if its roles need one, add \
+                 it to their URLs in {file}",
+                Vec::from_iter(withheld).join(", ")
+            ));
+        }
+        if addresses.any(Address::has_client_certificate) {
             self.warnings.push(format!(
                 "untorn does not get the administrator's client certificate; if its roles need \
                  one, add sslcert and sslkey to their URLs in {file}, and run this command again"
@@ -355,6 +377,9 @@ impl Plan {
 
     /// Prints all statements and warnings, as a script with comments.
     pub(super) fn print_sql(&self, context: &Context<'_>, out: &mut dyn Write) -> io::Result<()> {
+        if self.has_changes() {
+            writeln!(out, "-- {}", self.destination)?;
+        }
         report::print_sql(&self.reports(), out)?;
         for line in self.distribution.iter().chain(&self.omissions) {
             writeln!(out, "-- {}", line.replace('\n', "\n-- "))?;
@@ -372,6 +397,9 @@ impl Plan {
     }
 
     pub(super) fn print_summary(&self, out: &mut dyn Write) -> io::Result<()> {
+        if self.has_changes() {
+            writeln!(out, "{}", self.destination)?;
+        }
         report::print_summary(&self.reports(), out)?;
         for line in self.distribution.iter().chain(&self.file_changes) {
             writeln!(out, "{line}")?;

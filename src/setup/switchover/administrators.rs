@@ -3,7 +3,8 @@
 //! A step is SQL that a switchover runs to promote or demote a server. Its *consequence* says what
 //! goes wrong if it is left out. A step without a consequence is optional.
 
-use crate::administrator::{Address, Administrator};
+use crate::address::Address;
+use crate::administrator::Administrator;
 use crate::error::SetupError;
 use std::collections::BTreeMap;
 use untorn_api::promotion::RemainingStep;

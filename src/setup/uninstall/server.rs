@@ -1,6 +1,7 @@
 //! An administrator's session in one database, and the names of what untorn has there.
 
-use crate::administrator::{Address, Administrator};
+use crate::address::Address;
+use crate::administrator::Administrator;
 use crate::error::SetupError;
 use crate::names::slot_name;
 use untorn_pg_client::{CitusNode, Failure, Sql, Target};

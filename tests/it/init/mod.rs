@@ -1,5 +1,6 @@
 //! `untorn init`, from URLs to a replica with the sources' schema.
 
+mod connection_strings;
 mod database;
 mod failures;
 pub mod hosted;
