@@ -17,9 +17,9 @@ use untorn_setup::limits::INIT_WARNINGS_PRINTED;
 /// `untorn init`.
 #[derive(Args, Debug)]
 pub struct InitArgs {
-    /// The source databases, with an administrator's login. Prefix a URL with NAME= to name the
-    /// server. env:VARIABLE and file:PATH read a URL from there. A source that the configuration
-    /// lacks is added
+    /// The source databases, with an administrator's login, as a URL or as 'host=db dbname=app'.
+    /// Prefix that with NAME= to name the server. env:VARIABLE and file:PATH read it from there. A
+    /// source that the configuration lacks is added
     #[arg(value_name = "SOURCE_URL", required = true)]
     sources: Vec<String>,
     /// The replica's database, with an administrator's login. It is created if it is missing. With
