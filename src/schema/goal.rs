@@ -21,7 +21,9 @@
 mod column_order;
 
 use crate::ledger::{Ledger, PROVISIONAL_PREFIX};
-use crate::merge::{Merged, SourceSchemas, as_text, common_numeric, stores, with_labels_of};
+use crate::merge::{
+    Merged, SourceSchemas, as_text, common_numeric, has_defined_collation, stores, with_labels_of,
+};
 use crate::object::{ENUM, Id, Kind, Object, Schema};
 use crate::outline::Runner;
 use serde::{Deserialize, Serialize};
@@ -576,11 +578,26 @@ impl Situation<'_> {
                 (Kind::Function | Kind::Dictionary | Kind::Configuration, Some(_)) => {
                     goal.put(id, object)
                 }
-                (Kind::Table, Some(_)) => self.widen(goal, &id.name, |_, _, _| None),
+                (Kind::Table, Some(_)) => {
+                    self.widen(goal, &id.name, |_, _, _| None);
+                    self.distinguish_strings(goal, &id.name);
+                }
                 (Kind::Table, None) if self.is_sent_as_ancestor(&id.name) => {
                     self.redefine(goal, &id.name)
                 }
                 _ => {}
+            }
+        }
+    }
+
+    /// Replaces the outdated collations of a table under which newer keys may be equal.
+    fn distinguish_strings(&self, goal: &mut Schema, table: &str) {
+        for (id, wanted) in self.merged.wanted.of_kind(table, Kind::Column) {
+            if let Some(column) = goal.0.get_mut(id)
+                && has_defined_collation(column)
+                && stores(wanted, column)
+            {
+                column.clone_from(wanted);
             }
         }
     }

@@ -100,7 +100,9 @@ fn choose(
     let objects = || variants.iter().map(|(_, object)| *object);
     let (_, first) = variants.first()?;
     if id.kind == Kind::Column {
-        let widest = objects().find(|wide| objects().all(|other| stores(wide, other)));
+        // A collation that a schema defines may merge keys that another server keeps apart.
+        let widest = objects().filter(|wide| objects().all(|other| stores(wide, other)));
+        let widest = widest.min_by_key(|column| has_defined_collation(column));
         let common = widest.cloned().or_else(|| common_numeric(objects()));
         return Some(common.unwrap_or_else(|| as_text(first)));
     }
@@ -170,6 +172,12 @@ pub(crate) fn common_numeric<'a>(columns: impl IntoIterator<Item = &'a Object>) 
     let first = columns.next()?;
     (is_numeric(first) && columns.all(is_numeric))
         .then(|| Object { definition: "numeric".into(), ..first.clone() })
+}
+
+/// Whether a column's collation is not built in. Only such a collation can be nondeterministic.
+pub(crate) fn has_defined_collation(column: &Object) -> bool {
+    column.collate_clause().contains("\".\"")
+        && !column.collate_clause().contains("\"pg_catalog\".")
 }
 
 pub(crate) fn is_string(column: &Object) -> bool {

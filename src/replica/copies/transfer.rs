@@ -86,6 +86,8 @@ impl CopyWriter {
         let read = |after| self.read_copied(transfer.request(after), only);
         let mut page = read(None).await?;
         let mut must_be_empty = only.is_none();
+        let transfer =
+            &Transfer { may_overlap: transfer.may_overlap || only.is_none(), ..*transfer };
         loop {
             // The next page is read while the server writes this one.
             let next = OptionFuture::from(page.more_after.take().map(|after| read(Some(after))));
@@ -109,7 +111,7 @@ impl CopyWriter {
     pub(super) async fn transfer_page(
         &self,
         session: &mut Sessions,
-        &Transfer { table, policy, put_mode, .. }: &Transfer,
+        &Transfer { table, policy, put_mode, may_overlap, .. }: &Transfer,
         page: &[VersionedRow],
         must_be_empty: &mut bool,
     ) -> Result<(), ReplicaError> {
@@ -128,6 +130,9 @@ impl CopyWriter {
                     .filter(|(found, row)| (found.stream, row.schema_version) == (stream, version))
             };
             let info = self.tables.info(session, table, version, policy).await?;
+            // Other spellings of a key can be on any page.
+            let has_overlap = has_overlap
+                || may_overlap && info.has_several_sources && !info.ambiguous_keys.is_empty();
             let is_first = std::mem::take(must_be_empty);
             let shards: Vec<_> =
                 version_rows().map(|(found, row)| info.shards_of(&found.key, row)).collect();

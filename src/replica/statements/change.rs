@@ -9,7 +9,9 @@
 //! unsafe, it fails with `not_locked`, and the rows are written again after the decision.
 
 use super::source_column::Scope;
-use super::sql::{delete, existing_keys, insert, insert_empty, parameters, select, update, upsert};
+use super::sql::{
+    delete, existing_keys, insert, insert_empty, insert_missing, parameters, select, update, upsert,
+};
 use super::write_method::COPY_ROWS_MIN;
 use crate::error::{SHARED_TRUNCATE, StatementError};
 use crate::rows::changes::{Changes, ColumnarRows, MovedRow, TableChanges};
@@ -193,6 +195,10 @@ impl ReplicaSession {
         table: &mut TableChanges,
         put_mode: PutMode,
     ) -> Result<(), StatementError> {
+        if self.is_early() && table.info.is_mirrored {
+            // The triggers would read other tables, in which earlier transactions are missing.
+            return Err(not_locked(String::new()));
+        }
         if self.is_early() {
             // Only load the cache of writers. An early transaction records itself at its end,
             // because an uncommitted row in `untorn.writers` would block another session that
@@ -224,6 +230,7 @@ impl ReplicaSession {
         if let Some(key) = &table.overlap {
             self.note_overlap(&table.info, key).await?;
         }
+        Box::pin(self.find_equal_keys(table)).await?;
         self.resolve_shared_keys(table, put_mode == PutMode::Replace).await?;
         if let Some(stream) = table.source() {
             let deleted = match put_mode {
@@ -246,6 +253,7 @@ impl ReplicaSession {
             }
         }
 
+        self.refuse_merged_keys(table).await?;
         if put_mode == PutMode::Replace {
             // The old rows are about to be deleted, so their unchanged cells must be read first.
             for patch in std::mem::take(&mut table.patches) {
@@ -360,12 +368,17 @@ impl ReplicaSession {
         rows: &ColumnarRows,
         on_conflict: OnConflict,
     ) -> Result<(), StatementError> {
-        let statement = if on_conflict == OnConflict::Update && !rows.info.key.is_empty() {
-            upsert(rows)
-        } else {
+        let parameters = parameters(rows, rows.column_indexes());
+        let mut found = 0;
+        let statement = if on_conflict == OnConflict::Fail || rows.info.key.is_empty() {
             insert(rows)
+        } else if rows.info.has_temporal_key {
+            found = self.run(&update(rows), &parameters).await?;
+            insert_missing(rows)
+        } else {
+            upsert(rows)
         };
-        let found = self.run(&statement, &parameters(rows, rows.column_indexes())).await?;
+        found += self.run(&statement, &parameters).await?;
 
         // An upsert of a table with only key columns does nothing on a conflict, and so takes no
         // lock.

@@ -4,7 +4,8 @@
 //! [`write_method`] tries methods that are faster than an upsert, [`remove_rows`] deletes rows from
 //! tables without a key, and [`in_order`] executes changes one by one. [`shared_keys`] and
 //! [`source_column`] keep each source server's row of a key that several have. Without either,
-//! [`key_overlaps`] only detects such keys.
+//! [`key_overlaps`] only detects such keys. [`spellings`] finds the keys that are equal although
+//! their texts differ.
 
 pub mod change;
 pub mod in_order;
@@ -16,5 +17,6 @@ pub mod remove_rows;
 pub(crate) mod row_index;
 pub mod shared_keys;
 pub mod source_column;
+mod spellings;
 pub mod sql;
 pub mod write_method;

@@ -86,7 +86,9 @@ impl<'a> Write<'a> {
             || rows.info.partitioned && rows.count_expected() == rows.count;
         if rows.are_new() {
             Self::new(insert(rows), rows)
-        } else if prefers_update && rows.info.has_values() && rows.info.marks_inserts {
+        } else if rows.info.has_temporal_key
+            || prefers_update && rows.info.has_values() && rows.info.marks_inserts
+        {
             Self::update(rows)
         } else {
             Self::upsert(rows)
@@ -231,8 +233,7 @@ impl ReplicaSession {
                 return Err(Failure::new(SqlState::DATA_EXCEPTION.code(), message));
             }
             // It was only a guess that these rows are new.
-            let parameters = parameters(rows, rows.column_indexes());
-            self.run(&upsert(rows), &parameters).await.map_err(|error| error.failure)?;
+            self.merge_rows(rows).await.map_err(|error| error.failure)?;
         }
         Ok(())
     }

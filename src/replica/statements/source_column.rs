@@ -11,7 +11,7 @@
 //! from the table's.
 
 use super::change::not_locked;
-use super::sql::{KeyJoin, key_condition, key_hash, key_join, key_of, parameters};
+use super::sql::{KeyJoin, key_condition, key_grouping, key_hash, key_join, key_of, parameters};
 use crate::error::{ReplicaError, StatementError};
 use crate::rows::changes::{ColumnarRows, TableChanges};
 use crate::sessions::session::ReplicaSession;
@@ -116,12 +116,18 @@ fn has_one_of(keys: &ColumnarRows) -> String {
     format!("d.key_hash = ANY (ARRAY(SELECT {} FROM {from}))", key_hash(&values))
 }
 
+/// Returns the expressions for the key of the displaced row `d`.
+fn displaced_key(info: &TableInfo) -> Vec<String> {
+    let value = |&index: &usize| {
+        displaced_value(&info.schema.columns[index].name, &info.columns[index].type_name)
+    };
+    info.key.iter().map(value).collect()
+}
+
 /// Builds the query for the row `t` that has the key of the displaced row `d`.
 fn row_with_key(info: &TableInfo) -> String {
-    let value = |&index: &usize| {
-        (index, displaced_value(&info.schema.columns[index].name, &info.columns[index].type_name))
-    };
-    let condition = key_condition(info, &Vec::from_iter(info.key.iter().map(value)));
+    let key = info.key.iter().copied().zip(displaced_key(info));
+    let condition = key_condition(info, &Vec::from_iter(key));
     format!("SELECT FROM {} AS t WHERE {condition}", info.relation_expr)
 }
 
@@ -301,7 +307,7 @@ impl ReplicaSession {
             self.restore(&keys.info, hashed(keys), &live).await?;
         }
         for rows in changes.rows() {
-            self.compare_displaced(&rows.info, hashed(rows)).await?;
+            self.compare_displaced(&rows.info, Some(rows)).await?;
         }
         Ok(())
     }
@@ -313,6 +319,7 @@ impl ReplicaSession {
         keys: Option<&ColumnarRows>,
     ) -> Result<(), StatementError> {
         let Some(sources) = &info.sources else { return Ok(()) };
+        let keys = keys.and_then(hashed);
         let mut wanted = Scope::live(sources).displaced(info);
         if self.writer_count(info.schema.table) < 2 || !self.has_displaced(info, &wanted).await? {
             return Ok(());
@@ -326,7 +333,8 @@ impl ReplicaSession {
         let mut stored = self.stored_columns(info).await?;
         stored.retain(|(name, _)| info.source_columns().any(|own| own == name));
         let is_equal = |(name, value): &(String, String)| {
-            format!(" AND t.{}::text IS NOT DISTINCT FROM ({value})::text", quote(name))
+            let name = quote(name);
+            format!(r#" AND t.{name}::text COLLATE "C" IS NOT DISTINCT FROM ({value})::text"#)
         };
 
         // Flip the mark only where it disagrees with the comparison, so that the row count shows
@@ -404,12 +412,13 @@ impl ReplicaSession {
         let table = &info.quoted;
         let names = names.join(", ");
         let values = values.join(", ");
+        let key = key_grouping(info, &displaced_key(info));
 
         // Several servers may have displaced rows with one key. DISTINCT ON restores one of them,
         // and only that server's record is deleted afterward.
         let insert = format!(
             "INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE
-             SELECT DISTINCT ON (d.key_hash) {values} FROM untorn.displaced_rows AS d
+             SELECT DISTINCT ON ({key}) {values} FROM untorn.displaced_rows AS d
              WHERE {wanted} AND NOT EXISTS ({has_key})"
         );
         let forget = format!(

@@ -149,6 +149,12 @@ pub(crate) fn key_of(info: &TableInfo, alias: &str) -> Vec<String> {
     info.key.iter().map(|&index| format!("{alias}.{}", info.columns[index].name)).collect()
 }
 
+/// Lists the expressions for a key's columns so that PARTITION BY or DISTINCT ON groups equal keys.
+pub(crate) fn key_grouping(info: &TableInfo, values: &[String]) -> String {
+    let compared = values.iter().zip(&info.key_operators);
+    Vec::from_iter(compared.map(|(value, (cast, _))| format!("{value}{cast}"))).join(", ")
+}
+
 /// Returns the hash under which untorn's own tables have a key.
 pub(crate) fn key_hash(values: &[String]) -> String {
     format!("pg_catalog.sha256(pg_catalog.textsend(ROW({})::text))", values.join(", "))
@@ -196,13 +202,26 @@ pub(crate) fn insert(rows: &ColumnarRows) -> String {
     )
 }
 
+/// Builds an INSERT of those complete rows whose keys do not exist.
+pub(crate) fn insert_missing(rows: &ColumnarRows) -> String {
+    let condition = key_condition(&rows.info, &unnested(rows, rows.column_indexes()).columns);
+    let table = &rows.info.relation_expr;
+    format!("{} WHERE NOT EXISTS (SELECT FROM {table} AS t WHERE {condition})", insert(rows))
+}
+
+/// Whether an update sets a column. A key's spelling is a value like any other, except that Citus
+/// refuses to set a distribution column.
+fn is_assigned(info: &TableInfo, index: usize) -> bool {
+    !info.key.contains(&index) || (info.ambiguous_keys.contains(&index) && !info.has_citus)
+}
+
 /// Builds an INSERT of complete rows that updates those whose keys exist.
 pub(crate) fn upsert(rows: &ColumnarRows) -> String {
     let info = &rows.info;
     let key: Vec<&str> = info.key.iter().map(|&index| info.columns[index].name.as_str()).collect();
     let mut assignments = Vec::new();
     for (index, ColumnInfo { name, .. }) in info.columns.iter().enumerate() {
-        if !info.key.contains(&index) {
+        if is_assigned(info, index) {
             assignments.push(format!("{name} = excluded.{name}"));
         }
     }
@@ -221,14 +240,9 @@ pub(crate) fn update(rows: &ColumnarRows) -> String {
     let from = unnested.table_expression(info);
     let columns = &unnested.columns;
 
-    // Key columns are normally not assigned. The exception is a row-by-row update that may change
-    // only a key's text, as from `1.0` to `1.00`.
     let set: Vec<String> = columns
         .iter()
-        .filter(|(index, _)| {
-            !info.key.contains(index)
-                || (info.is_order_sensitive && info.ambiguous_keys.contains(index))
-        })
+        .filter(|(index, _)| is_assigned(info, *index))
         .map(|(index, value)| format!("{} = {value}", info.columns[*index].name))
         .collect();
 

@@ -21,8 +21,6 @@ pub(crate) struct CatalogColumn {
     pub(crate) has_defined_type: bool,
     /// The column's `attnum`, by which indexes refer to it.
     pub(crate) number: i16,
-    /// Whether its collation is nondeterministic, so that different strings may be equal.
-    pub(crate) is_nondeterministic: bool,
     /// Set if the column is GENERATED ALWAYS.
     pub(crate) generation: Option<Generation>,
     /// Whether it rejects rows that supply no value for it.
@@ -48,7 +46,6 @@ impl CatalogColumn {
             base_type: row.get("base_type"),
             has_defined_type: row.get("has_defined_type"),
             number: row.get("number"),
-            is_nondeterministic: row.get("is_nondeterministic"),
             generation,
             is_required: row.get("is_required"),
             is_primary: row.get("is_primary"),
@@ -57,12 +54,50 @@ impl CatalogColumn {
     }
 }
 
+/// A unique index by which rows can be found. It alone decides which keys are equal.
+pub(crate) struct KeyIndex {
+    /// How it compares each of its columns, by the column's number.
+    pub(crate) columns: BTreeMap<i16, Equality>,
+    /// Whether it belongs to a key `WITHOUT OVERLAPS`, which an upsert cannot use.
+    pub(crate) is_temporal: bool,
+    /// Whether it has a nondeterministic collation, under which different strings may be equal.
+    pub(crate) has_loose_collation: bool,
+}
+
+/// How an index compares a column.
+pub(crate) struct Equality {
+    pub(crate) operator: String,
+    /// A COLLATE clause, or empty if the column's own collation is deterministic and suits.
+    pub(crate) collation: String,
+}
+
+impl KeyIndex {
+    /// Reads a row of [`INDEXES`].
+    fn from_row(row: &tokio_postgres::Row) -> Self {
+        let numbers: Vec<i16> = row.get("numbers");
+        let operators: Vec<String> = row.get("operators");
+        let collations: Vec<String> = row.get("collations");
+        let equalities = operators.into_iter().zip(collations);
+        let equalities = equalities.map(|(operator, collation)| Equality { operator, collation });
+        Self {
+            columns: numbers.into_iter().zip(equalities).collect(),
+            is_temporal: row.get("is_temporal"),
+            has_loose_collation: row.get("has_loose_collation"),
+        }
+    }
+}
+
+impl CatalogTable {
+    /// Returns the unique index on exactly these columns, preferably the table's own identity.
+    pub(crate) fn key_index(&self, numbers: &BTreeSet<i16>) -> Option<&KeyIndex> {
+        self.key_indexes.iter().find(|index| index.columns.keys().eq(numbers))
+    }
+}
+
 /// The properties of a server's table that affect how it is written.
 pub(crate) struct CatalogTable {
     pub(crate) columns: HashMap<String, CatalogColumn>,
-    /// The unique indexes that an upsert can use as its arbiter: their columns, each with its
-    /// equality operator.
-    pub(crate) arbiters: Vec<BTreeMap<i16, String>>,
+    key_indexes: Vec<KeyIndex>,
     /// The columns of every unique index and exclusion constraint.
     pub(crate) uniques: Vec<BTreeSet<i16>>,
     /// Whether it is partitioned. Partitions may have indexes of their own.
@@ -85,6 +120,8 @@ pub(crate) struct CatalogTable {
     pub(crate) has_citus: bool,
     /// See [`super::info::TableInfo::has_check_functions`].
     pub(crate) has_check_functions: bool,
+    /// See [`super::info::TableInfo::is_mirrored`].
+    pub(crate) is_mirrored: bool,
     /// Whether untorn created it.
     pub(crate) created_by_untorn: bool,
     /// Whether the role may alter it.
@@ -126,13 +163,12 @@ pub(crate) async fn read_table(
         columns.insert(row.get("name"), CatalogColumn::from_row(&row));
     }
 
-    let mut arbiters = Vec::new();
+    let mut key_indexes = Vec::new();
     let mut uniques = Vec::new();
     for row in sql.query_cached(INDEXES, &[&quoted]).await? {
         let numbers: Vec<i16> = row.get("numbers");
-        if row.get("is_arbiter") {
-            let operators: Vec<String> = row.get("operators");
-            arbiters.push(numbers.iter().copied().zip(operators).collect());
+        if row.get("is_key") {
+            key_indexes.push(KeyIndex::from_row(&row));
         }
         uniques.push(numbers.into_iter().collect());
     }
@@ -144,7 +180,7 @@ pub(crate) async fn read_table(
 
     Ok(Some(CatalogTable {
         columns,
-        arbiters,
+        key_indexes,
         uniques,
         partitioned: kind == "p",
         partition_key: properties.get("partition_key"),
@@ -156,6 +192,7 @@ pub(crate) async fn read_table(
         ancestors,
         has_citus: properties.get("has_citus"),
         has_check_functions: properties.get("has_check_functions"),
+        is_mirrored: properties.get("is_mirrored"),
         created_by_untorn,
         is_owned: properties.get("is_owned"),
         primary_key: properties.get("primary_key"),

@@ -13,8 +13,6 @@ SELECT
                  oid >= 16384 AND typtype IN ('e', 'c', 'r')
              FROM pg_catalog.pg_type WHERE oid = part LIMIT 1) AS p)
      SELECT pg_catalog.bool_or(is_defined) FROM parts) AS has_defined_type,
-    EXISTS (SELECT FROM pg_catalog.pg_collation c
-            WHERE c.oid = a.attcollation AND NOT c.collisdeterministic) AS is_nondeterministic,
     pg_catalog.format_type(a.atttypid, a.atttypmod) AS exact_type,
     a.attgenerated::text AS generated,
     a.attidentity = 'a' AS is_identity,

@@ -336,9 +336,7 @@ fn change_key(
     // This is `None` if a key column does not exist yet.
     let numbers: Option<BTreeSet<i16>> =
         schema.columns.iter().filter(|column| column.key).map(number).collect();
-    let has_index = numbers
-        .as_ref()
-        .is_some_and(|numbers| table.arbiters.iter().any(|index| index.keys().eq(numbers)));
+    let has_index = numbers.as_ref().is_some_and(|numbers| table.key_index(numbers).is_some());
     if key.is_empty() || table.partitioned || has_index {
         return change;
     }

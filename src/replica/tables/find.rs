@@ -4,7 +4,7 @@
 //! the `TableInfo` from which statements are built, or a *mismatch*: the reason why the table
 //! cannot store the rows, usually with the SQL that fixes it.
 
-use super::catalog::{CatalogColumn, CatalogTable, read_table};
+use super::catalog::{CatalogColumn, CatalogTable, KeyIndex, read_table};
 use super::info::{ColumnInfo, StreamKey, TableInfo};
 use super::names::{is_built_in, relation_expr, type_in_sql};
 use super::renamed::current_name;
@@ -222,7 +222,9 @@ fn table_info(
     for &index in &key {
         check_key_column(&schema.columns[index], written[index], &quoted, policy)?;
     }
-    let arbiter = arbiter(schema, &quoted, table, &key, &numbers)?;
+    let key_index = key_index(schema, &quoted, table, &key, &numbers)?;
+    let has_temporal_key = key_index.is_some_and(|index| index.is_temporal);
+    let has_loose_collation = key_index.is_some_and(|index| index.has_loose_collation);
 
     // Keys are compared with the operators of their unique index, so that statements can use it and
     // agree with it on equality.
@@ -230,10 +232,17 @@ fn table_info(
     let mut ambiguous_keys = Vec::new();
     for &index in &key {
         let column = written[index];
-        let operator = arbiter.and_then(|operators| operators.get(&column.number));
-        let operator = operator.map_or("=", String::as_str);
-        key_operators.push((column.comparison_cast.clone(), operator.to_owned()));
-        if !CANONICAL_TEXT_TYPES.contains(&column.base_type.as_str()) {
+        let equality = key_index.and_then(|index| index.columns.get(&column.number));
+        let operator = equality.map_or("=", |equality| &equality.operator);
+        let collation = equality.map_or("", |equality| &equality.collation);
+        key_operators.push((format!("{}{collation}", column.comparison_cast), operator.to_owned()));
+
+        let is_loose = has_loose_collation && !collation.is_empty();
+        // Only a followed schema is known to have the source's collation.
+        if is_loose && !policy.missing.follows {
+            return Err(loose_collation_error(&schema.columns[index], column, &quoted));
+        }
+        if is_loose || !has_canonical_text(column) {
             ambiguous_keys.push(index);
         }
     }
@@ -241,8 +250,11 @@ fn table_info(
     let integer_key = key
         .first()
         .is_some_and(|&index| INTEGERS.contains(&schema.columns[index].type_name.as_str()));
-    let has_other_unique =
-        table.partitioned || table.uniques.iter().any(|unique| *unique != numbers);
+    // The periods of a temporal key can conflict without being equal.
+    let has_other_unique = table.partitioned
+        || table.is_mirrored
+        || has_temporal_key
+        || table.uniques.iter().any(|unique| *unique != numbers);
 
     // The fields that depend on the sources, the configuration or other schema versions get
     // defaults here. The callers fill them in.
@@ -260,6 +272,9 @@ fn table_info(
         labels: None,
         retyped: Vec::new(),
         ambiguous_keys,
+        has_loose_collation,
+        has_temporal_key,
+        is_mirrored: table.is_mirrored,
         integer_key,
         has_other_unique,
         partitioned: table.partitioned,
@@ -325,14 +340,6 @@ fn check_key_column(
 ) -> Result<(), TableLookupError> {
     let name = quote(&column.name);
     let replica_type = &stored.base_type;
-    if stored.is_nondeterministic {
-        let message = format!(
-            "table {quoted} has a nondeterministic collation on key column {name}, so distinct \
-             source rows could be merged"
-        );
-        let sql = repairs::compare_by_bytes(quoted, &name, &type_in_sql(replica_type));
-        return Err(mismatch(Kind::TableDefinition, message, sql));
-    }
 
     // While the sources rename a type, some of them have another name for it than the replica.
     let may_be_renamed =
@@ -349,16 +356,36 @@ fn check_key_column(
     Ok(())
 }
 
-/// Returns the unique index on the key, from [`CatalogTable::arbiters`], or `None` if the table has
-/// no key.
-fn arbiter<'a>(
+/// Whether equal values of a column's type always have the same text.
+fn has_canonical_text(column: &CatalogColumn) -> bool {
+    // Without a length, `bpchar` keeps the trailing spaces that it ignores.
+    let keeps_spaces = column.base_type == "bpchar" && !column.exact_type.ends_with(')');
+    CANONICAL_TEXT_TYPES.contains(&column.base_type.as_str()) && !keeps_spaces
+}
+
+fn loose_collation_error(
+    column: &Column,
+    stored: &CatalogColumn,
+    quoted: &str,
+) -> TableLookupError {
+    let name = quote(&column.name);
+    let message = format!(
+        "table {quoted} has a nondeterministic collation on key column {name}, so distinct \
+         source rows could be merged, unless replica.follow_schema is set"
+    );
+    let sql = repairs::compare_by_bytes(quoted, &name, &type_in_sql(&stored.base_type));
+    mismatch(Kind::TableDefinition, message, sql)
+}
+
+/// Returns the unique index on the key, or `None` if the table has no key.
+fn key_index<'a>(
     schema: &TableSchema,
     quoted: &str,
     table: &'a CatalogTable,
     key: &[usize],
     numbers: &BTreeSet<i16>,
-) -> Result<Option<&'a BTreeMap<i16, String>>, TableLookupError> {
-    let arbiter = table.arbiters.iter().find(|arbiter| arbiter.keys().eq(numbers));
+) -> Result<Option<&'a KeyIndex>, TableLookupError> {
+    let found = table.key_index(numbers);
     let is_key = |name: &String| key.iter().any(|&index| schema.columns[index].name == *name);
 
     // PostgreSQL requires a unique index on a partitioned table to include the partition key.
@@ -367,7 +394,7 @@ fn arbiter<'a>(
             schema, quoted, column,
         )));
     }
-    if !key.is_empty() && arbiter.is_none() {
+    if !key.is_empty() && found.is_none() {
         let sql = create::key_index_sql(schema, quoted);
         return Err(mismatch(
             Kind::KeyMissing,
@@ -375,7 +402,7 @@ fn arbiter<'a>(
             sql,
         ));
     }
-    Ok(arbiter)
+    Ok(found)
 }
 
 /// Whether distinct values of the source's type stay distinct in a column of the replica's type.

@@ -55,8 +55,8 @@ pub struct TableInfo {
     /// The key with which each stream writes, if the table has had several. A delete has only the
     /// key's values, so this tells which columns they belong to.
     pub stream_keys: BTreeMap<SourceTabletId, StreamKey>,
-    /// How to compare each key column for equality: a cast for both sides, if any, and the
-    /// schema-qualified operator of the key's index.
+    /// How the key's index compares each key column: a cast and a collation for both sides, if any,
+    /// and the schema-qualified operator.
     pub key_operators: Vec<(String, String)>,
     pub columns: Vec<ColumnInfo>,
     /// Each column's type on the server, with its precision or length.
@@ -73,8 +73,17 @@ pub struct TableInfo {
     pub labels: Option<Labels>,
     /// The columns that have a different type in some version.
     pub retyped: Vec<usize>,
-    /// The key columns whose type has equal values with different texts, such as `1.0` and `1.00`.
+    /// The key columns in which equal values may have different texts, or *spellings*, such as
+    /// `1.0` and `1.00`.
     pub ambiguous_keys: Vec<usize>,
+    /// Whether the key's index has a nondeterministic collation. A source can make its own stricter
+    /// without any sign in its rows.
+    pub has_loose_collation: bool,
+    /// Whether the key is `WITHOUT OVERLAPS`, so that `ON CONFLICT` cannot use it.
+    pub has_temporal_key: bool,
+    /// Whether triggers repeat its changes in a partitioned table to which it cannot be attached
+    /// (rule "mirrors"). Its rows can then conflict with those of other tables.
+    pub is_mirrored: bool,
     /// Whether the first key column is an integer.
     pub integer_key: bool,
     /// Whether the table has another unique constraint, or a partition may have one.

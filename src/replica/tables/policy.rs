@@ -78,6 +78,11 @@ impl LookupPolicy {
         Self::for_changes(MissingPolicy::default())
     }
 
+    /// Like [`Self::create_nothing`], but accepts what a lookup under `missing` would accept.
+    pub fn inspect(missing: MissingPolicy) -> Self {
+        Self::for_changes(MissingPolicy { follows: missing.follows, ..MissingPolicy::default() })
+    }
+
     pub fn is_copy(self) -> bool {
         self.incoming != Incoming::Changes
     }

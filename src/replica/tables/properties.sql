@@ -18,6 +18,8 @@ SELECT
           WHERE g.tgrelid = c.oid AND g.tgisinternal AND g.tgenabled IN ('A', 'R')) AS firing_foreign_keys,
     EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus') AS has_citus,
     k.is_mutable IS NOT NULL AS has_check_functions,
+    EXISTS (SELECT FROM pg_catalog.pg_trigger
+            WHERE tgrelid = c.oid AND tgname = 'untorn_mirror_insert') AS is_mirrored,
     pg_catalog.obj_description(c.oid, 'pg_class') AS comment,
     pg_catalog.pg_has_role(c.relowner, 'USAGE') AS is_owned,
     (SELECT conname::text FROM pg_catalog.pg_constraint
@@ -51,7 +53,8 @@ LATERAL (
            coalesce(pg_catalog.bool_or(tgtype & 3 = 3), false) AS leaves_out
     FROM pg_catalog.pg_trigger
     WHERE tgrelid = ANY (tree.parts)
-      AND tgenabled IN ('A', 'R') AND tgtype & 28 <> 0 AND NOT tgisinternal) AS t,
+      AND tgenabled IN ('A', 'R') AND tgtype & 28 <> 0 AND NOT tgisinternal
+      AND NOT pg_catalog.starts_with(tgname, 'untorn_mirror_')) AS t,
 -- The rules, except ON SELECT. The result is NULL if there are none.
 LATERAL (
     SELECT pg_catalog.bool_or(ev_enabled IN ('A', 'R')) AS fires

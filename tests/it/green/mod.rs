@@ -6,6 +6,7 @@ mod commands;
 mod direct_copies;
 mod divergence;
 mod early_changes;
+mod equal_keys;
 mod equality;
 mod first_copy;
 mod functions;

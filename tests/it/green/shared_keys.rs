@@ -381,8 +381,8 @@ async fn equal_keys_with_different_texts_are_one_key() {
     for (source, sql, expected) in [
         (0, "INSERT INTO prices VALUES (1.0, 1)", "1.0|1"),
         (0, "UPDATE prices SET id = 1.00", "1.00|1"),
-        (1, "INSERT INTO prices VALUES (1, 2)", "1.00|2"),
-        (1, "UPDATE prices SET id = 1.000, n = 3", "1.00|3"),
+        (1, "INSERT INTO prices VALUES (1, 2)", "1|2"),
+        (1, "UPDATE prices SET id = 1.000, n = 3", "1.000|3"),
         (1, "DELETE FROM prices", "1.00|1"),
     ] {
         site.sources[source].execute(sql).await;

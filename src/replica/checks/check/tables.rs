@@ -123,7 +123,7 @@ impl ServerCheck<'_> {
         missing: MissingPolicy,
         quoted: &str,
     ) -> Result<Option<String>, Failure> {
-        match find(sql, table, LookupPolicy::create_nothing(), &Lineage::default()).await {
+        match find(sql, table, LookupPolicy::inspect(missing), &Lineage::default()).await {
             Ok(info) => {
                 if let Err(problem) = info.check_not_partition_of(all.iter()) {
                     self.add(problem);

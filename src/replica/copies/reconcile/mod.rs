@@ -56,6 +56,8 @@ enum RecopyCause {
     TableWithoutKey,
     #[error("one server's row has replaced another's")]
     Overlap,
+    #[error("its servers spell a key differently")]
+    Spellings,
     #[error("the table is missing")]
     TableMissing,
     #[error("the servers have different keys")]

@@ -12,7 +12,7 @@ use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::statements::shared_keys::is_shared;
 use crate::statements::source_column::Scope;
-use crate::statements::sql::{key_condition, key_of};
+use crate::statements::sql::{key_condition, key_grouping, key_of};
 use crate::tables::info::TableInfo;
 use std::collections::BTreeSet;
 use untorn_core::record::{SourceTabletId, TableId};
@@ -298,7 +298,7 @@ fn by_content(info: &TableInfo, scope: &Scope) -> String {
 
 /// Selects the rows whose keys an earlier stream has too.
 fn later_versions(info: &TableInfo) -> Selection {
-    let key = key_of(info, "t").join(", ");
+    let key = key_grouping(info, &key_of(info, "t"));
     Selection {
         rows: format!(
             "WHERE c.ctid = ANY (ARRAY(SELECT at FROM (

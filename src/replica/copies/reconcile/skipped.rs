@@ -9,8 +9,8 @@
 //! before its copy. This module deletes row 2. `rows` then expects to find key 1 but not key 3,
 //! rewrites row 1 if it differs, and inserts row 3.
 
-use super::Reconciler;
 use super::keys::{Deletion, WRITTEN, encoded_key};
+use super::{Outcome, Reconciler, RecopyCause};
 use crate::error::ReplicaError;
 use crate::limits::REPLICA_RUN_BYTES;
 use crate::runs::next_held;
@@ -124,7 +124,7 @@ impl Reconciler {
         let written = self.store_written_keys(session, from, copies).await?;
         for (part, key) in keys.iter().filter(|(part, _)| written.contains(part)) {
             let deleted = Box::pin(self.delete_written_rows(session, *part, key)).await;
-            self.require(session, (part.0, to), deleted.map(Ok))?;
+            self.require(session, (part.0, to), deleted)?;
         }
         Ok(upserts)
     }
@@ -190,9 +190,12 @@ impl Reconciler {
         session: &mut Sessions,
         (table, stream): Part,
         key: &[ColumnId],
-    ) -> Result<(), ReplicaError> {
+    ) -> Outcome {
         // If the table is missing, writing the copy reports that.
-        let Some(relation) = self.relation(session, table).await? else { return Ok(()) };
+        let Some(relation) = self.relation(session, table).await? else { return Ok(Ok(())) };
+        if self.has_hidden_spellings(session, table, key).await? {
+            return Ok(Err(RecopyCause::Spellings));
+        }
         let key = &self.key_columns(table, key);
         let rows = &format!(
             "EXISTS (SELECT FROM (SELECT DISTINCT ON (key) * FROM {} ORDER BY key, run) AS w
@@ -206,6 +209,25 @@ impl Reconciler {
             versions: &format!("WHERE {rows}"),
             stream: &stream.0.to_string(),
         };
-        self.delete(session, (table, &relation), deletion).await
+        self.delete(session, (table, &relation), deletion).await.map(Ok)
+    }
+
+    /// Whether a version of a shared key is spelled unlike its row, so that a list of keys, which
+    /// is compared as text, would not find it.
+    async fn has_hidden_spellings(
+        &self,
+        session: &mut Sessions,
+        table: TableId,
+        key: &[ColumnId],
+    ) -> Result<bool, Failure> {
+        let names = self.staging.mappings().get(&table).map(|mapping| mapping.names_of(key));
+        let query = "SELECT FROM untorn.shared_keys
+            WHERE table_id = $1 AND differences IS NOT NULL AND differences ?| $2 LIMIT 1";
+        for replica in session.iter_mut() {
+            if !replica.sql.query(query, &[&i64::from(table.0), &names]).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }

@@ -207,8 +207,10 @@ impl ReplacementPublisher {
         let mut prepared = Vec::new();
         for &FoundReplacement { replacement, .. } in &inventory.replacements {
             // Nothing that readers see may change yet, so the lookup creates nothing.
-            let transfer =
-                Transfer { policy: LookupPolicy::create_nothing(), ..cut.transfer(replacement.0) };
+            let transfer = Transfer {
+                policy: LookupPolicy::inspect(cut.policy.missing),
+                ..cut.transfer(replacement.0)
+            };
             session.run_on_all("BEGIN").await?;
             match Box::pin(self.prepare(session, &transfer)).await {
                 Ok(one) => {
@@ -469,7 +471,8 @@ async fn files_of(sql: &Sql, contents: &Contents) -> Result<Vec<Option<u32>>, Fa
 /// Fails unless all rows of a table are written with COPY, to the relation of its own name.
 fn check_freezable(info: &TableInfo) -> Result<(), Failure> {
     let may_overwrite = !info.key.is_empty() && !info.keeps_versions() && info.sources.is_none();
-    let is_stored_elsewhere = info.partitioned || info.quoted != quoted(&info.schema.name);
+    let is_stored_elsewhere =
+        info.partitioned || info.is_mirrored || info.quoted != quoted(&info.schema.name);
     if may_overwrite || info.columns.is_empty() || is_stored_elsewhere {
         return Err(obstacle(format!("table {} cannot be written with COPY FREEZE", info.quoted)));
     }

@@ -10,11 +10,11 @@
 use super::is_version_of;
 use crate::error::StatementError;
 use crate::rows::changes::ColumnarRows;
-use crate::rows::coalesce::CellRef;
+use crate::rows::coalesce::{CellRef, Origin};
 use crate::rows::versions::{Action, Value, Version, Versions, Write};
 use crate::sessions::session::ReplicaSession;
 use crate::statements::change::{no_row, not_locked, too_long};
-use crate::statements::sql::{key_join, key_of, numbered, parameters};
+use crate::statements::sql::{key_grouping, key_join, key_of, numbered, parameters};
 use crate::tables::info::{ColumnInfo, TableInfo};
 use indexmap::IndexMap;
 use std::sync::Arc;
@@ -123,7 +123,7 @@ impl ReplicaSession {
         let stored = self.read_versions(&keys).await?;
 
         let mut outdated = Vec::new();
-        let mut records = Records::default();
+        let mut shared = Vec::new();
         let mut puts = Vec::new();
         let mut deletes = Vec::new();
         for ((key, writes), mut versions) in writes.into_iter().zip(stored) {
@@ -134,19 +134,19 @@ impl ReplicaSession {
                 versions.prefer(stream);
             }
 
+            let after = versions.visible().map(<[Value]>::to_vec);
             // Records are relative to the visible row, so all records of a key are replaced.
-            if versions.0.len() > 1 {
-                records.add(&info, &key, &versions);
-                self.has_shared_new_keys |= !was_shared;
-            }
             if was_shared {
-                outdated.push(key);
+                outdated.push(key.clone());
+            }
+            if versions.0.len() > 1 {
+                shared.push((key, versions));
+                self.has_shared_new_keys |= !was_shared;
             }
 
             // The table follows the visible version. Its row is deleted if no version remains, or
             // if the key's text has changed.
             let old_key = before.as_ref().map(|before| key_in(&info, before));
-            let after = versions.0.pop().map(|version| version.values);
             if old_key != after.as_ref().map(|after| key_in(&info, after)) {
                 deletes.extend(old_key);
             }
@@ -155,10 +155,41 @@ impl ReplicaSession {
             }
         }
 
+        self.spell_like_visible(&info, &mut shared).await?;
+        let mut records = Records::default();
+        for (key, versions) in &shared {
+            records.add(&info, key, versions);
+        }
         self.replace_records(&info, &outdated, &records).await?;
         let rows = puts.iter().map(|values| (CellRef::of_texts(values), None));
         let rows = ColumnarRows::from_cells(&info, rows).ok_or_else(too_long)?;
         Ok(Visible { puts: (rows.count > 0).then_some(rows), deletes })
+    }
+
+    /// Gives each key the spelling of its visible version, by which its records are found.
+    async fn spell_like_visible(
+        &mut self,
+        info: &Arc<TableInfo>,
+        shared: &mut [(String, Versions)],
+    ) -> Result<(), StatementError> {
+        if info.ambiguous_keys.is_empty() {
+            return Ok(());
+        }
+        let visible = shared.iter().filter_map(|(_, versions)| versions.visible());
+        let keys = Vec::from_iter(visible.map(|values| key_in(info, values)));
+        let Some(keys) = ColumnarRows::from_keys(info, keys.iter(), Origin::default()) else {
+            return Ok(());
+        };
+        let query = format!(
+            "SELECT ROW({})::text AS key FROM {} ORDER BY u.number",
+            key_join(&keys).values.join(", "),
+            numbered(&keys, info.key.iter().copied())
+        );
+        let found = self.query(&query, &parameters(&keys, info.key.iter().copied())).await;
+        for ((key, _), row) in shared.iter_mut().zip(found.map_err(StatementError::at(&query))?) {
+            *key = row.get("key");
+        }
+        Ok(())
     }
 
     /// Describes the table with the columns of all servers, which differ during a migration.
@@ -195,7 +226,8 @@ impl ReplicaSession {
     /// Groups the writes by key, with their values as the server prints them. Also returns one row
     /// for each distinct key, in the same order.
     ///
-    /// Equal keys may have different texts. If the table has the key, the text in its row is used.
+    /// Equal keys may have different texts. If the table has the key, the text in its row is used,
+    /// and otherwise that of its first write.
     async fn group_writes(
         &mut self,
         info: &Arc<TableInfo>,
@@ -212,11 +244,17 @@ impl ReplicaSession {
         let given = key_join(&rows);
         let values = info.columns.iter().enumerate();
         let values = values.map(|(index, column)| normalized(&format!("u.c{index}"), column));
+        let mut new_key = format!("ROW({})::text", given.values.join(", "));
+        if !info.ambiguous_keys.is_empty() {
+            new_key = format!(
+                "pg_catalog.first_value({new_key}) OVER (PARTITION BY {} ORDER BY u.number)",
+                key_grouping(info, &given.values)
+            );
+        }
         let query = format!(
-            "SELECT CASE WHEN t.ctid IS NULL THEN ROW({})::text ELSE ROW({})::text END AS key,
+            "SELECT CASE WHEN t.ctid IS NULL THEN {new_key} ELSE ROW({})::text END AS key,
                  ARRAY[{}] AS texts
              FROM {} LEFT JOIN {} AS t ON {} ORDER BY u.number",
-            given.values.join(", "),
             key_of(info, "t").join(", "),
             Vec::from_iter(values).join(", "),
             numbered(&rows, rows.column_indexes()),
@@ -318,14 +356,6 @@ fn apply_in_order(
     versions: &mut Versions,
     mut writes: Vec<Write>,
 ) -> Result<(), StatementError> {
-    // Remember the key's text before the writes: that of the visible row, or else of the first
-    // write.
-    let key_values = |index: usize| match versions.visible() {
-        Some(visible) => visible[index].clone(),
-        None => writes.first()?.values[index].clone()?,
-    };
-    let known_key: Vec<Value> = info.key.iter().copied().map(key_values).collect();
-
     // A stream that changes only the text of a key sends the new row before it deletes the old one.
     // Both have the same key here, so the delete must come first, or it would remove the new row.
     let is_early_delete =
@@ -335,15 +365,6 @@ fn apply_in_order(
         if !versions.apply(write) && !info.may_lack_rows() {
             let failure = no_row(info, key.trim_matches(['(', ')']));
             return Err(StatementError { failure, statement: String::new() });
-        }
-    }
-
-    // Records are found by the text of the visible row's key, so all versions keep the same text.
-    if versions.0.len() > 1 {
-        for version in &mut versions.0 {
-            for (&index, value) in info.key.iter().zip(&known_key) {
-                version.values[index].clone_from(value);
-            }
         }
     }
     Ok(())
