@@ -25,6 +25,7 @@ relations AS MATERIALIZED (
         CASE relkind WHEN 'v' THEN 'VIEW' WHEN 'm' THEN 'MATERIALIZED VIEW' WHEN 'S' THEN 'SEQUENCE'
             ELSE 'TABLE' END AS class
     FROM pg_class WHERE relkind IN ('r', 'p', 'v', 'm', 'S') AND relnamespace IN (SELECT oid FROM schemas)
+        AND NOT starts_with(relname, 'untorn_overflow_')
         AND (tableoid, oid) NOT IN (TABLE members) AND (oid = ANY ($1) OR $1 IS NULL))
 
 types AS (
@@ -94,6 +95,7 @@ statistics AS MATERIALIZED (
 attached (catalog, oid, relation, class, name, definition, is_disabled) AS (
     SELECT tableoid, oid, tgrelid, 'TRIGGER', tgname, pg_get_triggerdef(oid), tgenabled IN ('D', 'R')
     FROM pg_trigger WHERE NOT tgisinternal AND tgparentid = 0 AND tgname NOT IN ('untorn_guard', 'repack_trigger')
+        AND NOT starts_with(tgname, 'untorn_mirror_')
         AND tgrelid IN (SELECT oid FROM relations)
     UNION ALL SELECT tableoid, oid, ev_class, 'RULE', rulename, pg_get_ruledef(oid), ev_enabled IN ('D', 'R')
     FROM pg_rewrite WHERE ev_type <> '1' AND ev_class IN (SELECT oid FROM relations)

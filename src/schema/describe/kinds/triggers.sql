@@ -16,6 +16,11 @@ UNION ALL SELECT 'detail', r.name, what, '', '', NULL, relowner, r.oid || what, 
 FROM relations r JOIN (
     SELECT relation, format('ENABLE %s of %s %I', CASE state WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END, class, name)
     FROM (SELECT tgrelid, 'TRIGGER', tgname, tgenabled FROM pg_trigger WHERE NOT tgisinternal AND tgname <> 'repack_trigger'
+            AND NOT starts_with(tgname, 'untorn_mirror_')
         UNION ALL SELECT ev_class, 'RULE', rulename, ev_enabled FROM pg_rewrite) s (relation, class, name, state)
     WHERE state IN ('A', 'R') AND (relation = ANY ($1) OR $1 IS NULL)
+    -- The condition of this trigger names the table that shows a detached partition's rows.
+    UNION ALL SELECT tgrelid, 'the mirror in ' || refobjid::regclass
+    FROM pg_trigger t JOIN pg_depend ON (classid, objid, refclassid) = (t.tableoid, t.oid, 'pg_class'::regclass)
+    WHERE tgname = 'untorn_mirror_insert' AND refobjid <> tgrelid AND (tgrelid = ANY ($1) OR $1 IS NULL)
     ) d (relation, what) ON relation = r.oid
