@@ -6,8 +6,8 @@ SELECT pg_catalog.sum(a.xmin::text::int8)::text AS altered,
         'number', attnum, 'name', attname, 'type_id', atttypid::int8, 'modifier', atttypmod,
         'sql_type', coalesce(pg_catalog.format_type(atttypid, atttypmod), ''),
         'is_filled', atthasdef OR atthasmissing OR attnotnull, 'is_sent', is_sent,
-        'writer', a.xmin::text::int8, 'is_own', pg_catalog.age(a.xmin) <= 0,
-        'is_ignored', attgenerated <> '' AND g.ignores_generated,
+        'writer', a.xmin::text::int8, 'is_own', :is_own(a.xmin),
+        'is_ignored', attgenerated = 's' AND g.ignores_generated,
         -- A domain's values have the same format as its base type's.
         'base_name', CASE WHEN atttypid >= 10000 THEN (
             WITH RECURSIVE bases (name, base) AS (

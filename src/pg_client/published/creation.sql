@@ -1,7 +1,7 @@
 -- If the table `c` was never rewritten or unlogged, and its rows have had the same columns: the XID that created it, and
 -- the rules that would have covered it from then on. A transaction may fill a table before it moves or attaches it, so
 -- the command must match too. `made` is a row of the catalog that only its creation writes.
-SELECT pg_catalog.json_build_object('xid', made.xmin::text::int8, 'is_own', pg_catalog.age(made.xmin) <= 0, 'rules', ARRAY(
+SELECT pg_catalog.json_build_object('xid', made.xmin::text::int8, 'is_own', :is_own(made.xmin), 'rules', ARRAY(
     SELECT 'all'
     UNION ALL SELECT 'schema ' || refobjid FROM pg_catalog.pg_depend d
     WHERE classid = 'pg_catalog.pg_class'::regclass AND objid = c.oid

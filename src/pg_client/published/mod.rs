@@ -74,6 +74,12 @@ pub(crate) fn types(ids: &str, created_by: &str) -> String {
         .replace(":label_bytes_max", &LABEL_BYTES_MAX.to_string())
 }
 
+/// Returns a condition for whether the session's own transaction has written a visible row, given
+/// the row's `xmin`. A later XID alone may be that of a transaction that has committed meanwhile.
+pub(crate) fn is_own(xmin: &str) -> String {
+    include_str!("is_own.sql").trim_end().replace(":xmin", xmin)
+}
+
 fn naming_types() -> String {
     format!("'{{{}}}'::oid[]", NAMING_TYPES.map(|id| id.to_string()).join(","))
 }
@@ -88,6 +94,8 @@ fn entries(members: &str, types: &str) -> String {
         .replace(":keys", KEYS)
         .replace(":types", types)
         .replace(":creation", include_str!("creation.sql"))
+        .replace(":is_own(a.xmin)", &is_own("a.xmin"))
+        .replace(":is_own(made.xmin)", &is_own("made.xmin"))
         .replace(":column_types", &column_types::query("c.oid"))
         .replace(":naming_types", &naming_types())
         .replace(":value_bytes_max", &VALUE_BYTES_MAX.to_string())
