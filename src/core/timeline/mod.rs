@@ -15,6 +15,7 @@
 //! too many objects to describe them, so the definitions are not current until the stream passes
 //! the next reading, at 150.
 
+pub mod columns;
 mod note;
 mod place;
 #[cfg(test)]

@@ -3,13 +3,20 @@
 DROP SCHEMA IF EXISTS :schema CASCADE;
 CREATE SCHEMA :schema;
 :definitions
+:column_functions
 CREATE FUNCTION :schema.write_note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     rewritten_columns text := '';
+    columns bytea;
     definitions bytea;
 BEGIN
-    IF TG_EVENT = 'table_rewrite' THEN
+    IF TG_EVENT = 'ddl_command_start' THEN
+        -- The rows of CREATE TABLE AS precede the note that describes their table.
+        columns := :schema.columns(TG_EVENT);
+        PERFORM pg_logical_emit_message(true, ':schema', columns) WHERE columns IS NOT NULL;
+        RETURN;
+    ELSIF TG_EVENT = 'table_rewrite' THEN
         :rewritten_columns
         PERFORM pg_logical_emit_message(true, ':schema', ':rewrite' || oid || rewritten_columns) FROM pg_class
         WHERE oid = pg_event_trigger_table_rewrite_oid() AND relpersistence <> 't';
@@ -25,6 +32,12 @@ BEGIN
         WHERE schema_name IS DISTINCT FROM 'pg_temp' AND command_tag NOT IN ('REFRESH MATERIALIZED VIEW', 'REINDEX');
     END IF;
     IF FOUND THEN
+        BEGIN
+            columns := :schema.columns(TG_EVENT);
+        EXCEPTION WHEN OTHERS THEN
+            NULL;  -- A token without this note is a gap in the history.
+        END;
+        PERFORM pg_logical_emit_message(true, ':schema', columns) WHERE columns IS NOT NULL;
         BEGIN
             definitions := :schema.definitions(TG_EVENT, TG_TAG);
         EXCEPTION WHEN OTHERS THEN
@@ -155,10 +168,12 @@ DO $$ BEGIN  -- Undo any default privileges, so that nobody else can create obje
 END $$;
 GRANT USAGE ON SCHEMA :schema TO PUBLIC;
 GRANT EXECUTE ON FUNCTION :schema.uninstall(), :schema.signing_key(), :schema.backend_type TO PUBLIC;
-REVOKE EXECUTE ON FUNCTION :schema.definitions FROM PUBLIC;
+REVOKE EXECUTE ON FUNCTION :schema.definitions, :schema.columns FROM PUBLIC;
 CREATE EVENT TRIGGER :schema_ddl ON ddl_command_end EXECUTE FUNCTION :schema.write_note();
 CREATE EVENT TRIGGER :schema_drop ON sql_drop EXECUTE FUNCTION :schema.write_note();
 CREATE EVENT TRIGGER :schema_rewrite ON table_rewrite EXECUTE FUNCTION :schema.write_note();
+CREATE EVENT TRIGGER :schema_fill ON ddl_command_start WHEN TAG IN ('CREATE TABLE AS', 'SELECT INTO')
+    EXECUTE FUNCTION :schema.write_note();
 CREATE EVENT TRIGGER :schema_identity_ddl ON ddl_command_end
     WHEN TAG IN ('CREATE TABLE', 'CREATE TABLE AS', 'SELECT INTO', 'CREATE SCHEMA', 'ALTER TABLE')
     EXECUTE FUNCTION :schema.keep_identity();
@@ -166,5 +181,6 @@ CREATE EVENT TRIGGER :schema_identity_drop ON sql_drop EXECUTE FUNCTION :schema.
 ALTER EVENT TRIGGER :schema_ddl ENABLE ALWAYS;
 ALTER EVENT TRIGGER :schema_drop ENABLE ALWAYS;
 ALTER EVENT TRIGGER :schema_rewrite ENABLE ALWAYS;
+ALTER EVENT TRIGGER :schema_fill ENABLE ALWAYS;
 ALTER EVENT TRIGGER :schema_identity_ddl ENABLE ALWAYS;
 ALTER EVENT TRIGGER :schema_identity_drop ENABLE ALWAYS;

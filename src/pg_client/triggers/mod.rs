@@ -12,12 +12,15 @@ pub mod notes;
 
 use crate::catalog_changes::AFFECTED;
 use crate::{Failure, Sql, literal, published, quote};
-use notes::{DEFINITIONS_BYTES_MAX, DEFINITIONS_NOTE, DROP_NOTE, REWRITE_NOTE, Signer};
+use notes::{
+    COLUMNS_NOTE, DEFINITIONS_BYTES_MAX, DEFINITIONS_NOTE, DROP_NOTE, REWRITE_NOTE, Signer,
+};
 use sha2::{Digest, Sha256};
 use tokio_postgres::types::Type;
 
 /// The suffixes of the triggers' names. Each name begins with the name of the triggers' schema.
-const TRIGGERS: [&str; 5] = ["ddl", "drop", "rewrite", "identity_ddl", "identity_drop"];
+/// The last one was added together with the notes about columns.
+const TRIGGERS: [&str; 6] = ["ddl", "drop", "rewrite", "identity_ddl", "identity_drop", "fill"];
 
 /// Followed by the name of untorn's role, this gives both the name of the triggers' schema and the
 /// prefix of their messages.
@@ -92,6 +95,10 @@ impl Template {
         let text = include_str!("install.sql")
             .trim_end()
             .replace(":definitions", include_str!("definitions.sql").trim_end())
+            .replace(":column_functions", include_str!("columns.sql").trim_end())
+            .replace(":columns_note", COLUMNS_NOTE)
+            .replace(":is_own(writer)", &published::is_own("writer"))
+            .replace(":ignores_generated", &generated::are_ignored())
             .replace(":plan_settings", PLAN_SETTINGS)
             .replace(":units_max", &UNITS_MAX.to_string())
             .replace(":bytes_max", &DEFINITIONS_BYTES_MAX.to_string())
@@ -135,6 +142,8 @@ pub struct Triggers {
     token: Option<String>,
     /// Whether their notes have definitions.
     has_definitions: bool,
+    /// Whether they write notes about columns, which those of version 0.4.0 do not.
+    has_columns: bool,
     /// The digest of the [`Template`] that has installed them. Version 0.3.0 has recorded none.
     revision: Option<String>,
 }
@@ -153,14 +162,17 @@ impl Triggers {
                 state: State::Missing,
                 token: None,
                 has_definitions: false,
+                has_columns: false,
                 revision: None,
             });
         };
 
         let enabled_triggers: i64 = row.try_get("enabled_triggers")?;
+        let has_columns: bool = row.try_get("has_columns")?;
+        let expected_triggers = TRIGGERS.len() - usize::from(!has_columns);
         let state = if row.try_get("is_outdated")? {
             State::Outdated
-        } else if enabled_triggers == TRIGGERS.len() as i64 {
+        } else if enabled_triggers == expected_triggers as i64 {
             State::Current
         } else {
             State::Incomplete
@@ -170,8 +182,22 @@ impl Triggers {
             state,
             token: row.try_get("token")?,
             has_definitions: row.try_get("has_definitions")?,
+            has_columns,
             revision: row.try_get("revision")?,
         })
+    }
+
+    /// Whether the session's role has triggers that write signed notes about columns, even if
+    /// somebody has disabled them.
+    pub async fn write_history(sql: &Sql, role: &str) -> Result<bool, Failure> {
+        let triggers = Self::read(sql, role).await?;
+        Ok(triggers.has_columns && triggers.signer(sql).await?.key.is_some())
+    }
+
+    /// Whether they are installed, but are too old to write notes about columns.
+    #[must_use]
+    pub fn predate_history(&self) -> bool {
+        self.state != State::Missing && !self.has_columns
     }
 
     /// Whether installing this template would give the same functions.

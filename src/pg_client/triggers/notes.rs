@@ -4,9 +4,11 @@
 //! forged mark only makes untorn read the catalog, and any role can cause that with DDL that needs
 //! no privilege.
 //!
-//! Most statements also write the new **definitions** of what they changed. The replica executes
-//! these definitions, so they are signed. The key is derived from the password verifier of untorn's
-//! role. Storing a secret in a table or a sequence instead would make other roles' dumps fail.
+//! Before its mark, each statement writes the **columns** of the tables that it has changed. Most
+//! also write the new **definitions** of what they changed. untorn reads rows by the former, and the
+//! replica executes the latter, so both are signed. The key is derived from the password verifier of
+//! untorn's role. Storing a secret in a table or a sequence instead would make other roles' dumps
+//! fail.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,6 +16,7 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::coordinator::RewriteNote;
+use untorn_core::timeline::columns::ColumnsNote;
 
 /// Begins the note that a statement has rewritten a table. The table's OID follows, and
 /// `rewritten_columns.sql` appends which columns may have changed.
@@ -21,6 +24,8 @@ pub const REWRITE_NOTE: &str = "rewrite ";
 /// Begins the note that a statement has dropped a column: see
 /// [`untorn_core::coordinator::DropNote`].
 pub const DROP_NOTE: &str = "dropped ";
+/// Begins a [`ColumnsNote`]. A signature and JSON follow, together in Base64.
+pub const COLUMNS_NOTE: &str = "columns ";
 /// Begins a note with definitions. A signature and JSON follow, together in Base64.
 pub(super) const DEFINITIONS_NOTE: &str = "definitions ";
 /// Begins the same note as the triggers of version 0.3.0 write it, without any encoding.
@@ -85,7 +90,7 @@ impl Notes {
         } else if self.marks.len() == TOKENS_MAX {
             // The genuine token may be among those that are no longer counted.
             self.discard_definitions();
-        } else if content.len() == TOKEN_BYTES {
+        } else if may_be_mark(content) {
             self.marks.insert(Bytes::copy_from_slice(content), 1);
         }
     }
@@ -149,7 +154,19 @@ impl Notes {
     }
 }
 
+/// Whether a message has the form of a mark.
+#[must_use]
+pub fn may_be_mark(content: &[u8]) -> bool {
+    content.len() == TOKEN_BYTES
+}
+
 impl Signer {
+    /// Parses what follows [`COLUMNS_NOTE`]. Returns `None` unless it is genuine.
+    #[must_use]
+    pub fn columns(&self, encoded: &[u8]) -> Option<ColumnsNote> {
+        ColumnsNote::parse(&self.verify(&STANDARD.decode(encoded).ok()?.into())?)
+    }
+
     /// Returns the note's body, or `None` if its signature cannot be verified.
     fn verify(&self, note: &Bytes) -> Option<Bytes> {
         let (signature, body) = note.split_at_checked(SIGNATURE_BYTES)?;

@@ -12,6 +12,8 @@ SELECT
         AS token,
     EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proname = 'definitions' AND pronamespace = n.oid)
         AS has_definitions,
+    EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proname = 'columns' AND pronamespace = n.oid)
+        AS has_columns,
     (SELECT pg_catalog.substring(prosrc, 'revision ([0-9a-f]{16})') FROM pg_catalog.pg_proc
      WHERE proname = 'definitions' AND pronamespace = n.oid)
         AS revision
