@@ -307,6 +307,9 @@ impl<'a> Run<'a> {
             at_server.retain(|warning| !warnings.contains(warning));
             warnings.extend(at_server);
         }
+        if let Some(writer) = self.servers.writers.first() {
+            Box::pin(naming::save_exclusions(writer, &self.context)).await?;
+        }
         Ok(warnings)
     }
 }

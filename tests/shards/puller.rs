@@ -12,6 +12,7 @@ use untorn_core::coordinator::{
 use untorn_core::record::{
     Epoch, HybridTime, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId, TableSchema,
 };
+use untorn_core::timeline::columns::ColumnNumbers;
 
 /// How a transaction reaches the leader.
 #[derive(Clone, Copy, Default, Debug)]
@@ -231,6 +232,11 @@ impl Puller {
             is_read,
             is_key_sent: true,
             passed_drops,
+            numbers: if delivery.is_signed {
+                ColumnNumbers::Known(relation.numbers.clone())
+            } else {
+                ColumnNumbers::InOrder
+            },
             ..RelationInfo::new(*oid, Vec::new())
         };
         let schema = Rc::new(

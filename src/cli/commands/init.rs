@@ -76,6 +76,10 @@ pub struct InitArgs {
     #[arg(long, value_name = "PATTERN", value_delimiter = ',', value_parser = column)]
     #[arg(requires = "to", conflicts_with = "way_back")]
     exclude_column: Vec<ColumnPattern>,
+    /// Keep every column and table that is added later out of the replica, until
+    /// source.admit_columns names it
+    #[arg(long, requires = "to", conflicts_with = "way_back")]
+    withhold_new_columns: bool,
     /// Record each row's source in the column untorn_source, so that one shard can drop or truncate
     /// a table without reading the others
     #[arg(long, requires = "to", conflicts_with_all = ["distribute_by", "way_back"])]
@@ -132,6 +136,7 @@ impl InitArgs {
             schema_per_source: self.schema_per_source,
             union: self.union.clone(),
             exclude_column: self.exclude_column.clone(),
+            withhold_new_columns: self.withhold_new_columns,
             source_column: self.source_column,
             data_dir: self.data_dir.clone(),
             with_logins: self.with_logins,

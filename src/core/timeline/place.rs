@@ -44,6 +44,12 @@ pub struct Place {
 }
 
 impl Place {
+    /// Returns the WAL position by which all transactions that the definitions show have ended.
+    #[must_use]
+    pub fn shows_until(&self) -> u64 {
+        self.seen.as_ref().map_or(self.end, |seen| seen.until.max(self.end))
+    }
+
     /// Omits what is needed only after [`super::Timeline::skip_to_newest`]. The result stays the
     /// same while readings only confirm the definitions.
     #[must_use]

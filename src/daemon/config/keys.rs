@@ -121,6 +121,18 @@ pub const KEYS: &[ConfigKey] = &[
         "Columns to keep out of the replica, as in `public.users.password` (postgres)",
     ),
     key(
+        "source.withhold_new_columns",
+        Flag,
+        "false",
+        "Whether each new column and table stays out of the replica until it is admitted (postgres)",
+    ),
+    key(
+        "source.admit_columns",
+        Names,
+        "none",
+        "Withheld columns to replicate, as in `public.users.nickname` or `invoices.*` (postgres)",
+    ),
+    key(
         "source.extension_schemas",
         Names,
         "none",

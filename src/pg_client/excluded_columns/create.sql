@@ -1,4 +1,4 @@
--- Creates the table of excluded columns, unless it exists. It has only names, so every role may dump it.
+-- Creates the tables about the sources' columns, unless they exist. They have only names, so every role may dump them.
 DO $$ BEGIN
     PERFORM pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtext('untorn.excluded_columns'));
     IF pg_catalog.to_regnamespace('untorn') IS NULL THEN
@@ -20,5 +20,25 @@ DO $$ BEGIN
             found_at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp()
         );
         GRANT SELECT ON untorn.excluded_columns TO PUBLIC;
+    END IF;
+    IF pg_catalog.to_regclass('untorn.examined_tables') IS NULL THEN
+        -- The row with the OID 0 says that a database's new columns must be examined.
+        CREATE TABLE untorn.examined_tables (
+            server text,
+            origin text,
+            table_oid oid,
+            highest_column int2 NOT NULL,
+            PRIMARY KEY (server, origin, table_oid)
+        );
+        CREATE TABLE untorn.prepared_columns (
+            server text,
+            origin text,
+            xid oid,
+            tables text NOT NULL,
+            PRIMARY KEY (server, origin, xid)
+        );
+        GRANT SELECT ON untorn.examined_tables, untorn.prepared_columns TO PUBLIC;
+        -- A publication of the replica would otherwise make the server reject deletes.
+        ALTER TABLE untorn.excluded_columns REPLICA IDENTITY FULL;
     END IF;
 END $$

@@ -1,112 +1,41 @@
-//! Remembers which of the sources' columns `source.exclude_columns` keeps from the replica
-//! (rule "excluded columns").
+//! Remembers which of the sources' columns must not reach the replica (rule "excluded columns").
 //!
 //! A pattern matches a name, and the column must stay excluded under every later one. So each match
-//! is recorded with the table's OID and the attribute number, and each new name becomes a pattern
-//! for all shards. The records are durable at the replica before anything relies on them. A record
-//! counts for as long as its pattern is configured.
+//! is recorded with the table's OID and the attribute number. A column that may have had such a name
+//! is not read until the stream has told its history, and is withheld if it never does. The records
+//! are durable at the replica before anything relies on them.
+//!
+//! | file | subject |
+//! |---|---|
+//! | `known` | the state of each column |
+//! | `learned` | the names that excluded columns have had |
+//! | `examine` | deciding about new columns |
+//! | `registry`, `store` | sharing and storing the state |
 //!
 //! A server's stream, its copies and the reader of its schema share one [`ExcludedColumns`].
 
+mod examine;
 mod known;
+mod learned;
+mod registry;
 mod store;
+#[cfg(test)]
+mod tests;
 
-pub use known::{Column, ColumnName, Known};
+pub use known::{Column, ColumnName, Known, WITHHELD};
+pub use registry::{ColumnPolicy, Registry};
 
-use crate::{Failure, Sql, Target};
-use known::{Named, Numbered, Rule};
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use crate::triggers::Triggers;
+use crate::{Failure, Sql};
+use examine::{Candidate, Unexamined};
+use known::{Fact, Rules};
+use registry::State;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use store::Record;
-use tokio::sync::OnceCell;
-use untorn_core::naming::columns::{Attribute, ColumnPattern};
-use untorn_core::naming::schema_at_source;
-
-/// The excluded columns of all sources.
-pub struct Registry {
-    patterns: Vec<ColumnPattern>,
-    /// The server that stores the records. Without one, they last only as long as this value.
-    replica: Option<Target>,
-    state: Mutex<State>,
-    loaded: OnceCell<()>,
-    /// Held while records are being saved.
-    saving: tokio::sync::Mutex<()>,
-}
-
-#[derive(Default)]
-struct State {
-    by_server: BTreeMap<String, Arc<Numbered>>,
-    by_shard_group: BTreeMap<String, Arc<Named>>,
-    unsaved: Vec<Record>,
-}
-
-impl State {
-    /// Adds a record, and returns whether it says anything new.
-    fn add(&mut self, Record { server, shard_group, origin, column }: &Record) -> bool {
-        let Column { relation, number, name, rule, has_children, is_partition } = column;
-        let mut is_new = false;
-
-        let numbered = self.by_server.entry(server.clone()).or_default();
-        // In a restored dump or an upgraded cluster, only the names are certain to be the same.
-        if numbered.origin != *origin {
-            *numbered = Arc::new(Numbered { origin: origin.clone(), ..Numbered::default() });
-        }
-        let history = numbered.columns.get(&(*relation, *number));
-        if history.is_none_or(|history| !history.names.contains(&name.column)) {
-            let history = Arc::make_mut(numbered).columns.entry((*relation, *number)).or_default();
-            history.rule.clone_from(rule);
-            history.names.insert(name.column.clone());
-            is_new = true;
-        }
-
-        let named = self.by_shard_group.entry(shard_group.clone()).or_default();
-        if (*has_children || !is_partition) && !named.rules.contains_key(name) {
-            Arc::make_mut(named).rules.insert(name.clone(), rule.clone());
-            is_new = true;
-        }
-        if *has_children && !named.inheritable.contains(&name.column) {
-            Arc::make_mut(named).inheritable.insert(name.column.clone());
-            is_new = true;
-        }
-        is_new
-    }
-}
-
-impl Registry {
-    #[must_use]
-    pub fn new(patterns: Vec<ColumnPattern>, replica: Option<Target>) -> Arc<Self> {
-        Arc::new(Self {
-            patterns,
-            replica,
-            state: Mutex::default(),
-            loaded: OnceCell::new(),
-            saving: tokio::sync::Mutex::default(),
-        })
-    }
-
-    /// Returns the view of one source server, which has the schema `base` at the replica. A pattern
-    /// may name a schema as either side does.
-    #[must_use]
-    pub fn of_server(self: &Arc<Self>, server: &str, base: Option<&str>) -> ExcludedColumns {
-        let mut rules = Vec::new();
-        for pattern in &self.patterns {
-            let text = pattern.to_string();
-            if let Some(schema) = base.and_then(|base| schema_at_source(base, &pattern.schema)) {
-                let pattern = ColumnPattern { schema: schema.to_owned(), ..pattern.clone() };
-                rules.push(Rule { text: text.clone(), pattern });
-            }
-            rules.push(Rule { text, pattern: pattern.clone() });
-        }
-        ExcludedColumns {
-            registry: Arc::clone(self),
-            server: server.to_owned(),
-            shard_group: base.unwrap_or_default().to_owned(),
-            rules: rules.into(),
-        }
-    }
-}
+use store::{Change, Record};
+use untorn_core::naming::columns::Attribute;
+use untorn_core::timeline::columns::TableColumns;
 
 /// An excluded column as its server's catalog shows it.
 pub struct Found {
@@ -115,13 +44,15 @@ pub struct Found {
     pub is_key: bool,
 }
 
-/// The excluded columns of one source server.
+/// Columns that the catalog shows, and whose history the stream has not told yet.
+pub struct Unexplained(Vec<Candidate>);
+
+/// The excluded and withheld columns of one source server.
 #[derive(Clone)]
 pub struct ExcludedColumns {
     registry: Arc<Registry>,
     server: String,
-    shard_group: String,
-    rules: Arc<[Rule]>,
+    rules: Arc<Rules>,
 }
 
 /// Compares the configuration, and not what has been found with it.
@@ -135,140 +66,266 @@ impl Eq for ExcludedColumns {}
 
 impl fmt::Debug for ExcludedColumns {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.patterns().iter().map(ToString::to_string)).finish()
+        self.policy().fmt(f)
     }
 }
 
-/// Returns the LIKE pattern that matches only this name.
-fn exactly(name: &str) -> String {
-    name.replace('\\', "\\\\").replace('%', "\\%").replace('_', "\\_")
-}
-
 impl ExcludedColumns {
-    /// Returns the configured patterns.
     #[must_use]
-    pub fn patterns(&self) -> &[ColumnPattern] {
-        &self.registry.patterns
+    pub fn policy(&self) -> &ColumnPolicy {
+        &self.registry.policy
+    }
+
+    #[must_use]
+    pub fn registry(&self) -> &Registry {
+        &self.registry
     }
 
     /// Returns what is known now. It is complete only after [`Self::load`].
     #[must_use]
     pub fn known(&self) -> Known {
         let mut state = self.registry.state.lock();
-        let numbered = Arc::clone(state.by_server.entry(self.server.clone()).or_default());
-        let named = Arc::clone(state.by_shard_group.entry(self.shard_group.clone()).or_default());
-        Known { rules: Arc::clone(&self.rules), numbered, named }
+        let database = state.database(&self.server);
+        state.known(database, &self.rules)
+    }
+
+    /// Returns the withheld columns that the catalog had at the last [`Self::refresh`].
+    #[must_use]
+    pub fn withheld(&self) -> BTreeSet<ColumnName> {
+        self.registry.state.lock().server(&self.server).withheld.clone()
     }
 
     /// Reads the records of earlier processes, unless that has been done.
     pub async fn load(&self) -> Result<(), Failure> {
-        let Registry { replica: Some(replica), state, loaded, .. } = &*self.registry else {
-            return Ok(());
-        };
-        let load = async || {
-            let records = store::load(replica).await?;
-            let mut state = state.lock();
-            for record in &records {
-                if self.rules.iter().any(|rule| rule.text == record.column.rule) {
-                    state.add(record);
-                }
-            }
-            Ok(())
-        };
-        loaded.get_or_try_init(load).await.copied()
+        self.registry.load().await
     }
 
-    /// Finds the excluded columns in the catalog that a session sees, and records them durably.
+    /// Makes all records durable.
+    pub async fn save(&self) -> Result<(), Failure> {
+        self.registry.save().await
+    }
+
+    fn add_unsaved(&self, state: &mut State, change: Change) {
+        let database = state.database(&self.server);
+        state.unsaved.push(Record {
+            database,
+            shard_group: self.rules.shard_group.clone(),
+            change,
+        });
+    }
+
+    /// Runs a function that adds facts and returns the new ones. They are durable after
+    /// [`Self::save`].
+    fn record(&self, add: impl FnOnce(&mut Known) -> Vec<Fact>) {
+        let state = &mut *self.registry.state.lock();
+        let database = state.database(&self.server);
+        let mut facts = state.change(&database, &self.rules, add);
+        // Facts of one kind are stored by one statement, and no other kind depends on this one.
+        facts.sort_by_key(|fact| matches!(fact, Fact::Examined { .. }));
+        for fact in facts {
+            self.add_unsaved(state, Change::Fact(fact));
+        }
+    }
+
+    fn record_fact(&self, fact: Fact) {
+        self.record(|known| if known.add(&fact) { vec![fact] } else { Vec::new() });
+    }
+
+    /// Records an excluded column of the database that [`Self::refresh`] has last read.
+    pub fn note(&self, column: Column) {
+        self.record_fact(Fact::Omitted(column));
+    }
+
+    /// Records what the notes of a committed transaction say.
+    pub fn follow(&self, tables: &[Arc<TableColumns>]) {
+        self.record(|known| known.follow(tables.iter().map(Arc::as_ref)));
+    }
+
+    /// Keeps the notes of a prepared transaction until [`Self::end_prepared`].
+    pub fn prepare(&self, xid: u32, tables: Vec<Arc<TableColumns>>) {
+        let state = &mut *self.registry.state.lock();
+        let database = state.database(&self.server);
+        state.prepared.insert((database, xid), tables.clone());
+        self.add_unsaved(state, Change::Prepared { xid, tables });
+    }
+
+    /// Follows or discards the notes of a prepared transaction. Returns whether it had any.
+    pub fn end_prepared(&self, xid: u32, has_committed: bool) -> bool {
+        let mut state = self.registry.state.lock();
+        if state.prepared.is_empty() {
+            return false;
+        }
+        let database = state.database(&self.server);
+        let Some(tables) = state.prepared.remove(&(database, xid)) else { return false };
+        drop(state);
+        if has_committed {
+            self.follow(&tables);
+        }
+        self.add_unsaved(&mut self.registry.state.lock(), Change::Ended { xid });
+        true
+    }
+
+    /// Records that this process opens the server's stream as `role`. The slot exists by now, so the
+    /// notes about all later columns will arrive.
+    pub async fn on_opened(&self, sql: &Sql, role: &str) -> Result<(), Failure> {
+        self.registry.state.lock().server(&self.server).role = Some(role.to_owned());
+        self.refresh(sql).await.map(drop)
+    }
+
+    /// Finds the excluded columns in the catalog that a session sees, examines the new ones, and
+    /// records the results durably.
     pub async fn refresh(&self, sql: &Sql) -> Result<Vec<Found>, Failure> {
         self.load().await?;
-        let Known { numbered, named, .. } = self.known();
-
-        let mut schemas = Vec::new();
-        let mut tables = Vec::new();
-        let mut columns = Vec::new();
-        let mut rules = Vec::new();
-        for Rule { text, pattern } in &*self.rules {
-            let like = |name: &str| exactly(name).replace('*', "%");
-            schemas.push(like(&pattern.schema));
-            tables.push(like(&pattern.table));
-            columns.push(like(&pattern.column));
-            rules.push(text);
+        let mut found = self.find(sql).await?;
+        // The first query shows which database this is, and that decides which numbers count.
+        if found.is_none() {
+            found = self.find(sql).await?;
         }
-        for (name, rule) in &named.rules {
-            let matches =
-                |rule: &Rule| rule.pattern.matches(&name.schema, &name.table, &name.column);
-            if !self.rules.iter().any(matches) {
-                schemas.push(exactly(&name.schema));
-                tables.push(exactly(&name.table));
-                columns.push(exactly(&name.column));
-                rules.push(rule);
+        self.examine(sql).await?;
+        self.save().await?;
+        Ok(found.unwrap_or_default())
+    }
+
+    /// Records the excluded columns that the catalog has. Returns `None` if it is that of another
+    /// database than was assumed.
+    async fn find(&self, sql: &Sql) -> Result<Option<Vec<Found>>, Failure> {
+        let origin = self.registry.state.lock().server(&self.server).origin.clone();
+        let known = self.known();
+        let patterns = known.learned.like_patterns(&self.rules.excluded);
+        let schemas = Vec::from_iter(patterns.iter().map(|(name, _)| &name.schema));
+        let tables = Vec::from_iter(patterns.iter().map(|(name, _)| &name.table));
+        let columns = Vec::from_iter(patterns.iter().map(|(name, _)| &name.column));
+        let rules = Vec::from_iter(patterns.iter().map(|(_, rule)| *rule));
+
+        let mut relations = Vec::new();
+        let mut numbers = Vec::new();
+        let mut known_rules = Vec::new();
+        for (&(relation, number), history) in &*known.numbered.omitted {
+            if history.rule != WITHHELD {
+                relations.push(relation);
+                numbers.push(number);
+                known_rules.push(history.rule.clone());
             }
         }
-        let (relations, numbers): (Vec<u32>, Vec<i16>) = numbered.columns.keys().copied().unzip();
-        let known_rules = Vec::from_iter(numbered.columns.values().map(|history| &history.rule));
+        // While `known` exists, a new record would copy all others.
+        drop(known);
 
         let rows = sql
             .query_cached(
                 include_str!("find.sql"),
-                &[
-                    &schemas,
-                    &tables,
-                    &columns,
-                    &rules,
-                    &relations,
-                    &numbers,
-                    &known_rules,
-                    &numbered.origin,
-                ],
+                &[&schemas, &tables, &columns, &rules, &relations, &numbers, &known_rules, &origin],
             )
             .await?;
         let mut found = Vec::new();
         for row in rows {
-            self.set_origin(row.try_get("origin")?);
+            let actual: String = row.try_get("origin")?;
+            if actual != origin {
+                self.registry.state.lock().server(&self.server).origin = actual;
+                return Ok(None);
+            }
             if row.try_get::<_, Option<u32>>("relation")?.is_some() {
                 let column = Column::from_row(&row)?;
                 self.note(column.clone());
                 found.push(Found { column, is_key: row.try_get("is_key")? });
             }
         }
-        self.save().await?;
-        Ok(found)
+        Ok(Some(found))
     }
 
-    /// Forgets the numbers if they are those of another database.
-    fn set_origin(&self, origin: &str) {
+    /// Decides about the catalog's unexamined and withheld columns, as far as that needs no notes.
+    async fn examine(&self, sql: &Sql) -> Result<(), Failure> {
+        let role = self.registry.state.lock().server(&self.server).role.clone();
+        let Some(role) = role else { return Ok(()) };
+        let is_examining = self.known().numbered.examined.is_required;
+        let withholds_new = self.rules.withholds_new;
+        let should_examine = withholds_new || Triggers::write_history(sql, &role).await?;
+        let has_withheld = self.known().numbered.omitted.values().any(|it| it.rule == WITHHELD);
+        if !should_examine {
+            self.record_fact(Fact::Examines(false));
+            if !has_withheld {
+                self.registry.state.lock().server(&self.server).withheld.clear();
+                return Ok(());
+            }
+        }
+
+        let unexamined = match (is_examining, withholds_new) {
+            (false, _) if should_examine => Unexamined::Original,
+            (true, true) => Unexamined::Unknown,
+            _ => Unexamined::Awaited,
+        };
+        let candidates = self.read_candidates(sql).await?;
+        self.record(|known| {
+            let mut facts = known.examine(&candidates, unexamined);
+            known.add_all([Fact::Examines(should_examine)], &mut facts);
+            facts
+        });
+
+        let withheld = self.withheld_among(&candidates);
         let mut state = self.registry.state.lock();
-        let numbered = state.by_server.entry(self.server.clone()).or_default();
-        if numbered.origin != origin {
-            *numbered = Arc::new(Numbered { origin: origin.to_owned(), ..Numbered::default() });
-        }
-    }
-
-    /// Records a column of the database that [`Self::refresh`] has last read. It is durable after
-    /// [`Self::save`].
-    pub fn note(&self, column: Column) {
-        let mut state = self.registry.state.lock();
-        let origin = state.by_server.entry(self.server.clone()).or_default().origin.clone();
-        let server = self.server.clone();
-        let record = Record { server, shard_group: self.shard_group.clone(), origin, column };
-        if state.add(&record) {
-            state.unsaved.push(record);
-        }
-    }
-
-    /// Makes all records durable.
-    pub async fn save(&self) -> Result<(), Failure> {
-        let Registry { replica, state, saving, .. } = &*self.registry;
-        let _turn = saving.lock().await;
-        // The records stay in the list until they are saved, in case this call is canceled.
-        let records = state.lock().unsaved.clone();
-        if let Some(replica) = replica
-            && !records.is_empty()
-        {
-            store::save(replica, &records).await?;
-        }
-        state.lock().unsaved.drain(..records.len());
+        let server = state.server(&self.server);
+        server.withheld = withheld;
+        server.unexamined = candidates;
         Ok(())
+    }
+
+    async fn read_candidates(&self, sql: &Sql) -> Result<Vec<Candidate>, Failure> {
+        let numbered = self.known().numbered;
+        let (tables, highest): (Vec<u32>, Vec<i16>) = numbered.examined.highest.iter().unzip();
+        let withheld = numbered.omitted.iter().filter(|(_, history)| history.rule == WITHHELD);
+        let (relations, numbers): (Vec<u32>, Vec<i16>) = withheld.map(|(key, _)| *key).unzip();
+        drop(numbered);
+
+        let query = include_str!("candidates.sql");
+        let mut candidates = Vec::new();
+        for row in sql.query_cached(query, &[&tables, &highest, &relations, &numbers]).await? {
+            let root: Option<u32> = row.try_get("root")?;
+            let root = root.zip(row.try_get("root_number")?);
+            candidates.push(Candidate { column: Column::from_row(&row)?, root });
+        }
+        Ok(candidates)
+    }
+
+    /// Returns the unexamined columns that the catalog has shown so far. The caller then finds out
+    /// where the server's WAL ends, and passes both to [`Self::await_notes`].
+    #[must_use]
+    pub fn unexamined(&self) -> Unexplained {
+        let known = self.known();
+        let mut state = self.registry.state.lock();
+        let candidates = &mut state.server(&self.server).unexamined;
+        candidates.retain(|it| !known.is_examined(it.column.relation, it.column.number));
+        Unexplained(candidates.clone())
+    }
+
+    /// Expects the notes about these columns by a WAL position, unless others are still expected.
+    pub fn await_notes(&self, Unexplained(candidates): Unexplained, position: u64) {
+        if !candidates.is_empty() {
+            let mut state = self.registry.state.lock();
+            state.server(&self.server).awaited.get_or_insert((candidates, position));
+        }
+    }
+
+    /// Withholds the columns whose notes are missing, although the stream has `reached` the position
+    /// by which they were expected.
+    pub async fn withhold_overdue(&self, reached: u64) -> Result<(), Failure> {
+        let is_due = |(_, position): &mut (Vec<Candidate>, u64)| *position <= reached;
+        let overdue = self.registry.state.lock().server(&self.server).awaited.take_if(is_due);
+        if let Some((candidates, _)) = overdue {
+            self.record(|known| known.examine(&candidates, Unexamined::Unknown));
+            let withheld = self.withheld_among(&candidates);
+            self.registry.state.lock().server(&self.server).withheld.extend(withheld);
+        }
+        self.save().await
+    }
+
+    fn withheld_among(&self, candidates: &[Candidate]) -> BTreeSet<ColumnName> {
+        let known = self.known();
+        let mut names = BTreeSet::new();
+        for Candidate { column, .. } in candidates {
+            if !column.is_partition && known.is_withheld(column.relation, column.number) {
+                names.insert(column.name.clone());
+            }
+        }
+        names
     }
 }
 

@@ -3,6 +3,9 @@ SELECT pg_catalog.json_build_object(
     'quoted', pg_catalog.format('%I.%I', n.nspname, c.relname),
     'is_partitioned', c.relkind = 'p',
     'replident', pg_catalog.ascii(c.relreplident::text),
+    -- Only a new OID shows that a key which the stream does not send was missing for a while.
+    'unsent_key', CASE WHEN c.relreplident IN ('f', 'n') THEN (
+        SELECT pg_catalog.min(oid::int8) FROM pg_catalog.pg_constraint WHERE conrelid = c.oid AND contype = 'p') END,
     'indexes', ARRAY(
         SELECT pg_catalog.json_build_object('columns', columns, 'is_identity', indisreplident, 'is_primary', indisprimary)
         FROM pg_catalog.pg_index i, LATERAL (

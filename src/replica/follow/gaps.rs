@@ -10,6 +10,7 @@ use super::roles::RoleReadings;
 use super::{FollowedServer, Follower};
 use crate::promotion::acknowledged::gap_id;
 use crate::promotion::jobs;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_api::promotion::{Gap, Report};
 use untorn_api::tablet::schema::RecordKind;
@@ -70,11 +71,16 @@ fn translation_gaps(selection: &Selection) -> Vec<Problem> {
     // All sources have the same settings.
     let Some(translation) = selection.translations.values().next() else { return Vec::new() };
     let mut gaps = Vec::new();
-    for pattern in translation.excluded.iter().flat_map(|excluded| excluded.patterns()) {
+    for pattern in translation.excluded.iter().flat_map(|excluded| &excluded.policy().excluded) {
         let description = format!("the replica lacks the excluded column {pattern}");
         let remedy = "remove it from source.exclude_columns, and restart; `untorn verify \
                       --schema` lists the objects that need it";
         gaps.push(gap(description, remedy, None));
+    }
+    let all = selection.translations.values().flat_map(|translation| &translation.excluded);
+    for column in BTreeSet::from_iter(all.flat_map(|excluded| excluded.withheld())) {
+        let description = format!("the replica lacks the withheld column {}", column.to_pattern());
+        gaps.push(gap(description, "add it to source.admit_columns, and restart", None));
     }
     for (from, to) in &translation.mapping.extension_schemas {
         let description =

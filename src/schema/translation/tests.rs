@@ -3,7 +3,7 @@ use crate::object::{Kind, Object};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use untorn_core::naming::columns::ColumnPattern;
-use untorn_pg_client::excluded_columns::Registry;
+use untorn_pg_client::excluded_columns::{ColumnPolicy, Registry};
 
 /// An object's unit, parent, kind, name and definition.
 type Row<'a> = (u32, &'a str, Kind, &'a str, &'a str);
@@ -45,7 +45,10 @@ fn translation() -> Arc<Translation> {
         mapping: SchemaMapping { base: Some("billing".into()), ..SchemaMapping::default() },
         search_path: Vec::new(),
         bases: vec!["billing".into(), "support".into()],
-        excluded: Some(Registry::new(patterns, None).of_server("s", Some("billing"))),
+        excluded: Some(
+            Registry::new(ColumnPolicy { excluded: patterns, ..ColumnPolicy::default() }, None)
+                .of_server("s", Some("billing")),
+        ),
     })
 }
 

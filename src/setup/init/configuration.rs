@@ -109,9 +109,12 @@ impl Additions {
             format!("data_dir = {}\n\n[source]\nkind = \"postgres\"\n", string(data_dir));
         text += &list_key("include", &context.table_patterns.include);
         text += &list_key("exclude", &context.table_patterns.exclude);
-        let Naming { excluded_columns, extension_schemas, .. } = &context.naming;
-        let columns = Vec::from_iter(excluded_columns.iter().map(ToString::to_string));
-        text += &list_key("exclude_columns", &columns);
+        let Naming { columns, extension_schemas, .. } = &context.naming;
+        let excluded = Vec::from_iter(columns.excluded.iter().map(ToString::to_string));
+        text += &list_key("exclude_columns", &excluded);
+        if columns.withholds_new {
+            text += "withhold_new_columns = true\n";
+        }
         let moves = extension_schemas.iter().map(|(from, to)| format!("{from} -> {to}"));
         text += &list_key("extension_schemas", &Vec::from_iter(moves));
         text += &self.sources_text("servers", context);

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use untorn_core::naming::columns::ColumnPattern;
 use untorn_core::naming::parse_move;
 use untorn_pg_client::Target;
+use untorn_pg_client::excluded_columns::ColumnPolicy;
 use untorn_schema::Selection;
 use untorn_schema::placement::{Declaration, DistributionColumns};
 
@@ -48,6 +49,8 @@ struct Section {
     distribution_hash: Option<String>,
     placement: Vec<Declaration>,
     exclude_columns: Vec<String>,
+    withhold_new_columns: bool,
+    admit_columns: Vec<String>,
     extension_schemas: Vec<String>,
     union_schema: Option<String>,
     source_column: bool,
@@ -135,9 +138,14 @@ impl Installed {
     /// Returns the file's naming. An invalid rule is skipped, because the daemon reports it.
     pub(super) fn naming(&self) -> Naming {
         let Sections { source, replica, .. } = &self.sections;
-        let columns = source.exclude_columns.iter();
+        let patterns =
+            |texts: &[String]| texts.iter().flat_map(|it| ColumnPattern::parse(it)).collect();
         let mut naming = Naming {
-            excluded_columns: columns.filter_map(|text| ColumnPattern::parse(text).ok()).collect(),
+            columns: ColumnPolicy {
+                excluded: patterns(&source.exclude_columns),
+                withholds_new: source.withhold_new_columns,
+                admitted: patterns(&source.admit_columns),
+            },
             extension_schemas: source
                 .extension_schemas
                 .iter()

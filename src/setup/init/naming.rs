@@ -14,10 +14,9 @@ use crate::address::Address;
 use crate::error::SetupError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use untorn_core::naming::columns::ColumnPattern;
 use untorn_core::naming::lexer::tokenize;
 use untorn_core::naming::{SchemaMapping, check_bases};
-use untorn_pg_client::excluded_columns::{ExcludedColumns, Found, Registry};
+use untorn_pg_client::excluded_columns::{ColumnPolicy, ExcludedColumns, Found, Registry};
 use untorn_pg_client::{Failure, Target};
 use untorn_schema::SourceCatalogs;
 use untorn_schema::translation::{CommonRules, Translation};
@@ -38,7 +37,7 @@ pub(super) struct Naming {
     /// The `search_path` of each source that has one.
     pub(super) search_paths: BTreeMap<String, Vec<String>>,
     pub(super) extension_schemas: BTreeMap<String, String>,
-    pub(super) excluded_columns: Vec<ColumnPattern>,
+    pub(super) columns: ColumnPolicy,
     pub(super) union: Option<String>,
     pub(super) has_source_column: bool,
     /// Whether each source has a schema, or is to get one.
@@ -53,7 +52,11 @@ impl Naming {
     ) -> Result<Self, SetupError> {
         let Some(installed) = installed else {
             return Ok(Self {
-                excluded_columns: options.exclude_column.clone(),
+                columns: ColumnPolicy {
+                    excluded: options.exclude_column.clone(),
+                    withholds_new: options.withhold_new_columns,
+                    admitted: Vec::new(),
+                },
                 union: options.union.clone(),
                 has_source_column: options.source_column,
                 is_per_source: options.schema_per_source,
@@ -72,10 +75,17 @@ impl Naming {
             );
         }
         let mut new_columns = options.exclude_column.iter();
-        if let Some(column) = new_columns.find(|it| !naming.excluded_columns.contains(it)) {
+        if let Some(column) = new_columns.find(|it| !naming.columns.excluded.contains(it)) {
             return contradiction(format!(
                 "does not exclude {column}; add it to source.exclude_columns there, and restart untorn"
             ));
+        }
+        if options.withhold_new_columns && !naming.columns.withholds_new {
+            return contradiction(
+                "replicates new columns; set source.withhold_new_columns = true there, and restart \
+                 untorn"
+                    .to_owned(),
+            );
         }
         if let Some(union) = &options.union
             && options.union != naming.union
@@ -128,11 +138,11 @@ impl Naming {
 
     /// Returns the translations of those of these sources whose objects change.
     fn translations(&self, sources: &[Target]) -> BTreeMap<String, Arc<Translation>> {
-        let patterns = self.excluded_columns.clone();
+        let policy = self.columns.clone();
         let rules = CommonRules {
             extension_schemas: self.extension_schemas.clone(),
             bases: self.bases(),
-            excluded: (!patterns.is_empty()).then(|| Registry::new(patterns, None)),
+            excluded: (!policy.is_empty()).then(|| Registry::new(policy, None)),
         };
         let mut translations = BTreeMap::new();
         for name in sources.iter().map(Target::name) {
@@ -219,6 +229,27 @@ fn divided_extension(
     None
 }
 
+/// Returns the registry of excluded columns that all sources share.
+fn registry<'a>(context: &'a Context<'_>) -> Option<&'a Registry> {
+    Some(context.schemas.translations.values().next()?.excluded.as_ref()?.registry())
+}
+
+/// Stores the excluded columns that were found at the replica, because the application may rename
+/// one before the daemon's first start.
+pub(super) async fn save_exclusions(
+    writer: &Target,
+    context: &Context<'_>,
+) -> Result<(), SetupError> {
+    // A login that fails has been reported.
+    if let Some(registry) = registry(context)
+        && writer.sql().await.is_ok()
+    {
+        let saved = registry.save_at(Some(writer)).await;
+        saved.map_err(|failure| SetupError::other(failure.message))?;
+    }
+    Ok(())
+}
+
 async fn find_excluded(source: &Target, excluded: &ExcludedColumns) -> Result<Vec<Found>, Failure> {
     excluded.refresh(&open(source).await?).await
 }
@@ -250,7 +281,7 @@ async fn check_exclusions(
     }
 
     let mut warnings = Vec::new();
-    for pattern in &context.naming.excluded_columns {
+    for pattern in &context.naming.columns.excluded {
         if !is_new || used.contains(&pattern.to_string()) {
             continue;
         }
@@ -323,6 +354,11 @@ pub(super) async fn settle(
     let selection = Arc::make_mut(&mut context.schemas);
     selection.translations = translations;
     selection.union.clone_from(&context.naming.union);
+    if !is_new && let Some((registry, writer)) = registry(context).zip(servers.writers.first()) {
+        // Without the names that the daemon has learned, the replica may get an empty column, which
+        // the daemon then removes.
+        registry.load_from(writer).await.ok();
+    }
     warnings.extend(check_exclusions(servers, context, is_new).await?);
     survey.translate(&context.schemas).await?;
     Ok(warnings)

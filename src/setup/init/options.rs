@@ -35,6 +35,8 @@ pub struct InitOptions {
     pub union: Option<String>,
     /// The columns that the replica does not get.
     pub exclude_column: Vec<ColumnPattern>,
+    /// Whether it gets no later column either, until that is admitted.
+    pub withhold_new_columns: bool,
     /// Whether the replica's rows record their source.
     pub source_column: bool,
     /// Whether the sources' users can log in at the replica.

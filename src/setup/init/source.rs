@@ -10,7 +10,9 @@ use super::report::{Report, listed};
 use super::script::{Mode, Script};
 use crate::administrator::Administrator;
 use crate::error::SetupError;
-use untorn_pg_client::triggers::Triggers;
+use untorn_pg_client::excluded_columns::ColumnPolicy;
+use untorn_pg_client::literal;
+use untorn_pg_client::triggers::{PREFIX, Triggers};
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::Selection;
 use untorn_schema::roles::SetupStep;
@@ -55,6 +57,7 @@ pub(super) async fn set_up(
                 script.replace_signing_key(context).await?;
             }
             publication.prepare(&mut script).await?;
+            check_history(&mut script, &context.naming.columns).await?;
         }
         Ok::<_, Failure>((script.end(mode).await?, publication))
     };
@@ -74,6 +77,28 @@ pub(super) async fn set_up(
     }
     add_citus_metadata(server, publishing.name, mode, &mut report).await?;
     Ok(report)
+}
+
+/// Warns if exclusions rely on polling, which can miss the name that a pattern matches.
+async fn check_history(script: &mut Script<'_>, columns: &ColumnPolicy) -> Result<(), Failure> {
+    if columns.excluded.is_empty() || columns.withholds_new {
+        return Ok(());
+    }
+    // The triggers sign their notes with a key that is derived from this catalog.
+    let can_sign = format!(
+        "SELECT true FROM pg_proc WHERE proname = 'columns' AND pronamespace = to_regnamespace({})
+            AND has_table_privilege(proowner, 'pg_authid', 'SELECT')",
+        literal(&format!("{PREFIX}{}", script.role))
+    );
+    if script.sql.text(&can_sign).await?.is_none() {
+        script.report.warnings.push(
+            "without a superuser's event triggers, this server records no history of its columns. \
+             A new column is replicated if it loses an excluded name before untorn sees it; \
+             --withhold-new-columns prevents that"
+                .to_owned(),
+        );
+    }
+    Ok(())
 }
 
 /// Checks the parameters of a Citus worker, which gets everything else from its coordinator.

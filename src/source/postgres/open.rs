@@ -17,6 +17,7 @@ use super::stream::citus::CitusStream;
 use super::stream::connection::{Connection, Positions};
 use super::stream::decoded::{DecodeState, StreamDecoder};
 use super::stream::delivery::{Opening, PostgresStream};
+use super::stream::history::StreamHistory;
 use super::stream::schema_changes::read_signer;
 use super::tables::publication_watch::are_notes_reliable;
 use crate::limits::FRAME_GROUPS;
@@ -144,7 +145,7 @@ impl PostgresSource {
         // Nothing can fail any more, so the source switches to this server and connection.
         self.server_tracker.on_opened(&identity, ServerIdentity::parse(&encoded_identity).xmin);
         let sessions = StreamSessions::new(self.target.clone(), identity.clone(), self.sql.clone());
-        self.reports.reporter().on_opened(&identity.to_string(), has_notes);
+        self.reports.on_opened(&identity.to_string(), has_notes);
         self.follow(identity);
         *self.positions() = positions.clone();
 
@@ -174,6 +175,7 @@ impl PostgresSource {
                 charset,
                 resumed_at,
                 signer,
+                StreamHistory::new(resumed_at, has_notes, &self.options.tables),
             ),
             commits: CommitWatch::new(resumed_at, resume.last_commit),
             may_send_generated: server.version >= 180_000,
@@ -249,6 +251,9 @@ impl PostgresSource {
             }
         };
         let ((), has_notes, signer) = try_join3(restart, check_notes, signer).await?;
+        if let Some(excluded) = &self.options.tables.excluded_columns {
+            Box::pin(excluded.on_opened(sql, self.target.user())).await?;
+        }
         Ok(NoteSupport { has_notes, signer })
     }
 

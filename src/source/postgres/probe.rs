@@ -4,6 +4,7 @@
 use super::error::held_for_standby;
 use super::server::session::SourceSessions;
 use super::source::PostgresSource;
+use super::tables::withheld;
 use super::wal::EMIT_MESSAGE;
 use async_trait::async_trait;
 use std::time::{Duration, Instant};
@@ -38,6 +39,7 @@ impl Probe for PostgresSource {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.publication_watch.hazards.lock().warnings(&self.target);
+        warnings.extend(withheld::warning(&self.target, &self.options.tables));
         warnings.extend(self.guards.warnings());
         warnings.extend(self.options.gid_watch.warning());
         warnings.extend(self.replica_standby.as_ref().and_then(|standby| standby.warning()));

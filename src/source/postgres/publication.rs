@@ -107,7 +107,17 @@ impl Publication for PostgresSource {
             self.nudge().await.ok();
         }
 
+        // The columns are taken first, so that the poll's position follows their migrations.
+        let excluded = self.options.tables.excluded_columns.as_ref();
+        let unexamined = excluded.map(|excluded| excluded.unexamined());
+        if let Some(excluded) = excluded {
+            let withheld = excluded.withhold_overdue(positions.reached()).await;
+            withheld.map_err(|failure| self.source_error(&failure))?;
+        }
         let Polled { publication, server, seen, after } = self.poll_publication(has_news).await?;
+        if let Some((excluded, unexamined)) = excluded.zip(unexamined) {
+            excluded.await_notes(unexamined, after.wal_end.max(after.flushed));
+        }
         let publication_watch::Publication { tables, rules, has_notes, version } = publication;
         self.reports.reporter().read =
             has_notes.then(|| ReadTables { version, tables: Arc::clone(&tables) });
@@ -135,7 +145,7 @@ impl Publication for PostgresSource {
             has_notes,
             details: ReadingDetails { rules, began_at: now, connection },
         };
-        self.reports.reporter().add_reading(&server, reading);
+        self.reports.add_reading(&server, reading);
         Ok(())
     }
 

@@ -111,7 +111,7 @@ impl PostgresSource {
     }
 
     fn name_of(&self, table: &PublishedRelation) -> Option<String> {
-        self.options.tables.name_of(&table.relation.namespace, &table.relation.name)
+        table.name_at_replica(&self.options.tables)
     }
 
     /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only

@@ -250,6 +250,7 @@ async fn requests_and_responses_round_trip() {
             is_reported: false,
             is_key_sent: false,
             passed_drops: Default::default(),
+            numbers: Default::default(),
             relation,
             content: created_slot().tables.swap_remove(0).columns,
         });

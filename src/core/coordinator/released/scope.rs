@@ -161,6 +161,7 @@ fn read_trace(traces: &mut Traces, key: &str, value: &str) {
         "bases" => traces.base_types = pairs(),
         "missing" => traces.missing = pairs(),
         "cleared" => traces.cleared = pairs(),
+        "key" => traces.unsent_key = value.parse().ok(),
         _ => {}
     }
 }
@@ -263,6 +264,7 @@ impl Display for Scope {
         for (key, value) in TRACES.iter().zip(trace_values(&self.traces)) {
             parts.extend(value.map(|value| format!("trace-{key}:{value}")));
         }
+        parts.extend(self.traces.unsent_key.map(|oid| format!("trace-key:{oid}")));
         parts.extend(self.text_forms.old_writers_below.map(|bound| format!("open:{bound}")));
 
         let publication = dotted(self.publication);
@@ -301,7 +303,7 @@ mod tests {
             names-class:7.ab.8.c,names:qualified,renames:3,now:5.6,key:1.2,generated:4,shards:9.1.1.2,\
             trace-options:10.761,trace-name:10.5,trace-schema:5,trace-storage:0.16478.f,\
             trace-partitions:1-7-0p.2-8-0p+,trace-trigger:3.4,trace-namespace:2200,trace-numbers:5.3,\
-            trace-bases:2-23,trace-missing:2-7.5-8,trace-cleared:1-9,open:12 3:5 rows (a > 'b c')";
+            trace-bases:2-23,trace-missing:2-7.5-8,trace-cleared:1-9,trace-key:8,open:12 3:5 rows (a > 'b c')";
         for text in [full, "", "columns 1 3", "#7 t 9 3:5 ", "#7 t 9/key:,trace-partitions: 3:5 "] {
             assert_eq!(Scope::from(text).to_string(), text);
         }

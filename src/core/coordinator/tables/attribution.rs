@@ -1,7 +1,8 @@
 //! Finds the attribute numbers of the columns that a stream sends (rule "attribute numbers").
 //!
-//! The stream names the columns as they were called when the rows were written, and the last
-//! reading may be many migrations later. But PostgreSQL sends a row's columns in the order of their
+//! Usually the stream has them from the table's history. In a gap of that history, it only names the
+//! columns as they were called when the rows were written, and the last reading may be many
+//! migrations later. But PostgreSQL sends a row's columns in the order of their
 //! attribute numbers, so it is enough to know which columns had been dropped by then. The event
 //! triggers write a *note* into the stream for each dropped column.
 //!
@@ -22,6 +23,7 @@ use super::{
 use crate::coordinator::log::Item;
 use crate::planted::{Bug, planted};
 use crate::record::SourceTabletId;
+use crate::timeline::columns::ColumnNumbers;
 use std::collections::BTreeSet;
 
 /// Returns the columns whose notes the stream had passed when it sent this description.
@@ -37,6 +39,44 @@ fn dropped_before_rows(history: &ColumnHistory, info: &RelationInfo) -> BTreeSet
 /// Returns the attribute numbers of the columns with these names, or `None` if they are unknown.
 /// What a later reading must confirm is recorded in the history.
 pub(super) fn attribute(
+    source: &SourceTable,
+    history: &mut ColumnHistory,
+    names: &[&str],
+    info: &RelationInfo,
+) -> Option<Vec<i16>> {
+    let numbers = match &info.numbers {
+        ColumnNumbers::Known(numbers) => Some(numbers.clone()),
+        ColumnNumbers::InOrderOrGenerated if may_have_generated(source, &history.window, names) => {
+            None
+        }
+        ColumnNumbers::InOrder | ColumnNumbers::InOrderOrGenerated => {
+            return attribute_by_order(source, history, names, info);
+        }
+        ColumnNumbers::Unknown => None,
+    };
+    let is_read = |number: &i16| {
+        source.read.column(*number).is_some()
+            || source.scope().traces.dropped_columns.contains(number)
+    };
+    let is_explained = numbers.as_ref().map_or(info.is_read, |all| all.iter().all(is_read));
+    history.unexplained = (!is_explained).then(|| to_owned(names));
+    numbers
+}
+
+fn to_owned(names: &[&str]) -> Vec<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+/// Whether rows may have a generated column that has since been dropped, or may lack a column whose
+/// name a generated one has taken.
+fn may_have_generated(source: &SourceTable, window: &Window, names: &[&str]) -> bool {
+    let live = source.read.columns.iter().filter(|column| source.is_live(column));
+    let is_as_read = !window.has_new_names && live.map(|column| &column.name).eq(names);
+    window.has_unseen_values && !is_as_read
+        || window.needs_notes() && !source.scope().generated.is_empty()
+}
+
+fn attribute_by_order(
     source: &SourceTable,
     history: &mut ColumnHistory,
     names: &[&str],
@@ -87,7 +127,7 @@ pub(super) fn attribute(
     }
 
     // The rows may follow a migration that no reading has shown, as in a prepared transaction.
-    let sent = names.iter().map(|name| (*name).to_owned()).collect();
+    let sent = to_owned(names);
     let remaining = numbers.iter().filter(|number| {
         !gone.contains(number) && name_of(number).is_some_and(|name| names.contains(&name))
     });

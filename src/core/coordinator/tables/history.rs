@@ -18,7 +18,7 @@ pub struct Window {
     pub has_new_key: bool,
     /// The attribute numbers of the columns that they dropped.
     pub dropped: BTreeSet<i16>,
-    /// Whether a row had a value for a column that was dropped before any reading saw it.
+    /// Whether rows may have a value for a dropped column that no reading has listed.
     pub has_unseen_values: bool,
     /// Whether rows from between them cannot be attributed, so that a copy replaces those rows.
     pub is_given_up: bool,

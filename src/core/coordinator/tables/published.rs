@@ -4,6 +4,7 @@
 //! `RelationInfo` comes from the stream itself, just before a table's changes. The leader compares
 //! both with the description in the log to decide whether a table needs a copy.
 
+use crate::timeline::columns::ColumnNumbers;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -171,6 +172,7 @@ pub struct RelationInfo {
     /// ahead.
     pub is_key_sent: bool,
     pub passed_drops: PassedDrops,
+    pub numbers: ColumnNumbers,
 }
 
 impl RelationInfo {
@@ -184,6 +186,7 @@ impl RelationInfo {
             is_reported: false,
             is_key_sent: false,
             passed_drops: PassedDrops::default(),
+            numbers: ColumnNumbers::InOrder,
         }
     }
 }

@@ -109,6 +109,7 @@ impl Change<'_> {
                 None
             };
 
+        self.check_history();
         let need = self.own_copy();
         if need.is_some() {
             self.forget_labels();
@@ -123,6 +124,39 @@ impl Change<'_> {
         self.verdict.copies.splice(..0, need);
         let columns = columns.unwrap_or_else(|| self.known.read.succeeded_by(self.table));
         self.record(columns)
+    }
+
+    /// Finds the changes that leave a stream's description as it was, so that only the table's history
+    /// could have shown them in time.
+    fn check_history(&mut self) {
+        if !self.is_same_table() || self.reading.is_noted {
+            return;
+        }
+        if self.explained.traces.is_key_recreated(&self.table.scope.traces) {
+            self.reason.get_or_insert(Reason::KeyRecreated);
+        }
+        if self.drops_unlisted()
+            && self.has_new_names()
+            && !self.explained.has_notes(&self.table.scope)
+        {
+            self.reason.get_or_insert(Reason::Unattributed);
+            self.is_misattributed = true;
+        }
+    }
+
+    /// Whether this reading is the first to show that a generated or excluded column was dropped.
+    fn drops_unlisted(&self) -> bool {
+        let dropped = &self.table.scope.traces.dropped_columns;
+        let mut unlisted = self.known.scope().generated.intersection(dropped);
+        unlisted.any(|number| self.known.read.column(*number).is_none())
+    }
+
+    fn has_new_names(&self) -> bool {
+        !self.table.columns.iter().all(|column| self.is_known(column))
+    }
+
+    fn is_known(&self, column: &PublishedColumn) -> bool {
+        self.known.read.column(column.number).is_some_and(|known| known.name == column.name)
     }
 
     /// Whether the log has an earlier reading of the same table.
@@ -183,8 +217,8 @@ impl Change<'_> {
         logged(columns.own())
     }
 
-    /// Returns the columns that this reading is the first to show as dropped, and that rows may
-    /// have had.
+    /// Returns the columns that this reading is the first to show as dropped, except those of
+    /// [`Self::drops_unlisted`].
     fn newly_dropped(&self) -> BTreeSet<i16> {
         let known = self.known.scope();
         let mut dropped = &self.table.scope.traces.dropped_columns - &known.traces.dropped_columns;
@@ -198,17 +232,19 @@ impl Change<'_> {
     /// rows.
     fn extend_window(&mut self, columns: &Columns, dropped: &BTreeSet<i16>) {
         let table = self.table;
-        let is_known = |column: &PublishedColumn| {
-            self.known.read.column(column.number).is_some_and(|known| known.name == column.name)
-        };
-        let has_new_names = !table.columns.iter().all(is_known);
+        let has_new_names = self.has_new_names();
+        let drops_unlisted = self.drops_unlisted();
+        let was_generated = table.columns.iter().any(|column| {
+            !self.is_known(column) && self.explained.generated.contains(&column.number)
+        });
         let has_unplaced_rows = std::mem::take(&mut self.history.has_unplaced_rows);
-        if !has_new_names && dropped.is_empty() && !has_unplaced_rows {
+        if !has_new_names && dropped.is_empty() && !drops_unlisted && !has_unplaced_rows {
             return;
         }
         self.verdict.is_ahead_of_stream = true;
         let ColumnHistory { window, unexplained, assumed, .. } = &mut self.history;
         window.has_new_names |= has_new_names;
+        window.has_unseen_values |= drops_unlisted;
         window.dropped.extend(dropped);
         // A column that came and went may have stood in for another dropped one, under any name.
         let is_unseen = |number: &i16| self.known.read.column(*number).is_none();
@@ -218,10 +254,6 @@ impl Change<'_> {
         let lacks_notes = window.needs_notes()
             && !self.explained.has_notes(&table.scope)
             && !planted(Bug::DropWithoutNoteFollowed);
-        let was_generated = table
-            .columns
-            .iter()
-            .any(|column| !is_known(column) && self.explained.generated.contains(&column.number));
         let highest = table.scope.traces.highest_column.unwrap_or_default();
         let is_wrongly_assumed = assumed.iter().any(|(number, id)| {
             *number <= highest

@@ -16,6 +16,7 @@ use crate::coordinator::log::{CdcItem, Item};
 use crate::definition::PROVISIONAL_PREFIX;
 use crate::planted::{Bug, planted};
 use crate::record::{Column, SourceTabletId, TableSchema};
+use crate::timeline::columns::ColumnNumbers;
 
 impl Tables {
     /// Finds the version of a table that has these columns. Also returns its item if it is new.
@@ -271,7 +272,8 @@ impl Judge<'_> {
         if !is_attributed {
             return vec![CopyNeed {
                 damage,
-                needs_reopening: false,
+                // The stream may go on removing the wrong values until it describes the table again.
+                needs_reopening: info.numbers == ColumnNumbers::Unknown,
                 ..CopyNeed::of_misplaced(stream, name, Reason::Unattributed)
             }];
         }

@@ -51,6 +51,8 @@ pub struct Traces {
     pub missing: BTreeMap<i16, u32>,
     /// The `xmin` of each column that was updated after the table's new file was in place.
     pub cleared: BTreeMap<i16, u32>,
+    /// The OID of the primary key, if the stream does not say which columns are the key.
+    pub unsent_key: Option<u32>,
 }
 
 impl Traces {
@@ -100,6 +102,12 @@ impl Traces {
             || self.schema.zip(newer.schema).is_some_and(|(old, new)| old != new)
             || !self.are_rewrites_noted(newer) && self.may_have_been_unlogged(newer)
             || self.have_rows_moved(newer)
+    }
+
+    /// Whether a key that the stream does not show was dropped and created again. The rows in between
+    /// need not have been unique.
+    pub(super) fn is_key_recreated(&self, newer: &Self) -> bool {
+        self.unsent_key.zip(newer.unsent_key).is_some_and(|(old, new)| old != new)
     }
 
     /// Whether a partition was detached with its rows, or attached with rows.

@@ -27,6 +27,8 @@ pub(crate) enum Reason {
     Rewritten,
     #[error("its key has changed")]
     OtherKey,
+    #[error("it had no key for a while")]
+    KeyRecreated,
     #[error("its columns have changed")]
     OtherColumns,
     #[error("its columns changed while it was being copied")]

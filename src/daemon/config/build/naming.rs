@@ -12,7 +12,7 @@ use std::sync::Arc;
 use untorn_core::naming::columns::ColumnPattern;
 use untorn_core::naming::{check_bases, parse_move};
 use untorn_pg_client::Target;
-use untorn_pg_client::excluded_columns::Registry;
+use untorn_pg_client::excluded_columns::{ColumnPolicy, Registry};
 use untorn_replica::CommonRules;
 
 const REQUIREMENT: &str = "PostgreSQL sources, and a PostgreSQL replica with replica.follow_schema";
@@ -35,7 +35,13 @@ impl ConfigBuilder<'_> {
                 (source, replica)
             }
             _ => {
-                self.reject_keys(&section, &["exclude_columns", "extension_schemas"], REQUIREMENT);
+                let keys = [
+                    "exclude_columns",
+                    "withhold_new_columns",
+                    "admit_columns",
+                    "extension_schemas",
+                ];
+                self.reject_keys(&section, &keys, REQUIREMENT);
                 self.reject_keys(&root.section("replica"), &["union_schema"], REQUIREMENT);
                 for entry in &entries {
                     self.reject_keys(entry, &["schema", "search_path"], REQUIREMENT);
@@ -45,7 +51,11 @@ impl ConfigBuilder<'_> {
         };
 
         let remedy = "use the form \"public.users.password\"";
-        let patterns = self.rule(&section, "exclude_columns", &[], ColumnPattern::parse, remedy);
+        let policy = ColumnPolicy {
+            excluded: self.rule(&section, "exclude_columns", &[], ColumnPattern::parse, remedy),
+            withholds_new: section.flag("withhold_new_columns"),
+            admitted: self.rule(&section, "admit_columns", &[], ColumnPattern::parse, remedy),
+        };
         let remedy = "use the form \"extensions -> public\"";
         let moves = self.rule(&section, "extension_schemas", &[], parse_move, remedy);
         let union = root.section("replica").text("union_schema").map(str::to_owned);
@@ -58,7 +68,7 @@ impl ConfigBuilder<'_> {
         let common = CommonRules {
             extension_schemas: moves.into_iter().collect(),
             bases,
-            excluded: (!patterns.is_empty()).then(|| Registry::new(patterns, first)),
+            excluded: (!policy.is_empty()).then(|| Registry::new(policy, first)),
         };
         let mut translations = BTreeMap::new();
         for (tablet, entry) in source.tablets.iter_mut().zip(&entries) {
@@ -74,7 +84,8 @@ impl ConfigBuilder<'_> {
 
         if !translations.is_empty() && root.has("way_back") {
             let message = "requires a replica with the sources' own names and all their columns";
-            let remedy = "remove it, or remove schema, exclude_columns and extension_schemas";
+            let remedy = "remove it, or remove schema, exclude_columns, withhold_new_columns and \
+                          extension_schemas";
             self.errors.push("way_back", message, remedy);
         }
         let selection = Arc::make_mut(&mut replica.schemas);

@@ -40,6 +40,7 @@
 mod open;
 mod writes;
 
+use super::description::Description;
 use super::error::ProtocolError;
 use super::frame;
 use super::gid::GidPattern;
@@ -64,6 +65,8 @@ struct OpenBranch {
     transaction: SourceTransactionId,
     /// The position of the branch's first record, which identifies the branch within the stream.
     opened: OpId,
+    /// Whether an earlier connection has received its PREPARE.
+    is_inherited: bool,
 }
 
 /// A late PREPARE that waits for its COMMIT PREPARED.
@@ -138,7 +141,8 @@ impl TransactionAssembler {
                 None => String::from_utf8_lossy(&branch.transaction.id).into_owned(),
             };
             let transaction = branch.transaction.clone();
-            branches.insert(gid, OpenBranch { transaction, opened: branch.opened });
+            branches
+                .insert(gid, OpenBranch { transaction, opened: branch.opened, is_inherited: true });
         }
 
         Self {
@@ -206,25 +210,32 @@ impl TransactionAssembler {
 
     /// Sets a relation's layout from now on, in response to a RELATION message.
     pub fn relation(&mut self, relation: u32, layout: Arc<TableLayout>) {
-        if !self.unsent_schemas.contains(&layout.schema) {
+        self.describe(relation, Some(layout), Description::default());
+    }
+
+    /// Like [`Self::relation`], with the rest of the message. Without a layout, the relation is not
+    /// replicated, and its changes are ignored.
+    pub fn describe(
+        &mut self,
+        relation: u32,
+        layout: Option<Arc<TableLayout>>,
+        description: Description,
+    ) {
+        if let Some(layout) = &layout
+            && !self.unsent_schemas.contains(&layout.schema)
+        {
             self.unsent_schemas.push(layout.schema.clone());
         }
-        self.store_relation(relation, Some(layout));
-    }
 
-    /// Marks a relation as not replicated, so that its changes are ignored.
-    pub fn exclude(&mut self, relation: u32) {
-        self.store_relation(relation, None);
-    }
-
-    fn store_relation(&mut self, relation: u32, layout: Option<Arc<TableLayout>>) {
         // A streamed transaction may have altered the table, which other transactions cannot see.
         let relations = match self.block.and_then(|xid| self.streamed.get_mut(&xid)) {
             Some(transaction) => &mut transaction.relations,
             None => &mut self.relations,
         };
         self.relation_messages += 1;
-        relations.insert(relation, KnownRelation { sequence: self.relation_messages, layout });
+        let description = Arc::new(description);
+        let known = KnownRelation { sequence: self.relation_messages, layout, description };
+        relations.insert(relation, known);
     }
 
     /// Handles the next message. For a RELATION message, call [`TransactionAssembler::relation`]
@@ -463,7 +474,8 @@ impl TransactionAssembler {
         // The transaction's ID is the part of the gid that its branches on all servers share.
         let id = SourceTransactionId::first(self.gids.transaction(&gid).as_bytes());
         self.push_branch(transaction, end, &id, Some(time), Some(&gid));
-        self.branches.insert(gid, OpenBranch { transaction: id, opened: OpId::new(end, 1) });
+        let branch = OpenBranch { transaction: id, opened: OpId::new(end, 1), is_inherited: false };
+        self.branches.insert(gid, branch);
         self.advance(end);
     }
 
@@ -483,7 +495,8 @@ impl TransactionAssembler {
             // The branch opens and ends in the same term.
             let id = SourceTransactionId::first(self.gids.transaction(gid).as_bytes());
             let index = self.push_branch(transaction, end, &id, Some(prepared_at), Some(gid));
-            let branch = OpenBranch { transaction: id, opened: OpId::new(end, 1) };
+            let branch =
+                OpenBranch { transaction: id, opened: OpId::new(end, 1), is_inherited: false };
             self.push_branch_commit(branch, OpId::new(end, index), time);
         } else if let Some(branch) = open {
             self.push_branch_commit(branch, OpId::new(end, 1), time);
@@ -645,12 +658,14 @@ impl TransactionAssembler {
     /// Returns a relation's layout as the arriving transaction sees it, or `None` if the relation
     /// is not replicated.
     pub(crate) fn layout(&self, relation: u32) -> Result<Option<Arc<TableLayout>>, ProtocolError> {
-        let streamed = self.block.and_then(|xid| self.streamed.get(&xid));
-        let known = streamed
-            .and_then(|transaction| transaction.relations.get(&relation))
-            .or_else(|| self.relations.get(&relation))
-            .ok_or(ProtocolError::UnknownRelation { relation })?;
+        let known = self.known(relation).ok_or(ProtocolError::UnknownRelation { relation })?;
         Ok(known.layout.clone())
+    }
+
+    fn known(&self, relation: u32) -> Option<&KnownRelation> {
+        let streamed = self.block.and_then(|xid| self.streamed.get(&xid));
+        let own = streamed.and_then(|transaction| transaction.relations.get(&relation));
+        own.or_else(|| self.relations.get(&relation))
     }
 }
 

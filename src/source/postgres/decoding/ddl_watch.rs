@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use untorn_core::coordinator::{DropNote, RewriteNote};
 use untorn_core::record::TableId;
 use untorn_pg_client::triggers::PREFIX;
-use untorn_pg_client::triggers::notes::{DROP_NOTE, Notes, REWRITE_NOTE};
+use untorn_pg_client::triggers::notes::{COLUMNS_NOTE, DROP_NOTE, Notes, REWRITE_NOTE};
 
 /// The memory limit for the definitions in the notes of all unannounced transactions.
 pub(super) const DEFINITIONS_BYTES_MAX: usize = 32 << 20;
@@ -45,7 +45,9 @@ pub(crate) struct NotedTransaction {
 }
 
 /// A message that an event trigger may have written.
-pub(super) enum NoteKind<'a> {
+pub(crate) enum NoteKind<'a> {
+    /// The unverified columns of some tables. See `History`.
+    Columns(&'a [u8]),
     /// A column was dropped.
     Drop(DropNote),
     /// A table was rewritten.
@@ -55,13 +57,16 @@ pub(super) enum NoteKind<'a> {
 }
 
 /// Returns the note in a message, if the message has the prefix of this role's event triggers.
-pub(super) fn note_of<'a>(message: &'a Message, role: &str) -> Option<NoteKind<'a>> {
+pub(crate) fn note_of<'a>(message: &'a Message, role: &str) -> Option<NoteKind<'a>> {
     let Message::Message { flags, prefix, content, .. } = message else { return None };
     let is_transactional = flags & 1 == 1;
     if !is_transactional || prefix.strip_prefix(PREFIX) != Some(role) {
         return None;
     }
 
+    if let Some(encoded) = content.strip_prefix(COLUMNS_NOTE.as_bytes()) {
+        return Some(NoteKind::Columns(encoded));
+    }
     let text_after = |tag: &str| str::from_utf8(content.strip_prefix(tag.as_bytes())?).ok();
     if let Some(note) = text_after(DROP_NOTE).and_then(DropNote::parse) {
         return Some(NoteKind::Drop(note));
@@ -163,6 +168,7 @@ impl DdlWatch {
     fn add_note(&mut self, note: NoteKind<'_>) {
         let xid = self.current.xid;
         match note {
+            NoteKind::Columns(_) => {}
             NoteKind::Drop(note) => self.drops.add(xid, note),
             NoteKind::Rewrite(note) => {
                 self.open_rewritten.entry(xid).or_default().insert(note.clone());

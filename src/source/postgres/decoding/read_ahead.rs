@@ -56,7 +56,7 @@ impl ReadAhead {
                         .add(content, DEFINITIONS_BYTES_MAX.saturating_sub(self.notes.bytes()));
                 }
                 Some(NoteKind::Rewrite(note)) => self.notes.add_rewrite(note),
-                Some(NoteKind::Drop(_)) | None => {}
+                Some(NoteKind::Columns(_) | NoteKind::Drop(_)) | None => {}
             }
         }
         self.end.map(|end| (end, self.notes.clone()))

@@ -5,6 +5,7 @@
 //! gives their writes a position. Each chunk belongs to one subtransaction, so that a rollback to a
 //! savepoint can drop whole chunks.
 
+use super::description::Description;
 use super::tuple::{RowOrigin, TableLayout};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
@@ -34,6 +35,7 @@ pub struct KnownRelation {
     pub sequence: u64,
     /// The relation's layout, or `None` if it is not replicated.
     pub layout: Option<Arc<TableLayout>>,
+    pub description: Arc<Description>,
 }
 
 /// A transaction that has begun and not ended. Its writes have no position yet: `at.index` only

@@ -7,16 +7,17 @@
 
 use super::citus::{CitusStream, MessageAction, SHARDS_CHANGE};
 use super::connection::{FrameGroup, Positions};
+use super::history::StreamHistory;
 use super::schema_changes::SchemaChanges;
 use crate::postgres::decoding::assemble::{Change, TransactionAssembler};
 use crate::postgres::decoding::charset::Charset;
 use crate::postgres::decoding::commit_watch::CommitWatch;
 use crate::postgres::decoding::ddl_watch::DdlWatch;
+use crate::postgres::decoding::description::tuples_of;
 use crate::postgres::decoding::error::ProtocolError;
 use crate::postgres::decoding::frame::{Decoder, Frame};
 use crate::postgres::decoding::gid::GidPattern;
 use crate::postgres::decoding::gid_watch::GidWatch;
-use crate::postgres::decoding::ignored::{IgnoredColumns, tuples_of};
 use crate::postgres::decoding::long_values::TextConverter;
 use crate::postgres::decoding::transaction::UnreplicableChange;
 use crate::postgres::error::{SourceFailure, fatal, reconnect};
@@ -98,10 +99,9 @@ pub struct DecodeState {
     /// A change whose binary values must first be converted to text.
     binary_row: Option<HeldMessage>,
     converter: TextConverter,
-    /// The columns that are removed from a row first.
-    pub(super) excluded: IgnoredColumns,
-    /// The columns that are removed from the rest.
-    ignored: IgnoredColumns,
+    /// Whether any description omits values, so that rows usually need no lookup.
+    has_omitted: bool,
+    pub(super) history: StreamHistory,
     /// The tables whose rows are identified by user-defined types. `ALTER TYPE` silently changes
     /// the text by which their rows are found, so the catalog is checked before a removal is
     /// delivered.
@@ -132,6 +132,7 @@ impl DecodeState {
         charset: Option<Charset>,
         resumed_at: u64,
         signer: Option<Signer>,
+        history: StreamHistory,
     ) -> Self {
         Self {
             decoder: Decoder::with_charset(charset),
@@ -142,8 +143,8 @@ impl DecodeState {
             missing: None,
             binary_row: None,
             converter: TextConverter::default(),
-            excluded: IgnoredColumns::default(),
-            ignored: IgnoredColumns::default(),
+            has_omitted: false,
+            history,
             identified_by_types: BTreeSet::new(),
             needs_refresh: false,
             ddl: DdlWatch::after(resumed_at),
@@ -156,10 +157,9 @@ impl DecodeState {
         }
     }
 
-    /// Records a table's columns. `ignored` has the positions of the values that must be removed
-    /// from its rows.
-    pub(super) fn set_columns(&mut self, id: u32, relation: &Relation, ignored: Vec<usize>) {
-        self.ignored.set(id, ignored);
+    /// Records a table's columns.
+    pub(super) fn set_columns(&mut self, id: u32, relation: &Relation) {
+        self.has_omitted |= !relation.omitted.is_empty();
         if self.in_binary.is_some() {
             self.converter
                 .set_types(id, relation.columns.iter().map(|column| column.type_id).collect());
@@ -169,7 +169,10 @@ impl DecodeState {
     /// Whether a message is waiting for a query that must finish before the next frame is
     /// processed.
     fn has_pending(&self) -> bool {
-        self.relation.is_some() || self.binary_row.is_some() || self.missing.is_some()
+        self.relation.is_some()
+            || self.binary_row.is_some()
+            || self.missing.is_some()
+            || self.history.unverified.is_some()
     }
 }
 
@@ -178,7 +181,10 @@ impl StreamDecoder {
         // A message is large, so it is borrowed where the decoder has put it.
         match self.state.decoder.decode(frame) {
             Err(error) => return Err(error),
-            Ok(Frame::Keepalive { end, sent_at }) => self.assembler.keepalive(end, sent_at),
+            Ok(Frame::Keepalive { end, sent_at }) => {
+                self.state.history.tables.advance(end);
+                self.assembler.keepalive(end, sent_at);
+            }
             // Resolving a layout may need queries, so it is left to `resolve_pending`.
             Ok(Frame::Message { message: message @ Message::Relation { .. }, .. }) => {
                 self.state.relation = Some(Box::new(message));
@@ -203,10 +209,13 @@ impl StreamDecoder {
         }
 
         self.sessions.note_received();
-        self.state.excluded.remove_from(message);
-        self.state.ignored.remove_from(message);
+        if self.state.has_omitted {
+            self.remove_omitted(message);
+        }
         self.commits.observe(message, change.sub_xid);
         self.state.ddl.observe(message, self.target.user());
+        self.state.history.tables.advance(change.wal_at);
+        self.follow_history(message);
 
         match self.citus.message(change, message, &mut self.assembler)? {
             MessageAction::Forward => self.observe(message)?,
@@ -236,6 +245,15 @@ impl StreamDecoder {
         self.assembler.message(change, sent_at, message)
     }
 
+    /// Removes the values that are not replicated from a change, before anything else sees them.
+    fn remove_omitted(&self, message: &mut Message) {
+        if let Some((relation, tuples)) = tuples_of(message)
+            && let Some(description) = self.assembler.description(relation)
+        {
+            tuples.for_each(|tuple| description.remove_omitted(tuple));
+        }
+    }
+
     /// Whether a message changes a table that the connection has under its schema's former name.
     fn has_outdated_table(&self, change: Change, message: &Message) -> bool {
         let tables = match message {
@@ -248,8 +266,11 @@ impl StreamDecoder {
         // A transaction that is sent before its end has its own descriptions.
         let is_streamed = change.sub_xid != 0;
         let xid = self.state.ddl.current.xid;
-        let is_outdated = |oid: &u32| self.reports.schemas.is_outdated(*oid, xid, change.wal_at);
-        !is_streamed && tables.iter().any(is_outdated)
+        let schemas = &self.reports.schemas;
+        let mut descriptions = tables.iter().filter_map(|oid| self.assembler.description(*oid));
+        !is_streamed
+            && schemas.has_outdated()
+            && descriptions.any(|description| schemas.is_outdated(description, xid, change.wal_at))
     }
 
     /// Records what the stream itself must remember of a message that goes to the assembler.
@@ -282,6 +303,9 @@ impl StreamDecoder {
             Box::pin(self.resolve_layout()).await?;
             self.state.types.clear();
             Ok(())
+        } else if self.state.history.unverified.is_some() {
+            // The session may be unusable after an error.
+            Box::pin(self.verify_again()).await.inspect_err(|_| self.sql = None)
         } else if self.state.binary_row.is_some() {
             self.convert_binary_row().await
         } else {
@@ -428,6 +452,9 @@ impl StreamDecoder {
 
     /// Tells the transaction leader what it must know about tables before it gets the next event.
     async fn announce_table_changes(&mut self) -> Result<(), SourceError> {
+        if self.rules.excluded_columns.is_some() {
+            Box::pin(self.settle_excluded()).await?;
+        }
         let DecodeState { ddl, schema, needs_refresh, .. } = &mut self.state;
         if !ddl.drops.ended.is_empty() {
             self.catalog.dropped_columns(&ddl.drops.ended).await?;

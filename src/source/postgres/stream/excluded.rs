@@ -1,8 +1,13 @@
-//! Removes the excluded columns from a RELATION message, so that their values are dropped as soon
-//! as a row is decoded (rule "excluded columns").
+//! Removes the excluded and withheld columns from a RELATION message, so that their values are
+//! dropped as soon as a row is decoded (rule "excluded columns").
+//!
+//! The table's history gives each column's attribute number, and the number decides. In a gap of
+//! that history, the names are matched with the catalog's. A column that this leaves in doubt is
+//! removed too, and its table is copied.
 
 use super::decoded::StreamDecoder;
-use crate::postgres::error::SourceFailure;
+use crate::postgres::decoding::description::Description;
+use crate::postgres::error::{SourceFailure, reconnect};
 use crate::postgres::tables::entry::Entry;
 use crate::postgres::tables::relation::Relation;
 use crate::postgres::tables::row_identity::sends_key;
@@ -10,8 +15,14 @@ use std::collections::BTreeMap;
 use untorn_api::source::SourceError;
 use untorn_core::naming::columns::{Attribute, Verdict, classify};
 use untorn_core::problem::{Kind, Problem};
-use untorn_pg_client::excluded_columns::{ColumnName, ExcludedColumns, Known, read_attributes};
+use untorn_core::timeline::columns::ColumnNumbers;
+use untorn_pg_client::excluded_columns::{
+    ColumnName, ExcludedColumns, Known, WITHHELD, read_attributes,
+};
 use untorn_pg_client::{Failure, quote};
+
+/// The reason for a new connection.
+const OTHER_COLUMNS: &str = "other columns of a table are excluded or withheld now";
 
 /// What a table's catalog says about the columns of a RELATION message.
 struct Evidence {
@@ -21,19 +32,72 @@ struct Evidence {
     is_visible: bool,
 }
 
-fn is_excluded_by_name(known: &Known, relation: &Relation, column: &str) -> bool {
-    known.rule_for_name(&ColumnName::new(&relation.namespace, &relation.name, column)).is_some()
+/// Whether a table's rows are replicated, once some of their columns have been removed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rows {
+    Replicated,
+    /// No column is left, and not only because of patterns.
+    Withheld,
 }
 
-/// Decides about each column of a message. `reported` is the table in the last report.
-fn verdicts(
+fn name_of(relation: &Relation, column: &str) -> ColumnName {
+    ColumnName::new(&relation.namespace, &relation.name, column)
+}
+
+/// Decides about the columns of a message, given their attribute numbers.
+fn verdicts_by_number(relation: &Relation, known: &Known, numbers: &[i16]) -> Vec<Verdict> {
+    let verdict =
+        |name: &str, number| match known.rule_for(relation.id, number, &name_of(relation, name)) {
+            Some(_) => Verdict::Excluded,
+            None if known.is_examined(relation.id, number) => Verdict::Replicated,
+            None => Verdict::Ambiguous,
+        };
+    relation
+        .columns
+        .iter()
+        .zip(numbers)
+        .map(|(column, number)| verdict(&column.name, *number))
+        .collect()
+}
+
+/// Decides about the columns of a table that is being created, whose names are therefore its first.
+fn verdicts_for_new_table(relation: &Relation, known: &Known) -> Vec<Verdict> {
+    let mut verdicts = Vec::new();
+    for (column, number) in relation.columns.iter().zip(1..) {
+        let rule = known.rule_for(relation.id, number, &name_of(relation, &column.name));
+        verdicts.push(if rule.is_some() { Verdict::Excluded } else { Verdict::Replicated });
+    }
+    verdicts
+}
+
+/// Returns how many of a message's first columns are certain to have been examined.
+fn count_examined(relation: &Relation, known: &Known, evidence: &Evidence) -> usize {
+    let Evidence { attributes, is_visible } = evidence;
+    let is_examined = |number: &i16| known.is_examined(relation.id, *number);
+    if *is_visible && !attributes.is_empty() && attributes.keys().all(is_examined) {
+        return relation.columns.len();
+    }
+    let mut count = 0;
+    for (_, attribute) in attributes.iter().filter(|(number, _)| is_examined(number)) {
+        if relation.columns.get(count).is_some_and(|sent| attribute.names.contains(&sent.name)) {
+            count += 1;
+        } else if attribute.is_always_sent {
+            break;
+        }
+    }
+    count
+}
+
+/// Decides about each column of a message in a gap. `reported` is the table in the last report.
+fn verdicts_by_name(
     relation: &Relation,
     known: &Known,
     reported: Option<&Entry>,
-    Evidence { mut attributes, is_visible }: Evidence,
+    mut evidence: Evidence,
 ) -> Vec<Verdict> {
+    let attributes = &mut evidence.attributes;
     let is_unseen = attributes.is_empty() && reported.is_none();
-    let is_current = is_visible && !attributes.is_empty();
+    let is_current = evidence.is_visible && !attributes.is_empty();
     for column in reported.iter().flat_map(|entry| &entry.columns) {
         let unread = || Attribute { is_always_sent: true, ..Attribute::default() };
         attributes.entry(column.number).or_insert_with(unread).names.insert(column.name.clone());
@@ -43,88 +107,131 @@ fn verdicts(
         attribute.is_excluded = true;
         attribute.names.extend(names.iter().cloned());
     }
+    evidence.is_visible = is_current;
+    let examined = count_examined(relation, known, &evidence);
 
     let sent = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
-    let attributes = Vec::from_iter(attributes.into_values());
+    let attributes = Vec::from_iter(evidence.attributes.into_values());
     let mut verdicts = vec![Verdict::Replicated; sent.len()];
     if !is_unseen && attributes.iter().any(|attribute| attribute.is_excluded) {
         verdicts = classify(&sent, &attributes, is_current);
     }
-    for (verdict, name) in verdicts.iter_mut().zip(sent) {
+    for (position, (verdict, column)) in verdicts.iter_mut().zip(sent).enumerate() {
+        let name = name_of(relation, column);
         // A table that no catalog or note has shown may be a partition of any other.
         let is_likely = is_unseen
-            && (known.may_be_inherited(name)
-                || attributes.iter().any(|attribute| attribute.names.contains(name)));
-        if is_likely || is_excluded_by_name(known, relation, name) {
+            && (known.may_be_inherited(column)
+                || attributes.iter().any(|attribute| attribute.names.contains(column)));
+        if is_likely || known.rule_for_name(&name).is_some() {
             *verdict = Verdict::Excluded;
+        } else if *verdict == Verdict::Replicated
+            && position >= examined
+            && !known.trusts_name(&name)
+        {
+            *verdict = Verdict::Ambiguous;
         }
     }
     verdicts
 }
 
 /// Returns why the changes that follow a message cannot be replicated without some of its columns.
-fn refusal(relation: &Relation, verdicts: &[Verdict]) -> Option<Problem> {
-    let columns = || relation.columns.iter().zip(verdicts);
-    if let Some((column, _)) = columns().find(|(_, verdict)| **verdict == Verdict::Ambiguous) {
+fn refusal(relation: &Relation, known: &Known, verdicts: &[Verdict]) -> Option<Problem> {
+    let mut columns = relation.columns.iter().zip(verdicts);
+    let (column, verdict) = columns.find(|(column, verdict)| {
+        **verdict != Verdict::Replicated && column.key && sends_key(relation.replident)
+    })?;
+    let name = name_of(relation, &column.name);
+    let column = quote(&column.name);
+    if *verdict == Verdict::Ambiguous {
         let message = format!(
-            "its columns were renamed or dropped in a way that leaves open whether {} is an \
-             excluded column",
-            quote(&column.name)
+            "its columns were renamed or dropped in a way that leaves open whether {column}, which \
+             is part of its key, is an excluded column"
+        );
+        return Some(Problem::new(Kind::TableDefinition, message));
+    }
+    if known.has_withheld(relation.id, &name.column) {
+        let message = format!(
+            "the {WITHHELD} column {column} is part of its key; add \"{}\" to source.admit_columns, \
+             and restart untorn",
+            name.to_pattern()
         );
         return Some(Problem::new(Kind::TableDefinition, message));
     }
 
-    let (column, _) = columns().find(|(column, verdict)| {
-        **verdict == Verdict::Excluded && column.key && sends_key(relation.replident)
-    })?;
     let message = format!(
-        "the excluded column {} is part of its key; change the key, identify its rows by their \
-         other columns with the statement below, or remove the column from source.exclude_columns",
-        quote(&column.name)
+        "the excluded column {column} is part of its key; change the key, identify its rows by \
+         their other columns with the statement below, or remove the column from \
+         source.exclude_columns"
     );
     let identify = format!("ALTER TABLE {} REPLICA IDENTITY FULL;", relation.quoted());
     Some(Problem::new(Kind::ReplicaIdentity, message).with_sql(identify))
 }
 
+/// Whether what has been learned since a table was described may change which values are dropped.
+fn is_outdated(description: &Description, known: &Known) -> bool {
+    let Description { table, schema, name, kept, is_in_doubt, .. } = description;
+    *is_in_doubt
+        || kept.iter().any(|(number, column)| {
+            known.rule_for_name(&ColumnName::new(schema, name, column)).is_some()
+                || known.of_table(*table).any(|(omitted, _)| omitted == *number)
+        })
+}
+
 impl StreamDecoder {
-    /// Removes the columns that are or may be excluded from a message, and from the rows that
-    /// follow it. `id` is the table's OID in those rows.
+    /// Removes the columns that are or may be excluded from a message.
     pub(super) async fn remove_excluded(
         &mut self,
-        id: u32,
         relation: &mut Relation,
-    ) -> Result<(), SourceError> {
-        let Some(excluded) = self.rules.excluded_columns.clone() else { return Ok(()) };
-        let label = self.target.label();
-        excluded.load().await.map_err(|failure| failure.to_source_error(&label))?;
+    ) -> Result<Rows, SourceError> {
+        let Some(excluded) = self.rules.excluded_columns.clone() else {
+            return Ok(Rows::Replicated);
+        };
+        let xid = self.state.ddl.current.xid;
+        let mut known = self.with_open_statements(excluded.known());
+        let verdicts = if let ColumnNumbers::Known(numbers) = &relation.numbers {
+            verdicts_by_number(relation, &known, numbers)
+        } else if self.state.history.tables.fills_new_table(xid)
+            && !known.is_examined(relation.id, 0)
+        {
+            verdicts_for_new_table(relation, &known)
+        } else if self.is_unaffected(relation, &known) {
+            return Ok(Rows::Replicated);
+        } else {
+            let evidence = self.read_evidence(&excluded, relation.id).await?;
+            known = self.with_open_statements(excluded.known());
+            let reported = self.reports.last_table(relation.id);
+            verdicts_by_name(
+                relation,
+                &known,
+                reported.as_ref().map(|table| &table.entry),
+                evidence,
+            )
+        };
 
-        // The last report was made with the same knowledge, and has found nothing to exclude.
-        let known = excluded.known();
-        let is_unaffected = self.reports.columns.is_published(relation)
+        let has_rule = |column: &str| known.rule_for_name(&name_of(relation, column)).is_some();
+        let is_withheld = !verdicts.contains(&Verdict::Replicated)
+            && !relation.columns.iter().all(|column| has_rule(&column.name));
+        relation.refusal = refusal(relation, &known, &verdicts);
+        relation.omit(|position| verdicts[position] != Verdict::Replicated);
+        if verdicts.contains(&Verdict::Ambiguous) {
+            relation.numbers = ColumnNumbers::Unknown;
+        }
+        Ok(if is_withheld { Rows::Withheld } else { Rows::Replicated })
+    }
+
+    /// Whether the last report has a message's table as it is, and has found nothing to remove.
+    fn is_unaffected(&self, relation: &Relation, known: &Known) -> bool {
+        let names = || relation.columns.iter().map(|column| name_of(relation, &column.name));
+        // A new column may have taken the name and the place of an examined one.
+        let is_examined = names().all(|name| known.trusts_name(&name))
+            || self.positions.visibility.is_reported(self.state.ddl.current.xid)
+                && self.reports.last_table(relation.id).is_some_and(|table| {
+                    table.entry.columns.iter().all(|it| known.is_examined(relation.id, it.number))
+                });
+        is_examined
+            && self.reports.columns.is_published(relation)
             && known.of_table(relation.id).next().is_none()
-            && !relation.columns.iter().any(|it| is_excluded_by_name(&known, relation, &it.name));
-        if is_unaffected {
-            self.state.excluded.set(id, Vec::new());
-            return Ok(());
-        }
-
-        let evidence = self.read_evidence(&excluded, relation.id).await?;
-        let tables = self.reports.reporter().reported().cloned();
-        let reported = tables.as_ref().and_then(|tables| tables.get(relation.id));
-        let verdicts =
-            verdicts(relation, &excluded.known(), reported.map(|table| &table.entry), evidence);
-
-        relation.refusal = refusal(relation, &verdicts);
-        let mut removed = Vec::new();
-        for (position, verdict) in verdicts.into_iter().enumerate() {
-            if verdict != Verdict::Replicated {
-                relation.columns.remove(position - removed.len());
-                removed.push(position);
-            }
-        }
-        self.state.excluded.set(id, removed);
-        self.state.set_columns(id, relation, Vec::new());
-        Ok(())
+            && names().all(|name| known.rule_for_name(&name).is_none())
     }
 
     /// Reads a table's columns, and the excluded ones of all tables, once the catalog shows the
@@ -137,25 +244,48 @@ impl StreamDecoder {
         let transaction = self.state.ddl.current;
         let positions = self.positions.clone();
         let publication = self.publication.clone();
-        let is_listed = self.reports.new_tables.listed_name(relation).is_some();
+        let listed = self.reports.last_table(relation);
         let label = self.target.label();
         let session = self.session().await?;
         let read = async {
             let is_visible = positions.visibility.wait(session, transaction).await?;
             let attributes = read_attributes(session, relation, &publication).await?;
 
-            // After a restart, each partition is described once, and most are as they were.
-            let known = excluded.known();
-            let is_recorded = |(number, attribute): (&i16, &Attribute)| {
-                let mut recorded = known.of_table(relation).filter(|(own, _)| own == number);
-                recorded.all(|(_, names)| attribute.names.is_subset(names))
-            };
-            let has_columns = known.of_table(relation).next().is_some();
-            if !is_listed || !has_columns || !attributes.iter().all(is_recorded) {
+            // After a restart, each table is described once, and most are as they were.
+            if !listed.is_some_and(|table| has_names_of(&table.entry, &attributes)) {
                 excluded.refresh(session).await?;
             }
             Ok(Evidence { attributes, is_visible })
         };
         read.await.map_err(|failure: Failure| failure.to_source_error(&label))
     }
+
+    /// Makes what the stream has learned about the excluded columns durable. Ends the connection if
+    /// anybody has learned something that its descriptions contradict.
+    pub(super) async fn settle_excluded(&mut self) -> Result<(), SourceError> {
+        let Some(excluded) = &self.rules.excluded_columns else { return Ok(()) };
+        if self.state.history.has_unsaved {
+            excluded
+                .save()
+                .await
+                .map_err(|failure| failure.to_source_error(&self.target.label()))?;
+            self.state.history.has_unsaved = false;
+        }
+
+        let known = excluded.known();
+        if self.state.history.checked_with.is_identical(&known) {
+            return Ok(());
+        }
+        if self.assembler.descriptions().any(|description| is_outdated(description, &known)) {
+            return Err(reconnect(&self.target.label(), OTHER_COLUMNS));
+        }
+        self.state.history.checked_with = known;
+        Ok(())
+    }
+}
+
+/// Whether the catalog has the columns of an entry, and no others.
+fn has_names_of(entry: &Entry, attributes: &BTreeMap<i16, Attribute>) -> bool {
+    let live = attributes.iter().flat_map(|(number, it)| Some((*number, it.names.first()?)));
+    live.eq(entry.columns.iter().map(|column| (column.number, &column.name)))
 }

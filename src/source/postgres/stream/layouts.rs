@@ -4,11 +4,14 @@
 //! table is altered. The assembler needs the resulting *layout*, the table's columns and key, to
 //! convert the rows.
 //!
-//! The message lacks the types' names and often the key. They come from the *last report*, the list
-//! of tables that the transaction leader last received, if the event triggers' notes show that it
-//! is current. Otherwise the server's catalog is queried.
+//! The table's history says what the message's columns were at that place in the stream: their
+//! numbers, which of them are generated, and the key. The types' names, and the rest in a gap of the
+//! history, come from the *last report*, the list of tables that the transaction leader last
+//! received, if the event triggers' notes show that it is current. Otherwise the server's catalog is
+//! queried.
 
 use super::decoded::StreamDecoder;
+use super::excluded::Rows;
 use super::schema_changes::read_signer;
 use crate::postgres::decoding::ddl_watch::Phase;
 use crate::postgres::error::SourceFailure;
@@ -18,7 +21,7 @@ use futures::future::try_join;
 use std::collections::HashMap;
 use std::sync::Arc;
 use untorn_api::source::SourceError;
-use untorn_core::record::split_table_name;
+use untorn_core::timeline::columns::ColumnNumbers;
 
 /// The table of a RELATION message, completed with its key and the names of its types.
 struct LoadedRelation {
@@ -76,6 +79,8 @@ impl StreamDecoder {
             self.state.waited_in = Some(self.state.ddl.current.xid);
         }
 
+        self.state.set_columns(id, &relation);
+        let description = relation.description(self.state.ddl.current.xid);
         let layout = relation.register(&types.names, self.catalog.as_ref(), logged_id).await?;
         self.reports.new_tables.note_streamed(id, &layout.schema.name);
         if types.identify_rows {
@@ -83,8 +88,32 @@ impl StreamDecoder {
         } else {
             self.state.identified_by_types.remove(&id);
         }
-        self.assembler.relation(id, Arc::new(layout));
+        self.assembler.describe(id, Some(Arc::new(layout)), description);
         Ok(())
+    }
+
+    /// Makes the assembler ignore a table's changes.
+    fn ignore(&mut self, id: u32, relation: &Relation) {
+        let mut description = relation.description(self.state.ddl.current.xid);
+        description.kept.clear();
+        // Citus's catalog is ignored too, but its rows are read.
+        description.omitted.clear();
+        self.assembler.describe(id, None, description);
+    }
+
+    /// Like [`Self::ignore`], for a table that may be replicated at another time. It then misses
+    /// these rows, so a later report must not call it new, and after an earlier one it needs a copy.
+    fn skip_rows(&mut self, id: u32, logged_id: Option<u32>, relation: &Relation) {
+        self.reports.new_tables.note_ignored(id);
+        let listed = self.reports.last_table(relation.id);
+        if let Some(logged_id) = logged_id
+            && listed.is_some_and(|table| table.replicated.is_some())
+        {
+            self.state.ddl.unreliable.insert(logged_id.into());
+            // The report that lists the table may not have reached the leader yet.
+            self.state.needs_refresh = true;
+        }
+        self.ignore(id, relation);
     }
 
     /// Whether the last report has the table with these columns, and no column has been dropped
@@ -104,43 +133,36 @@ impl StreamDecoder {
         let id = relation.id;
         relation.passed_drops = self.state.ddl.drops.passed(self.state.ddl.current.xid, id);
 
+        if let Some(definition) = self.definition(&relation) {
+            relation.define(definition);
+        } else if self.may_send_generated {
+            relation.numbers = ColumnNumbers::InOrderOrGenerated;
+        }
+
         // If the message differs from the last report, the transaction's notes may explain why, and
         // bring the report up to date.
         let differs_from_report =
             !self.is_known(&relation) || self.reports.columns.has_other_key(&relation);
         self.follow_notes(differs_from_report).await?;
-        self.state.set_columns(id, &relation, Vec::new());
 
         let xid = self.state.ddl.current.xid;
         // The transaction drops this table later on. No reader will see its rows, and the leader
         // would wait for a copy of a table that no longer exists.
         if self.state.schema.includes(xid) && self.reports.reporter().is_dropped_by(xid, id) {
-            self.assembler.exclude(id);
+            self.ignore(id, &relation);
             return Ok(None);
         }
 
         // A Citus shard is mapped first, because the rules name its distributed table.
         let logged_id = self.citus.relation(&mut relation, &self.assembler);
-        self.reports.schemas.note_sent(id, &relation, xid);
-        if logged_id.is_none() || self.rules.name_of(&relation.namespace, &relation.name).is_none()
-        {
-            // A replicated table misses the rows that were written while it had an excluded name.
-            // A later report must not call it new, and after an earlier one it needs a copy.
-            self.reports.new_tables.note_ignored(id);
-            let listed = self.reports.new_tables.listed_name(relation.id);
-            let listed = listed.as_deref().and_then(split_table_name);
-            let is_replicated =
-                listed.is_some_and(|(schema, table)| self.rules.name_of(&schema, table).is_some());
-            if is_replicated && let Some(logged_id) = logged_id {
-                self.state.ddl.unreliable.insert(logged_id.into());
-                // The report that lists the table may not have reached the leader yet.
-                self.state.needs_refresh = true;
-            }
-            self.assembler.exclude(id);
+        self.reports.schemas.note_sent(&relation);
+        let is_replicated = logged_id.is_some()
+            && self.rules.name_of(&relation.namespace, &relation.name).is_some()
+            && Box::pin(self.remove_excluded(&mut relation)).await? == Rows::Replicated;
+        if !is_replicated {
+            self.skip_rows(id, logged_id, &relation);
             return Ok(None);
         }
-
-        Box::pin(self.remove_excluded(id, &mut relation)).await?;
 
         // The report is consulted again, because following the notes may have changed it.
         let is_listed = self.reports.new_tables.is_listed(&relation);
@@ -150,7 +172,7 @@ impl StreamDecoder {
             let is_known = self.is_known(&relation);
             return Ok(Some(LoadedRelation { relation, id, logged_id, types, is_known }));
         }
-        let types = self.complete_from_catalog(id, &mut relation, is_known).await?;
+        let types = self.complete_from_catalog(&mut relation, is_known).await?;
         if let Some(excluded) = &self.rules.excluded_columns {
             let known = excluded.known();
             let table = relation.id;
@@ -173,7 +195,7 @@ impl StreamDecoder {
         let tables = Arc::clone(self.reports.reporter().reported()?);
         let entry = tables.get(message.id).map(|table| &table.entry);
         let mut relation = message.clone();
-        let ignored = relation.complete_from(entry);
+        relation.complete_from(entry);
         if !relation.has_only_types_of(entry) {
             return None;
         }
@@ -185,10 +207,10 @@ impl StreamDecoder {
             relation.is_committed = true;
             relation.is_reported = true;
         } else {
-            // Under REPLICA IDENTITY FULL, the stream does not show the key. The note that drops
-            // the key is missed if a connection ends between its PREPARE and its COMMIT.
-            let has_hidden_key =
-                relation.replident == b'f' && relation.columns.iter().any(|column| column.key);
+            // Under REPLICA IDENTITY FULL, the stream does not show the key.
+            let has_hidden_key = relation.replident == b'f'
+                && relation.primary_key.is_none()
+                && relation.columns.iter().any(|column| column.key);
             let is_same =
                 self.is_known(&relation) && !self.reports.columns.has_other_key(&relation);
             if !is_same || has_hidden_key || ddl.current_notes().is_some() {
@@ -196,7 +218,6 @@ impl StreamDecoder {
             }
         }
 
-        self.state.set_columns(relation.id, &relation, ignored);
         self.reports.columns.note_streamed(&relation);
         let types = Types::of(&relation, entry);
         Some((relation, types))
@@ -206,21 +227,11 @@ impl StreamDecoder {
     /// report, this first waits for the catalog to show the arriving transaction.
     async fn complete_from_catalog(
         &mut self,
-        id: u32,
         relation: &mut Relation,
         is_known: bool,
     ) -> Result<Types, SourceError> {
-        let Self {
-            target,
-            publication,
-            sql,
-            sessions,
-            state,
-            reports,
-            positions,
-            may_send_generated,
-            ..
-        } = self;
+        let Self { target, publication, sql, sessions, state, reports, positions, rules, .. } =
+            self;
         let session = match sql {
             Some(session) => session,
             None => sql.insert(sessions.open().await?),
@@ -242,9 +253,9 @@ impl StreamDecoder {
             // The key need not be queried if a reading from after the transaction confirms it.
             let is_confirmed = positions.visibility.is_reported(transaction.xid)
                 && reports.columns.confirms(relation);
-            if !is_known && !is_confirmed && *may_send_generated {
-                let ignored = relation.remove_ignored_columns(session, publication).await?;
-                state.set_columns(id, relation, ignored);
+            if !is_known && !is_confirmed {
+                let known = rules.excluded_columns.as_ref().map(|excluded| excluded.known());
+                relation.load_generated(session, publication, &known.unwrap_or_default()).await?;
             }
 
             // `is_changing_schema` needs the signer to recognize the transaction's notes.
@@ -253,7 +264,11 @@ impl StreamDecoder {
             }
             reports.columns.note_streamed(relation);
             if !is_confirmed {
-                relation.load_key(session, publication).await?;
+                let unsent_key = relation.load_key(session, publication).await?;
+                // The leader copies a table whose key was missing in a gap of its history.
+                let listed = reports.last_table(relation.id);
+                state.needs_refresh |= relation.primary_key.is_none()
+                    && listed.is_some_and(|table| table.entry.keys.unsent_key != unsent_key);
             }
             try_join(relation.has_alterable_identity(session), relation.type_names(session)).await
         };

@@ -242,7 +242,7 @@ impl StreamDecoder {
     }
 
     /// Waits until queries see a transaction, which the server may send before that.
-    async fn wait_until_visible(
+    pub(super) async fn wait_until_visible(
         &mut self,
         transaction: SentTransaction,
     ) -> Result<(), SourceError> {

@@ -33,7 +33,7 @@ impl Described {
 
     pub fn new(entry: Entry, mut relation: PublishedRelation, rules: &TableRules) -> Self {
         let mut replicated = None;
-        if let Some(name) = rules.name_of(&entry.namespace, &entry.name) {
+        if let Some(name) = relation.name_at_replica(rules) {
             relation.name = name;
             let details = Some(Arc::new(entry.details()));
             let table = PublishedTable { details, ..relation.to_published_table() };

@@ -19,7 +19,7 @@ use untorn_core::coordinator::{ColumnDetails, OldValue, Scope, ScopeFields};
 use untorn_core::definition::column_types::ColumnTypes;
 use untorn_core::definition::{ColumnDefinition, Partition, TableDefinition, widens_integer};
 use untorn_core::naming::SchemaMapping;
-use untorn_pg_client::excluded_columns::{Column, ColumnName, ExcludedColumns, Known};
+use untorn_pg_client::excluded_columns::{Column, ColumnName, ExcludedColumns, Known, WITHHELD};
 
 /// The indexes of two of the values in [`ScopeFields::traces`].
 const STORAGE_TRACE: usize = 3;
@@ -93,7 +93,10 @@ pub struct EntryColumn {
     pub is_ignored: bool,
     /// Whether the server sends its values, and untorn drops them. `is_sent` is then false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    is_excluded: bool,
+    pub is_excluded: bool,
+    /// Whether that is because it is withheld.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_withheld: bool,
     /// Whether `ALTER TYPE` can change the text of its values.
     pub is_alterable: bool,
     /// Whether the column was added with a constant default. PostgreSQL keeps that value in its
@@ -154,6 +157,12 @@ impl Entry {
         })
     }
 
+    /// Whether the whole table awaits an admission, because it has no other columns to replicate.
+    pub fn is_withheld(&self) -> bool {
+        self.columns.iter().any(|column| column.is_withheld)
+            && self.columns.iter().all(|column| !column.is_sent)
+    }
+
     pub(super) fn exclude_columns(&mut self, excluded: &ExcludedColumns) {
         let known = excluded.known();
         let mut found = Vec::new();
@@ -168,6 +177,13 @@ impl Entry {
             else {
                 continue;
             };
+            column.is_excluded = true;
+            column.is_withheld = rule == WITHHELD;
+            column.is_sent = false;
+            column.old_value = None;
+            if column.is_withheld {
+                continue;
+            }
             found.push(Column {
                 relation: self.oid,
                 number: column.number,
@@ -176,9 +192,6 @@ impl Entry {
                 has_children: self.keys.is_partitioned,
                 is_partition: self.parent.is_some(),
             });
-            column.is_excluded = true;
-            column.is_sent = false;
-            column.old_value = None;
         }
 
         // While `known` exists, each new record would copy all others.
@@ -278,6 +291,7 @@ impl Entry {
             scope: self.scope(&relation, names, distributed.as_deref()),
             relation,
             partitioned: self.keys.is_partitioned,
+            is_withheld: self.is_withheld(),
             estimate: self.estimate(),
             filter: self.row_filter.clone(),
             exact_types: self.exact_types.clone(),
@@ -313,6 +327,7 @@ impl Entry {
         // To the leader, an excluded column is like a generated one: it has a number, and is not
         // sent.
         let mut parsed = fields.parse();
+        parsed.traces.unsent_key = self.keys.unsent_key;
         let excluded = self.columns.iter().filter(|column| column.is_excluded);
         parsed.generated.extend(excluded.map(|column| column.number));
         Arc::new(Scope {

@@ -17,13 +17,16 @@ pub struct Hazards {
     pub rejected: Vec<Unsuitable>,
     /// The state of the event triggers, or `None` if they are neither installed nor expected.
     triggers: Option<State>,
+    /// See [`Triggers::predate_history`].
+    lacks_history: bool,
 }
 
 impl Hazards {
     pub async fn read(sql: &Sql, role: &str, publication: &str) -> Result<Self, Failure> {
         let mut rejected = identity::unsuitable(sql, publication).await?;
         rejected.retain(|table| table.is_rejected);
-        let state = Triggers::read(sql, role).await?.state;
+        let triggers = Triggers::read(sql, role).await?;
+        let state = triggers.state;
 
         // `untorn init` names the role after the publication, and installs the triggers. A source
         // that was set up by hand need not have them.
@@ -31,7 +34,8 @@ impl Hazards {
         // A Citus node never gets them.
         let are_expected =
             state != State::Missing || is_from_init && citus_version(sql).await?.is_none();
-        Ok(Self { rejected, triggers: are_expected.then_some(state) })
+        let lacks_history = triggers.predate_history();
+        Ok(Self { rejected, triggers: are_expected.then_some(state), lacks_history })
     }
 
     /// Examines the tables of these OIDs again. The publication and the triggers must be unchanged.
@@ -70,6 +74,12 @@ impl Hazards {
             ));
         }
 
+        if self.lacks_history && self.triggers == Some(State::Current) {
+            warnings.push(format!(
+                "untorn's event triggers at {server} are outdated, so they record no history of \
+                 columns and keys; run `untorn init` again"
+            ));
+        }
         let state = match self.triggers {
             None | Some(State::Current) => return warnings,
             Some(State::Outdated) => "outdated, so",

@@ -6,8 +6,9 @@
 //! | `entry`, `types`, `type_parts` | their entries and types |
 //! | `relation`, `published`, `row_identity`, `described` | how the server describes them |
 //! | `publication_watch`, `note` | their descriptions from the catalog, and from the stream |
+//! | `history`, `schema_watch` | what they were when a row was written |
 //! | `reporter`, `reports`, `new_tables`, `column_watch` | what the leader is told, and when |
-//! | `privileges`, `hazards`, `unpublished` | what can be wrong with them |
+//! | `privileges`, `hazards`, `unpublished`, `withheld` | what can be wrong with them |
 //! | `shards` | which are Citus shards |
 //! | `snapshot`, `writers`, `copy`, `raw_copy`, `bookmark`, `guard` | copying them |
 
@@ -21,6 +22,7 @@ pub mod entry;
 mod exported;
 pub mod guard;
 pub mod hazards;
+pub mod history;
 pub mod new_tables;
 pub mod note;
 pub mod privileges;
@@ -39,4 +41,5 @@ pub mod snapshot;
 pub mod type_parts;
 mod types;
 pub mod unpublished;
+pub mod withheld;
 pub mod writers;

@@ -28,6 +28,8 @@ pub struct PublishedRelation {
     pub relation: Relation,
     /// Whether it is partitioned, in which case its rows are read from its partitions.
     pub partitioned: bool,
+    /// See [`Entry::is_withheld`].
+    pub is_withheld: bool,
     /// The estimated row count.
     pub estimate: Option<u64>,
     /// The publication's row filter, if it has one.
@@ -41,6 +43,15 @@ pub struct PublishedRelation {
 }
 
 impl PublishedRelation {
+    /// Returns its name on the replica, or `None` if it is not replicated.
+    #[must_use]
+    pub fn name_at_replica(&self, rules: &TableRules) -> Option<String> {
+        if self.is_withheld {
+            return None;
+        }
+        rules.name_of(&self.relation.namespace, &self.relation.name)
+    }
+
     /// Returns the OID and quoted name of each table that stores its rows on this server.
     #[must_use]
     pub fn stored_in(&self) -> Vec<(u32, String)> {
@@ -189,8 +200,7 @@ pub fn retain_replicated(
 ) -> Result<(), NameClash> {
     let clash = name_clash(&Vec::from_iter(tables.iter()), rules);
     tables.retain_mut(|table| {
-        let name = rules.name_of(&table.relation.namespace, &table.relation.name);
-        let Some(name) = name else { return false };
+        let Some(name) = table.name_at_replica(rules) else { return false };
         table.name = name;
         true
     });

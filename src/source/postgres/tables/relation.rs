@@ -2,23 +2,27 @@
 //! transaction log.
 //!
 //! A `Relation` comes from the catalog, or from a RELATION message in the stream. The message shows
-//! the table as it was when the rows were written, but is incomplete. `load_key` or `complete_from`
-//! adds the rest from the catalog, where the table may have changed since. `register` then produces
-//! the layout with which rows are converted.
+//! the table as it was when the rows were written, but is incomplete. `define` adds what its history
+//! knows. `load_key` or `complete_from` adds the rest from the catalog, where the table may have
+//! changed since. `register` then produces the layout with which rows are converted.
 
 use super::entry::Entry;
+use super::history::Definition;
 use super::row_identity::{Keys, RowIdentity, SentColumns, sends_key};
 use super::shards::NodeTable;
+use crate::postgres::decoding::description::Description;
 use crate::postgres::decoding::tuple::{ReplicaIdentity, TableLayout};
 use crate::postgres::error::SourceFailure;
 use pg_walstream::protocol::LogicalReplicationMessage as Message;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use tokio_postgres::types::Type;
 use untorn_api::source::{Catalog, SourceError};
 use untorn_core::coordinator::CopiedRelation;
 use untorn_core::coordinator::{PassedDrops, PublishedColumn, RelationInfo};
 use untorn_core::problem::{Problem, Server};
 use untorn_core::record::{Column, table_name};
+use untorn_core::timeline::columns::ColumnNumbers;
+use untorn_pg_client::excluded_columns::Known;
 use untorn_pg_client::triggers::generated;
 use untorn_pg_client::{Failure, Sql, quote};
 
@@ -75,6 +79,12 @@ pub struct Relation {
     pub is_reported: bool,
     /// The notes about dropped columns that precede the RELATION message in the stream.
     pub passed_drops: PassedDrops,
+    /// What is known about the attribute numbers of a RELATION message's remaining columns.
+    pub numbers: ColumnNumbers,
+    /// The columns of the primary key when the message was sent, if the history has them.
+    pub primary_key: Option<BTreeSet<String>>,
+    /// See [`Description::omitted`].
+    pub omitted: Vec<usize>,
 }
 
 impl Relation {
@@ -99,6 +109,9 @@ impl Relation {
             is_committed: false,
             is_reported: false,
             passed_drops: PassedDrops::default(),
+            numbers: ColumnNumbers::InOrder,
+            primary_key: None,
+            omitted: Vec::new(),
         }
     }
 
@@ -124,6 +137,47 @@ impl Relation {
         Some(Self::new(*relation_id, namespace, relation_name, *replica_identity, columns))
     }
 
+    /// Adds what the history says about a RELATION message, and removes the ignored columns.
+    pub fn define(&mut self, Definition { columns, primary_key }: Definition) {
+        self.numbers = ColumnNumbers::Known(columns.iter().map(|column| column.number).collect());
+        self.primary_key = Some(primary_key);
+        self.omit(|index| columns[index].is_ignored);
+    }
+
+    /// Removes the remaining columns with certain indexes, and records where rows have their values.
+    pub fn omit(&mut self, is_omitted: impl Fn(usize) -> bool) {
+        let sent = self.columns.len() + self.omitted.len();
+        let positions = Vec::from_iter((0..sent).filter(|at| !self.omitted.contains(at)));
+        for (index, position) in positions.into_iter().enumerate().rev() {
+            if is_omitted(index) {
+                self.columns.remove(index);
+                self.omitted.push(position);
+                if let ColumnNumbers::Known(numbers) = &mut self.numbers {
+                    numbers.remove(index);
+                }
+            }
+        }
+        self.omitted.sort_unstable();
+    }
+
+    /// Returns what a connection must remember of a RELATION message of the transaction `xid`.
+    pub fn description(&self, xid: u32) -> Description {
+        let numbers = match &self.numbers {
+            ColumnNumbers::Known(numbers) => &numbers[..],
+            _ => &[],
+        };
+        let numbers = numbers.iter().copied().chain(std::iter::repeat(0));
+        Description {
+            table: self.id,
+            schema: self.namespace.clone(),
+            name: self.name.clone(),
+            xid,
+            omitted: self.omitted.clone(),
+            kept: numbers.zip(self.columns.iter().map(|column| column.name.clone())).collect(),
+            is_in_doubt: self.numbers == ColumnNumbers::Unknown,
+        }
+    }
+
     /// Replaces a shard's OID and name with those of its distributed table.
     pub fn map_to_shell(&mut self, shell: &NodeTable) {
         self.id = shell.id;
@@ -140,11 +194,17 @@ impl Relation {
     /// do not always identify a row. See `row_identity`.
     ///
     /// If rows are matched by all columns, this also reads which columns may be filled, and which
-    /// were added later.
-    pub async fn load_key(&mut self, sql: &mut Sql, publication: &str) -> Result<(), Failure> {
-        self.set_streamed_key(Keys::load(sql, self.id).await?.as_ref());
+    /// were added later. Returns [`Keys::unsent_key`].
+    pub async fn load_key(
+        &mut self,
+        sql: &mut Sql,
+        publication: &str,
+    ) -> Result<Option<u32>, Failure> {
+        let keys = Keys::load(sql, self.id).await?;
+        self.set_streamed_key(keys.as_ref());
+        let unsent_key = keys.and_then(|keys| keys.unsent_key);
         if !self.is_matched_by_content() {
-            return Ok(());
+            return Ok(unsent_key);
         }
 
         let rows = sql
@@ -162,16 +222,15 @@ impl Relation {
             (column, !row.get::<_, bool>("is_omitted"))
         };
         self.set_content_columns(rows.iter().map(column));
-        Ok(())
+        Ok(unsent_key)
     }
 
-    /// Like [`Self::remove_ignored_columns`] and [`Self::load_key`], but uses an entry instead of
-    /// querying the catalog. `entry` is `None` if the table has been dropped. Returns the positions
-    /// of the removed columns.
-    pub fn complete_from(&mut self, entry: Option<&Entry>) -> Vec<usize> {
+    /// Like [`Self::load_generated`] and [`Self::load_key`], but uses an entry instead of querying the
+    /// catalog. `entry` is `None` if the table has been dropped.
+    pub fn complete_from(&mut self, entry: Option<&Entry>) {
         let columns = entry.map_or(&[][..], |entry| &entry.columns);
-        let ignored = columns.iter().filter(|column| column.is_ignored);
-        let positions = self.remove_columns(&Vec::from_iter(ignored.map(|column| &*column.name)));
+        let sent = columns.iter().filter(|it| it.is_sent || it.is_ignored && !it.is_excluded);
+        self.omit_generated(sent.map(|column| (&*column.name, column.is_ignored)));
         self.set_streamed_key(entry.map(|entry| &entry.keys));
         if self.is_matched_by_content() {
             let has_list = entry.is_some_and(|entry| entry.column_list.is_some());
@@ -181,7 +240,6 @@ impl Relation {
                     .map(|column| (column.to_relation_column(), column.is_sent && !has_list)),
             );
         }
-        positions
     }
 
     /// Whether every column's type is built in or occurs in the entry. If so, the queries of
@@ -209,6 +267,14 @@ impl Relation {
     /// Sets the row identity for a RELATION message, whose table may have other keys by now, or
     /// have been dropped.
     fn set_streamed_key(&mut self, keys: Option<&Keys>) {
+        if let Some(primary_key) = &self.primary_key
+            && !sends_key(self.replident)
+            && keys.is_none_or(|keys| !keys.is_partitioned)
+        {
+            let keys = Keys::of_plain_table(self.quoted(), self.replident, primary_key.clone());
+            return self.set_published_key(&keys);
+        }
+
         let was_full = self.replident == b'f';
         let no_keys = Keys::default();
         let keys = match keys {
@@ -242,29 +308,48 @@ impl Relation {
         }
     }
 
-    /// Removes the columns of these names, and returns their positions.
-    fn remove_columns(&mut self, names: &[&str]) -> Vec<usize> {
-        let is_named = |column: &RelationColumn| names.contains(&column.name.as_str());
-        let positions = (0..self.columns.len()).filter(|at| is_named(&self.columns[*at])).collect();
-        self.columns.retain(|column| !is_named(column));
-        positions
+    /// Removes the ignored columns in a gap of the history. `current` has the names that the server
+    /// sends now, each with whether it is ignored.
+    ///
+    /// Unless those columns have the same names and places in the message, the table is copied.
+    fn omit_generated<'a>(&mut self, current: impl Iterator<Item = (&'a str, bool)>) {
+        if matches!(self.numbers, ColumnNumbers::Known(_) | ColumnNumbers::InOrder) {
+            return;
+        }
+        let mut ignored = BTreeSet::new();
+        for (place, (name, _)) in current.enumerate().filter(|(_, (_, is_ignored))| *is_ignored) {
+            let found = self.columns.iter().position(|column| column.name == name);
+            let is_later = found.is_none() && place >= self.columns.len();
+            if found != Some(place) && !is_later {
+                self.numbers = ColumnNumbers::Unknown;
+            }
+            ignored.extend(found);
+        }
+        self.omit(|index| ignored.contains(&index));
     }
 
     /// Removes the [generated] columns that are published only so that the server accepts updates
-    /// and deletes. Returns their positions.
-    pub async fn remove_ignored_columns(
+    /// and deletes, unless the history has shown them. The excluded ones must have been removed.
+    pub async fn load_generated(
         &mut self,
         sql: &mut Sql,
         publication: &str,
-    ) -> Result<Vec<usize>, Failure> {
+        known: &Known,
+    ) -> Result<(), Failure> {
+        if matches!(self.numbers, ColumnNumbers::Known(_) | ColumnNumbers::InOrder) {
+            return Ok(());
+        }
         let query = format!(
-            "SELECT attname::text FROM pg_catalog.pg_attribute, pg_catalog.pg_publication b
-             WHERE attrelid = $1 AND attgenerated <> '' AND pubname = $2 AND {}",
+            "SELECT attnum, attname::text, attgenerated <> '' AS is_ignored
+             FROM pg_catalog.pg_attribute, pg_catalog.pg_publication b
+             WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped AND attgenerated <> 'v'
+                AND pubname = $2 AND {} ORDER BY attnum",
             generated::are_ignored()
         );
-        let rows = sql.query_cached(&query, &[&self.id, &publication]).await?;
-        Ok(self
-            .remove_columns(&Vec::from_iter(rows.iter().map(|row| row.get::<_, &str>("attname")))))
+        let mut rows = sql.query_cached(&query, &[&self.id, &publication]).await?;
+        rows.retain(|row| known.of_table(self.id).all(|(it, _)| it != row.get::<_, i16>("attnum")));
+        self.omit_generated(rows.iter().map(|row| (row.get("attname"), row.get("is_ignored"))));
+        Ok(())
     }
 
     /// Returns the types of the columns that identify a row.
@@ -356,6 +441,7 @@ impl Relation {
             is_reported: self.is_reported,
             is_key_sent: sends_key(self.replident) || self.columns.iter().all(|column| !column.key),
             passed_drops: self.passed_drops.clone(),
+            numbers: self.numbers.clone(),
         });
         let schema = if relation_info.is_some() {
             catalog.table(&self.name(), columns, relation_info).await?

@@ -5,8 +5,10 @@
 //! report, to find out whether the leader already knows the table in that form.
 
 use super::column_watch::ColumnWatch;
-use super::described::Tables;
+use super::described::{Described, Tables};
+use super::history::Base;
 use super::new_tables::NewTables;
+use super::note::Reading;
 use super::reporter::{Due, Reporter, Saved};
 use super::schema_watch::SchemaWatch;
 use parking_lot::{Mutex, MutexGuard};
@@ -14,6 +16,9 @@ use std::sync::Arc;
 use untorn_api::source::publication::{RecordChanges, Report};
 use untorn_core::definition::TableDefinition;
 use untorn_core::record::OpId;
+
+/// How many readings are kept for a stream that lags.
+const BASES_MAX: usize = 8;
 
 /// The state of the published tables that a source shares with its stream.
 #[derive(Default)]
@@ -24,6 +29,8 @@ pub struct Reports {
     pub schemas: SchemaWatch,
     /// The tables of the last report.
     last: Mutex<Option<Arc<Tables>>>,
+    /// The states of the tables that the connection's history has yet to pass, oldest first.
+    bases: Mutex<Vec<Base>>,
     /// What will have been saved once the last result of [`Self::unsaved`] is durable.
     saving: Mutex<Option<Saved>>,
 }
@@ -31,6 +38,44 @@ pub struct Reports {
 impl Reports {
     pub fn reporter(&self) -> MutexGuard<'_, Reporter> {
         self.reporter.lock()
+    }
+
+    /// Returns a table in the last report.
+    pub fn last_table(&self, oid: u32) -> Option<Arc<Described>> {
+        self.last.lock().as_ref()?.get(oid).cloned()
+    }
+
+    /// Records that the stream is being opened at this server.
+    pub fn on_opened(&self, server: &str, has_notes: bool) {
+        let mut reporter = self.reporter();
+        reporter.on_opened(server, has_notes);
+        *self.bases.lock() = Vec::from_iter(reporter.base());
+    }
+
+    /// Stores a reading of `server` for the next report, and for the connection's history.
+    pub fn add_reading(&self, server: &str, reading: Reading) {
+        let mut reporter = self.reporter();
+        // An earlier reading may lack a migration whose notes this connection does not get.
+        if reading.details.connection == reporter.connection() {
+            let mut bases = self.bases.lock();
+            // The oldest stays, or a stream that always lags would never pass one.
+            if bases.len() == BASES_MAX {
+                bases.remove(1);
+            }
+            bases.push(Base {
+                tables: reading.has_notes.then(|| Arc::clone(&reading.definitions)),
+                snapshot: reading.snapshot.clone(),
+                position: reading.position,
+            });
+        }
+        reporter.add_reading(server, reading);
+    }
+
+    /// Takes the newest base that the stream has passed, and forgets the earlier ones.
+    pub fn take_base(&self, is_passed: impl Fn(&Base) -> bool) -> Option<Base> {
+        let mut bases = self.bases.lock();
+        let newest = bases.iter().rposition(is_passed)?;
+        bases.drain(..=newest).next_back()
     }
 
     pub fn last_definitions(&self) -> Option<Arc<[TableDefinition]>> {

@@ -161,6 +161,9 @@ pub struct Keys {
     quoted: String,
     pub is_partitioned: bool,
     pub replident: u8,
+    /// The OID of the primary key, if the stream does not show its columns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unsent_key: Option<u32>,
     indexes: Vec<UniqueIndex>,
     partitions: Vec<Partitions>,
 }
@@ -177,6 +180,25 @@ struct Partitions {
 }
 
 impl Keys {
+    /// Returns the keys of a table without partitions. `primary_key` is empty if it has none.
+    pub fn of_plain_table(quoted: String, replident: u8, primary_key: Names) -> Self {
+        let mut indexes = Vec::new();
+        if !primary_key.is_empty() {
+            indexes.push(UniqueIndex {
+                columns: primary_key,
+                is_identity: false,
+                is_primary: true,
+            });
+        }
+        Self { quoted, replident, indexes, ..Self::default() }
+    }
+
+    /// Returns the columns of the primary key, unless that is deferrable.
+    pub fn primary_key(&self) -> Names {
+        let primary = self.indexes.iter().find(|index| index.is_primary);
+        primary.map(|index| index.columns.clone()).unwrap_or_default()
+    }
+
     /// Reads a table's keys from the current catalog. Returns `None` if the table has been dropped.
     pub async fn load(sql: &Sql, table: u32) -> Result<Option<Self>, Failure> {
         let query = format!(

@@ -166,7 +166,7 @@ pub struct TableRules {
 
 /// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's
 /// progress, and would be wrong on another replica.
-const INTERNAL_TABLES: [&str; 29] = [
+const INTERNAL_TABLES: [&str; 31] = [
     "progress",
     "layouts",
     "key_overlaps",
@@ -196,6 +196,8 @@ const INTERNAL_TABLES: [&str; 29] = [
     "pause",
     "source_schemas",
     "excluded_columns",
+    "examined_tables",
+    "prepared_columns",
 ];
 
 /// Whether a table exists only while pg_repack rebuilds another, whose OID is in its name.

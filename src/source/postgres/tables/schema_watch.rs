@@ -9,6 +9,7 @@
 
 use super::described::Tables;
 use super::relation::Relation;
+use crate::postgres::decoding::description::Description;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,8 +28,9 @@ pub struct SchemaWatch {
 
 #[derive(Default)]
 struct State {
-    /// The connection's last description of each table, by its OID in the stream.
-    sent: HashMap<u32, Sent>,
+    /// The schemas in which the connection has described each table, by its OID in the reports. Only
+    /// the assembler knows which description counts, because a later one may have rolled back.
+    sent: HashMap<u32, Vec<Sent>>,
     /// The tables of the last report.
     listed: Arc<Tables>,
     /// The position of the last report.
@@ -36,20 +38,15 @@ struct State {
 }
 
 struct Sent {
-    /// The OID in the reports, which is that of the distributed table for a Citus shard.
-    table: u32,
     schema: String,
-    /// The transaction in which the description arrived.
-    xid: u32,
     /// The position of the first report that had the table in another schema.
     outdated_from: Option<u64>,
 }
 
 impl Sent {
     /// Compares the description with a report, and returns whether it is outdated.
-    fn compare(&mut self, listed: &Tables, until: u64) -> bool {
-        let has_moved =
-            listed.get(self.table).is_some_and(|table| table.entry.namespace != self.schema);
+    fn compare(&mut self, oid: u32, listed: &Tables, until: u64) -> bool {
+        let has_moved = listed.get(oid).is_some_and(|table| table.entry.namespace != self.schema);
         if has_moved {
             self.outdated_from.get_or_insert(until);
         } else {
@@ -65,14 +62,15 @@ impl SchemaWatch {
         self.state.lock().sent.clear();
     }
 
-    /// Records that the transaction `xid` has described the stream's table `oid` as `relation`.
-    pub fn note_sent(&self, oid: u32, relation: &Relation, xid: u32) {
-        let mut state = self.state.lock();
-        let schema = relation.namespace.clone();
-        let mut sent = Sent { table: relation.id, schema, xid, outdated_from: None };
-        let is_outdated = sent.compare(&state.listed, state.until);
-        state.sent.insert(oid, sent);
-        self.has_outdated.fetch_or(is_outdated, Ordering::AcqRel);
+    /// Records that the connection has described a table.
+    pub fn note_sent(&self, relation: &Relation) {
+        let State { sent, listed, until } = &mut *self.state.lock();
+        let schemas = sent.entry(relation.id).or_default();
+        if schemas.iter().all(|sent| sent.schema != relation.namespace) {
+            let mut sent = Sent { schema: relation.namespace.clone(), outdated_from: None };
+            self.has_outdated.fetch_or(sent.compare(relation.id, listed, *until), Ordering::AcqRel);
+            schemas.push(sent);
+        }
     }
 
     /// Records a report, before the transaction leader gets it.
@@ -81,22 +79,27 @@ impl SchemaWatch {
         state.listed = Arc::clone(tables);
         state.until = until;
         let mut has_outdated = false;
-        for sent in state.sent.values_mut() {
-            has_outdated |= sent.compare(tables, until);
+        for (oid, schemas) in &mut state.sent {
+            for sent in schemas {
+                has_outdated |= sent.compare(*oid, tables, until);
+            }
         }
         self.has_outdated.store(has_outdated, Ordering::Release);
+    }
+
+    pub fn has_outdated(&self) -> bool {
+        self.has_outdated.load(Ordering::Acquire)
     }
 
     /// Whether a change that begins at the WAL position `wal_at` needs a new connection.
     ///
     /// A description from the change's own transaction is accepted, because every connection would
     /// get the same one.
-    pub fn is_outdated(&self, oid: u32, xid: u32, wal_at: u64) -> bool {
-        if !self.has_outdated.load(Ordering::Acquire) {
-            return false;
-        }
+    pub fn is_outdated(&self, description: &Description, xid: u32, wal_at: u64) -> bool {
         let state = self.state.lock();
-        let Some(sent) = state.sent.get(&oid) else { return false };
-        sent.xid != xid && sent.outdated_from.is_some_and(|from| wal_at >= from)
+        let mut schemas = state.sent.get(&description.table).into_iter().flatten();
+        let sent = schemas.find(|sent| sent.schema == description.schema);
+        let outdated_from = sent.and_then(|sent| sent.outdated_from);
+        description.xid != xid && outdated_from.is_some_and(|from| wal_at >= from)
     }
 }

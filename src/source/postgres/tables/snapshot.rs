@@ -23,7 +23,8 @@ use untorn_api::direct_copy::RawCopy;
 use untorn_api::source::{Catalog, CopyReader, SnapshotTable, SourceError, SourceSnapshot};
 use untorn_core::problem::Kind;
 use untorn_core::record::{OpId, XidSnapshot};
-use untorn_pg_client::{Failure, Sql, Target};
+use untorn_pg_client::excluded_columns::ColumnName;
+use untorn_pg_client::{Failure, Sql, Target, quote};
 
 /// The replicated tables of one server at one moment.
 pub struct PostgresSnapshot {
@@ -186,6 +187,15 @@ impl PostgresSnapshot {
                 format!("table {table} is no longer in the publication"),
             ));
         };
+        if let Some(column) = self.unexamined_column(found) {
+            let message = format!(
+                "the copy of table {table} waits until the stream has shown which names its \
+                 column {} has had",
+                quote(column)
+            );
+            let problem = label.problem(Kind::CopyBlocked, message);
+            return Err(SourceError::Retry(problem.with_remedy("it continues by itself")));
+        }
         match self.writers.of(found.relation.id) {
             Some(writers) => {
                 // The server itself is healthy, so this must not count as its outage.
@@ -197,6 +207,19 @@ impl PostgresSnapshot {
             }
             None => Ok(found),
         }
+    }
+
+    /// Returns a column that the table's copy would read, although it may be excluded. The snapshot is
+    /// ahead of the stream, which may have learned that meanwhile, or may be about to.
+    fn unexamined_column<'a>(&self, table: &'a PublishedRelation) -> Option<&'a str> {
+        let known = self.rules.excluded_columns.as_ref()?.known();
+        let relation = &table.relation;
+        let column = relation.columns.iter().find(|column| {
+            let name = ColumnName::new(&relation.namespace, &relation.name, &column.name);
+            !known.is_examined(relation.id, column.number)
+                || known.rule_for(relation.id, column.number, &name).is_some()
+        })?;
+        Some(&column.name)
     }
 
     /// Returns a reader that has not started. For a large table, the reader can resume after it has

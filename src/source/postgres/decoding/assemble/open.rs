@@ -1,6 +1,7 @@
 //! Lets other modules inspect and annotate the transaction whose changes are being sent.
 
 use super::{Change, TransactionAssembler};
+use crate::postgres::decoding::description::Description;
 use crate::postgres::decoding::error::ProtocolError;
 use crate::postgres::decoding::transaction::OpenTransaction;
 use crate::postgres::decoding::tuple::UnreadableChange;
@@ -11,6 +12,24 @@ impl TransactionAssembler {
     #[must_use]
     pub fn open_xid(&self) -> Option<u32> {
         self.block.or(self.current.as_ref().map(OpenTransaction::xid))
+    }
+
+    /// Returns a relation's description as the arriving transaction sees it.
+    #[must_use]
+    pub fn description(&self, relation: u32) -> Option<&Description> {
+        Some(&self.known(relation)?.description)
+    }
+
+    /// Returns every description by which a later row may be read.
+    pub fn descriptions(&self) -> impl Iterator<Item = &Description> {
+        let streamed = self.streamed.values().flat_map(|open| open.relations.values());
+        self.relations.values().chain(streamed).map(|known| &*known.description)
+    }
+
+    /// Whether an earlier connection has received the PREPARE of this gid's open branch.
+    #[must_use]
+    pub fn is_inherited(&self, gid: &str) -> bool {
+        self.branches.get(gid).is_some_and(|branch| branch.is_inherited)
     }
 
     /// Makes the transaction's ordinary COMMIT a branch of this gid's transaction. That COMMIT

@@ -11,10 +11,12 @@ mod records;
 mod tests;
 
 use super::described::Tables;
+use super::history::Base;
 use super::note::{Note, Reading, units_of};
 use super::rules::TableRules;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use untorn_core::record::XidSnapshot;
 use untorn_core::timeline::{Place, Timeline, Transaction};
 
 pub use records::{ReadTables, Saved};
@@ -114,6 +116,13 @@ impl Reporter {
     /// Returns the tables if they include every transaction that the stream has passed on.
     fn current(&self) -> Option<&Arc<Tables>> {
         if self.follows_notes { self.timeline.current() } else { None }
+    }
+
+    /// Returns the tables from which a new connection's history can start, if they are current.
+    pub fn base(&self) -> Option<Base> {
+        let tables = Some(Arc::clone(self.current()?));
+        let position = self.timeline.place().shows_until();
+        Some(Base { tables, snapshot: XidSnapshot::default(), position })
     }
 
     /// Returns the tables if they are current, and the transaction leader has acted on them.
