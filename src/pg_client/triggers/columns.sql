@@ -69,7 +69,8 @@ BEGIN
     WHILE pg_describe_object(class, relation, highest + 1) IS NOT NULL LOOP
         highest := highest + 1;
     END LOOP;
-    SELECT count(*) = 1 AND bool_and(xmax = '0') AS is_newest, bool_or(age(xmin) <= 0) AS is_recent,
+    -- An outdated version of the row can hide the transaction's own.
+    SELECT count(*) = 1 AND bool_and(xmax = '0') AS is_newest, bool_or(age(xmin) <= 0 OR NOT is_current AND xmax <> '0') AS is_recent,
         bool_or(relkind = 'p' OR relhassubclass) IS TRUE AS has_children, array_agg(xmin::text::int8) AS writers
     INTO seen FROM pg_class WHERE oid = relation;
     SELECT json_agg(json_build_object('number', number,
