@@ -1,21 +1,19 @@
 //! One server's schema, divided into units that are described and compared separately.
 //!
 //! A unit is a table, view, sequence, type, function or another object that has an OID of its own,
-//! with everything that belongs to it. The roles form the unit 0. Two descriptions of a server
-//! share the units that have not changed, so comparing them reads no definition.
+//! with everything that belongs to it. All roles form one unit. Two descriptions of a server share
+//! the units that have not changed, so comparing them reads no definition.
 
 use crate::object::{Id, Kind, Object, Schema};
 use crate::tokens::unquote;
 use crate::translation::Origin;
+use crate::unit_id::{UnitId, split_by_catalog};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The sources' catalogs, by server name.
 pub type SourceCatalogs = BTreeMap<String, Arc<Catalog>>;
-
-/// The number of the unit that has the roles. No object has this OID.
-pub(crate) const ROLES: u32 = 0;
 
 /// An object with an OID of its own, and the objects that belong to it.
 #[derive(PartialEq, Eq, Debug)]
@@ -28,8 +26,7 @@ pub(crate) struct Unit {
 
 impl Unit {
     pub(crate) fn new(objects: Schema) -> Self {
-        let top_level: Vec<_> =
-            objects.children("").filter(|(id, _)| id.kind != Kind::Other).collect();
+        let top_level = Vec::from_iter(objects.children(""));
         let name = match top_level[..] {
             [(id, _)] if id.kind.is_numerous() => Some(id.name.clone()),
             _ => None,
@@ -48,21 +45,20 @@ impl Unit {
     }
 }
 
-/// A unit in the form in which it is stored.
+/// The objects of all units that have one OID, in the form in which they are stored.
 #[derive(Serialize, Deserialize)]
 pub struct StoredUnit(Vec<(Id, Object)>);
 
 /// The description of one server's database. Clones share their units.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Catalog {
-    /// By OID.
-    units: BTreeMap<u32, Arc<Unit>>,
+    units: BTreeMap<UnitId, Arc<Unit>>,
     /// `None` unless this is the translation of a source's catalog.
     origin: Option<Arc<Origin>>,
 }
 
 impl Catalog {
-    pub(crate) fn translated(units: BTreeMap<u32, Arc<Unit>>, origin: Origin) -> Self {
+    pub(crate) fn translated(units: BTreeMap<UnitId, Arc<Unit>>, origin: Origin) -> Self {
         Self { units, origin: Some(Arc::new(origin)) }
     }
 
@@ -85,45 +81,68 @@ impl Catalog {
         }
     }
 
-    /// Replaces the units in `oids`, or all units if it is `None`. Each object comes with the OID
-    /// of its unit. A replaced unit that gets no objects is removed, because it has been dropped.
+    /// Replaces the units of every catalog that have one of `oids`, or all units if it is `None`.
+    /// Each object comes with the OID of its unit. A replaced unit that gets no objects is removed,
+    /// because it has been dropped.
     pub(crate) fn update(
         &mut self,
         oids: Option<&[u32]>,
         objects: impl IntoIterator<Item = (u32, Id, Object)>,
     ) {
-        let mut described: BTreeMap<u32, Schema> = BTreeMap::new();
+        let mut by_oid: BTreeMap<u32, Schema> = BTreeMap::new();
         for (oid, id, object) in objects {
-            described.entry(oid).or_default().0.insert(id, object);
+            by_oid.entry(oid).or_default().0.insert(id, object);
+        }
+        let mut described = BTreeMap::new();
+        for (oid, objects) in by_oid {
+            described.extend(split_by_catalog(oid, objects));
         }
 
         match oids {
-            None => self.units.retain(|oid, _| described.contains_key(oid)),
+            None => self.units.retain(|id, _| described.contains_key(id)),
             Some(oids) => {
-                for oid in oids.iter().filter(|oid| !described.contains_key(oid)) {
-                    self.units.remove(oid);
+                for &oid in oids {
+                    self.remove_units(oid, |id| !described.contains_key(id));
                 }
             }
         }
 
         // An unchanged unit keeps its `Arc`, so that comparing it takes only its address.
-        for (oid, objects) in described {
-            if self.units.get(&oid).is_none_or(|known| known.objects != objects) {
-                self.units.insert(oid, Arc::new(Unit::new(objects)));
+        for (id, objects) in described {
+            if self.units.get(&id).is_none_or(|known| known.objects != objects) {
+                self.units.insert(id, Arc::new(Unit::new(objects)));
             }
         }
     }
 
+    /// Removes the chosen ones of the units that have this OID.
+    fn remove_units(&mut self, oid: u32, is_chosen: impl Fn(&UnitId) -> bool) {
+        self.units.extract_if(UnitId::all_with(oid), |id, _| is_chosen(id)).for_each(drop);
+    }
+
+    /// Returns the units of all system catalogs that have this OID.
+    pub(crate) fn units_with(&self, oid: u32) -> impl Iterator<Item = &Unit> {
+        self.units.range(UnitId::all_with(oid)).map(|(_, unit)| &**unit)
+    }
+
+    /// Returns the OIDs of the units that differ between the two.
+    pub(crate) fn changed_oids(&self, other: &Self) -> BTreeSet<u32> {
+        let changed = self.differing_from(other).chain(other.differing_from(self));
+        changed.map(|(id, _)| id.oid).collect()
+    }
+
     /// Returns the units that lead from the original of `old` to this catalog's. `None` stands for
-    /// a dropped one.
+    /// an OID that no unit has any more.
     #[must_use]
     pub fn changes_since(&self, old: &Self) -> Vec<(u32, Option<StoredUnit>)> {
         let new = self.original();
-        let old = old.original();
-        let stored = |unit: &Unit| StoredUnit(unit.objects.0.clone().into_iter().collect());
-        let changed = new.differing_from(old).map(|(oid, unit)| (oid, Some(stored(unit))));
-        let dropped = old.differing_from(new).filter(|(oid, _)| new.unit(*oid).is_none());
-        changed.chain(dropped.map(|(oid, _)| (oid, None))).collect()
+        let mut changes = Vec::new();
+        for oid in new.changed_oids(old.original()) {
+            let objects =
+                Vec::from_iter(new.units_with(oid).flat_map(|unit| unit.objects.0.clone()));
+            changes.push((oid, (!objects.is_empty()).then_some(StoredUnit(objects))));
+        }
+        changes
     }
 
     /// Applies one element of the result of [`Self::changes_since`].
@@ -143,42 +162,42 @@ impl Catalog {
         catalog
     }
 
-    /// Replaces a unit with that of `other`, or removes it if `other` lacks it.
-    pub(crate) fn take_unit_of(&mut self, other: &Self, oid: u32) {
-        match other.units.get(&oid) {
-            Some(unit) => self.units.insert(oid, Arc::clone(unit)),
-            None => self.units.remove(&oid),
-        };
+    /// Replaces the units that have this OID with those of `other`.
+    pub(crate) fn take_units_of(&mut self, other: &Self, oid: u32) {
+        self.remove_units(oid, |_| true);
+        for (id, unit) in other.units.range(UnitId::all_with(oid)) {
+            self.units.insert(*id, Arc::clone(unit));
+        }
     }
 
-    pub(crate) fn units(&self) -> impl Iterator<Item = (u32, &Unit)> {
-        self.units.iter().map(|(oid, unit)| (*oid, &**unit))
+    pub(crate) fn units(&self) -> impl Iterator<Item = (UnitId, &Unit)> {
+        self.units.iter().map(|(id, unit)| (*id, &**unit))
     }
 
-    pub(crate) fn shared_units(&self) -> impl Iterator<Item = (u32, &Arc<Unit>)> {
-        self.units.iter().map(|(oid, unit)| (*oid, unit))
+    pub(crate) fn shared_units(&self) -> impl Iterator<Item = (UnitId, &Arc<Unit>)> {
+        self.units.iter().map(|(id, unit)| (*id, unit))
     }
 
-    pub(crate) fn shared_unit(&self, oid: u32) -> Option<&Arc<Unit>> {
-        self.units.get(&oid)
+    pub(crate) fn shared_unit(&self, id: UnitId) -> Option<&Arc<Unit>> {
+        self.units.get(&id)
     }
 
-    pub(crate) fn unit(&self, oid: u32) -> Option<&Unit> {
-        self.units.get(&oid).map(|unit| &**unit)
+    pub(crate) fn unit(&self, id: UnitId) -> Option<&Unit> {
+        self.units.get(&id).map(|unit| &**unit)
     }
 
     /// Returns the units that `other` lacks, or describes differently.
     pub(crate) fn differing_from<'a>(
         &'a self,
         other: &'a Self,
-    ) -> impl Iterator<Item = (u32, &'a Unit)> {
-        // Both maps are sorted by OID, so walking them together saves a lookup for each unit.
+    ) -> impl Iterator<Item = (UnitId, &'a Unit)> {
+        // Both maps are sorted by ID, so walking them together saves a lookup for each unit.
         let mut others = other.units.iter().peekable();
-        let differs = move |(oid, unit): &(&u32, &Arc<Unit>)| {
-            while others.next_if(|(known, _)| known < oid).is_some() {}
-            others.peek() != Some(&(*oid, *unit))
+        let differs = move |(id, unit): &(&UnitId, &Arc<Unit>)| {
+            while others.next_if(|(known, _)| known < id).is_some() {}
+            others.peek() != Some(&(*id, *unit))
         };
-        self.units.iter().filter(differs).map(|(oid, unit)| (*oid, &**unit))
+        self.units.iter().filter(differs).map(|(id, unit)| (*id, &**unit))
     }
 
     /// Returns the old and new names of all objects whose units differ between the two.
@@ -199,13 +218,13 @@ impl Catalog {
 
     /// Whether both catalogs describe the same roles.
     pub(crate) fn has_roles_of(&self, other: &Self) -> bool {
-        self.units.get(&ROLES) == other.units.get(&ROLES)
+        self.units.get(&UnitId::ROLES) == other.units.get(&UnitId::ROLES)
     }
 
     /// Whether every role of `older` is still there, and unchanged.
     pub(crate) fn has_all_roles_of(&self, older: &Self) -> bool {
-        let Some(former) = older.unit(ROLES) else { return true };
-        let Some(current) = self.unit(ROLES) else { return false };
+        let Some(former) = older.unit(UnitId::ROLES) else { return true };
+        let Some(current) = self.unit(UnitId::ROLES) else { return false };
         self.has_roles_of(older)
             || former.objects.iter().all(|(id, role)| current.objects.0.get(id) == Some(role))
     }
@@ -217,8 +236,8 @@ impl Catalog {
     }
 
     /// Returns the objects of the chosen units.
-    pub(crate) fn select(&self, is_chosen: impl Fn(u32, &Unit) -> bool) -> Schema {
-        let chosen = self.units().filter(|(oid, unit)| is_chosen(*oid, unit));
+    pub(crate) fn select(&self, is_chosen: impl Fn(UnitId, &Unit) -> bool) -> Schema {
+        let chosen = self.units().filter(|(id, unit)| is_chosen(*id, unit));
         let objects = chosen.flat_map(|(_, unit)| &unit.objects.0);
         Schema(objects.map(|(id, object)| (id.clone(), object.clone())).collect())
     }
@@ -266,5 +285,48 @@ impl Catalog {
     #[must_use]
     pub fn has_named(&self, name: &str) -> bool {
         self.units.values().any(|unit| unit.name.as_deref() == Some(name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OID: u32 = 16_400;
+
+    fn table_and_function() -> [(Id, Object); 4] {
+        let ids = [
+            Id::table("t"),
+            Id::new("t", Kind::Owner, "OWNER"),
+            Id::new("", Kind::Function, "f()"),
+            Id::new("f()", Kind::Owner, "OWNER"),
+        ];
+        ids.map(|id| (id, Object::default()))
+    }
+
+    fn names(catalog: &Catalog) -> Vec<(Option<&str>, usize)> {
+        catalog.units().map(|(_, unit)| (unit.name.as_deref(), unit.objects.0.len())).collect()
+    }
+
+    #[test]
+    fn objects_that_share_an_oid_are_separate_units() {
+        // Released versions have stored both objects in one record, too.
+        let mut both = Catalog::default();
+        both.set(OID, Some(StoredUnit(table_and_function().into())));
+        assert_eq!(names(&both), [(Some("t"), 2), (Some("f()"), 2)]);
+
+        let mut function = both.clone();
+        function.set(OID, Some(StoredUnit(table_and_function()[2..].into())));
+        assert_eq!(names(&function), [(Some("f()"), 2)]);
+        assert!(function.unit(UnitId::relation(OID)).is_none());
+        assert_eq!(function.changed_names(&both), BTreeSet::from(["t".to_owned()]));
+
+        for (old, new) in [(&both, &function), (&function, &both), (&both, &Catalog::default())] {
+            let mut restored = old.clone();
+            for (oid, unit) in new.changes_since(old) {
+                restored.set(oid, unit);
+            }
+            assert_eq!(restored, *new);
+        }
     }
 }

@@ -56,7 +56,8 @@ BEGIN
         JOIN pg_catalog.pg_attribute g ON (g.attrelid, g.attnum) = (adrelid, adnum),
         LATERAL (SELECT pg_catalog.min(attname::text) FROM pg_catalog.pg_depend
             JOIN pg_catalog.pg_attribute ON (attrelid, attnum) = (refobjid, refobjsubid)
-            WHERE (classid, objid, refobjid) = (d.tableoid, d.oid, adrelid) AND attgenerated = '' AND attidentity <> 'a') i (input)
+            WHERE (classid, objid, refclassid, refobjid) = (d.tableoid, d.oid, t.tableoid, adrelid)
+                AND attgenerated = '' AND attidentity <> 'a') i (input)
         WHERE d.oid = ANY (defaults) AND g.attgenerated = 's' AND relkind = 'r' AND relpersistence <> 't'
             AND pg_catalog.pg_has_role(relowner, 'USAGE')
     LOOP

@@ -42,7 +42,7 @@ const MANAGED_TABLE: &str = "
     WHERE logicalrelid = pg_catalog.to_regclass($1) OR logicalrelid IN (
         SELECT adrelid FROM pg_catalog.pg_attrdef d
         JOIN pg_catalog.pg_depend ON (classid, objid) = (d.tableoid, d.oid)
-        WHERE refobjid = pg_catalog.to_regclass($1))";
+        WHERE refclassid = 'pg_class'::regclass AND refobjid = pg_catalog.to_regclass($1))";
 
 const MOVE_REMEDY: &str = "stop untorn, move the table to the coordinator, and start untorn, which \
     migrates and distributes it again";

@@ -25,9 +25,16 @@ pub(crate) async fn replace_extensions(
         let found = objects.iter().find(|(_, id, _)| id.kind == Kind::Extension && id.name == name);
         found.map(|(unit, ..)| *unit)
     };
-    let units = EXTENSIONS.map(unit_of);
-    objects.retain(|(unit, ..)| !units.contains(&Some(*unit)));
-    if is_source && let [Some(unit), _] = units {
+    let citus = unit_of(EXTENSIONS[0]);
+    let is_citus = |id: &Id| {
+        let extension = match id.kind {
+            Kind::Extension => Some(&*id.name),
+            _ => id.parent.strip_prefix("EXTENSION "),
+        };
+        extension.is_some_and(|name| EXTENSIONS.contains(&name))
+    };
+    objects.retain(|(_, id, _)| !is_citus(id));
+    if is_source && let Some(unit) = citus {
         let is_worker = CitusNode::read(sql).await?.is_some_and(CitusNode::is_worker);
         let id = marker(if is_worker { "worker" } else { "coordinator" });
         objects.push((unit, id, Object::default()));

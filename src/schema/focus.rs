@@ -7,9 +7,10 @@
 //! and their dependents. So a `Describer` with a focus reads only those. The catalog's watcher
 //! later finds what other sessions have changed.
 
-use crate::catalog::{Catalog, ROLES};
+use crate::catalog::Catalog;
 use crate::object::{Id, Kind};
 use crate::scope::{Scope, Sources};
+use crate::unit_id::UnitId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_pg_client::catalog_changes::with_dependents;
@@ -42,12 +43,10 @@ impl Focus {
         known: &Catalog,
         earlier: &[Arc<Catalog>],
     ) -> Result<Option<Vec<u32>>, Failure> {
-        let mut units = BTreeSet::from([ROLES]);
+        let mut units = BTreeSet::from([UnitId::ROLES.oid]);
         // A unit on which the last descriptions disagree may be outdated in `known`.
         for other in earlier {
-            units.extend(
-                known.differing_from(other).chain(other.differing_from(known)).map(|(oid, _)| oid),
-            );
+            units.extend(known.changed_oids(other));
         }
 
         if units.len() + self.names.len() > usize::from(OBJECTS_MAX) {
@@ -56,9 +55,9 @@ impl Focus {
 
         // Start with the OIDs that the names had before, which covers dropped relations.
         let mut changed = Vec::new();
-        for (oid, unit) in known.units() {
+        for (id, unit) in known.units() {
             if unit.name.as_ref().is_some_and(|name| self.names.contains(name)) {
-                changed.push(oid);
+                changed.push(id.oid);
             }
         }
 

@@ -17,6 +17,7 @@ use crate::object::{INVALID, Id, Kind, Object, Schema};
 use crate::roles::PUBLIC;
 use crate::scope::{Scope, Sources};
 use crate::tokens::pieces;
+use crate::unit_id::UnitId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -106,7 +107,7 @@ pub async fn vanished_tables(
 ) -> Result<BTreeSet<String>, Failure> {
     let is_gone = |(server, origin): (&String, &String)| {
         let known = sources.get(server).zip(origin.parse().ok());
-        known.is_some_and(|(catalog, oid)| catalog.unit(oid).is_none())
+        known.is_some_and(|(catalog, oid)| catalog.unit(UnitId::relation(oid)).is_none())
     };
     let mut entries = Ledger::load(sql, Some(names)).await?.entries;
     entries.retain(|id, Entry { origins, .. }| {
@@ -488,8 +489,10 @@ impl Ledger {
     /// Moves the entries of objects whose own or parent's name has changed.
     pub(crate) fn note_renames(&mut self, before: &Schema, after: &Schema) {
         // An object keeps its origin at the replica when it is renamed.
-        let now: BTreeMap<_, _> =
-            after.iter().map(|(id, object)| ((id.kind, &object.origin), id)).collect();
+        let mut now = BTreeMap::new();
+        for (id, object) in after.iter() {
+            now.insert(after.identity(id, object), id);
+        }
         // One object may have got the name of another, so none is inserted before all are removed.
         let mut moved = Vec::new();
         for (old, object) in before.iter() {
@@ -499,7 +502,7 @@ impl Ledger {
                 continue;
             }
             let Some(mut entry) = self.entries.remove(old) else { continue };
-            let Some(&new) = now.get(&(old.kind, &object.origin)) else { continue };
+            let Some(&new) = now.get(&before.identity(old, object)) else { continue };
             if let Some(spelling) = &mut entry.spelling
                 && let Some(renamed) = after.get(new)
             {

@@ -68,6 +68,7 @@ mod tokens;
 pub mod translation;
 mod type_names;
 mod union;
+mod unit_id;
 mod watch;
 
 pub use access::{Access, Exposure};

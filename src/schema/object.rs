@@ -223,6 +223,11 @@ impl Id {
         if self.kind == Kind::Other { self.name.strip_prefix("event trigger ") } else { None }
     }
 
+    /// Whether it is a collation. Those are followed like types, but have a catalog of their own.
+    pub(crate) fn is_collation(&self) -> bool {
+        self.kind == Kind::Type && self.name.starts_with("collation ")
+    }
+
     pub(crate) fn is_identity(&self) -> bool {
         self.kind == Kind::Default && self.name.starts_with("IDENTITY")
     }
@@ -278,8 +283,8 @@ pub(crate) struct Object {
     pub(crate) maintain: Option<String>,
     /// The owner of the object or of its parent.
     pub(crate) owner: String,
-    /// Identifies the object among those of its kind on its own server, even after a rename. For a
-    /// table, this is its OID.
+    /// Identifies the object on its own server, even after a rename. For a table, this is its OID.
+    /// Objects of different system catalogs may have the same origin.
     pub(crate) origin: String,
     /// Orders the objects of one kind. For a column, this is its attribute number.
     pub(crate) rank: i64,
@@ -394,9 +399,15 @@ impl Schema {
 
     /// Whether an object of this name exists that can have others belonging to it.
     pub(crate) fn has_named(&self, name: &str) -> bool {
+        self.named(name).is_some()
+    }
+
+    /// Returns the object that others have as their `parent` under this name.
+    pub(crate) fn named(&self, name: &str) -> Option<(&Id, &Object)> {
+        let find = |kind, name| self.0.get_key_value(&Id::new("", kind, name));
         match name.strip_prefix(EXTENSION_PREFIX) {
-            Some(extension) => self.has(&Id::new("", Kind::Extension, extension)),
-            None => PARENT_KINDS.into_iter().any(|kind| self.has(&Id::new("", kind, name))),
+            Some(extension) => find(Kind::Extension, extension),
+            None => PARENT_KINDS.into_iter().find_map(|kind| find(kind, name)),
         }
     }
 

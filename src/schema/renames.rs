@@ -8,6 +8,7 @@ use crate::extensions;
 use crate::goal::{Situation, Stage};
 use crate::object::{Id, Kind};
 use crate::tokens::{split_name, tokens};
+use crate::unit_id::SystemCatalog;
 use std::collections::BTreeMap;
 
 /// The kinds that are renamed, in order. The replica is described again after each kind, because
@@ -100,15 +101,16 @@ impl Situation<'_> {
     /// Pairs each missing object with the obsolete one that has the same origin at a source.
     fn renames_by_origin(&self, kind: Kind, class: &str) -> Vec<String> {
         let obsolete = self.replica.of_kind("", kind).filter(|(id, _)| self.is_obsolete(id));
-        let by_origin: BTreeMap<_, _> = obsolete
-            .filter_map(|(id, _)| self.ledger.entries.get_key_value(id))
-            .flat_map(|(id, entry)| entry.origins.iter().map(move |origin| (origin, id)))
-            .collect();
+        let mut by_origin = BTreeMap::new();
+        for (id, entry) in obsolete.filter_map(|(id, _)| self.ledger.entries.get_key_value(id)) {
+            for (server, origin) in &entry.origins {
+                by_origin.insert((server, SystemCatalog::of(id), origin), id);
+            }
+        }
         let statement = |new: &Id| {
-            let old = self
-                .sources
-                .iter()
-                .find_map(|(server, schema)| by_origin.get(&(server, &schema.get(new)?.origin)))?;
+            let old = self.sources.iter().find_map(|(server, schema)| {
+                by_origin.get(&(server, SystemCatalog::of(new), &schema.get(new)?.origin))
+            })?;
             Name::parse(&old.name)?.rename_sql(class, &Name::parse(&new.name)?)
         };
         let wanted = self.merged.wanted.of_kind("", kind).map(|(id, _)| id);

@@ -13,6 +13,7 @@ use crate::names::Relabeling;
 use crate::object::{Id, Kind, Object, Schema};
 use crate::scope::Sources;
 use crate::tokens::{split_name, unquote};
+use crate::unit_id::{SystemCatalog, UnitId};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -106,7 +107,7 @@ impl TypeNames {
     fn new(ledger: &Ledger, catalogs: &SourceCatalogs) -> Self {
         let mut all = Vec::new();
         for (id, entry) in &ledger.entries {
-            let used = names_at_sources(entry, catalogs);
+            let used = names_at_sources(id, entry, catalogs);
             let Some(wanted) = choose_name(&id.name, entry, &used) else { continue };
 
             // If one of the names has gone to another type, the names no longer identify either.
@@ -176,11 +177,13 @@ impl TypeNames {
 
 /// Returns a type's name at each server that still has it.
 fn names_at_sources<'a>(
+    id: &Id,
     entry: &'a Entry,
     catalogs: &'a SourceCatalogs,
 ) -> BTreeMap<&'a String, &'a str> {
     let name = |(server, origin): (&'a String, &String)| {
-        let unit = catalogs.get(server)?.unit(origin.parse().ok()?)?;
+        let unit_id = UnitId { oid: origin.parse().ok()?, catalog: SystemCatalog::of(id) };
+        let unit = catalogs.get(server)?.unit(unit_id)?;
         Some((server, type_name(unit)?))
     };
     entry.origins.iter().filter_map(name).collect()

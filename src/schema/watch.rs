@@ -11,6 +11,7 @@ use crate::goal::UnpublishedColumns;
 use crate::object::Kind;
 use crate::roles::{PolledRoles, Roles};
 use crate::translation::Translation;
+use crate::unit_id::UnitId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,7 +30,7 @@ pub type ViewVersions = BTreeMap<String, i64>;
 
 async fn view_versions(sql: &Sql, catalog: &Catalog) -> Result<ViewVersions, Failure> {
     let views = catalog.units().filter(|(_, unit)| unit.kind() == Some(Kind::MaterializedView));
-    let oids: Vec<u32> = views.map(|(oid, _)| oid).collect();
+    let oids: Vec<u32> = views.map(|(id, _)| id.oid).collect();
     let mut versions = ViewVersions::new();
     if oids.is_empty() {
         return Ok(versions);
@@ -37,7 +38,8 @@ async fn view_versions(sql: &Sql, catalog: &Catalog) -> Result<ViewVersions, Fai
     let query = "SELECT oid, xmin::text::int8 AS version FROM pg_class \
                  WHERE oid = ANY ($1) AND relispopulated";
     for row in sql.query_cached(query, &[&oids]).await? {
-        if let Some(name) = catalog.unit(row.try_get("oid")?).and_then(|unit| unit.name.clone()) {
+        let unit = catalog.unit(UnitId::relation(row.try_get("oid")?));
+        if let Some(name) = unit.and_then(|unit| unit.name.clone()) {
             versions.insert(name, row.try_get("version")?);
         }
     }
@@ -149,7 +151,7 @@ impl Watch {
     ) -> Result<(), Failure> {
         let sql = self.session().await?;
         for row in sql.query_cached(UNPUBLISHED, &[&publication]).await? {
-            let unit = self.catalog().unit(row.try_get("prrelid")?);
+            let unit = self.catalog().unit(UnitId::relation(row.try_get("prrelid")?));
             if let Some(table) = unit.and_then(|unit| unit.name.clone()) {
                 unpublished.entry(table).or_default().insert(quote(row.try_get("attname")?));
             }

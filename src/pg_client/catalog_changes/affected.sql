@@ -1,6 +1,7 @@
 -- The objects whose descriptions may differ if the objects $1 have changed: those, what depends on them,
 -- and the tables and types that any of them belongs to. The result is NULL if more than about $2 objects
--- depend on them. OFFSET 0 forces index lookups, because the catalog often has no statistics.
+-- depend on them. An OID in $1 or in the result stands for the objects of all catalogs that have it, so the result
+-- may have more than is needed. OFFSET 0 forces index lookups, because the catalog often has no statistics.
 WITH RECURSIVE dependents (classid, objid) AS (
     SELECT class::oid, changed FROM pg_catalog.unnest($1::oid[]) AS changed, pg_catalog.unnest(
         '{pg_catalog.pg_class, pg_catalog.pg_type, pg_catalog.pg_proc, pg_catalog.pg_namespace, pg_catalog.pg_collation,

@@ -1,5 +1,6 @@
 -- A fingerprint of the catalog rows of each object that is not temporary. The second column lists them,
 -- unless their total is $1: eight bytes each, an OID and a hash. mod.rs explains the entries 0 to 3.
+-- Only the rows of relations are compared with `hidden`, because another catalog may use the same OIDs.
 WITH hidden AS MATERIALIZED (
     SELECT oid FROM pg_catalog.pg_class WHERE relpersistence = 't' OR relnamespace = 'pg_toast'::regnamespace),
 written (entry, place, writer) AS NOT MATERIALIZED (
@@ -8,7 +9,7 @@ written (entry, place, writer) AS NOT MATERIALIZED (
         UNION ALL SELECT attrelid, ctid, xmin FROM pg_catalog.pg_attribute WHERE attnum > 0
         UNION ALL SELECT adrelid, ctid, xmin FROM pg_catalog.pg_attrdef
         UNION ALL SELECT indrelid, ctid, xmin FROM pg_catalog.pg_index
-        UNION ALL SELECT greatest(conrelid, contypid), ctid, xmin FROM pg_catalog.pg_constraint
+        UNION ALL SELECT conrelid, ctid, xmin FROM pg_catalog.pg_constraint
         UNION ALL SELECT inhrelid, ctid, xmin FROM pg_catalog.pg_inherits
         UNION ALL SELECT seqrelid, ctid, xmin FROM pg_catalog.pg_sequence
         UNION ALL SELECT ev_class, ctid, xmin FROM pg_catalog.pg_rewrite
@@ -16,8 +17,14 @@ written (entry, place, writer) AS NOT MATERIALIZED (
         UNION ALL SELECT polrelid, ctid, xmin FROM pg_catalog.pg_policy
         UNION ALL SELECT stxrelid, ctid, xmin FROM pg_catalog.pg_statistic_ext
         UNION ALL SELECT prrelid, ctid, xmin FROM pg_catalog.pg_publication_rel
+        ) relations (entry, place, writer)
+    WHERE entry >= 16384 AND entry NOT IN (TABLE hidden)
+    UNION ALL SELECT * FROM (
+        SELECT contypid, ctid, xmin FROM pg_catalog.pg_constraint
         UNION ALL SELECT objoid, ctid, xmin FROM pg_catalog.pg_description
-        UNION ALL SELECT objid, ctid, xmin FROM pg_catalog.pg_depend WHERE deptype = 'e'
+        WHERE classoid <> 'pg_catalog.pg_class'::regclass OR objoid NOT IN (TABLE hidden)
+        UNION ALL SELECT objid, ctid, xmin FROM pg_catalog.pg_depend
+        WHERE deptype = 'e' AND (classid <> 'pg_catalog.pg_class'::regclass OR objid NOT IN (TABLE hidden))
         UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_type WHERE typelem = 0 AND typrelid NOT IN (TABLE hidden)
         UNION ALL SELECT enumtypid, ctid, xmin FROM pg_catalog.pg_enum
         UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_proc
@@ -40,9 +47,9 @@ written (entry, place, writer) AS NOT MATERIALIZED (
         UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_ts_config
         UNION ALL SELECT mapcfg, ctid, xmin FROM pg_catalog.pg_ts_config_map
         UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_ts_dict) objects (entry, place, writer)
-    WHERE entry >= 16384 AND entry NOT IN (TABLE hidden)
+    WHERE entry >= 16384
     UNION ALL SELECT oid, ctid, xmin FROM pg_catalog.pg_namespace WHERE nspname !~ '^pg_'
-    UNION ALL SELECT objoid, ctid, xmin FROM pg_catalog.pg_description WHERE objoid = 2200
+    UNION ALL SELECT objoid, ctid, xmin FROM pg_catalog.pg_description WHERE objoid = 2200 AND classoid = 'pg_catalog.pg_namespace'::regclass
     UNION ALL SELECT 0, ctid, xmin FROM pg_catalog.pg_extension
     UNION ALL SELECT 1, ctid, xmin FROM pg_catalog.pg_publication
     UNION ALL SELECT 1, ctid, xmin FROM pg_catalog.pg_publication_namespace

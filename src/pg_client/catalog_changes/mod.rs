@@ -3,6 +3,10 @@
 //!
 //! PostgreSQL writes a new version of a catalog row for every change. An object's fingerprint is a
 //! hash of the versions of its rows, so it also reveals DDL that fires no event trigger.
+//!
+//! An OID is unique only within one system catalog. Objects that share an OID share a fingerprint,
+//! and are described together. So a list of OIDs here says what to read again, and never which
+//! object has changed.
 
 mod watcher;
 

@@ -337,7 +337,8 @@ impl ReplicaSchema for SchemaCheck {
             "SELECT FROM pg_catalog.pg_depend d WHERE refclassid = 'pg_catalog.pg_class'::regclass
              AND refobjid = pg_catalog.to_regclass({}) AND deptype = 'n' AND NOT EXISTS (
                  SELECT FROM pg_catalog.pg_depend o
-                 WHERE (o.classid, o.objid, o.refobjid) = (d.classid, d.objid, d.refobjid)
+                 WHERE (o.classid, o.objid) = (d.classid, d.objid)
+                   AND (o.refclassid, o.refobjid) = (d.refclassid, d.refobjid)
                    AND o.deptype <> 'n')", literal(&name));
         let has_dependents = catalog.has_rows(&dependents).await?;
         let with =

@@ -16,7 +16,8 @@ BEGIN
         -- Its indexes and sequences move with it, and need names that are free there.
         UNION ALL SELECT format('ALTER TABLE %s RENAME TO missing_part_%s', oid::regclass, oid) FROM pg_class
         WHERE oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = lost)
-            OR relkind = 'S' AND oid IN (SELECT objid FROM pg_depend WHERE refobjid = lost AND deptype IN ('a', 'i'))
+            OR relkind = 'S' AND oid IN (SELECT objid FROM pg_depend
+                WHERE (classid, refclassid, refobjid) = ('pg_class'::regclass, 'pg_class'::regclass, lost) AND deptype IN ('a', 'i'))
     LOOP
         EXECUTE statement;
     END LOOP;

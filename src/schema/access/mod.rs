@@ -57,8 +57,8 @@ pub(crate) fn changed_names(before: &Catalog, after: &Catalog) -> BTreeSet<Strin
     let matters = |(id, _): &(&Id, &Object)| {
         id.parent.is_empty() || matches!(id.kind, Kind::Policy | Kind::Owner | Kind::Privileges)
     };
-    let changed = after.differing_from(before).filter(|(oid, unit)| {
-        let old = before.unit(*oid).into_iter().flat_map(|old| &old.objects.0);
+    let changed = after.differing_from(before).filter(|(id, unit)| {
+        let old = before.unit(*id).into_iter().flat_map(|old| &old.objects.0);
         old.filter(matters).ne(unit.objects.iter().filter(matters))
     });
     changed.filter_map(|(_, unit)| unit.name.clone()).collect()

@@ -11,6 +11,7 @@ use crate::ledger::{PROVISIONAL_PREFIX, forbid_own_views_sql};
 use crate::object::{Id, Kind};
 use crate::tokens::{split_name, unquote};
 use crate::type_names::FormerNames;
+use crate::unit_id::{SystemCatalog, UnitId};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use untorn_core::coordinator::{Alteration, Step, TableMapping};
 use untorn_core::record::{LogPosition, table_name};
@@ -85,7 +86,7 @@ pub(super) fn focus(known: &Catalog, request: &Request<'_>) -> Option<BTreeSet<S
 }
 
 /// The replica's tables after the steps so far. Describing them again after each step would take
-/// quadratic time.
+/// quadratic time. All OIDs are those of relations.
 pub(super) struct Tables<'a> {
     /// The description before the first step.
     catalog: &'a Catalog,
@@ -105,14 +106,15 @@ pub(super) struct Tables<'a> {
 
 impl<'a> Tables<'a> {
     pub(super) fn new(catalog: &'a Catalog, request: &Request<'_>) -> Self {
+        let relations = catalog.units().filter(|(id, _)| id.catalog == SystemCatalog::Class);
         let names = BTreeMap::from_iter(
-            catalog.units().filter_map(|(oid, unit)| Some((oid, unit.name.clone()?))),
+            relations.filter_map(|(id, unit)| Some((id.oid, unit.name.clone()?))),
         );
         let oids = BTreeMap::from_iter(names.iter().map(|(oid, name)| (name.clone(), *oid)));
         let mut schemas = BTreeSet::new();
         let mut first_parents = BTreeMap::new();
         let mut children = BTreeMap::<_, Vec<_>>::new();
-        for (oid, Unit { name, objects }) in catalog.units() {
+        for (UnitId { oid, .. }, Unit { name, objects }) in catalog.units() {
             let Some(name) = name else {
                 schemas.extend(objects.of_kind("", Kind::Schema).map(|(id, _)| id.name.clone()));
                 continue;
@@ -174,18 +176,20 @@ impl<'a> Tables<'a> {
 
     /// Returns the object that has had this name since before the first step.
     pub(super) fn unmoved(&self, name: &str) -> Option<&'a Unit> {
-        self.catalog.unit(*self.oids.get(name)?).filter(|unit| unit.name.as_deref() == Some(name))
+        let unit = self.catalog.unit(UnitId::relation(*self.oids.get(name)?));
+        unit.filter(|unit| unit.name.as_deref() == Some(name))
     }
 
     fn is_partitioned(&self, oid: u32) -> bool {
-        matches!(self.catalog.unit(oid), Some(Unit { name: Some(name), objects }) if objects.is_partitioned(name))
+        matches!(self.catalog.unit(UnitId::relation(oid)), Some(Unit { name: Some(name), objects }) if objects.is_partitioned(name))
     }
 
     fn has_column(&self, oid: u32, column: &str) -> bool {
         if let Some(exists) = self.columns.get(&(oid, column.to_owned())) {
             return *exists;
         }
-        let Some(Unit { name: Some(table), objects }) = self.catalog.unit(oid) else {
+        let Some(Unit { name: Some(table), objects }) = self.catalog.unit(UnitId::relation(oid))
+        else {
             return false;
         };
         [Kind::Column, Kind::Generated]

@@ -9,11 +9,12 @@ mod query;
 
 pub use query::trigger_queries;
 
-use crate::catalog::{Catalog, ROLES};
+use crate::catalog::Catalog;
 use crate::citus_nodes::replace_extensions;
 use crate::focus::Focus;
 use crate::object::{Id, Kind, LOCKED, Object};
 use crate::tokens::with_quoted_json;
+use crate::unit_id::UnitId;
 use futures::future::try_join;
 use query::{Kinds, PRESENT, Side};
 use serde::Deserialize;
@@ -56,7 +57,7 @@ pub struct Describer {
     /// session can keep its plan.
     planned_kinds: Kinds,
     fingerprints: Fingerprints,
-    /// The units with a definition that could not be read.
+    /// The OIDs of the units with a definition that could not be read.
     locked: BTreeSet<u32>,
     /// The newest description.
     catalog: Arc<Catalog>,
@@ -214,7 +215,7 @@ impl Describer {
         if let Some(oids) = &mut oids {
             oids.extend(&self.locked);
             if changes.has_roles() {
-                oids.push(ROLES);
+                oids.push(UnitId::ROLES.oid);
             }
         }
         let mut described = self.read(sql, Arc::clone(&self.scanned), oids).await?;

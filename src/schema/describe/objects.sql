@@ -1,5 +1,5 @@
 -- One row for each object: see `Object` in object.rs. It runs with an empty search_path, and with
--- quote_all_identifiers. $1 has the OIDs of the units to describe (see catalog.rs), or is NULL for all.
+-- quote_all_identifiers. $1 has the OIDs of the units to describe, in whichever catalogs (see unit_id.rs), or is NULL for all.
 SELECT kind, parent, name, definition, removal, coalesce(parts, '{}') AS parts, owner::regrole::text AS owner, origin, rank,
     unit::int8
 FROM (

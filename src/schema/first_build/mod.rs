@@ -26,6 +26,7 @@ use crate::roles::{self, Roles, SetupStep};
 use crate::scope::{Extent, Scope, Sources};
 use crate::selection::Selection;
 use crate::tokens::unquote;
+use crate::unit_id::UnitId;
 use administrator::Task;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -364,10 +365,8 @@ async fn populated_tables<'a>(
 ) -> Result<BTreeSet<&'a str>, Failure> {
     let mut names = BTreeSet::new();
     for row in sql.query(TABLES_WITH_PAGES, &[]).await? {
-        let Some(name) = catalog.unit(row.try_get("oid")?).and_then(|unit| unit.name.as_deref())
-        else {
-            continue;
-        };
+        let unit = catalog.unit(UnitId::relation(row.try_get("oid")?));
+        let Some(name) = unit.and_then(|unit| unit.name.as_deref()) else { continue };
 
         // A table that has pages may still contain only dead rows.
         let first_row = format!("SELECT true FROM ONLY {name} LIMIT 1");

@@ -204,7 +204,7 @@ impl Migration<'_> {
             return Err(Abort::OutOfScope(names));
         }
 
-        let is_included = |oid, _: &Unit| initial.unit(oid).is_none_or(|unit| scope.includes(unit));
+        let is_included = |id, _: &Unit| initial.unit(id).is_none_or(|unit| scope.includes(unit));
         Ok(self.ledger.respell(now.select(is_included), created))
     }
 

@@ -30,7 +30,8 @@ SELECT pg_catalog.jsonb_build_object(
         WHEN r.oid IN (SELECT nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'untorn')
             OR rolname IN (SELECT pubname || '_reader' FROM pg_catalog.pg_publication)
                 AND (rolreplication OR pg_catalog.pg_has_role(r.oid, pg_catalog.to_regrole('rds_replication'), 'MEMBER')) THEN 'untorns'
-        WHEN r.oid IN (SELECT objoid FROM pg_catalog.pg_shdescription WHERE description = mark) THEN 'created'
+        WHEN r.oid IN (SELECT objoid FROM pg_catalog.pg_shdescription
+            WHERE classoid = 'pg_catalog.pg_authid'::regclass AND description = mark) THEN 'created'
         ELSE 'ordinary' END) FROM roles r),
     'administrators', ARRAY(
         SELECT name FROM roles r, pg_catalog.pg_namespace

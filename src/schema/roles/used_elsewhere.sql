@@ -5,7 +5,7 @@ FROM pg_catalog.pg_roles r, pg_catalog.pg_database here
 WHERE datname = pg_catalog.current_database() AND (
     EXISTS (
         SELECT FROM pg_catalog.pg_shdepend
-        WHERE refobjid = r.oid
+        WHERE refclassid = 'pg_catalog.pg_authid'::regclass AND refobjid = r.oid
             AND dbid <> here.oid
             AND classid NOT IN (
                 'pg_catalog.pg_auth_members'::regclass, 'pg_catalog.pg_db_role_setting'::regclass)

@@ -3,6 +3,7 @@
 use crate::catalog::{Catalog, Unit};
 use crate::describe::Described;
 use crate::object::{Id, Kind, Object};
+use crate::unit_id::{SystemCatalog, UnitId};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -55,7 +56,7 @@ impl Definitions for Catalog {
     fn with_units_of(self: &Arc<Self>, other: &Self, units: &BTreeSet<u32>) -> Arc<Self> {
         self.changed(|original| {
             for &oid in units {
-                original.take_unit_of(other.original(), oid);
+                original.take_units_of(other.original(), oid);
             }
         })
     }
@@ -67,21 +68,26 @@ impl Definitions for Catalog {
 
 /// Whether a note renames a top-level object or a column, or changes an enum's labels. The
 /// definitions in other units may mention any of these.
-fn is_renamed(before: &Catalog, (unit, id, object): &(u32, Id, Object)) -> bool {
-    let Some(Unit { objects: known, .. }) = before.unit(*unit) else { return false };
+fn is_renamed(before: &Catalog, (oid, id, object): &(u32, Id, Object)) -> bool {
+    let unit = match id.kind {
+        Kind::Column => UnitId::relation(*oid),
+        _ if id.parent.is_empty() => UnitId { oid: *oid, catalog: SystemCatalog::of(id) },
+        _ => return false,
+    };
+    let Some(Unit { objects: known, .. }) = before.unit(unit) else { return false };
     let has_other_name = |(old, known): (&Id, &Object)| {
         old.kind == id.kind
             && known.origin == object.origin
             && (old.name != id.name || id.kind == Kind::Type && known.parts != object.parts)
     };
-    (id.parent.is_empty() || id.kind == Kind::Column) && known.iter().any(has_other_name)
+    known.iter().any(has_other_name)
 }
 
 /// Whether the transaction leader may have to copy, alter, add or remove a table because of a
 /// change.
 pub(super) fn affects_rows(before: &Catalog, after: &Catalog) -> bool {
     let mut changed = before.differing_from(after).chain(after.differing_from(before));
-    changed.any(|(oid, _)| match (before.unit(oid), after.unit(oid)) {
+    changed.any(|(id, _)| match (before.unit(id), after.unit(id)) {
         // A value of a type such as `regclass` may name the renamed object.
         (Some(old), Some(new)) if old.name != new.name => true,
         (None, Some(new)) if !is_table(new) => false,

@@ -23,6 +23,7 @@ use crate::catalog::{Catalog, SourceCatalogs, Unit};
 use crate::differences::Difference;
 use crate::object::Id;
 use crate::selection::Selection;
+use crate::unit_id::UnitId;
 use names::{Names, Summaries};
 use omit::Omitted;
 use rename::Renamer;
@@ -81,7 +82,7 @@ pub(crate) struct Origin {
     summaries: Summaries,
     names: Names,
     /// The units that have lost or changed objects in the second step.
-    pruned: BTreeSet<u32>,
+    pruned: BTreeSet<UnitId>,
     /// Why each object is left out, by its ID at the replica.
     omissions: BTreeMap<Id, String>,
     /// The replica's names for the source's copies of its extensions' tables.
@@ -134,24 +135,24 @@ impl Translation {
         let changed_words = earlier.and_then(|origin| names.changes_since(&origin.names));
         let renamer = Renamer { translation: self, names: &names };
         let mut units = BTreeMap::new();
-        for (oid, summary) in summaries.iter() {
-            let known = previous.shared_unit(oid);
+        for (unit_id, summary) in summaries.iter() {
+            let known = previous.shared_unit(unit_id);
             let is_unaffected = earlier.is_some_and(|origin| {
-                origin.summaries.has(oid, summary)
-                    && !origin.pruned.contains(&oid)
-                    && !remaining.contains_key(&oid)
+                origin.summaries.has(unit_id, summary)
+                    && !origin.pruned.contains(&unit_id)
+                    && !remaining.contains_key(&unit_id)
                     && changed_words.as_ref().is_some_and(|words| !summary.mentions_any(words))
             });
             if is_unaffected {
-                units.extend(known.map(|unit| (oid, Arc::clone(unit))));
+                units.extend(known.map(|unit| (unit_id, Arc::clone(unit))));
                 continue;
             }
 
-            let objects = renamer.unit(remaining.get(&oid).unwrap_or(&summary.unit.objects));
+            let objects = renamer.unit(remaining.get(&unit_id).unwrap_or(&summary.unit.objects));
             if let Some(known) = known.filter(|known| known.objects == objects) {
-                units.insert(oid, Arc::clone(known));
+                units.insert(unit_id, Arc::clone(known));
             } else if !objects.0.is_empty() {
-                units.insert(oid, Arc::new(Unit::new(objects)));
+                units.insert(unit_id, Arc::new(Unit::new(objects)));
             }
         }
 

@@ -4,6 +4,7 @@ use super::Translation;
 use crate::catalog::{Catalog, Unit};
 use crate::object::{Id, Kind, Object};
 use crate::tokens::unquote;
+use crate::unit_id::UnitId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -111,26 +112,26 @@ impl Summary {
     }
 }
 
-/// The summaries of a catalog's units, by OID.
-pub(super) struct Summaries(BTreeMap<u32, Arc<Summary>>);
+/// The summaries of a catalog's units.
+pub(super) struct Summaries(BTreeMap<UnitId, Arc<Summary>>);
 
 impl Summaries {
     pub(super) fn new(catalog: &Catalog, earlier: Option<&Self>) -> Self {
         let mut summaries = BTreeMap::new();
-        for (oid, unit) in catalog.shared_units() {
-            let known = earlier.and_then(|all| all.0.get(&oid)).filter(|known| known.unit == *unit);
-            summaries.insert(oid, known.cloned().unwrap_or_else(|| Arc::new(Summary::new(unit))));
+        for (id, unit) in catalog.shared_units() {
+            let known = earlier.and_then(|all| all.0.get(&id)).filter(|known| known.unit == *unit);
+            summaries.insert(id, known.cloned().unwrap_or_else(|| Arc::new(Summary::new(unit))));
         }
         Self(summaries)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &Arc<Summary>)> {
-        self.0.iter().map(|(oid, summary)| (*oid, summary))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (UnitId, &Arc<Summary>)> {
+        self.0.iter().map(|(id, summary)| (*id, summary))
     }
 
     /// Whether these summaries have the same one for a unit.
-    pub(super) fn has(&self, oid: u32, summary: &Arc<Summary>) -> bool {
-        self.0.get(&oid).is_some_and(|known| Arc::ptr_eq(known, summary))
+    pub(super) fn has(&self, id: UnitId, summary: &Arc<Summary>) -> bool {
+        self.0.get(&id).is_some_and(|known| Arc::ptr_eq(known, summary))
     }
 }
 
@@ -152,7 +153,7 @@ pub(super) struct Names {
 impl Names {
     pub(super) fn new(summaries: &Summaries, translation: &Translation) -> Self {
         let mut names = Self::default();
-        for (_, Summary { unit, defines, .. }) in summaries.iter().map(|(oid, it)| (oid, &**it)) {
+        for (_, Summary { unit, defines, .. }) in summaries.iter().map(|(id, it)| (id, &**it)) {
             for name in defines {
                 names.add(name.clone());
             }

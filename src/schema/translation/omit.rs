@@ -12,6 +12,7 @@ use super::names::{Names, Qualified, Summaries, Word, is_nameless, visit_paths};
 use super::routine::Routine;
 use crate::object::{Id, Kind, Object, Schema};
 use crate::tokens::{tokens, unquote};
+use crate::unit_id::UnitId;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::naming::lexer::{Path, Token, TokenKind, paths, skip_space, tokenize};
 use untorn_core::naming::schema_at_source;
@@ -21,8 +22,8 @@ use untorn_pg_client::quote;
 /// The result of [`omit`].
 #[derive(Default)]
 pub(super) struct Omitted {
-    /// The objects of the units that have changed, by OID.
-    pub(super) remaining: BTreeMap<u32, Schema>,
+    /// The objects of the units that have changed.
+    pub(super) remaining: BTreeMap<UnitId, Schema>,
     /// Why each object is left out, unless it only describes another that is.
     pub(super) reasons: BTreeMap<Id, String>,
 }
@@ -68,9 +69,9 @@ pub(super) fn omit(summaries: &Summaries, names: &Names, translation: &Translati
         }
     }
     let excluded = translation.excluded.as_ref().map(|excluded| excluded.known());
-    for (oid, summary) in summaries.iter() {
+    for (unit_id, summary) in summaries.iter() {
         let objects = &summary.unit.objects;
-        pruner.remove_unsuitable(oid, objects);
+        pruner.remove_unsuitable(unit_id, objects);
         if let Some(known) = &excluded
             && let Some((table, _)) = objects.of_kind("", Kind::Table).next()
             && let Some(qualified) = Qualified::first_in(&table.name)
@@ -78,12 +79,12 @@ pub(super) fn omit(summaries: &Summaries, names: &Names, translation: &Translati
             for (id, column) in objects.columns(&table.name) {
                 let name = ColumnName::new(&qualified.schema, &qualified.name, &unquote(&id.name));
                 let number = i16::try_from(column.rank).unwrap_or_default();
-                if let Some(rule) = known.rule_for(oid, number, &name) {
+                if let Some(rule) = known.rule_for(unit_id.oid, number, &name) {
                     let reason = format!(
                         "source.exclude_columns has {rule}, which covers every name that a matching \
                          column has had"
                     );
-                    pruner.remove(oid, objects, id, reason);
+                    pruner.remove(unit_id, objects, id, reason);
                 }
             }
         }
@@ -93,9 +94,9 @@ pub(super) fn omit(summaries: &Summaries, names: &Names, translation: &Translati
     let mut has_grown = true;
     while has_grown {
         let count = pruner.result.reasons.len();
-        for (oid, summary) in summaries.iter() {
+        for (unit_id, summary) in summaries.iter() {
             if summary.mentions_any(&pruner.forbidden.words) {
-                pruner.remove_dependents(oid, &summary.unit.objects);
+                pruner.remove_dependents(unit_id, &summary.unit.objects);
             }
         }
         has_grown = pruner.result.reasons.len() > count;
@@ -112,12 +113,12 @@ struct Pruner<'a> {
 
 impl Pruner<'_> {
     /// Returns the objects that remain of a unit, to change them.
-    fn remaining(&mut self, oid: u32, unit: &Schema) -> &mut Schema {
-        self.result.remaining.entry(oid).or_insert_with(|| unit.clone())
+    fn remaining(&mut self, unit_id: UnitId, unit: &Schema) -> &mut Schema {
+        self.result.remaining.entry(unit_id).or_insert_with(|| unit.clone())
     }
 
     /// Removes a unit that makes no sense beside other sources' objects.
-    fn remove_unsuitable(&mut self, oid: u32, unit: &Schema) {
+    fn remove_unsuitable(&mut self, unit_id: UnitId, unit: &Schema) {
         let mapping = &self.translation.mapping;
         if mapping.base.is_none() {
             return;
@@ -134,22 +135,22 @@ impl Pruner<'_> {
             let is_foreign = ["foreign table ", "server "].iter().any(|it| id.name.starts_with(it));
 
             if id.kind == Kind::DefaultPrivileges || is_for_primary(id) {
-                self.remaining(oid, unit).0.remove(id);
+                self.remaining(unit_id, unit).0.remove(id);
             } else if schema.is_some_and(|schema| mapping.check_length(&schema).is_err()) {
-                self.remove(oid, unit, id, "its schema's name would be too long".to_owned());
+                self.remove(unit_id, unit, id, "its schema's name would be too long".to_owned());
             } else if id.name.starts_with("CAST ") && is_nameless(id, object) && !has_own_type() {
-                self.remove(oid, unit, id, "it would apply to all sources".to_owned());
+                self.remove(unit_id, unit, id, "it would apply to all sources".to_owned());
             } else if id.kind == Kind::Other && is_foreign {
                 let reason = "another source may have a foreign server of the same name";
-                self.remove(oid, unit, id, reason.to_owned());
+                self.remove(unit_id, unit, id, reason.to_owned());
             }
         }
     }
 
     /// Removes the objects of a unit that use something forbidden.
-    fn remove_dependents(&mut self, oid: u32, unit: &Schema) {
+    fn remove_dependents(&mut self, unit_id: UnitId, unit: &Schema) {
         for (id, object) in unit.iter() {
-            let remains = self.result.remaining.get(&oid).is_none_or(|rest| rest.has(id));
+            let remains = self.result.remaining.get(&unit_id).is_none_or(|rest| rest.has(id));
             // These have the rows, or give them their form.
             let is_essential = matches!(
                 id.kind,
@@ -162,21 +163,21 @@ impl Pruner<'_> {
             let own_columns = table.and_then(|table| self.forbidden.columns.get(&table));
             if id.kind == Kind::Privileges {
                 if let Some(narrowed) = own_columns.and_then(|all| without_grants(object, all)) {
-                    let remaining = self.remaining(oid, unit);
+                    let remaining = self.remaining(unit_id, unit);
                     remaining.0.remove(id);
                     if narrowed.definition.contains("; GRANT ") {
                         remaining.put(id, &narrowed);
                     }
                 }
             } else if let Some(reason) = self.reason(id, object) {
-                self.remove(oid, unit, id, reason);
+                self.remove(unit_id, unit, id, reason);
             }
         }
     }
 
     /// Removes an object with all that belongs to it, and forbids its use.
-    fn remove(&mut self, oid: u32, unit: &Schema, id: &Id, reason: String) {
-        let remaining = self.remaining(oid, unit);
+    fn remove(&mut self, unit_id: UnitId, unit: &Schema, id: &Id, reason: String) {
+        let remaining = self.remaining(unit_id, unit);
         let Some(object) = remaining.0.remove(id) else { return };
         if id.kind == Kind::Policy && object.is_restrictive() {
             remaining.put(id, &denying_all(&object));

@@ -5,7 +5,8 @@ FROM pg_roles,
     (SELECT oid, datdba FROM pg_database WHERE datname = current_database()) d (here, owner)
 WHERE NOT rolsuper AND oid IN (
     SELECT refobjid FROM pg_shdepend
-    WHERE dbid = here OR (classid, objid) = ('pg_database'::regclass, here)
+    WHERE refclassid = 'pg_authid'::regclass
+        AND (dbid = here OR (classid, objid) = ('pg_database'::regclass, here))
     UNION
     SELECT owner
     UNION

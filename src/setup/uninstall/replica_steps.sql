@@ -51,7 +51,10 @@ FROM pg_roles r, pg_database here, pg_roles me
 WHERE datname = current_database()
     AND me.rolname = current_user
     AND shobj_description(r.oid, 'pg_authid') = 'created by untorn for database ' || here.oid
-    AND NOT EXISTS (SELECT FROM pg_shdepend WHERE refobjid = r.oid AND dbid NOT IN (0, here.oid))
+    AND NOT EXISTS (
+        SELECT FROM pg_shdepend
+        WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid AND dbid NOT IN (0, here.oid)
+    )
     AND (me.rolsuper OR me.rolcreaterole AND NOT r.rolsuper AND (
         current_setting('server_version_num')::int < 160000
         OR pg_has_role(r.oid, 'MEMBER WITH ADMIN OPTION')
@@ -72,7 +75,8 @@ WHERE m.member = (SELECT oid FROM pg_roles WHERE rolname = $1)
     AND (NOT has_options OR pg_has_role(m.roleid, 'MEMBER WITH ADMIN OPTION'))
     AND EXISTS (
         SELECT FROM pg_shdepend JOIN pg_database d ON d.oid = dbid
-        WHERE refobjid = m.roleid AND deptype = 'o' AND datname = current_database()
+        WHERE refclassid = 'pg_authid'::regclass AND refobjid = m.roleid
+            AND deptype = 'o' AND datname = current_database()
     )
     AND NOT EXISTS (
         SELECT FROM pg_auth_members own

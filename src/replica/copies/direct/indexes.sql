@@ -16,9 +16,9 @@ WHERE t.oid = $1::text::regclass AND t.relkind = 'r' AND NOT t.relhassubclass
   AND indisvalid AND indimmediate AND indexprs IS NULL AND indpred IS NULL
   AND NOT (indisexclusion OR indisclustered OR indisreplident OR x.relispartition)
   AND x.reltablespace = 0 AND pg_catalog.current_setting('default_tablespace') = ''
-  AND NOT EXISTS (SELECT FROM pg_catalog.pg_description WHERE objoid IN (x.oid, k.oid))
+  AND NOT EXISTS (SELECT FROM pg_catalog.pg_description
+                  WHERE (classoid, objoid) IN ((x.tableoid, x.oid), (k.tableoid, k.oid)))
   AND NOT EXISTS (SELECT FROM pg_catalog.pg_depend
-                  WHERE refclassid
-                      IN ('pg_catalog.pg_class'::regclass, 'pg_catalog.pg_constraint'::regclass)
-                    AND refobjid IN (x.oid, k.oid) AND objid <> x.oid)
+                  WHERE (refclassid, refobjid) IN ((x.tableoid, x.oid), (k.tableoid, k.oid))
+                    AND (classid, objid) <> (x.tableoid, x.oid))
 ORDER BY x.oid

@@ -50,7 +50,8 @@ SELECT
                 JOIN pg_catalog.pg_attribute
                     ON (attrelid, attnum) = (adrelid, adnum) AND attgenerated <> ''
                 JOIN pg_catalog.pg_depend
-                    ON (classid, objid) = (catalog, object) AND refobjid <> adrelid
+                    ON (classid, objid) = (catalog, object)
+                    AND (refclassid, refobjid) <> ('pg_catalog.pg_class'::regclass, adrelid)
                 WHERE d.oid = object)
             ELSE catalog = ANY (
                 '{pg_constraint, pg_trigger, pg_policy, pg_rewrite, pg_statistic_ext}'
