@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a campaign fails if its setup fails")]
 
 mod damage;
+mod environments;
 mod kill;
 mod life;
 mod network;
@@ -25,6 +26,7 @@ use untorn_support::power_cut;
 const CAMPAIGNS: &[Campaign] = &[
     ("crashpoints", syscalls::crashpoints),
     ("damage", damage::run),
+    ("environments", environments::run),
     ("io", syscalls::io),
     ("kill", kill::run),
     ("life", life::run),

@@ -161,9 +161,11 @@ pub async fn differences(
     found
 }
 
-type Row = Vec<Option<String>>;
+/// A row's values as text.
+pub type Row = Vec<Option<String>>;
 
-async fn rows(session: &Client, sql: &str) -> Result<Vec<Row>, String> {
+/// Returns the rows of a query, or the query with its error.
+pub async fn rows(session: &Client, sql: &str) -> Result<Vec<Row>, String> {
     let mut messages = session.simple_query(sql).await;
     // The planner inlines the functions of a table's indexes, which may rely on the search path.
     if messages.as_ref().is_err_and(|error| error.code() == Some(&SqlState::UNDEFINED_FUNCTION)) {
@@ -245,7 +247,7 @@ fn parse_csv(text: &str) -> Vec<Row> {
 }
 
 /// Describes the rows that only one side has, or returns `None` if both are equal.
-fn difference(expected: &[Row], actual: &[Row]) -> Option<String> {
+pub fn difference(expected: &[Row], actual: &[Row]) -> Option<String> {
     // A table without a key may have identical rows, so they are counted.
     let mut counts: BTreeMap<&Row, i64> = BTreeMap::new();
     expected.iter().for_each(|row| *counts.entry(row).or_default() += 1);

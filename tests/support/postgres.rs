@@ -77,6 +77,30 @@ impl Postgres {
         Self::start_copy(template(&pg_bin), pg_bin, settings).await
     }
 
+    /// Like [`Self::start_from`], with a cluster of version 15 that has run `sql` and then gone
+    /// through pg_upgrade. Its OID counter has also wrapped around, so that new objects get the OIDs
+    /// that older ones have in other catalogs.
+    pub async fn start_upgraded(pg_bin: PathBuf, sql: &str, settings: &[&str]) -> Self {
+        let name = format!("upgraded{}", pg_bin.to_string_lossy().replace('/', "-"));
+        let version = format!("{} {sql}", programs_version(&pg_bin));
+        let upgrade = async |cache: &Path| {
+            let mut server = Self::start_from(default_programs(), &[]).await;
+            server.execute(sql).await;
+            server.remove_column_versions().await;
+            server.stop();
+            server.upgrade_to(pg_bin.clone());
+            let data = server.dir.path().join("data");
+            let mut reset = as_server(Command::new(pg_bin.join("pg_resetwal")));
+            run(reset.arg("--next-oid=16384").arg(&data));
+            copy_directory(&data, cache);
+        };
+        let runtime = tokio::runtime::Handle::current();
+        let data = tokio::task::block_in_place(|| {
+            crate::cache::cached(&name, &version, |cache| runtime.block_on(upgrade(cache)))
+        });
+        Self::start_copy(data, pg_bin, settings).await
+    }
+
     /// Like [`Self::start_from`], with a copy of the data directory `data`.
     pub(crate) async fn start_copy(data: PathBuf, pg_bin: PathBuf, settings: &[&str]) -> Self {
         let usual = [
@@ -304,6 +328,16 @@ impl Postgres {
     /// Shuts the server down, its sessions with it.
     pub fn stop(&mut self) {
         self.server.take().expect("the server should be running").stop().unwrap();
+    }
+
+    /// Removes an option that PostgreSQL 15.20 gives columns by itself, and on which `pg_upgrade`
+    /// to 18.6 fails.
+    pub async fn remove_column_versions(&self) {
+        let remove =
+            "UPDATE pg_attribute SET attoptions = NULL WHERE attoptions::text ~ 'pg_attver'";
+        for database in self.execute("SELECT datname FROM pg_database WHERE datallowconn").await {
+            execute(&self.connect_to(&database).await, remove).await;
+        }
     }
 
     /// Like [`Self::stop`], but fails instead of hanging if a session prevents the shutdown.

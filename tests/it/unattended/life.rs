@@ -32,10 +32,6 @@ const WRITES: &str = "INSERT INTO orders SELECT coalesce(min(id), 0) - 1, 'café
 
 const OTHER_SLOT: &str = "SELECT pg_create_logical_replication_slot('other', 'test_decoding')";
 
-/// PostgreSQL 15.20 gives columns this option by itself, and `pg_upgrade` to 18.6 fails on it.
-const REMOVE_COLUMN_VERSIONS: &str =
-    "UPDATE pg_attribute SET attoptions = NULL WHERE attoptions::text ~ 'pg_attver'";
-
 /// East is the first primary, and west is its replica.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Side {
@@ -128,9 +124,7 @@ impl Life {
         let west = &mut self.site.replica;
         west.drop_slot("other").await;
         let slot = west.slot().await;
-        for database in ["postgres", "untorn_log"] {
-            execute(&west.connect_to(database).await, REMOVE_COLUMN_VERSIONS).await;
-        }
+        west.remove_column_versions().await;
         west.stop_or_fail();
         west.upgrade_to(client_programs().to_owned());
         west.start_server().await;

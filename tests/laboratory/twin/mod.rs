@@ -8,7 +8,7 @@
 mod clusters;
 mod draw;
 mod findings;
-mod names;
+pub mod names;
 mod play;
 mod session;
 mod shards;
@@ -128,7 +128,7 @@ pub fn run(options: &Options) -> Report {
     report
 }
 
-fn usage_error<T>(message: String) -> T {
+pub fn usage_error<T>(message: String) -> T {
     eprintln!("{message}");
     std::process::exit(2)
 }
