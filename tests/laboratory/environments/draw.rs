@@ -19,6 +19,10 @@ const PERIODS: usize = 3;
 const NOISE: &str = "CREATE FUNCTION noise(int, int) RETURNS text RETURN (SELECT string_agg(\
     encode(sha256(int4send($1) || int4send(g)), 'base64'), '') FROM generate_series(1, $2) g)";
 
+/// Publishes generated columns as `untorn init` does.
+const PUBLISH_GENERATED: &str = "ALTER PUBLICATION untorn SET (publish_generated_columns = stored); \
+    COMMENT ON PUBLICATION untorn IS 'untorn ignores generated columns'";
+
 /// A row that the first two shards have for a while.
 struct Overlap {
     table: u32,
@@ -98,13 +102,10 @@ impl Drawing {
             writer.run(sql);
         }
         if environment.publication != Publication::AllTables {
-            // Version 18 otherwise rejects updates under `REPLICA IDENTITY FULL`.
-            writer.run(match environment.source_version {
-                SourceVersion::V15 => "CREATE PUBLICATION untorn",
-                SourceVersion::V18 => {
-                    "CREATE PUBLICATION untorn WITH (publish_generated_columns = stored)"
-                }
-            });
+            writer.run("CREATE PUBLICATION untorn");
+            if environment.source_version == SourceVersion::V18 && environment.sends_whole_rows() {
+                writer.run(PUBLISH_GENERATED);
+            }
         }
         if environment.upgraded == Upgraded::Replica {
             writer.run(servers::KEPT_TABLES);

@@ -94,12 +94,11 @@ impl Environment {
         let has_15 = self.source_version == SourceVersion::V15
             || self.replica_version == ReplicaVersion::V15;
         let is_virtual = self.generated == Generated::Virtual;
-        let sends_whole_rows = self.identity == Identity::Full || self.key == Key::Absent;
         let needs_two = self.bounds == Bounds::Differing || self.joining == Joining::Later;
         let conflicts = [
             has_15 && (is_virtual || self.key == Key::Temporal),
             // PostgreSQL rejects updates if it cannot publish all columns of the identity.
-            sends_whole_rows && (is_virtual || self.publication == Publication::ColumnLists),
+            self.sends_whole_rows() && (is_virtual || self.publication == Publication::ColumnLists),
             self.key == Key::Absent && self.identity == Identity::Index,
             self.sources == Sources::One && needs_two,
             // The stream does not say which role has written a row.
@@ -107,6 +106,19 @@ impl Environment {
                 && self.expressions == Expressions::SettingDependent,
         ];
         !conflicts.contains(&true)
+    }
+
+    /// Whether tables usually have `REPLICA IDENTITY FULL`.
+    pub fn sends_whole_rows(&self) -> bool {
+        self.identity == Identity::Full || self.key == Key::Absent
+    }
+
+    /// Whether a table with that identity may have stored generated columns. Version 18 requires
+    /// that they are published, which the application's own publication does only if it must.
+    pub fn allows_stored_in_identity(&self) -> bool {
+        self.source_version == SourceVersion::V15
+            || self.publication == Publication::AllTables
+            || self.sends_whole_rows()
     }
 
     pub fn source_count(&self) -> usize {

@@ -214,14 +214,23 @@ fn drop_secret(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
 }
 
 fn derive_from_secret(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
-    table.secret()?;
+    require(table.has(Role::Secret) && writer.can_add_stored(table))?;
     let column = Column::new(&format!("hash_{}", writer.serial()), Role::Derived, "text", "");
     add(writer, table, column, "")
 }
 
+/// Whether PostgreSQL would accept updates under `REPLICA IDENTITY FULL`.
+fn can_change_identity(writer: &Writer, table: &Table) -> bool {
+    let has_stored = table.has(Role::Stored) || table.has(Role::Derived);
+    let has_unpublished = table.has(Role::Virtual)
+        || table.publication == Publication::ColumnLists
+        || has_stored && !writer.environment.allows_stored_in_identity();
+    table.has_key() && !table.is_partitioned() && !has_unpublished
+}
+
 /// Drops the key, and gives several rows the same values in its columns.
 fn drop_key(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
-    require(table.has_key() && table.can_send_whole_rows() && !table.is_partitioned())?;
+    require(can_change_identity(writer, table))?;
     let has_triggers = writer.environment.notes == Notes::EventTriggers;
     if table.identity != Identity::Full && (!has_triggers || writer.chance(0.5)) {
         alter(writer, table, "REPLICA IDENTITY FULL");
@@ -248,7 +257,7 @@ pub fn restore_key(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
 }
 
 fn switch_identity(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
-    require(table.has_key() && table.can_send_whole_rows() && !table.is_partitioned())?;
+    require(can_change_identity(writer, table))?;
     table.identity = match table.identity {
         Identity::Default => Identity::Full,
         Identity::Full => Identity::Default,

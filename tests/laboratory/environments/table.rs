@@ -136,9 +136,8 @@ impl Table {
         self.key != Key::Absent && !self.is_key_dropped
     }
 
-    /// Whether PostgreSQL accepts updates under `REPLICA IDENTITY FULL`.
-    pub fn can_send_whole_rows(&self) -> bool {
-        !self.has(Role::Virtual) && self.publication != Publication::ColumnLists
+    pub fn sends_whole_rows(&self) -> bool {
+        !self.has_key() || self.identity == Identity::Full
     }
 
     /// Returns an expression for another spelling of the row's `id`, if its type has any.

@@ -2,9 +2,10 @@
 
 use super::environment::{
     Compression, Environment, ExcludedColumns, Expressions, Generated, Identity, Key, Notes,
-    Publication,
+    Publication, Scope,
 };
 use super::history::{APPLICATION, Step};
+use super::operations::require;
 use super::table::{Column, LABEL, MARK, Role, Table, fixed_columns};
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -115,10 +116,14 @@ impl Writer {
         Some(Column::new(name, Role::Plain, sql_type, &value))
     }
 
+    pub fn can_add_stored(&self, table: &Table) -> bool {
+        !table.sends_whole_rows() || self.environment.allows_stored_in_identity()
+    }
+
     pub fn generated_column(&mut self, table: &Table) -> Option<Column> {
         let name = self.free_name(table)?;
-        let sends_whole_rows = !table.has_key() || table.identity == Identity::Full;
-        let may_be_virtual = !sends_whole_rows && self.chance(0.7);
+        require(self.can_add_stored(table))?;
+        let may_be_virtual = !table.sends_whole_rows() && self.chance(0.7);
         let role = match self.environment.generated {
             Generated::Absent => return None,
             Generated::Virtual if may_be_virtual => Role::Virtual,
@@ -186,9 +191,12 @@ impl Writer {
 
     fn draw_columns(&mut self, table: &mut Table) {
         table.columns = fixed_columns(table.key);
+        // untorn cannot know the compression of a role's sessions.
+        let has_lz4 = self.environment.compression == Compression::Lz4
+            && self.environment.scope != Scope::ApplicationRole;
         if table.key == Key::Temporal {
             table.key_columns.push("valid");
-        } else if self.environment.compression == Compression::Lz4 && self.chance(0.4) {
+        } else if has_lz4 && self.chance(0.3) {
             // Only lz4 compresses this enough for an index.
             let value = "CASE WHEN # % 8 = 0 THEN repeat(noise(#, 50), 2) ELSE '' END";
             table.columns.push(Column::new("url", Role::Fixed, "text NOT NULL", value));
