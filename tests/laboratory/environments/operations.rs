@@ -204,6 +204,8 @@ fn rename_secret(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
 }
 
 fn drop_secret(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
+    // Only the catalog shows from what a column is generated.
+    require(!table.has(Role::Derived) || writer.can_follow_names(table))?;
     let at = pick_column(writer, table, |it| it.role == Role::Secret && !it.is_listed)?;
     for column in table.columns.iter().filter(|column| column.role == Role::Derived) {
         alter(writer, table, &format!("DROP {}", column.name));
@@ -216,6 +218,7 @@ fn drop_secret(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
 fn derive_from_secret(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
     require(table.has(Role::Secret) && writer.can_add_stored(table))?;
     let column = Column::new(&format!("hash_{}", writer.serial()), Role::Derived, "text", "");
+    table.is_known = false;
     add(writer, table, column, "")
 }
 

@@ -150,7 +150,9 @@ impl Run {
     fn install(&mut self, count: usize) -> Result<(), Failure> {
         self.stop();
         let Servers { environment, sources, replica } = &self.servers;
-        let options = environment.init_options();
+        // The final check looks for the owner of existing slots there.
+        let data_dir = format!("--data-dir={}", self.daemon.data().display());
+        let options = [environment.init_options(), vec![&data_dir]].concat();
         let mut init = init_of(&self.daemon, &[], replica);
         init.options = &options;
         for (source, name) in sources[..count].iter().zip(SOURCE_NAMES) {

@@ -157,7 +157,7 @@ impl Expected {
         for (query, expected) in self.0.iter().filter(|(_, expected)| expected.due == due) {
             let select = query.rsplit("; ").next().unwrap();
             let what = match compare::rows(&session, query).await {
-                Ok(rows) => compare::difference(&expected.rows, &rows),
+                Ok(rows) => difference(&expected.rows, &rows),
                 Err(_) if expected.is_optional => None,
                 Err(error) => Some(format!("{:.200}", error.replace(query, "it fails"))),
             };
@@ -165,6 +165,21 @@ impl Expected {
         }
         found
     }
+}
+
+/// Describes a difference by the first column that has one, if the numbers of rows are equal.
+fn difference(expected: &[Row], actual: &[Row]) -> Option<String> {
+    let whole = compare::difference(expected, actual)?;
+    if expected.len() != actual.len() {
+        return Some(whole);
+    }
+    for at in 0..expected[0].len() {
+        let column = |rows: &[Row]| Vec::from_iter(rows.iter().map(|row| vec![row[at].clone()]));
+        if let Some(what) = compare::difference(&column(expected), &column(actual)) {
+            return Some(format!("column {}: {what}", at + 1));
+        }
+    }
+    Some(whole)
 }
 
 /// A table that was a partition at one source may still be one at another, and then has no view.
