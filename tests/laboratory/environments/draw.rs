@@ -250,6 +250,9 @@ impl Drawing {
         for view in views.iter().filter(|view| view.starts_with("materialized")) {
             self.writer.run(format!("REFRESH MATERIALIZED VIEW {view}"));
         }
+        if self.writer.environment.notes == Notes::Withholding {
+            self.push(Step::Admit);
+        }
         self.push(Step::Compare);
         for table in &mut self.tables {
             table.is_known = true;

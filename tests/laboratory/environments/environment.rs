@@ -71,7 +71,12 @@ dimensions! {
     outage: Outage { Never, Stopped, Killed, }
     excluded_schemas: ExcludedSchemas { No, Yes, }
     excluded_columns: ExcludedColumns { No, OfNamedTables, OfAllTables, }
-    notes: Notes { EventTriggers, Polling, }
+    notes: Notes {
+        EventTriggers,
+        Polling,
+        /// Polling, and an operator who admits new columns before each comparison.
+        Withholding,
+    }
     hold: Hold { On, Off, }
     source_column: SourceColumn { Off, On, }
     log: Log { AtReplica, Local, }
@@ -157,7 +162,8 @@ impl Environment {
             (of_named_tables && self.joining == Joining::AtOnce, "--exclude-column=users.secret"),
             (of_named_tables, "--exclude-column=public.events.secre*"),
             (self.excluded_columns == ExcludedColumns::OfAllTables, "--exclude-column=*.secret"),
-            (self.notes == Notes::Polling, "--no-event-triggers"),
+            (self.notes != Notes::EventTriggers, "--no-event-triggers"),
+            (self.notes == Notes::Withholding, "--withhold-new-columns"),
             (self.source_column == SourceColumn::On, "--source-column"),
             (self.log == Log::Local, "--local-log"),
         ];

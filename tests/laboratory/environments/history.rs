@@ -28,6 +28,8 @@ pub enum Step {
     /// Kills the daemon, and starts it again.
     Kill,
     UpgradeReplica,
+    /// Admits each of the sources' columns except the secrets, and starts the daemon anew.
+    Admit,
     /// Waits for the first copy, which must end even if the status cannot become green.
     UntilReadable,
     /// Waits for a green status, and compares what readers see.
@@ -36,11 +38,12 @@ pub enum Step {
     ExpectNoCopy,
 }
 
-const WORDS: [(&str, Step); 7] = [
+const WORDS: [(&str, Step); 8] = [
     ("stop", Step::Stop),
     ("start", Step::Start),
     ("kill", Step::Kill),
     ("upgrade-replica", Step::UpgradeReplica),
+    ("admit", Step::Admit),
     ("until-readable", Step::UntilReadable),
     ("compare", Step::Compare),
     ("expect-no-copy", Step::ExpectNoCopy),

@@ -7,12 +7,13 @@ use super::servers::{SOURCE_NAMES, Servers};
 use super::table::MARK;
 use crate::trial::Counts;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tokio_postgres::{Client, NoTls};
+use untorn_harness::init::with_keys;
 use untorn_support::daemon::{Daemon, WAIT_TIMEOUT};
 use untorn_support::installation::{REPLICA_NAME, init_of};
 use untorn_support::postgres::execute;
@@ -27,6 +28,12 @@ const PATIENCE: Duration = Duration::from_secs(15);
 const KEPT_OBJECTS: &str = "
     SELECT oid::regproc::text, oid FROM pg_proc WHERE proname ~ '^kept_'
     UNION ALL SELECT conname, oid FROM pg_constraint WHERE conname ~ '^kept_.*_check'";
+
+const ADMISSIBLE_COLUMNS: &str = "
+    SELECT concat_ws('.', schemaname, tablename, attname) FROM pg_tables
+    JOIN pg_attribute ON attrelid = format('%I.%I', schemaname, tablename)::regclass
+    WHERE schemaname ~ '^(public|live_)' AND attnum > 0 AND NOT attisdropped
+        AND attname !~ '^(secret|hash_)'";
 
 pub struct Failure {
     /// The name of the check, as in docs/internals/testing.md.
@@ -46,6 +53,9 @@ pub struct Run {
     only: Option<String>,
     /// The number of sources that untorn knows.
     installed: usize,
+    /// The configuration, without the columns that have been admitted.
+    sections: String,
+    admitted: BTreeSet<String>,
     is_running: bool,
     /// The sessions by their source and number.
     sessions: BTreeMap<(usize, usize), Client>,
@@ -63,6 +73,8 @@ impl Run {
             servers: Servers::start(environment).await,
             only,
             installed: 0,
+            sections: String::new(),
+            admitted: BTreeSet::new(),
             is_running: false,
             sessions: BTreeMap::new(),
             kept: Vec::new(),
@@ -97,6 +109,7 @@ impl Run {
                 self.kept = self.servers.replica.execute(KEPT_OBJECTS).await;
                 self.start_daemon();
             }
+            Step::Admit => self.admit().await,
             Step::UntilReadable => self.until(Self::check_readable).await?,
             Step::Compare => self.compare().await?,
             Step::ExpectNoCopy => {
@@ -159,15 +172,26 @@ impl Run {
             init.sources.push(format!("{name}={}", source.url("postgres")));
         }
         match init.run(self.daemon.directory()).and_then(|it| it.checked()) {
-            Ok(sections) => self.daemon.reconfigure(&sections),
+            Ok(sections) => self.sections = sections,
             Err(error) => return fail("init", error.to_string()),
         }
         if environment.hold == Hold::Off {
-            self.daemon.add_keys("replica", "hold = false");
+            self.sections = with_keys(&self.sections, "replica", "hold = false");
         }
+        self.daemon.reconfigure(&self.sections);
         self.installed = count;
         self.start_daemon();
         Ok(())
+    }
+
+    async fn admit(&mut self) {
+        for source in &self.servers.sources[..self.installed] {
+            self.admitted.extend(source.execute(ADMISSIBLE_COLUMNS).await);
+        }
+        let key = format!("admit_columns = {:?}", Vec::from_iter(&self.admitted));
+        self.daemon.reconfigure(&with_keys(&self.sections, "source", &key));
+        self.stop();
+        self.start_daemon();
     }
 
     fn start_daemon(&mut self) {

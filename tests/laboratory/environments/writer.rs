@@ -88,9 +88,15 @@ impl Writer {
         format!("n % {divisor} = {}", self.random.random_range(0..divisor))
     }
 
-    /// Whether untorn could still tell the table's secret after a change of names.
+    /// Whether untorn must still keep the table's secret out after a change of names.
     pub fn can_follow_names(&self, table: &Table) -> bool {
-        !table.hides_secret || table.is_known || self.environment.notes != Notes::Polling
+        let fails_closed = match self.environment.notes {
+            Notes::EventTriggers => true,
+            Notes::Polling => false,
+            // The columns with which a source is added are not new.
+            Notes::Withholding => !self.lacks_source,
+        };
+        !table.hides_secret || table.is_known || fails_closed
     }
 
     /// Whether this session may add a table to the publication. An enclosing transaction may have
