@@ -2,7 +2,7 @@
 //! with a comparison.
 
 use super::environment::{
-    Delivery, Environment, ExcludedSchemas, Expressions, Isolation, Joining, Notes, Outage,
+    Bounds, Delivery, Environment, ExcludedSchemas, Expressions, Isolation, Joining, Notes, Outage,
     Partitions, Publication, Scope, SourceVersion, Sources, Upgraded,
 };
 use super::history::{ADMINISTRATOR, APPLICATION, Step};
@@ -261,8 +261,11 @@ impl Drawing {
 
     /// No switch may make a rename cost a copy.
     fn rename_without_copy(&mut self) {
+        // The manual lists filters, lists, and partitions of only one source as reasons for a copy.
+        let has_equal_bounds = self.writer.environment.bounds == Bounds::Equal;
         let is_whole = |table: &&mut Table| {
             matches!(table.publication, Publication::AllTables | Publication::TableList)
+                && (has_equal_bounds || !table.is_partitioned())
         };
         let Some(table) = self.tables.iter_mut().find(is_whole) else { return };
         if self.writer.environment.notes == Notes::EventTriggers {
