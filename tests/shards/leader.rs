@@ -4,8 +4,9 @@ use crate::replica::Replica;
 use untorn_core::coordinator::{Applied, CommitOrder, Coordinator, Entry, Output, Settings};
 use untorn_core::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId};
 
-fn settings() -> Settings {
+fn settings(holds: bool) -> Settings {
     Settings {
+        holds,
         commit_order: CommitOrder::Ordered,
         read_directly: true,
         follows_schema: true,
@@ -17,16 +18,25 @@ pub struct Leader {
     pub machine: Coordinator,
     pub micros: u64,
     pub is_traced: bool,
+    /// The value of `replica.hold`. A change takes effect with the next restart.
+    pub holds: bool,
     epoch: u64,
     snapshot: Option<(LogPosition, Vec<u8>)>,
     entries: Vec<Entry>,
 }
 
 impl Leader {
-    pub fn new(is_traced: bool) -> Self {
-        let machine = Coordinator::restore(settings(), None).unwrap();
-        let mut leader =
-            Self { machine, micros: 1, is_traced, epoch: 0, snapshot: None, entries: Vec::new() };
+    pub fn new(holds: bool, is_traced: bool) -> Self {
+        let machine = Coordinator::restore(settings(holds), None).unwrap();
+        let mut leader = Self {
+            machine,
+            micros: 1,
+            is_traced,
+            holds,
+            epoch: 0,
+            snapshot: None,
+            entries: Vec::new(),
+        };
         leader.restart(0);
         leader
     }
@@ -70,7 +80,7 @@ impl Leader {
     pub fn restart(&mut self, durable_entries: usize) {
         self.append(durable_entries);
         let snapshot = self.snapshot.as_ref().map(|(position, bytes)| (*position, &bytes[..]));
-        self.machine = Coordinator::restore(settings(), snapshot).unwrap();
+        self.machine = Coordinator::restore(settings(self.holds), snapshot).unwrap();
         for entry in self.entries.drain(..) {
             self.machine
                 .handle_replayed(&Entry::decode(&entry.encode().unwrap()).unwrap())
@@ -78,7 +88,8 @@ impl Leader {
         }
         if self.epoch > 0 {
             let (position, bytes) = self.machine.snapshot().unwrap();
-            let restored = Coordinator::restore(settings(), Some((position, &bytes))).unwrap();
+            let restored =
+                Coordinator::restore(settings(self.holds), Some((position, &bytes))).unwrap();
             assert!(restored.state() == self.machine.state(), "the snapshot has lost something");
             self.snapshot = Some((position, bytes));
         }

@@ -2,7 +2,8 @@
 //! modeled replica. A run checks the replica's rows after each deployment, and counts the copies.
 //!
 //! A *deployment* is a list of migrations. Each shard runs it at its own pace, between writes,
-//! readings of its catalog, the steps of copies, and crashes.
+//! readings of its catalog, the steps of copies, and crashes. `replica.hold` is drawn at the start,
+//! and may be switched at each crash.
 
 #![allow(clippy::unwrap_used, reason = "a simulation fails if its setup fails")]
 

@@ -140,10 +140,16 @@ pub struct Replica {
     pub lacking: Option<Part>,
     /// Readers see no position between their current one and this.
     pub inconsistent_until: LogPosition,
-    /// The parts with a key in which a change did not find its row.
+    /// The parts without a key whose changes may miss their rows up to a position.
+    pub tolerated: BTreeMap<Part, LogPosition>,
+    /// The other parts in which a change did not find its row, until they are copied.
     pub missed: BTreeSet<Part>,
+    /// Whether `replica.hold` has never been off.
+    pub has_always_held: bool,
     tables: BTreeMap<TableId, Table>,
     visible: BTreeSet<Part>,
+    /// When each part was last hidden, which discards its earlier copies.
+    hidden_at: BTreeMap<Part, HybridTime>,
     applied: BTreeMap<SourceTabletId, u64>,
 }
 
@@ -180,6 +186,10 @@ fn kept_streams(entry: &[Decided], table: TableId) -> Vec<SourceTabletId> {
 }
 
 impl Replica {
+    pub fn new(holds: bool) -> Self {
+        Self { has_always_held: holds, ..Self::default() }
+    }
+
     pub fn rows(&self, table: TableId) -> impl Iterator<Item = &Values> {
         self.tables.get(&table).into_iter().flat_map(|table| &table.rows).map(|row| &row.values)
     }
@@ -197,10 +207,12 @@ impl Replica {
         let span = Vec::from_iter(self.queue.drain(..end.unwrap_or(self.queue.len())));
         let before = (self.tables.clone(), self.visible.clone(), self.applied.clone());
         let missed = self.missed.clone();
+        let hidden_at = self.hidden_at.clone();
         self.apply_span(&span)?;
         if self.lacking.is_some() {
             (self.tables, self.visible, self.applied) = before;
             self.missed = missed;
+            self.hidden_at = hidden_at;
             self.queue.splice(..0, span);
         }
         Ok(())
@@ -219,9 +231,11 @@ impl Replica {
             for decided in entry {
                 match &decided.work {
                     Work::Commit { branches, .. } => {
-                        self.commit(branches[0].stream, branches[0].opened.term, &awaited)
+                        let at = decided.position;
+                        self.commit(branches[0].stream, branches[0].opened.term, at, &awaited)
                     }
-                    Work::TableSwitch { stream, table, switch: TableSwitch::Hidden { .. } } => {
+                    Work::TableSwitch { stream, table, switch: TableSwitch::Hidden { time } } => {
+                        self.hidden_at.insert((*table, *stream), *time);
                         self.visible.remove(&(*table, *stream));
                     }
                     _ => {}
@@ -234,7 +248,7 @@ impl Replica {
         Ok(())
     }
 
-    fn commit(&mut self, stream: SourceTabletId, position: u64, awaited: &[Part]) {
+    fn commit(&mut self, stream: SourceTabletId, position: u64, at: LogPosition, awaited: &[Part]) {
         self.applied.insert(stream, position);
         for write in &self.staged[&(stream, position)] {
             let part = (write.schema.table, stream);
@@ -243,7 +257,8 @@ impl Replica {
                 // A copy that replaces rows by key does not have the keys that were deleted.
                 write.old.as_ref().and_then(|old| table.take(&write.schema, old));
             } else if self.visible.contains(&part) && !table.write(stream, write) {
-                if has_key(&write.schema) {
+                let is_tolerated = self.tolerated.get(&part).is_some_and(|until| at <= *until);
+                if has_key(&write.schema) || is_tolerated {
                     self.missed.insert(part);
                 } else {
                     self.lacking.get_or_insert(part);
@@ -260,21 +275,32 @@ impl Replica {
                 copies.iter().any(|((of, stream), _)| *of == id && table.writers.contains(stream));
             if !is_upsert && (replaces_rows || !kept.is_empty()) {
                 table.rows.retain(|row| kept.contains(&row.stream));
+                if table.rows.is_empty() && !self.has_always_held {
+                    // A hold that ends early lets rows through that add columns under passing
+                    // names. The real replica drops those once the copies are visible.
+                    table.columns.clear();
+                }
             }
         }
         for &(part @ (id, stream), base) in copies {
+            let is_discarded = self.hidden_at.get(&part).is_some_and(|time| base < *time);
+            assert!(!is_discarded, "a discarded copy of {part:?} has become visible");
             let StagedCopy { rows, snapshot } = &self.copies[&(part, base)];
             let table = self.tables.entry(id).or_default();
+            let later = snapshot + 1..=self.applied.get(&stream).copied().unwrap_or_default();
+            let later = later.flat_map(|position| &self.staged[&(stream, position)]);
+            let later = Vec::from_iter(later.filter(|write| write.schema.table == id));
+            // Without a hold, these changes have reached the old rows too. The real replica applies
+            // them to the copy, whose rows then replace those with their keys.
+            for Write { schema, new, .. } in later.iter().filter(|write| has_key(&write.schema)) {
+                new.as_ref().and_then(|new| table.take(schema, new));
+            }
             for row in rows {
                 let old = row.new.clone().filter(|_| has_key(&row.schema));
                 table.write(stream, &Write { old, ..row.clone() });
             }
-            for position in snapshot + 1..=self.applied.get(&stream).copied().unwrap_or_default() {
-                for write in
-                    self.staged[&(stream, position)].iter().filter(|write| write.schema.table == id)
-                {
-                    table.write(stream, write);
-                }
+            for write in later {
+                table.write(stream, write);
             }
             table.writers.insert(stream);
             self.visible.insert(part);

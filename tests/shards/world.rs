@@ -25,6 +25,8 @@ pub struct Counts {
 struct World {
     variant: Variant,
     random: SmallRng,
+    /// Draws `replica.hold`. It is separate, so that a seed has the same history with either value.
+    switches: SmallRng,
     leader: Leader,
     replica: Replica,
     shards: Vec<Puller>,
@@ -89,12 +91,15 @@ impl World {
     fn new(variant: Variant, seed: u64, is_traced: bool) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
         let tables = if variant.kinds == Kinds::Copying { 1 } else { random.random_range(1..=2) };
-        let leader = Leader::new(is_traced);
+        let mut switches = SmallRng::seed_from_u64(!seed);
+        let holds = switches.random_bool(0.75);
+        let leader = Leader::new(holds, is_traced);
         Self {
             variant,
             random,
+            switches,
             leader,
-            replica: Replica::default(),
+            replica: Replica::new(holds),
             shards: Vec::new(),
             schema: Schema::default(),
             tables,
@@ -222,16 +227,20 @@ impl World {
     fn apply(&mut self) -> Result<(), String> {
         self.replica.apply()?;
         let Some((table, stream)) = self.replica.lacking.take() else { return Ok(()) };
-        // Only polling can learn of a migration after the rows that follow it.
-        if self.variant.notes != Notes::None {
+        // Only polling can learn of a migration after the rows that follow it. Without a hold, those
+        // rows do not wait for their copy.
+        if self.variant.notes != Notes::None && self.replica.has_always_held {
             return Err(format!("a change to {table} of {stream} did not find its row"));
         }
         self.trace(format_args!("  {table} of {stream} lacks a row"));
         let reply = self.leader.machine.handle_missing_row(self.leader.now(), stream, table).value;
-        if !reply.is_held {
+        if reply.is_held {
+            self.replica.inconsistent_until = reply.position;
+        } else if self.leader.holds {
             return Err(format!("readers see an old row of {table} next to the new one"));
+        } else {
+            self.replica.tolerated.insert((table, stream), reply.position);
         }
-        self.replica.inconsistent_until = reply.position;
         self.leader.flush(&mut self.replica);
         Ok(())
     }
@@ -246,9 +255,12 @@ impl World {
             _ => self.apply()?,
         }
         if self.has_fault(0.01) {
-            self.trace(format_args!("  crash"));
+            self.leader.holds ^= self.switches.random_bool(0.25);
+            self.replica.has_always_held &= self.leader.holds;
+            self.trace(format_args!("  crash; then hold = {}", self.leader.holds));
             self.leader.restart(self.random.random_range(0..3));
             self.replica.inconsistent_until = LogPosition::default();
+            self.replica.tolerated.clear();
             self.shards.iter_mut().for_each(|shard| shard.restart(&mut self.leader));
         }
         self.leader.flush(&mut self.replica);

@@ -53,7 +53,8 @@ pub struct Settings {
     /// with the next rebuild.
     pub source_column: bool,
     /// Whether readers stay at the last consistent point while a copy is needed to reach the next
-    /// one. Otherwise they see new transactions, possibly incomplete.
+    /// one. Otherwise they see new transactions, possibly incomplete, and wait only for a stream to
+    /// pass the alteration of a table.
     pub holds: bool,
     /// Whether the replica's schema follows the sources'.
     pub follows_schema: bool,

@@ -119,15 +119,26 @@ impl PendingLog {
     /// Keeps readers where they are until `awaited` is visible. Must be called before the change
     /// that makes the replica inconsistent.
     pub(super) fn hold_for(&mut self, now: HybridTime, awaited: Awaited) {
+        // With holds disabled, what is awaited is still logged, so that the status can say that
+        // reads may be incomplete.
+        self.add_awaited(now, awaited, self.holds);
+    }
+
+    /// Like [`Self::hold_for`], for a table that is about to be altered. This holds readers even if
+    /// holds are disabled, because the replica must alter the table in the transaction that writes
+    /// the rows from before the alteration.
+    pub(super) fn hold_for_alteration(&mut self, now: HybridTime, table: &str) {
+        self.add_awaited(now, Awaited::Table(table.to_owned()), true);
+    }
+
+    fn add_awaited(&mut self, now: HybridTime, awaited: Awaited, holds_readers: bool) {
         // The first cut waits for all tables anyway, but not for a server that joins late.
         let is_needed = self.state.commits.safe.is_some() || matches!(awaited, Awaited::Server(_));
         if !is_needed || self.state.commits.commit_order == CommitOrder::CommonClock {
             return;
         }
 
-        // With holds disabled, what is awaited is still logged, so that the status can say that
-        // reads may be incomplete.
-        if self.holds {
+        if holds_readers {
             self.begin_hold(now);
         }
         if !self.state.parts.holds.awaited.contains(&awaited) {

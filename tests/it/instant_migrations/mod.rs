@@ -16,6 +16,7 @@ mod reused_names;
 mod rewrites;
 mod rolled_swaps;
 mod several_servers;
+mod without_holds;
 
 use crate::follow_schema::{POLLING, Site, until_followed};
 use untorn_support::schema::definitions;

@@ -15,7 +15,7 @@ const OLD_ORDERS: &str =
     INSERT INTO old VALUES (inet_server_port())";
 
 /// Starts two sources, with additional keys for the replica.
-async fn start_with_keys(tables: &str, options: &[&str], keys: &str) -> Site {
+pub(super) async fn start_with_keys(tables: &str, options: &[&str], keys: &str) -> Site {
     let sources = vec![Postgres::start().await, Postgres::start().await];
     let replica = Postgres::start_replica().await;
     let mut daemon = Daemon::new("");

@@ -56,8 +56,10 @@ pub fn run(options: &Options) -> Report {
     trial::run_all(options, &variants, n, 1, async |seed, variant, _, counts| {
         run_seed(seed, variant, &old, counts).await;
         if variant == Variant::Init {
-            rolling::run(&old).await;
-            count(counts, "rolling_migrations");
+            for hold in [true, false] {
+                rolling::run(&old, hold).await;
+                count(counts, "rolling_migrations");
+            }
         }
     })
 }

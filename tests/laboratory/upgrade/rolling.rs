@@ -3,6 +3,8 @@
 //! The older version follows a migration on the first of three shards, and is killed. The second
 //! shard migrates while no daemon runs, and the third after the upgrade. The event triggers are
 //! replaced in the middle of another migration.
+//!
+//! With `replica.hold = false`, older versions have followed columns only by their names.
 
 use super::{OldProgram, run_init_again};
 use untorn_support::daemon::{Daemon, binary_path};
@@ -18,7 +20,7 @@ const LATER_MIGRATION: &str = "ALTER TABLE orders RENAME memo TO label";
 const INSERT: &str = "INSERT INTO orders
     SELECT inet_server_port() * 1000 + count(*), md5(random()::text) FROM orders";
 
-pub async fn run(old: &OldProgram) {
+pub async fn run(old: &OldProgram, hold: bool) {
     let (first, second, third) =
         tokio::join!(Postgres::start(), Postgres::start(), Postgres::start());
     let shards = [first, second, third];
@@ -35,6 +37,7 @@ pub async fn run(old: &OldProgram) {
         }
     };
 
+    daemon.add_keys("replica", &format!("hold = {hold}"));
     daemon.start();
     daemon.until_green();
     migrate(0, MIGRATION).await;
@@ -49,7 +52,7 @@ pub async fn run(old: &OldProgram) {
     let log_start = daemon.log().len();
     migrate(2, MIGRATION).await;
     assert_equal(&daemon, &shards, &replica).await;
-    if old.notes_have_definitions {
+    if old.notes_have_definitions && hold {
         assert_eq!(daemon.copied_rows(), 0, "the upgrade has copied rows");
         let log = &daemon.log()[log_start..];
         assert!(log.contains("from the stream"), "the older triggers' notes were ignored\n{log}");

@@ -28,7 +28,8 @@ impl Coordinator {
         }
     }
 
-    /// Ends the hold once everything that it awaits is visible, or holds have been disabled.
+    /// Ends the hold once everything that it awaits is visible. With holds disabled, it ends once
+    /// the streams have passed the alterations.
     pub(crate) fn end_hold(&mut self, now: HybridTime) {
         if self.decides_in_time_order() {
             // In time order, a hold ends with its generation's copy.
@@ -40,7 +41,9 @@ impl Coordinator {
         let state = self.log.state();
         let hold = self.log.state().parts.holds.current();
         let is_active = hold.is_some() || !state.parts.holds.awaited.is_empty();
-        let is_disabled = !self.settings.holds && hold.is_some_and(|hold| !hold.is_rebuild);
+        let is_unwanted = !self.settings.holds
+            && hold.is_some_and(|hold| !hold.is_rebuild)
+            && !state.awaits_alteration();
 
         // `Awaited::Schema` sorts last, so it is first only if nothing else is awaited.
         let first = state.still_awaited().next();
@@ -54,9 +57,19 @@ impl Coordinator {
         if is_over || !awaits_schema {
             self.parts.schema_hold.since = None;
         }
-        if is_disabled || is_active && is_over {
+        if is_active && is_over {
             self.log.add(now, Item::Hold(HoldItem::Ended));
+        } else if is_unwanted {
+            self.release_readers(now);
         }
+    }
+
+    /// Ends the hold early. Its copies stay awaited, because reads may be incomplete without them.
+    fn release_readers(&mut self, now: HybridTime) {
+        let mut items = vec![HoldItem::Ended];
+        let copies = self.state().still_awaited().filter(|awaited| **awaited != Awaited::Schema);
+        items.extend(copies.cloned().map(HoldItem::Awaits));
+        self.log.add_unsplit(now, items.into_iter().map(Item::Hold));
     }
 
     /// Copies every table again with new slots, and replaces all replicated rows in one step.

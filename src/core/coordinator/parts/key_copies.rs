@@ -15,10 +15,11 @@
 //! rows, and deletes 1 and 2.
 
 use super::copy_requests::OldRows;
+use super::distributed::{Hide, hide};
 use super::replacing::{ReadyCopy, parts};
 use super::state::TableCopy;
 use crate::coordinator::Coordinator;
-use crate::coordinator::log::{Awaited, KeptKeys, PartNote};
+use crate::coordinator::log::{Awaited, CopyState, KeptKeys, PartNote};
 use crate::coordinator::tables::{Alteration, Obstacle, Step};
 use crate::record::{HybridTime, OpId, SourceTabletId};
 use std::collections::BTreeMap;
@@ -75,8 +76,22 @@ impl Coordinator {
             self.parts
                 .copy_reasons
                 .extend(table, &format!("its old rows must be found, because {cause}"));
+            self.hide_unless_held(now, stream, table);
         }
         self.request_other_keys(now, stream, table);
+    }
+
+    /// Keeps a rewritten part's changes from being applied before its copy, as a hold would. Under
+    /// new keys, they could reach the other servers' rows, which stay.
+    fn hide_unless_held(&mut self, now: HybridTime, stream: SourceTabletId, table: &str) {
+        // The replica discards a copy that has begun when its part is hidden.
+        let has_no_copy = self
+            .state()
+            .table_copy(stream, table)
+            .is_some_and(|copy| copy.is_complete() || copy.state == CopyState::Pending);
+        if !self.settings.holds && has_no_copy {
+            hide(&mut self.log, now, stream, table, Hide::UntilCopied);
+        }
     }
 
     /// Copies the rows of the other parts whose keys are being read, because a further migration
@@ -119,7 +134,7 @@ impl Coordinator {
     /// Checks that the replica can keep some of a table's rows when copies of it become visible.
     fn check_replica_keeps_rows(&self) -> Result<(), Obstacle> {
         if !self.alters_in_place() {
-            return Err("holds are disabled, or the schema is not followed");
+            return Err("the schema is not followed");
         }
         // Copies may become visible together with such a server, which replaces all rows.
         if self.state().live_streams().any(|record| record.joining.is_some()) {

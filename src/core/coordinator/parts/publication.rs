@@ -174,7 +174,7 @@ impl Coordinator {
         let Renames { dropped, alterations, renamed, items, .. } = renames;
         // Holds and notes move to the new names together with the tables.
         for table in &renamed {
-            self.log.hold_for(now, Awaited::Table(table.clone()));
+            self.log.hold_for_alteration(now, table);
             self.log_note(
                 now,
                 stream,

@@ -51,7 +51,7 @@ impl Coordinator {
         stream: SourceTabletId,
         flushed: OpId,
     ) {
-        if self.alters_in_place() {
+        if self.settings.holds && self.alters_in_place() {
             // The table's own note is removed with its part, so the position is kept under a
             // name that stands for all dropped tables.
             self.log_note(

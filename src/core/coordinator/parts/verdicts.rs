@@ -51,16 +51,14 @@ impl Surroundings for State {
 impl Coordinator {
     /// Whether the replica can make changes without a copy.
     pub(super) fn alters_in_place(&self) -> bool {
-        self.settings.follows_schema
-            && self.settings.holds
-            && self.replacement_rules().replaces_tables()
+        self.settings.follows_schema && self.replacement_rules().replaces_tables()
     }
 
     pub(super) fn judge(&self, now: HybridTime) -> Judge<'_> {
         let state = self.state();
-        let Settings { follows_schema, holds, read_directly, .. } = self.settings;
+        let Settings { follows_schema, read_directly, .. } = self.settings;
         let replica = Abilities {
-            follows: follows_schema && holds && read_directly,
+            follows: follows_schema && read_directly,
             has_tables: self.replacement_rules().replaces_tables(),
             changes_keys: !state.parts.removals.has_source_column,
             // The atomic commit order compares keys as text, so one key would look like two.
@@ -85,7 +83,7 @@ impl Coordinator {
         let mut items = Vec::new();
         for (table, verdict) in verdicts {
             if verdict.holds_readers {
-                self.log.hold_for(now, Awaited::Table(table.to_owned()));
+                self.log.hold_for_alteration(now, table);
             }
             for need in &verdict.copies {
                 self.request_needed(
@@ -188,7 +186,9 @@ impl Coordinator {
                 self.copy_requests().request_other_parts(now, stream, table);
             }
         }
-        let old_rows = OldRows::hidden_if(damage == Damage::Unusable);
+        // Without a hold, changes under outdated IDs would put values into the wrong columns.
+        let is_misplacing = needs_reopening && !self.settings.holds;
+        let old_rows = OldRows::hidden_if(damage == Damage::Unusable || is_misplacing);
         self.copy_requests().request_copy(now, stream, table, after, old_rows);
     }
 

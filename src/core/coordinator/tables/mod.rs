@@ -88,7 +88,7 @@ pub(super) trait Surroundings {
 /// What the replica is able to do.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Abilities {
-    /// Whether it follows the sources' schemas, and can hold readers meanwhile.
+    /// Whether it follows the sources' schemas.
     pub(super) follows: bool,
     /// Whether it is a server that has its first cut, and so has tables to alter.
     pub(super) has_tables: bool,

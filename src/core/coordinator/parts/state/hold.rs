@@ -198,6 +198,16 @@ impl State {
         })
     }
 
+    /// Whether the last alteration of an awaited table is undecided in a joined stream.
+    pub(crate) fn awaits_alteration(&self) -> bool {
+        let is_undecided = |table: &str| {
+            let mut joined = self.live_streams().filter(|record| record.joining.is_none());
+            joined.any(|record| self.is_alteration_undecided(record.stream, table))
+        };
+        let mut awaited = self.parts.holds.awaited.iter();
+        awaited.any(|awaited| matches!(awaited, Awaited::Table(table) if is_undecided(table)))
+    }
+
     /// Whether the copy of an awaited table has begun and not finished.
     pub(crate) fn is_copying_awaited(&self) -> bool {
         let copies = self
