@@ -120,11 +120,7 @@ async fn run_seed(seed: u64, variant: Variant, old: &OldProgram, counts: &mut Co
         assert_schema_follows(&daemon, &bank, replica, "with_older_triggers").await;
         let is_outdated =
             |status: &serde_json::Value| status["warnings"].to_string().contains("event triggers");
-        if old.notes_have_definitions {
-            assert!(!is_outdated(&daemon.status().unwrap()), "these triggers are still complete");
-        } else {
-            daemon.until_status("a warning of outdated triggers", is_outdated).await;
-        }
+        daemon.until_status("a warning of outdated triggers", is_outdated).await;
         let function = "SELECT 'untorn_notes_untorn_reader.write_note'::regproc::oid";
         let older_function = bank[0].execute(function).await;
         run_init_again(&mut daemon, &bank, replica);
