@@ -586,3 +586,37 @@ async fn what_does_not_follow_is_listed() {
     site.replica.execute(member).await;
     site.until_listed(&lasting).await;
 }
+
+/// `pg_upgrade` keeps the OIDs of tables, also those of TOAST tables, and numbers functions anew.
+#[tokio::test(flavor = "multi_thread")]
+async fn objects_may_share_their_oids() {
+    let mut source = Postgres::start().await;
+    let mut schema = String::from(
+        "CREATE TABLE a (id int PRIMARY KEY, v text); CREATE TABLE b (LIKE a INCLUDING ALL);
+         CREATE TABLE c (LIKE a INCLUDING ALL); CREATE TABLE d (LIKE a INCLUDING ALL);
+         INSERT INTO a VALUES (1); CREATE MATERIALIZED VIEW totals AS SELECT count(*) FROM a;",
+    );
+    for number in 0..60 {
+        schema += &format!("CREATE FUNCTION f{number}() RETURNS int RETURN {number};");
+    }
+    source.execute(&schema).await;
+    source.stop();
+    source.upgrade();
+    source.start_server().await;
+    let namesake = async |relation: &str| {
+        let query =
+            format!("SELECT min(proname) FROM pg_proc JOIN pg_class USING (oid) {relation}");
+        source.execute(&query).await.remove(0)
+    };
+    let of_view = namesake("WHERE relname = 'totals'").await;
+    let of_toast = namesake("WHERE relkind = 't'").await;
+    assert!(of_view.starts_with('f') && of_toast.starts_with('f'), "{of_view} {of_toast}");
+
+    let site = Site::start_with(vec![source], "").await;
+    site.replica.until_rows("SELECT 1 FROM pg_matviews WHERE ispopulated").await;
+    site.migrate(&format!("ALTER FUNCTION {of_view} RENAME TO renamed")).await;
+    site.migrate(&format!("GRANT EXECUTE ON FUNCTION {of_toast} TO pg_monitor")).await;
+    site.migrate("DROP FUNCTION renamed").await;
+    site.assert_same("TABLE totals").await;
+    site.assert_same_definitions();
+}
