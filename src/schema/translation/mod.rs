@@ -13,6 +13,7 @@
 //!
 //! A unit is translated again only if it has changed, or mentions a name whose meaning has.
 
+mod late_names;
 mod names;
 mod omit;
 pub mod record;

@@ -8,6 +8,7 @@
 //! of being left out (rule "fail closed").
 
 use super::Translation;
+use super::late_names;
 use super::names::{Names, Qualified, Summaries, Word, is_nameless, visit_paths};
 use super::routine::Routine;
 use crate::object::{Id, Kind, Object, Schema};
@@ -69,9 +70,13 @@ pub(super) fn omit(summaries: &Summaries, names: &Names, translation: &Translati
         }
     }
     let excluded = translation.excluded.as_ref().map(|excluded| excluded.known());
+    let telltales = late_names::telltales().map(Word::new).collect();
     for (unit_id, summary) in summaries.iter() {
         let objects = &summary.unit.objects;
         pruner.remove_unsuitable(unit_id, objects);
+        if translation.mapping.base.is_some() && summary.mentions_any(&telltales) {
+            pruner.remove_late_bound(unit_id, objects);
+        }
         if let Some(known) = &excluded
             && let Some((table, _)) = objects.of_kind("", Kind::Table).next()
             && let Some(qualified) = Qualified::first_in(&table.name)
@@ -143,6 +148,24 @@ impl Pruner<'_> {
             } else if id.kind == Kind::Other && is_foreign {
                 let reason = "another source may have a foreign server of the same name";
                 self.remove(unit_id, unit, id, reason.to_owned());
+            }
+        }
+    }
+
+    /// Removes the objects of a unit that would look up names through their reader's path.
+    fn remove_late_bound(&mut self, unit_id: UnitId, unit: &Schema) {
+        for (id, object) in unit.iter() {
+            let lacks_path = match id.kind {
+                Kind::View | Kind::MaterializedView | Kind::Policy | Kind::Check => true,
+                Kind::Function => Routine::parse(&object.definition).is_none(),
+                _ => false,
+            };
+            if lacks_path && let Some(name) = late_names::find(&object.definition) {
+                let reason = format!(
+                    "it looks up names with {name} when it runs, and could find another source's \
+                     tables; move that into a PL/pgSQL function"
+                );
+                self.remove(unit_id, unit, id, reason);
             }
         }
     }

@@ -4,6 +4,7 @@
 //! Its other names would be looked up in the caller's `search_path`, which may lead to any source.
 //! So the routine gets a `search_path` of its own.
 
+use super::late_names;
 use super::names::visit_paths;
 use super::rename::Renamer;
 use crate::object::Object;
@@ -119,7 +120,7 @@ impl Renamer<'_> {
         }
 
         // A path would keep the planner from inlining a SQL function, which an index may rely on.
-        if routine.language == "sql" && used.is_empty() {
+        if routine.language == "sql" && used.is_empty() && late_names::find(body).is_none() {
             return None;
         }
         // A session at the source may have had more schemas in its path than the database has.
