@@ -6,6 +6,7 @@
 use super::parameters::{ConnectionString, HostAddress, Parameters, UrlError};
 use super::tls::{Tls, TlsError};
 use crate::catalog_changes::Watcher;
+use crate::source_settings::SourceSettings;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -14,7 +15,8 @@ use tokio_postgres::config::Host;
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::problem::Server;
 
-/// A server and its database. Clones share the last working host, the text mode and the watcher.
+/// A server and its database. Clones share the last working host, the text mode, the watcher and
+/// the sources' settings.
 #[derive(Clone)]
 pub struct Target {
     /// The server's name in the configuration.
@@ -36,6 +38,7 @@ pub struct Target {
     /// If set, new SQL sessions must be on the same WAL timeline as the first one.
     pub(super) timeline: Option<crate::timeline::PinnedTimeline>,
     watcher: Watcher,
+    source_settings: SourceSettings,
     /// Equal for all targets with the same hosts, database and user.
     pub(super) login_key: Arc<str>,
     /// Whether a failed login says nothing about the server, as at one of several hosts.
@@ -105,6 +108,7 @@ impl Target {
             raw: Arc::default(),
             timeline: None,
             watcher: Watcher::default(),
+            source_settings: SourceSettings::default(),
         })
     }
 
@@ -130,6 +134,12 @@ impl Target {
     #[must_use]
     pub fn watcher(&self) -> &Watcher {
         &self.watcher
+    }
+
+    /// At a replica: the settings under which its sessions evaluate the sources' expressions.
+    #[must_use]
+    pub fn source_settings(&self) -> &SourceSettings {
+        &self.source_settings
     }
 
     #[must_use]

@@ -40,6 +40,7 @@ mod service;
 pub mod settings;
 mod silence;
 pub mod socket;
+pub mod source_settings;
 pub mod sql;
 pub mod timeline;
 pub mod tls;

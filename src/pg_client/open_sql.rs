@@ -29,6 +29,7 @@ impl Target {
             if let Some(timeline) = &self.timeline {
                 timeline.check(&sql).await?;
             }
+            sql.source_settings = self.source_settings().clone();
             Ok(sql)
         })
     }

@@ -1,10 +1,12 @@
 //! The settings that every session sets, regardless of role, database or server defaults: all those
-//! that affect the text form of a value or the behavior of untorn's statements.
+//! that affect the text form of a value or the behavior of untorn's statements. A source's
+//! expressions run under [`crate::source_settings`] instead.
 
 use super::error::Failure;
 use super::limits::BRIEF_LOCK_TIMEOUT_MS;
 use super::literal;
 use super::sql::Sql;
+use sha2::{Digest, Sha256};
 
 /// The settings for sources and replicas and for both kinds of session, so that copied, streamed
 /// and written rows have the same text form. Settings that a server's version does not have are
@@ -42,6 +44,18 @@ const COMMON: [(&str, &str); 22] = [
     ("idle_session_timeout", "0"),
     ("transaction_timeout", "0"),
 ];
+
+/// Returns the value that every session has for a setting, if there is one.
+#[must_use]
+pub fn fixed(setting: &str) -> Option<&'static str> {
+    COMMON.iter().find(|(name, _)| name.eq_ignore_ascii_case(setting)).map(|(_, value)| *value)
+}
+
+/// Returns the SHA-256 digest of a setting's value, in hexadecimal.
+#[must_use]
+pub fn digest(value: &str) -> String {
+    Vec::from_iter(Sha256::digest(value).iter().map(|byte| format!("{byte:02x}"))).concat()
+}
 
 /// Text is exchanged as UTF-8, except with a `SQL_ASCII` database, which accepts any bytes and
 /// returns them unchanged.

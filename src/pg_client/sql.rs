@@ -10,7 +10,8 @@ use super::health::Reporter;
 use super::login::{BindingMode, Login, Session};
 use super::silence::IDLE;
 use super::socket::Wire;
-use futures::future::{join_all, try_join, try_join_all};
+use super::source_settings::{SourceSettings, Switch, Work};
+use futures::future::{join, join_all, join3, try_join, try_join_all};
 use futures::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -59,6 +60,7 @@ pub struct Sql {
     reports: mpsc::Receiver<String>,
     connection: Driver,
     has_citus: bool,
+    pub(super) source_settings: SourceSettings,
 }
 
 impl Session for Sql {
@@ -115,6 +117,7 @@ impl Session for Sql {
             reports,
             warnings,
             has_citus: false,
+            source_settings: SourceSettings::default(),
         })
     }
 
@@ -203,6 +206,16 @@ impl Sql {
     #[must_use]
     pub fn has_citus(&self) -> bool {
         self.has_citus
+    }
+
+    /// Returns the switch to the settings of the source that has the object of this qualified name.
+    #[must_use]
+    pub fn source_switch(&self, object: &str, work: Work) -> Arc<Switch> {
+        // Citus would print values for its workers under these settings, and not pass them on.
+        if self.has_citus && work != Work::Refresh {
+            return Arc::default();
+        }
+        self.source_settings.switch(object, work)
     }
 
     /// How many warnings the server has sent.
@@ -297,6 +310,27 @@ impl Sql {
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<u64, Failure> {
         drive(&self.connection, self.client.execute(sql, parameters)).await
+    }
+
+    /// Like [`Self::execute`], under a source's settings and in the same round trip. The session
+    /// must be in a transaction.
+    pub async fn execute_switched(
+        &mut self,
+        switch: &Switch,
+        sql: &Statement,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<u64, Failure> {
+        let work = async {
+            let (entered, count, left) = join3(
+                self.client.batch_execute(&switch.enter),
+                self.client.execute(sql, parameters),
+                self.client.batch_execute(&switch.leave),
+            )
+            .await;
+            let count = entered.and(count)?;
+            left.map(|()| count)
+        };
+        drive(&self.connection, work).await
     }
 
     /// Runs prepared statements in a pipeline, and returns for each the number of rows that it
@@ -396,6 +430,32 @@ impl Sql {
             }
             let (rows, ()) = try_join(sink.finish(), self.client.batch_execute("COMMIT")).await?;
             Ok(rows)
+        };
+        drive(&self.connection, work).await
+    }
+
+    /// Starts a `COPY … FROM STDIN` under a source's settings, in a transaction. It must end with
+    /// [`Self::finish_switched_copy`].
+    pub async fn start_switched_copy(
+        &mut self,
+        switch: &Switch,
+        sql: &str,
+    ) -> Result<Pin<Box<CopyInSink<bytes::Bytes>>>, Failure> {
+        let started = try_join(self.client.batch_execute(&switch.enter), self.client.copy_in(sql));
+        let ((), sink) = drive(&self.connection, started).await?;
+        Ok(Box::pin(sink))
+    }
+
+    /// Like [`Self::finish_copy`], and returns to the fixed settings in the same round trip.
+    pub async fn finish_switched_copy(
+        &mut self,
+        switch: &Switch,
+        copy: &mut Pin<Box<CopyInSink<bytes::Bytes>>>,
+    ) -> Result<(), Failure> {
+        let work = async {
+            let (copied, left) =
+                join(copy.as_mut().finish(), self.client.batch_execute(&switch.leave)).await;
+            copied.and(left)
         };
         drive(&self.connection, work).await
     }

@@ -64,6 +64,13 @@ pub const ROLES_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// restricted.
 pub const ACCESS_POLL_GRACE: Duration = Duration::from_secs(2);
 
+/// How long rows wait for a source to confirm its settings, before they are written under the last
+/// known ones.
+pub const SETTINGS_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Rows wait for a source's settings during at most one part in this many of the time.
+pub const SETTINGS_CHECK_SHARE: u32 = 20;
+
 /// How often in a row the schema is adapted to rejected rows before the rejection is reported.
 pub const SCHEMA_ADAPTATIONS_MAX: u32 = 100;
 

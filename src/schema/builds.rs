@@ -10,6 +10,7 @@ use crate::object::Id;
 use crate::steps::Build;
 use std::collections::BTreeMap;
 use tokio_postgres::error::SqlState;
+use untorn_pg_client::source_settings::Work;
 use untorn_pg_client::{Failure, Sql};
 
 /// Runs a statement that readers or rows would queue behind while it waits for its lock.
@@ -35,6 +36,8 @@ pub async fn build(
 ) -> Result<(), Failure> {
     let mut failures = BTreeMap::new();
     for Build { id, statements, cleanup, .. } in builds {
+        let switch = sql.source_switch(id.top_name(), Work::BuildConcurrently);
+        sql.text(&switch.enter).await?;
         for statement in statements {
             let Err(failure) = run_build_step(sql, statement, waiter).await else { continue };
             if is_transient(&failure) {
@@ -52,6 +55,7 @@ pub async fn build(
             failures.insert(id, failure.message);
             break;
         }
+        sql.text(&switch.leave).await?;
     }
     record_results(sql, describer, builds, &failures).await
 }

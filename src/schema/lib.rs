@@ -23,6 +23,7 @@
 //! and an `outline` for a table that only a stream describes. [`alterations`] makes the changes
 //! that the transaction leader has chosen instead of a copy, and [`repairs`] those that let a table
 //! accept rejected rows. [`additions`] has what untorn adds to a table for its own use.
+//! [`settings`] has those that a source's expressions depend on.
 //! [`failover`] covers what differs on purpose between a primary and a replica.
 
 mod access;
@@ -61,6 +62,7 @@ pub mod repairs;
 pub mod roles;
 mod scope;
 mod selection;
+pub mod settings;
 mod source_schema;
 mod steps;
 mod swap;

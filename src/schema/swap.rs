@@ -10,6 +10,7 @@ use crate::goal::Goal;
 use crate::ledger::Ledger;
 use crate::migrate::attempt;
 use crate::object::{Id, Kind, Schema};
+use crate::settings::as_source;
 use crate::steps::{Phase, Planner, Step};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::error::SqlState;
@@ -153,7 +154,8 @@ impl Swap {
                 .steps(phase);
                 for Step { id, attempts } in &steps {
                     for statements in attempts {
-                        let Err(error) = attempt(sql, statements).await? else { break };
+                        let statements = as_source(sql, id, statements);
+                        let Err(error) = attempt(sql, &statements).await? else { break };
                         errors.insert(id.clone(), error.message);
                     }
                 }

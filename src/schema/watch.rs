@@ -3,15 +3,17 @@
 //!
 //! The replica polls one `Watch` for each source. The watcher is shared by all readers of a server,
 //! and its *observations* only show which objects have changed. A `Watch` reads those objects'
-//! definitions, and the server's roles.
+//! definitions, and the server's roles and settings.
 
 use crate::catalog::Catalog;
 use crate::describe::Describer;
 use crate::goal::UnpublishedColumns;
 use crate::object::Kind;
 use crate::roles::{PolledRoles, Roles};
+use crate::settings::{Fingerprint, Settings};
 use crate::translation::Translation;
 use crate::unit_id::UnitId;
+use futures::future::try_join;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,6 +21,10 @@ use untorn_core::timeline;
 use untorn_pg_client::catalog_changes::{Observation, WAL};
 use untorn_pg_client::excluded_columns::Known;
 use untorn_pg_client::{Failure, Sql, Target, quote};
+
+/// A reload of a server's configuration leaves no trace that its watcher could see. So the settings
+/// are checked at least this often.
+const SETTINGS_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// A source's objects as of one snapshot. The server prints names and definitions from its newest
 /// catalog, so they may include a commit that the snapshot does not see.
@@ -74,6 +80,8 @@ pub struct Watch {
     /// taken.
     observed: Option<(Arc<Observation>, Instant)>,
     roles: PolledRoles,
+    /// The fingerprint of the settings in `roles`, and a time before it was last confirmed.
+    settings: Option<(Fingerprint, Instant)>,
     /// `None` until they have been read for the current description.
     views: Option<Arc<ViewVersions>>,
 }
@@ -89,6 +97,7 @@ impl Watch {
             translated: None,
             observed: None,
             roles: PolledRoles::default(),
+            settings: None,
             views: None,
         }
     }
@@ -110,6 +119,7 @@ impl Watch {
         let Some(translation) = translation.cloned() else { return };
         self.roles.are_unrelated = translation.mapping.base.is_some();
         self.roles.forget();
+        self.settings = None;
         self.observed = None;
         self.translated = Some(Translated { translation, catalog: Arc::default(), excluded: None });
     }
@@ -196,6 +206,45 @@ impl Watch {
         self.roles.roles.clone()
     }
 
+    /// Returns the server's settings, and a time at which it had them.
+    #[must_use]
+    pub fn settings(&self) -> Option<(&Settings, Instant)> {
+        self.settings.as_ref().map(|(_, at)| (&self.roles.settings, *at))
+    }
+
+    /// Updates only [`Self::settings`]. That takes one round trip while they are unchanged.
+    pub async fn read_settings(&mut self) -> Result<(), Failure> {
+        let began_at = Instant::now();
+        let sql = self.session().await?;
+        let fingerprint = Fingerprint::read(&sql).await?;
+        self.sql = Some(self.update_settings(sql, fingerprint, began_at).await?);
+        Ok(())
+    }
+
+    /// Reads the settings unless they have this fingerprint. Returns the session to continue with.
+    async fn update_settings(
+        &mut self,
+        mut sql: Sql,
+        fingerprint: Fingerprint,
+        began_at: Instant,
+    ) -> Result<Sql, Failure> {
+        let known = self.settings.as_ref().map(|(known, _)| known.clone());
+        if known.as_ref().is_some_and(|known| known.defaults != fingerprint.defaults) {
+            drop(sql);
+            sql = self.session().await?;
+        }
+        if known.as_ref() != Some(&fingerprint) {
+            self.set_settings(Settings::read(&sql).await?);
+        }
+        self.settings = Some((fingerprint, began_at));
+        Ok(sql)
+    }
+
+    fn set_settings(&mut self, settings: Settings) {
+        let mapping = self.translated.as_ref().map(|translated| &translated.translation.mapping);
+        self.roles.set_settings(settings.of_source(self.target.name(), mapping));
+    }
+
     /// Returns the materialized views, as of the last [`Self::read`].
     #[must_use]
     pub fn views(&self) -> Option<Arc<ViewVersions>> {
@@ -209,6 +258,7 @@ impl Watch {
             && let Some((_, read_at)) = self.observed
             && self.describer.is_current(&recent)
             && self.roles.are_current(&recent)
+            && self.settings().is_some_and(|(_, at)| at.elapsed() < SETTINGS_AGE_MAX)
         {
             // Of two concurrent observations, either may have the older snapshot. So take the
             // watcher's only if it began after the current one was made.
@@ -227,11 +277,15 @@ impl Watch {
         // The observation and the session are put back only on success. A failed or canceled call
         // may leave a newer description, or an open transaction.
         let observed = self.observed.take();
-        let mut sql = self.session().await?;
+        let began_at = Instant::now();
+        let sql = self.session().await?;
+        let (activity, fingerprint) =
+            try_join(sql.shared_text(WAL), Fingerprint::read(&sql)).await?;
+        let mut sql = self.update_settings(sql, fingerprint, began_at).await?;
 
         // If the server has written nothing, its catalog cannot have changed.
         let observation = match observed {
-            Some((last, _)) if sql.text(WAL).await?.as_ref() == Some(&last.activity) => last,
+            Some((last, _)) if activity.as_ref() == Some(&last.activity) => last,
             _ => self.observe(&mut sql).await?,
         };
 
@@ -247,7 +301,8 @@ impl Watch {
         let observation = self.target.watcher().begin(sql).await?;
         // The roles come first, because describing the schema may fail on a lock.
         self.roles.update(sql, &observation).await?;
-        if !self.describer.is_current(&observation) {
+        let is_changed = !self.describer.is_current(&observation);
+        if is_changed {
             self.views = None;
             self.describer.catch_up(sql, &self.target, &observation).await?;
         }
@@ -261,7 +316,13 @@ impl Watch {
         if self.views.is_none() {
             self.views = Some(Arc::new(view_versions(sql, self.catalog()).await?));
         }
-        sql.text("COMMIT").await?;
+        if is_changed {
+            // The catalog decides which settings matter.
+            let (settings, _) = try_join(Settings::read(sql), sql.shared_text("COMMIT")).await?;
+            self.set_settings(settings);
+        } else {
+            sql.text("COMMIT").await?;
+        }
         Ok(observation)
     }
 }

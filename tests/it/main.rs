@@ -119,6 +119,7 @@ mod slot_life;
 mod slot_ownership;
 mod source_life;
 mod source_postgres;
+mod source_settings;
 mod sql_file;
 #[cfg(feature = "full")]
 mod standby;

@@ -8,7 +8,8 @@ use super::batch::BatchApplier;
 use crate::checks::skip::mark_to_skip;
 use crate::copies::direct::LostCopyCheck;
 use crate::follow::{
-    AccessGuard, Follower, RejectionAdapter, UnalteredTables, drop_unused_records, take_over_notes,
+    AccessGuard, Ask, Follower, RejectionAdapter, UnalteredTables, drop_unused_records,
+    take_over_notes,
 };
 use crate::locks;
 use crate::locks::Worker;
@@ -105,6 +106,7 @@ impl Applier {
             Err(failure) => return Err(session.tablet_error(&failure)),
         }
         self.check_nothing_lost(server.progress.position).await?;
+        self.follow_settings().await?;
 
         // The caller resumes from the staging store's position, so the state in memory is reset to
         // match.
@@ -119,6 +121,13 @@ impl Applier {
         server.is_copying = self.staging.is_copying().await?;
         self.connection.set_visible(server.visible_position());
         Ok(announced)
+    }
+
+    async fn follow_settings(&self) -> Result<(), TabletError> {
+        if let Some(follower) = &self.follower {
+            Box::pin(follower.follow_settings(&*self.staging, Ask::Relevant)).await?;
+        }
+        Ok(())
     }
 
     /// Refuses a server whose `position` is behind what it had durably applied. The staged records
@@ -230,11 +239,12 @@ impl Applier {
         server: &mut ServerState,
         batch: ApplyBatch,
     ) -> Result<(), TabletError> {
+        self.follow_settings().await?;
         self.access.guard_if_due(server).await?;
         let through = batch.through;
         let mut applied = self.batches.apply_batch(server, batch).await;
         if let Err(error) = &applied
-            && Box::pin(self.rejections.migrate_for_rejected(server, error)).await?.should_retry()
+            && Box::pin(self.find_remedy(server, error)).await?
         {
             // The caller resends the batch at once, without stopping a stream.
             return Err(TabletError::ApplyOutOfOrder {
@@ -249,5 +259,20 @@ impl Applier {
             follower.advise_on_keys(error);
         }
         applied
+    }
+
+    /// Returns whether anything has changed that may let a failed batch succeed.
+    async fn find_remedy(
+        &self,
+        server: &mut ServerState,
+        error: &TabletError,
+    ) -> Result<bool, TabletError> {
+        let Some(follower) = &self.follower else { return Ok(false) };
+        // A source may have accepted the row under a setting that it has just changed.
+        let is_refused = matches!(error, TabletError::Refused(_) | TabletError::RefusedWrite(_));
+        if is_refused && follower.follow_settings(&*self.staging, Ask::All).await? {
+            return Ok(true);
+        }
+        Ok(self.rejections.migrate_for_rejected(server, error).await?.should_retry())
     }
 }

@@ -347,10 +347,10 @@ impl ReplicaSession {
             line(&row.cells, info.fills_after(row.cells.len()), &mut text);
         }
 
-        let mut copy = self.sql.copy_in(&statement).await.map_err(refused)?;
+        let switch = self.switch_for(info);
+        let mut copy = self.sql.start_switched_copy(&switch, &statement).await.map_err(refused)?;
         self.sql.send_copy_data(&mut copy, Bytes::from(text)).await.map_err(refused)?;
-        self.sql.finish_copy(&mut copy).await.map_err(refused)?;
-        Ok(())
+        self.sql.finish_switched_copy(&switch, &mut copy).await.map_err(refused)
     }
 }
 

@@ -7,7 +7,7 @@
 use super::guard::AccessGuard;
 use super::migrator::Migrator;
 use super::with_rows::Due;
-use super::{Follower, Schemas, Settled};
+use super::{Ask, Follower, Schemas, Settled};
 use crate::locks::Worker;
 use crate::shared::Shared;
 use crate::state::connection::Connection;
@@ -187,6 +187,8 @@ impl SchemaFollower for CatchUp {
         self.follower.notes.lock().begin_reading();
         let replica = self.follower.read_replica(&self.catalogs).await;
         let version = self.follower.poll_sources(freshness).await;
+        // The next rows repeat this, and report its failure.
+        Box::pin(self.follower.follow_settings(&*self.staging, Ask::None)).await.ok();
         let is_settled = replica.as_ref().is_ok_and(|replica| self.follower.is_settled(replica));
 
         // Access is guarded even if a reading has failed, so the errors are returned afterward.

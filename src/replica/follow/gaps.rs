@@ -23,7 +23,7 @@ use untorn_schema::roles::{Obstacle, Roles, application_logins, left_behind, obs
 use untorn_schema::{Catalog, Difference, Selection, SourceCatalogs, compare_changed};
 use untorn_store::staging::{RecordChanges, Staging};
 
-/// The only record of [`RecordKind::Roles`].
+/// The record of [`RecordKind::Roles`] that has a source's roles.
 const ROLES_ID: u64 = 0;
 
 /// A server's last result, and what it was computed from.

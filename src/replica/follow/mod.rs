@@ -35,6 +35,7 @@ mod rekeyed;
 mod roles;
 mod rows;
 mod server;
+mod settings;
 mod stored;
 mod unaltered;
 mod views;
@@ -50,6 +51,7 @@ pub(crate) use migrator::Migrator;
 pub(crate) use rejections::RejectionAdapter;
 pub(crate) use rows::Copies;
 pub(crate) use rows::CopyMigrations;
+pub(crate) use settings::Ask;
 pub(crate) use stored::drop_unused_records;
 pub(crate) use stored::take_over_notes;
 pub(crate) use unaltered::UnalteredTables;
@@ -76,6 +78,7 @@ use notes::Notes;
 use parking_lot::Mutex;
 use roles::{FollowedRoles, RoleReadings};
 use server::FollowedServer;
+use settings::FollowedSettings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
@@ -125,6 +128,7 @@ pub(crate) struct Follower {
     followed_roles: tokio::sync::Mutex<FollowedRoles>,
     /// The sources' roles that this process has stored.
     stored_roles: Mutex<Vec<Option<Arc<Roles>>>>,
+    settings: FollowedSettings,
     /// Tracks the locks that migrations wait for.
     pub(crate) migration_locks: LockWait,
 
@@ -254,6 +258,18 @@ fn add_published(published: &mut Published, table: &TableDefinition) {
     }
 }
 
+/// Returns a reader for the catalog of each of these sources.
+fn watches_of(sources: impl Iterator<Item = Target>, selection: &crate::Selection) -> Vec<Watch> {
+    let mut watches = Vec::new();
+    for source in sources {
+        let translation = selection.translations.get(source.name());
+        let mut watch = Watch::new(source);
+        watch.translate(translation);
+        watches.push(watch);
+    }
+    watches
+}
+
 impl State {
     /// Merges these readings of the sources' publications. Returns the same `Arc` for the same
     /// readings.
@@ -288,12 +304,7 @@ impl Follower {
         options: &ReplicaOptions,
     ) -> Self {
         let cancel_after = options.cancel_readers_after;
-        let mut watches = Vec::new();
-        for source in &sources {
-            let mut watch = Watch::new(source.clone());
-            watch.translate(selection.translations.get(source.name()));
-            watches.push(watch);
-        }
+        let watches = watches_of(sources.iter().cloned(), &selection);
         Self {
             own_consumers: options.own_consumers.clone(),
             keeps_constraints: options.was_primary && sources.len() > 1,
@@ -323,6 +334,7 @@ impl Follower {
             guard: Mutex::default(),
             followed_roles: None.into(),
             stored_roles: Mutex::default(),
+            settings: FollowedSettings::default(),
             sequences_changed: Notify::new(),
         }
     }

@@ -91,6 +91,7 @@ impl Follower {
         }
 
         for (watch, result) in watches.iter().zip(&results) {
+            self.settings.observe(watch);
             let mut notes = self.notes.lock();
             // If a stream was reopened during the reading, it may have passed a transaction that
             // the reading has not seen.

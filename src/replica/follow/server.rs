@@ -47,6 +47,8 @@ pub(super) struct ServerSchema {
     /// Whether `roles` is the result of a comparison.
     pub(super) has_roles: bool,
     pub(super) warning: Option<String>,
+    /// Names a source's setting that this server rejects.
+    pub(super) settings_warning: Option<String>,
     /// Since when the warning has only said that the sources differ from each other.
     rolling_since: Option<Instant>,
     /// The differences from the sources, except harmless ones. `None` until the first comparison.
@@ -88,14 +90,15 @@ impl FollowedServer {
         self.schema.lock().describer.clone().unwrap_or_else(Describer::of_replica)
     }
 
-    /// Returns one warning for the status: about the schema, or else the roles, or else a view.
+    /// Returns one warning for the status: about the schema, the roles, a setting or a view.
     pub(super) fn warning(&self) -> Option<String> {
         let failed_view = self.views.failures().pop();
         let schema = self.schema.lock();
         let is_expected =
             schema.rolling_since.is_some_and(|since| since.elapsed() < ROLLING_MIGRATION_EXPECTED);
         let warning = if is_expected { None } else { schema.warning.clone() };
-        warning.or_else(|| schema.roles.warning().map(str::to_owned)).or(failed_view)
+        let warning = warning.or_else(|| schema.roles.warning().map(str::to_owned));
+        warning.or_else(|| schema.settings_warning.clone()).or(failed_view)
     }
 
     /// Stores the result of a comparison with the sources. `refusal` is the cause if the migration

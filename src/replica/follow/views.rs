@@ -23,6 +23,7 @@ use tokio::sync::Notify;
 use tracing::{debug, info, warn};
 use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT_MS;
 use untorn_pg_client::login::Session;
+use untorn_pg_client::source_settings::Work;
 use untorn_pg_client::{Failure, Sql, citus_version};
 use untorn_schema::{Catalog, ViewVersions, Watch};
 
@@ -222,10 +223,7 @@ impl FollowedServer {
             return Ok(());
         }
 
-        // A view's rows may depend on these settings, so restore the values that the database's
-        // users get.
-        let defaults = "RESET timezone; RESET datestyle; RESET intervalstyle; RESET lc_monetary";
-        sql.text(&format!("{DETECT_DEADLOCKS_FIRST}; {defaults}")).await?;
+        sql.text(DETECT_DEADLOCKS_FIRST).await?;
         let mut pending = outdated_views(&mut sql, wanted, occasion).await?;
 
         // A view that has just failed is left alone until its source refreshes it again, or the
@@ -330,10 +328,11 @@ async fn refresh(
         // Citus has no snapshot across its nodes, so the view could store half a transaction.
         citus::block_commits_in_transaction(sql).await?;
     }
+    let switch = sql.source_switch(name, Work::Refresh);
     // A concurrent refresh blocks no reader, but cannot compare the values of every type.
-    let concurrently = format!("REFRESH MATERIALIZED VIEW CONCURRENTLY {name}");
+    let concurrently = switch.around(&format!("REFRESH MATERIALIZED VIEW CONCURRENTLY {name}"));
     if !has_key || sql.attempt(&concurrently).await?.is_err() {
-        sql.text(&format!("REFRESH MATERIALIZED VIEW {name}")).await?;
+        sql.text(&switch.around(&format!("REFRESH MATERIALIZED VIEW {name}"))).await?;
     }
     if let Some(table) = sql.text(WRITTEN_TABLE).await? {
         return Err(Failure::connection(format!("its query writes to table {table}")));

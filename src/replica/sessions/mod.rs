@@ -11,4 +11,5 @@ pub mod citus;
 pub mod joint_commit;
 pub mod positions;
 pub mod session;
+pub(crate) mod source_settings;
 pub mod take_over;

@@ -295,7 +295,8 @@ impl ReplicaSession {
 
         for patch in patches {
             let statement = update(patch);
-            let found = self.run(&statement, &parameters(patch, patch.column_indexes())).await?;
+            let values = parameters(patch, patch.column_indexes());
+            let found = self.write(&patch.info, &statement, &values).await?;
 
             // A patch lacks some values, so a missing row cannot be inserted instead.
             if found != patch.count && !patch.info.may_lack_rows() {
@@ -373,12 +374,12 @@ impl ReplicaSession {
         let statement = if on_conflict == OnConflict::Fail || rows.info.key.is_empty() {
             insert(rows)
         } else if rows.info.has_temporal_key {
-            found = self.run(&update(rows), &parameters).await?;
+            found = self.write(&rows.info, &update(rows), &parameters).await?;
             insert_missing(rows)
         } else {
             upsert(rows)
         };
-        found += self.run(&statement, &parameters).await?;
+        found += self.write(&rows.info, &statement, &parameters).await?;
 
         // An upsert of a table with only key columns does nothing on a conflict, and so takes no
         // lock.

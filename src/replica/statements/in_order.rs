@@ -12,6 +12,7 @@ use crate::rows::changes::{ColumnarRows, MovedRow, TableChanges};
 use crate::rows::narrow_columns::check_values;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
+use crate::sessions::source_settings::Switching;
 use futures::future::join_all;
 use rustc_hash::FxHashSet;
 use std::collections::VecDeque;
@@ -255,24 +256,39 @@ impl ReplicaSession {
             statement: row.sql(),
         };
         let mut prepared: Vec<(Statement, _)> = Vec::with_capacity(all.len());
-        for (index, row) in all.iter().enumerate() {
-            let before = index.checked_sub(1).filter(|&before| all[before].has_same_sql(row));
-            let statement = match before {
-                // Building the SQL text takes longer than executing it.
-                Some(before) => prepared[before].0.clone(),
-                None => self.prepared(&row.sql()).await.map_err(|failure| refused(failure, row))?,
-            };
-            prepared.push((statement, row.parameters()));
+        // The row of each prepared statement, or `None` if it changes the settings.
+        let mut rows = Vec::with_capacity(all.len());
+        let mut settings = Switching::default();
+        // Building the SQL text takes longer than executing it.
+        for alike in all.chunk_by(RowStatement::has_same_sql) {
+            let first = &alike[0];
+            for sql in settings.enter(self.switch_for(&first.rows.info)) {
+                let statement = self.prepared_switch(&sql).await;
+                prepared.push((statement.map_err(StatementError::at("SET"))?, Vec::new()));
+                rows.push(None);
+            }
+            let statement = self.prepared(&first.sql()).await;
+            let statement = statement.map_err(|failure| refused(failure, first))?;
+            prepared.extend(alike.iter().map(|row| (statement.clone(), row.parameters())));
+            rows.extend(alike.iter().map(Some));
+        }
+        for sql in settings.leave() {
+            let statement = self.prepared_switch(&sql).await;
+            prepared.push((statement.map_err(StatementError::at("SET"))?, Vec::new()));
+            rows.push(None);
         }
 
         let results = self.sql.execute_pipelined(&prepared).await;
         let results =
             results.map_err(|failure| StatementError { failure, statement: String::new() })?;
-        results
-            .into_iter()
-            .zip(all)
-            .map(|(result, row)| result.map_err(|failure| refused(failure, row)))
-            .collect()
+        let mut counts = Vec::with_capacity(all.len());
+        for (result, row) in results.into_iter().zip(rows) {
+            match row {
+                Some(row) => counts.push(result.map_err(|failure| refused(failure, row))?),
+                None => result.map(drop).map_err(StatementError::at("SET"))?,
+            }
+        }
+        Ok(counts)
     }
 }
 

@@ -19,6 +19,7 @@ use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
 use crate::rows::narrow_columns::check_values;
 use crate::sessions::advance::Advance;
 use crate::sessions::session::ReplicaSession;
+use crate::sessions::source_settings::Switching;
 use crate::sessions::take_over::to_bigint;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
@@ -47,17 +48,30 @@ struct Write<'a> {
     weight: &'static str,
     /// Whether it fails if it affects a row of another source server.
     checks_source: bool,
+    /// The rows that it inserts or updates, if any.
+    written: Option<&'a ColumnarRows>,
 }
 
 impl<'a> Write<'a> {
     /// Creates a statement that may affect any number of rows.
     fn new(sql: String, rows: &'a ColumnarRows) -> Self {
         let parameters = parameters(rows, rows.column_indexes());
-        Self { sql, parameters, rows: 0, weight: "1", checks_source: rows.info.sources.is_some() }
+        Self {
+            sql,
+            parameters,
+            rows: 0,
+            weight: "1",
+            checks_source: rows.info.sources.is_some(),
+            written: Some(rows),
+        }
     }
 
     fn delete(keys: &'a ColumnarRows) -> Self {
-        Self { rows: to_bigint(keys.count_expected()), ..Self::new(delete(keys), keys) }
+        Self {
+            rows: to_bigint(keys.count_expected()),
+            written: None,
+            ..Self::new(delete(keys), keys)
+        }
     }
 
     /// Creates an upsert that may insert only the rows which need not exist. It locks a row before
@@ -301,7 +315,14 @@ impl ReplicaSession {
         if let Some(advance) = advance {
             let sql = Advance::SQL.to_owned();
             let parameters = advance.parameters();
-            let write = Write { sql, parameters, rows: 1, weight: "1", checks_source: false };
+            let write = Write {
+                sql,
+                parameters,
+                rows: 1,
+                weight: "1",
+                checks_source: false,
+                written: None,
+            };
             writes.push((None, write));
         }
 
@@ -322,7 +343,13 @@ impl ReplicaSession {
 
         let mut statements = Vec::new();
         let mut current_source = None;
+        let mut settings = Switching::default();
         for (table, write) in &writes {
+            if let Some(rows) = write.written {
+                for sql in settings.enter(self.switch_for(&rows.info)) {
+                    statements.push((self.prepared_switch(&sql).await?, Vec::new()));
+                }
+            }
             if let Some(table) = table
                 && let Some(stream) = table.source()
                 && current_source.replace(stream) != Some(stream)
@@ -337,6 +364,12 @@ impl ReplicaSession {
             let mut parameters = write.parameters.clone();
             parameters.push(&write.rows);
             statements.push((self.prepared(&write.checked_sql()).await?, parameters));
+        }
+        // The settings end with the transaction.
+        if end != COMMIT {
+            for sql in settings.leave() {
+                statements.push((self.prepared_switch(&sql).await?, Vec::new()));
+            }
         }
         self.sql.execute_between(begin, &statements, end).await
     }

@@ -20,6 +20,7 @@ use crate::tables::names::quoted;
 use crate::tables::policy::LookupPolicy;
 use std::collections::BTreeSet;
 use tokio_postgres::error::SqlState;
+use tokio_postgres::types::ToSql;
 use untorn_api::tablet::schema::TableProblems;
 use untorn_api::tablet::{Sources, TabletError};
 use untorn_core::problem::{Kind, Problem};
@@ -401,8 +402,22 @@ impl ReplicaSession {
         if !self.has_displaced(info, &wanted).await? {
             return Ok(());
         }
+        // A key's hash is that of its text, and so is computed before the INSERT.
+        let mut hashes: Vec<Vec<u8>> = Vec::new();
+        let mut arguments: Vec<&(dyn ToSql + Sync)> = Vec::new();
         if let Some(keys) = keys {
-            wanted += &format!(" AND {}", has_one_of(keys));
+            let find = format!(
+                "SELECT d.key_hash FROM untorn.displaced_rows AS d WHERE {wanted} AND {}",
+                has_one_of(keys)
+            );
+            let found = self.query(&find, &parameters(keys, info.key.iter().copied())).await;
+            let found = found.map_err(StatementError::at("untorn.displaced_rows"))?;
+            hashes.extend(found.iter().map(|row| row.get::<_, Vec<u8>>("key_hash")));
+            if hashes.is_empty() {
+                return Ok(());
+            }
+            wanted += " AND d.key_hash = ANY ($1)";
+            arguments.push(&hashes);
         }
 
         let has_key = row_with_key(info);
@@ -425,10 +440,9 @@ impl ReplicaSession {
             "DELETE FROM untorn.displaced_rows AS d
              WHERE {wanted} AND EXISTS ({has_key} AND t.{COLUMN} = d.source)"
         );
-        let keys = keys.map(|keys| parameters(keys, info.key.iter().copied())).unwrap_or_default();
-        if self.run(&insert, &keys).await? > 0 {
+        if self.write(info, &insert, &arguments).await? > 0 {
             self.note_displacement();
-            self.run(&forget, &keys).await?;
+            self.run(&forget, &arguments).await?;
         }
         Ok(())
     }

@@ -41,7 +41,8 @@ impl ReplicaSession {
         {
             return Ok(false);
         }
-        let found = self.run(&update(rows), &parameters(rows, rows.column_indexes())).await?;
+        let values = parameters(rows, rows.column_indexes());
+        let found = self.write(&rows.info, &update(rows), &values).await?;
         Ok(found == rows.count)
     }
 
@@ -112,7 +113,9 @@ impl ReplicaSession {
     ) -> Result<(), Failure> {
         let is_binary = binary.is_some();
         let options = if is_binary { " (FORMAT binary)" } else { "" };
-        let mut copy = self.sql.copy_in(&format!("{text_copy}{options}")).await?;
+        let switch = self.switch_for(&rows.info);
+        let statement = format!("{text_copy}{options}");
+        let mut copy = self.sql.start_switched_copy(&switch, &statement).await?;
         let columns =
             binary.unwrap_or_else(|| rows.columns.iter().map(|column| column.text()).collect());
         let mut columns: Vec<_> = columns.into_iter().map(Array::cells).collect();
@@ -130,8 +133,7 @@ impl ReplicaSession {
             let trailer = Bytes::from_static(copy_format::BINARY_TRAILER);
             self.sql.send_copy_data(&mut copy, trailer).await?;
         }
-        self.sql.finish_copy(&mut copy).await?;
-        Ok(())
+        self.sql.finish_switched_copy(&switch, &mut copy).await
     }
 }
 

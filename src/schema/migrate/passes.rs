@@ -18,11 +18,13 @@ use crate::object::{Id, Kind, Object, Schema};
 use crate::renames::RENAMED_KINDS;
 use crate::roles::{Change, named_roles};
 use crate::scope::{Scope, Sources};
+use crate::settings::as_source;
 use crate::steps::{Build, Phase, Planner, Step};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
-use untorn_pg_client::{Failure, Sql};
+use untorn_core::naming::lexer::{paths, tokenize};
+use untorn_pg_client::{Failure, Sql, quote};
 
 /// A pass resolves at least one level of dependencies. What remains is left to the next migration.
 const PASSES_MAX: usize = 12;
@@ -143,6 +145,16 @@ fn affects_sequences(before: &Schema, after: &Schema) -> bool {
     })
 }
 
+/// Returns the object that a remedy may change: any column of the first table that it names.
+fn subject_of(remedy: &str) -> Id {
+    let tokens = tokenize(remedy);
+    let table = paths(&tokens).into_iter().find_map(|path| match &path.names[..] {
+        [schema, name] => Some(format!("{}.{}", quote(schema), quote(name))),
+        _ => None,
+    });
+    Id::new(&table.unwrap_or_default(), Kind::Column, "")
+}
+
 /// Why a migration has stopped before its end.
 enum Abort {
     Server(Failure),
@@ -253,7 +265,8 @@ impl Migration<'_> {
 
         let initial = self.replica.clone();
         let builds = if let Stage::Remedy(statements) = stage {
-            attempt(self.sql, statements).await?.ok();
+            let statements = as_source(self.sql, &subject_of(statements), statements);
+            attempt(self.sql, &statements).await?.ok();
             self.replica = self.describe(&[]).await?;
             Vec::new()
         } else {
@@ -464,7 +477,8 @@ impl Migration<'_> {
             let mut result =
                 Err(Failure::new(SqlState::DATA_EXCEPTION.code(), "its rows would be lost"));
             for statements in attempts {
-                result = attempt(self.sql, statements).await?;
+                let statements = as_source(self.sql, id, statements);
+                result = attempt(self.sql, &statements).await?;
                 if result.is_ok() {
                     break;
                 }

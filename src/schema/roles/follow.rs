@@ -7,8 +7,10 @@
 use super::ledger::RoleLedger;
 use super::lock_out::{self, LockOut};
 use super::plan::Planner;
+use super::settings::with_server_wide;
 use super::{Change, Fact, RoleState, Roles};
 use crate::migrate::is_transient;
+use crate::settings::Settings;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
@@ -35,7 +37,11 @@ impl Planner {
     ) -> Result<Self, Failure> {
         let replica = Roles::read(sql).await?;
         let lock_out = LockOut::read(sql).await?;
-        Ok(Self { lock_out, ..Self::new(sources, replica, RoleLedger::load(sql).await?, writer) })
+        let replica_settings = Settings::read(sql).await?;
+        let extend = |source| with_server_wide(source, &replica, &replica_settings);
+        let sources = Vec::from_iter(sources.iter().map(extend));
+        let planner = Self::new(&sources, replica, RoleLedger::load(sql).await?, writer);
+        Ok(Self { lock_out, replica_settings, ..planner })
     }
 }
 

@@ -31,6 +31,7 @@ pub use setup::{PrivilegedOwner, Setup, SetupStep};
 pub(crate) use stand_ins::named_roles;
 pub use state::RoleState;
 
+use crate::settings::Settings;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -148,6 +149,9 @@ pub struct Roles {
     /// Whether the server is one of several applications', whose roles need not agree.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_unrelated: bool,
+    /// At a source: the settings that its expressions run under.
+    #[serde(default)]
+    settings: Settings,
 }
 
 impl Roles {
@@ -258,12 +262,20 @@ pub struct PolledRoles {
     /// Whether the server has schemas of its own at the replica. Its database's settings and owner
     /// would then apply to other applications' tables too, so they are left out.
     pub(crate) are_unrelated: bool,
+    pub(crate) settings: Settings,
 }
 
 impl PolledRoles {
     /// Makes the next update read the roles.
     pub(crate) fn forget(&mut self) {
         self.fingerprint = None;
+    }
+
+    pub(crate) fn set_settings(&mut self, settings: Settings) {
+        if let Some(roles) = self.roles.as_mut().filter(|roles| roles.settings != settings) {
+            Arc::make_mut(roles).settings.clone_from(&settings);
+        }
+        self.settings = settings;
     }
 
     #[must_use]
@@ -279,6 +291,7 @@ impl PolledRoles {
     ) -> Result<(), Failure> {
         if !self.are_current(observation) {
             let mut roles = Roles::read(sql).await?;
+            roles.settings.clone_from(&self.settings);
             if self.are_unrelated {
                 roles.is_unrelated = true;
                 roles.facts.retain(|fact| !fact.is_left_to_init());

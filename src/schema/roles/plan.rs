@@ -12,6 +12,7 @@ use super::ledger::RoleLedger;
 use super::lock_out::LockOut;
 use super::stand_ins::{self, StandIns};
 use super::{ALL_DATA, Change, Class, Fact, PUBLIC, Roles, reachable};
+use crate::settings::Settings;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_pg_client::quote;
@@ -21,6 +22,8 @@ pub(super) struct Planner {
     /// The sources' roles, under the replica's names.
     pub(super) sources: Vec<Roles>,
     pub(super) replica: Roles,
+    /// The settings that a new session gets at the replica. They are empty unless they were read.
+    pub(super) replica_settings: Settings,
     pub(super) ledger: RoleLedger,
     pub(super) lock_out: LockOut,
     /// untorn's role at the replica.
@@ -45,6 +48,7 @@ impl Planner {
         let mut planner = Self {
             sources: sources.iter().map(|source| stand_ins::rename(source, &stand_ins)).collect(),
             replica: Roles::default(),
+            replica_settings: Settings::default(),
             ledger,
             lock_out: LockOut::default(),
             writer: quote(writer),

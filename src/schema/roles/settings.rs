@@ -1,8 +1,14 @@
 //! Copies the settings of a database and of its roles (`ALTER … SET`). A value may be a secret, so
 //! the daemon only compares digests. Only `untorn init` reads the values.
+//!
+//! A view runs under its reader's settings. So a source's server-wide [`Settings`] count as its
+//! database's, where the replica's server has other values.
 
-use super::PUBLIC;
+use super::{Fact, PUBLIC, Roles};
+use crate::settings::Settings;
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use untorn_pg_client::settings::digest;
 use untorn_pg_client::{Failure, Sql, literal, quote};
 
 pub(super) const QUERY: &str = include_str!("settings.sql");
@@ -16,6 +22,9 @@ impl SettingValues {
     pub async fn read(&mut self, sql: &mut Sql) -> Result<(), Failure> {
         for row in sql.query(QUERY, &[]).await? {
             self.0.insert(row.try_get("digest")?, row.try_get("value")?);
+        }
+        for (_, value) in Settings::read(sql).await?.for_readers() {
+            self.0.insert(digest(value), value.clone());
         }
         Ok(())
     }
@@ -39,6 +48,26 @@ impl SettingValues {
         );
         Some(format!("DO {};", literal(&block)))
     }
+}
+
+/// Returns a source's roles, with facts for the server-wide settings that the replica's database
+/// needs. `at_replica` are the settings that its sessions get.
+pub(super) fn with_server_wide(
+    source: &Arc<Roles>,
+    replica: &Roles,
+    at_replica: &Settings,
+) -> Arc<Roles> {
+    let mut extended = Arc::clone(source);
+    for (name, value) in source.settings.for_readers() {
+        let is_needed = source.settings.differs_from(at_replica, name)
+            || replica.setting(PUBLIC, name).is_some();
+        if is_needed && source.setting(PUBLIC, name).is_none() {
+            let fact =
+                Fact::Setting { role: PUBLIC.into(), name: name.clone(), digest: digest(value) };
+            Arc::make_mut(&mut extended).facts.insert(fact);
+        }
+    }
+    extended
 }
 
 /// Returns the beginning of a statement that changes a role's settings in one database only.

@@ -79,11 +79,14 @@ impl Setup {
         Ok(Self { planner, state, foreign })
     }
 
-    /// Returns how the replica's encoding and locale differ from the sources', with the
-    /// consequences.
+    /// Returns how the replica's encoding, locale and settings will differ from the sources', with
+    /// the consequences.
     pub fn locale_warnings(&self) -> impl Iterator<Item = String> {
         let differences = self.planner.locale_differences().into_iter();
-        differences.map(|(object, cause)| format!("{object} {cause}"))
+        // The build of the schema reports the differences that are not harmless.
+        let settings = self.planner.setting_differences().into_iter().filter(|it| it.harmless);
+        let settings = settings.map(|it| format!("{} {}", it.object, it.cause));
+        differences.map(|(object, cause)| format!("{object} {cause}")).chain(settings)
     }
 
     /// Whether changing a fact would change what somebody can do in another database.

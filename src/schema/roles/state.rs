@@ -6,8 +6,9 @@
 use super::follow::Refusal;
 use super::plan::Planner;
 use super::stand_ins::StandIns;
-use super::{ALL_DATA, Change, Class, Fact, Roles};
+use super::{ALL_DATA, Change, Class, Fact, PUBLIC, Roles};
 use crate::differences::Difference;
+use crate::settings;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::quote;
@@ -159,6 +160,7 @@ impl Planner {
         state.has_excess_bypass |= state.excess.iter().any(bypasses);
         self.add_lacking(&mut state, &usable);
         self.add_notes(&mut state, &usable);
+        state.differences.extend(self.setting_differences());
         for source in &self.sources {
             state.untorns.extend(
                 source.roles.keys().filter(|role| source.is(role, Class::Untorns)).cloned(),
@@ -180,8 +182,11 @@ impl Planner {
         let mut servers = self.sources.iter().chain([&self.replica]);
         self.replica.function.is_some()
             && match fact {
-                Fact::Setting { name, .. } => {
-                    servers.any(|server| server.user_settings.contains(name))
+                Fact::Setting { role, name, .. } => {
+                    // The replica's server may have the value already.
+                    let agrees = |it: &Roles| it.settings.agrees_with(&self.replica_settings, name);
+                    let is_met = role == PUBLIC && self.sources.iter().all(agrees);
+                    !is_met && servers.any(|server| server.user_settings.contains(name))
                 }
                 _ => true,
             }
@@ -192,6 +197,12 @@ impl Planner {
     pub(super) fn locale_differences(&self) -> BTreeSet<(&'static str, String)> {
         let of = |source: &Roles| self.replica.locale.differences(&source.locale);
         self.sources.iter().flat_map(of).collect()
+    }
+
+    /// Returns the settings under which the sources' expressions may give other results.
+    pub(super) fn setting_differences(&self) -> Vec<Difference> {
+        let sources = self.sources.iter().map(|source| &source.settings);
+        settings::differences(sources, &self.replica_settings)
     }
 
     /// Adds the harmless differences, and records whether `untorn.change_role` is needed but

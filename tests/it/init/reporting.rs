@@ -4,6 +4,7 @@
 use super::{Trial, in_database, start_pair};
 use crate::cdc_source::output_text;
 use crate::follow_schema::until_followed;
+use crate::source_settings::{EVENTS, insert_sql};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::process::Command;
@@ -50,6 +51,37 @@ const SERVICE: &str = r#"CREATE EXTENSION pg_trgm; CREATE SCHEMA "Audit";
         AS 'BEGIN RETURN (SELECT count(*) FROM users) + (SELECT count(*) FROM "Audit".log); END';
     CREATE VIEW report AS SELECT total();
     INSERT INTO users VALUES (1, current_database(), 'new', 0, 'users')"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_source_keeps_its_settings_and_its_tables() {
+    let (server, replica) = start_pair().await;
+    let script = |database: &str, zone: &str| {
+        format!(
+            "ALTER DATABASE {database} SET timezone = '{zone}'; SET timezone = '{zone}';
+             CREATE TEXT SEARCH CONFIGURATION own (COPY = simple);
+             ALTER DATABASE {database} SET default_text_search_config = 'public.own';
+             SET default_text_search_config = 'public.own'; {EVENTS}; {};
+             CREATE VIEW export AS SELECT query_to_xml('TABLE events', false, false, '')",
+            insert_sql(1, 2)
+        )
+    };
+    let [east, west] = [script("db0", "Asia/Tokyo"), script("db1", "America/Lima")];
+    let mut trial = trial_of(&server, &replica, &[("east", &east), ("west", &west)]).await;
+    trial.init(&["--yes", "--schema-per-source"], 0, &["TimeZone is Asia/Tokyo at east"]);
+    trial.start();
+    for database in ["db0", "db1"] {
+        in_database(&server, database, &insert_sql(3, 4)).await;
+    }
+    trial.until_verified().await;
+    for (database, schema) in [("db0", "east"), ("db1", "west")] {
+        let query = "SELECT label FROM events ORDER BY n";
+        let found = replica.execute(&format!("SET search_path = {schema}; {query}")).await;
+        assert_eq!(found, in_database(&server, database, query).await);
+    }
+    let report = trial.schema_report();
+    assert!(report.contains("looks up names with query_to_xml"), "{report}");
+    assert_eq!(replica.execute("SELECT to_regclass('east.export') IS NULL").await, ["t"]);
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_source_gets_its_own_schemas() {

@@ -34,6 +34,13 @@ const LISTED_ROWS: &str = "
         (number int8 PRIMARY KEY, at text, size int8);
     TRUNCATE untorn.listed_rows";
 
+/// The rows that are about to be inserted. It exists only within the transaction.
+const SELECTED_ROWS: &str = "untorn.selected_rows";
+
+/// Common types whose values have the same text under all settings.
+const UNFORMATTED_TYPES: [&str; 10] =
+    ["bool", "bpchar", "int2", "int4", "int8", "jsonb", "numeric", "text", "uuid", "varchar"];
+
 /// The types of the columns of the copy table $1, which may be the view of a replacement.
 const TYPES: &str = "
     SELECT 'pg_catalog.' || pg_catalog.quote_ident(typname) AS type_name
@@ -296,11 +303,31 @@ impl CopyTable {
         }
 
         session.set_source(&self.info, self.id.stream).await?;
-        let insert = format!(
-            "INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE SELECT {values} FROM {}",
-            self.unchanged_rows()
-        );
-        Ok(scan(&mut session.sql, &insert).await?)
+        let switch = session.switch_for(&self.info);
+        let insert = format!("INSERT INTO {table} ({names}) OVERRIDING SYSTEM VALUE");
+        let rows = format!("SELECT {values} FROM {}", self.unchanged_rows());
+        let statements = if switch.changes_formats && self.prints_formatted_values() {
+            // The source's settings would change those texts, so the rows are selected first.
+            let insert = switch.around(&format!("{insert} TABLE {SELECTED_ROWS}"));
+            format!(
+                "CREATE UNLOGGED TABLE {SELECTED_ROWS} ({names}) AS {rows}; {insert};
+                 DROP TABLE {SELECTED_ROWS}"
+            )
+        } else {
+            switch.around(&format!("{insert} {rows}"))
+        };
+        Ok(scan(&mut session.sql, &statements).await?)
+    }
+
+    /// Whether selecting the unchanged rows prints a value whose text may depend on a setting.
+    fn prints_formatted_values(&self) -> bool {
+        let mut columns = self.types.iter().zip(&self.info.columns).enumerate();
+        columns.any(|(index, (copied, column))| {
+            let is_printed = *copied != column.type_name
+                || self.has_changed_keys && self.info.key.contains(&index);
+            let name = copied.trim_start_matches("pg_catalog.").trim_matches('"');
+            is_printed && !UNFORMATTED_TYPES.contains(&name)
+        })
     }
 
     /// Returns a query for the keys of the unchanged rows, in the encoding of [`Key`].

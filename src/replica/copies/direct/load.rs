@@ -15,12 +15,14 @@ use super::route::Router;
 use super::{RELATIONS, parse_table_name, table_name};
 use crate::copies::replacement::load::{Load, Loads, ReplacementLoader};
 use crate::error::{ReplicaError, is_transient, sql_state};
+use crate::follow::{Ask, Follower};
 use crate::limits::{COPY_TABLES_PER_DOUBLING, REPLACEMENT_ATTEMPTS_MAX};
 use crate::options::ReplicaOptions;
 use crate::servers::Servers;
 use crate::sessions::take_over::{PROMOTED_FORMAT, to_bigint};
 use crate::shared::Shared;
 use crate::state::connection::Connection;
+use crate::tables::names::quoted;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -38,6 +40,7 @@ use untorn_core::problem::Kind;
 use untorn_core::record::LogPosition;
 use untorn_core::record::TableSchema;
 use untorn_pg_client::copy_text::BINARY_HEADER;
+use untorn_pg_client::source_settings::Work;
 use untorn_pg_client::{Failure, quote};
 use untorn_store::staging::{CopyId, Staging, placeholder};
 
@@ -136,6 +139,7 @@ pub(crate) struct DirectCopier {
     connection: Arc<Connection>,
     lost_copies: Arc<LostCopyCheck>,
     replacement_loader: ReplacementLoader,
+    follower: Option<Arc<Follower>>,
 }
 
 impl DirectCopier {
@@ -155,6 +159,7 @@ impl DirectCopier {
             connection: Arc::clone(connection),
             lost_copies: Arc::clone(lost_copies),
             replacement_loader: ReplacementLoader::new(shared, connection),
+            follower: shared.follower.clone(),
         }
     }
 
@@ -277,6 +282,9 @@ impl DirectCopies for DirectCopier {
         format: RawFormat,
     ) -> Result<Box<dyn RawWriter + '_>> {
         let loader = &self.loader;
+        if let Some(follower) = &self.follower {
+            Box::pin(follower.follow_settings(&*self.staging, Ask::Relevant)).await?;
+        }
         // Ignore a sharding error here. The transaction that makes the copy visible reports it.
         let sharding = self.servers.sharding(schema).unwrap_or_default();
         let router = Router::new(sharding, schema, &format);
@@ -379,7 +387,11 @@ impl Writer<'_> {
         }
         let lease = pool.lease().await?;
         let (begin, destination) = match &self.load {
-            Some(load) => (format!("BEGIN; {}", load.begin_page()), load.destination()),
+            Some(load) => {
+                // A replacement has the generated columns of its table.
+                let switch = lease.sql.source_switch(&quoted(&self.copy.schema.name), Work::Write);
+                (format!("BEGIN; {}; {}", load.begin_page(), switch.enter), load.destination())
+            }
             None => ("BEGIN".to_owned(), self.name.clone()),
         };
         let format = if self.is_binary { "binary" } else { "text" };

@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use untorn_api::tablet::{ReadRequest, Result, TabletError};
 use untorn_core::problem::Kind;
 use untorn_core::record::SourceTabletId;
+use untorn_pg_client::source_settings::Work;
 use untorn_pg_client::{Failure, Sql};
 use untorn_store::staging::{CopyId, placeholder};
 
@@ -51,7 +52,7 @@ async fn drop_indexes(sql: &mut Sql, info: &TableInfo) -> Result<String, Failure
         sql.text("ROLLBACK TO indexes; RELEASE indexes").await?;
         return Ok(String::new());
     }
-    Ok(create)
+    Ok(sql.source_switch(&info.quoted, Work::Write).around(&create))
 }
 
 impl CopyWriter {

@@ -22,6 +22,16 @@ use untorn_pg_client::quote;
 const STORED_COLUMNS: &str = "SELECT attname::text AS name FROM pg_catalog.pg_attribute
     WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
 
+/// Finds a function that a generated column of table $1 calls. Equal rows may have different values
+/// in such a column, if they were written under other settings.
+const CALLS_FUNCTION: &str = "SELECT FROM pg_catalog.pg_attrdef d
+    JOIN pg_catalog.pg_attribute ON (attrelid, attnum) = (adrelid, adnum) AND attgenerated = 's'
+    JOIN pg_catalog.pg_depend ON (classid, objid) = (d.tableoid, d.oid)
+    WHERE adrelid = $1::text::regclass AND refclassid = 'pg_catalog.pg_proc'::regclass";
+
+/// Where the old and the copied rows are that have no equal. It exists only within the transaction.
+const DIFFERENT: &str = "untorn.different_rows";
+
 /// The rows that a copy replaces.
 #[derive(Clone, Copy)]
 enum Replaced<'a> {
@@ -32,9 +42,11 @@ enum Replaced<'a> {
 
 /// How one server compares its table with [`COPY`].
 struct Comparison {
-    /// Makes the old rows equal to the copy. Rows are compared as text, because not every type has
-    /// `=`.
-    statements: String,
+    /// Deletes the old rows that differ from the copy. Rows are compared as text, because not every
+    /// type has `=`.
+    delete: String,
+    /// Inserts the copy's rows that the table lacks afterward.
+    insert: String,
     /// Whether rows of the copy were set aside, to become versions of shared keys.
     has_versions: bool,
 }
@@ -120,15 +132,16 @@ impl Reconciler {
                     if *has_streams {
                         replica.set_aside(info, later_versions(info)).await?;
                     }
-                    Comparison { statements: by_content(info, scope), has_versions: *has_streams }
+                    Comparison { has_versions: *has_streams, ..by_content(info, scope) }
                 }
                 Replaced::Keys(stream) => match match_keys(replica, info, stream).await? {
                     Ok(comparison) => comparison,
                     Err(cause) => return Ok(Err(cause)),
                 },
             };
-            scan(&mut replica.sql, &format!("{}; DROP TABLE {COPY}", comparison.statements))
-                .await?;
+            let insert = replica.switch_for(info).around(&comparison.insert);
+            let statements = format!("{}; {insert}; DROP TABLE {COPY}", comparison.delete);
+            scan(&mut replica.sql, &statements).await?;
             if comparison.has_versions {
                 Box::pin(replica.write_set_aside(info)).await?;
             }
@@ -249,23 +262,24 @@ async fn match_keys(
         emptied.iter().map(|name| format!(" OR pg_catalog.num_nulls(t.{name}) = 0")),
     );
     let [names, old, new] = ["", "t.", "c."].map(|prefix| column_list(info, prefix));
-    let statements = format!(
+    let delete = format!(
         "DELETE FROM {table} AS t USING {COPY} AS c
-         WHERE {same_key} AND (ROW({old})::text <> ROW({new})::text{has_values});
-         INSERT INTO {} ({names}) OVERRIDING SYSTEM VALUE SELECT {new} FROM {COPY} AS c
+         WHERE {same_key} AND (ROW({old})::text <> ROW({new})::text{has_values})"
+    );
+    let insert = format!(
+        "INSERT INTO {} ({names}) OVERRIDING SYSTEM VALUE SELECT {new} FROM {COPY} AS c
          WHERE NOT EXISTS (SELECT FROM {table} AS t WHERE {same_key})",
         info.quoted
     );
-    Ok(Ok(Comparison { statements, has_versions }))
+    Ok(Ok(Comparison { delete, insert, has_versions }))
 }
 
 /// Builds the statements for rows that may lack a unique key. They cost two sorts more than a join
 /// on the key.
 ///
-/// Identical rows are numbered, and paired by their numbers. The INSERT depends on the DELETE's
-/// result, so that the old row of a key is gone first. Nested loops find a few rows by their
+/// Identical rows are numbered, and paired by their numbers. Nested loops find a few rows by their
 /// `ctid`.
-fn by_content(info: &TableInfo, scope: &Scope) -> String {
+fn by_content(info: &TableInfo, scope: &Scope) -> Comparison {
     let names = column_list(info, "");
     let values = column_list(info, "t.");
     let table = &info.relation_expr;
@@ -281,19 +295,22 @@ fn by_content(info: &TableInfo, scope: &Scope) -> String {
     };
     let old = numbered(table);
     let new = numbered(COPY);
-    format!(
+    let delete = format!(
         "SET LOCAL enable_nestloop = DEFAULT; SET LOCAL enable_mergejoin = DEFAULT;
-         WITH different AS MATERIALIZED (
+         CREATE UNLOGGED TABLE {DIFFERENT} AS
             SELECT o.part, o.at AS old_at, n.at AS new_at
             FROM ({old}) AS o FULL JOIN ({new}) AS n USING (digest, nth)
-            WHERE o.at IS NULL OR n.at IS NULL),
-         deleted AS (
-            DELETE FROM {table} AS t USING different AS d
-            WHERE t.tableoid = d.part AND t.ctid = d.old_at RETURNING 1)
-         INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE
-         SELECT {values} FROM {COPY} AS t JOIN different AS d ON t.ctid = d.new_at
-         WHERE (SELECT pg_catalog.count(*) FROM deleted) >= 0"
-    )
+            WHERE o.at IS NULL OR n.at IS NULL;
+         ANALYZE {DIFFERENT};
+         DELETE FROM {table} AS t USING {DIFFERENT} AS d
+         WHERE t.tableoid = d.part AND t.ctid = d.old_at"
+    );
+    let insert = format!(
+        "INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE
+         SELECT {values} FROM {COPY} AS t JOIN {DIFFERENT} AS d ON t.ctid = d.new_at;
+         DROP TABLE {DIFFERENT}"
+    );
+    Comparison { delete, insert, has_versions: false }
 }
 
 /// Selects the rows whose keys an earlier stream has too.
@@ -331,7 +348,8 @@ async fn is_worth_comparing(
     let has_many =
         format!("SELECT true FROM {} OFFSET {COMPARED_ROWS_MIN} LIMIT 1", info.relation_expr);
     let is_worth = replica.compared_tables < COMPARED_TABLES_MAX
-        && replica.sql.text(&has_many).await?.is_some();
+        && replica.sql.text(&has_many).await?.is_some()
+        && replica.query(CALLS_FUNCTION, &[&info.quoted]).await?.is_empty();
     if is_worth {
         replica.compared_tables += 1;
     }

@@ -18,10 +18,12 @@ use crate::sessions::all_servers::Sessions;
 use crate::statements::source_column;
 use crate::statements::sql::key_of;
 use crate::tables::info::TableInfo;
+use crate::tables::names::quoted;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_core::record::{LogPosition, SourceTabletId};
 use untorn_pg_client::column_types::read_column_types;
+use untorn_pg_client::source_settings::Work;
 use untorn_pg_client::{Failure, Sql, quote};
 use untorn_store::staging::CopyId;
 
@@ -95,8 +97,8 @@ impl Inventory {
 }
 
 /// Undoes `prepare`, so that a replacement has exactly its copied rows again. The statements are
-/// sent together, and so run in one transaction.
-pub(super) async fn undo(sql: &Sql, replacement: Replacement) -> Result<(), Failure> {
+/// sent together, and so run in one transaction. `table` is the quoted table that it replaces.
+pub(super) async fn undo(sql: &Sql, replacement: Replacement, table: &str) -> Result<(), Failure> {
     let rows = replacement.rows();
     let outdated = replacement.outdated();
     let columns = sql.query_cached(WRITTEN_COLUMNS, &[&rows]).await?;
@@ -111,7 +113,7 @@ pub(super) async fn undo(sql: &Sql, replacement: Replacement) -> Result<(), Fail
         replacement.name("pages"),
         drop_indexes_sql(&rows)
     );
-    sql.shared_text(&statements).await?;
+    sql.shared_text(&sql.source_switch(table, Work::Write).around(&statements)).await?;
     Ok(())
 }
 
@@ -137,7 +139,11 @@ impl ReplacementPublisher {
         }
         let inventory = Inventory::read(sql).await?;
         for replacement in inventory.prepared {
-            undo(sql, replacement).await?;
+            let schemas =
+                self.staging.schemas_where(Box::new(move |table, _| table == replacement.0)).await;
+            let schema = schemas.map_err(Failure::connection)?.pop();
+            let table = schema.map(|schema| quoted(&schema.name)).unwrap_or_default();
+            undo(sql, replacement, &table).await?;
         }
 
         // A replacement stores enum values by OID, so renaming a label could change what its rows

@@ -32,6 +32,7 @@ use tracing::info;
 use untorn_api::tablet::ReadRequest;
 use untorn_core::record::TableId;
 use untorn_pg_client::settings::briefly;
+use untorn_pg_client::source_settings::Work;
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::Swap;
 
@@ -336,7 +337,9 @@ async fn build_indexes(
 ) -> Result<Vec<Prepared>, Failure> {
     let mut builds = Vec::new();
     for (index, one) in prepared.iter().enumerate() {
+        let switch = sql.source_switch(&one.info.quoted, Work::Write);
         for statement in &one.create_indexes {
+            let statement = switch.around(statement);
             // The builds already run side by side. Only large tables are worth workers.
             let statement =
                 format!("SET LOCAL min_parallel_table_scan_size = '256MB'; {statement}");
@@ -353,7 +356,7 @@ async fn build_indexes(
     // Remove from the back, so that the remaining positions in `prepared` stay valid.
     for (index, failure) in failures.into_iter().rev() {
         let failed = prepared.remove(index);
-        undo(sql, failed.replacement()).await?;
+        undo(sql, failed.replacement(), &failed.info.quoted).await?;
         info!(
             parent: None,
             table = failed.info.schema.name,
