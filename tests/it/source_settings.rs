@@ -30,7 +30,8 @@ const ROWS: &str = "SELECT count(*), md5(string_agg(concat(extract(epoch FROM at
     FROM events";
 
 /// Counts the rows that the index finds under the text that their generated column has.
-const INDEXED: &str = "SET enable_seqscan = off; SET enable_hashjoin = off; SET enable_mergejoin = off;
+const INDEXED: &str = "SET enable_seqscan = off; SET enable_hashjoin = off;
+    SET enable_mergejoin = off;
     SELECT count(*) FROM events a, LATERAL (SELECT FROM events WHERE shown(at) = a.label OFFSET 0) b";
 
 const SERVER_WIDE: &[&str] = &[
@@ -66,8 +67,8 @@ async fn every_path_writes_under_the_sources_settings() {
     let mut site = Site { daemon, sources, replica };
     site.assert_same_events("first copy").await;
 
-    let long_url =
-        "INSERT INTO pages SELECT repeat(string_agg(encode(sha256(n::text::bytea), 'base64'), ''), 2)
+    let long_url = "INSERT INTO pages
+         SELECT repeat(string_agg(encode(sha256(n::text::bytea), 'base64'), ''), 2)
          FROM generate_series(1, 50) AS n";
     for change in [
         &insert_sql(30_001, 30_002),
@@ -117,6 +118,17 @@ async fn every_path_writes_under_the_sources_settings() {
         let expected = site.sources[0].execute(ROWS).await;
         assert_eq!(site.replica.execute(ROWS).await, expected, "{zone}");
     }
+
+    // No remedy helps with a setting of one session, so none is repeated.
+    site.sources[0].execute("ALTER DATABASE postgres SET default_toast_compression = pglz").await;
+    site.daemon.until_green();
+    let other_url = long_url.replace("1, 50", "2, 51");
+    site.sources[0].execute(&format!("SET default_toast_compression = lz4; {other_url}")).await;
+    let is_refused = |status: &serde_json::Value| status.to_string().contains("index row");
+    site.daemon.until_status("the refusal", is_refused).await;
+    assert!(site.daemon.log().matches("adapted the replica's schema").count() < 5);
+    site.sources[0].execute("ALTER DATABASE postgres RESET default_toast_compression").await;
+    site.replica.until_rows("SELECT 1 FROM pages HAVING count(*) = 2").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

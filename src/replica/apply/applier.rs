@@ -273,6 +273,7 @@ impl Applier {
         if is_refused && follower.follow_settings(&*self.staging, Ask::All).await? {
             return Ok(true);
         }
+        follower.begin_remedies(server, error);
         Ok(self.rejections.migrate_for_rejected(server, error).await?.should_retry())
     }
 }

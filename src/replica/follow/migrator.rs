@@ -36,7 +36,8 @@ impl Migrator {
         }
     }
 
-    /// Migrates in a transaction of its own, if this process still owns the server.
+    /// Migrates in a transaction of its own, if this process still owns the server. A remedy
+    /// that has not helped is skipped (see `tried`).
     pub(super) async fn migrate(
         &self,
         follower: &Follower,
@@ -45,6 +46,10 @@ impl Migrator {
         stage: &Stage,
     ) -> Result<Outcomes, TabletError> {
         let owner = server.owner()?;
+        let trial = follower.trial(server, sources, stage);
+        if trial.as_ref().is_some_and(|trial| server.tried_remedies.has(trial)) {
+            return Ok(Outcomes(Vec::new()));
+        }
 
         let mut session = self.connection.take_sessions(server).await?;
 
@@ -85,6 +90,11 @@ impl Migrator {
             server.session = Some(session);
         }
 
+        if let Some(trial) = trial
+            && result.as_ref().is_ok_and(Outcomes::has_changed)
+        {
+            server.tried_remedies.add(trial);
+        }
         result
     }
 }

@@ -221,7 +221,8 @@ impl FollowedServer {
         Ok(reasons.iter().next().map(|((name, _), reason)| {
             format!(
                 "the replica rejects a source's value of {name} ({reason}), so generated columns, \
-                 indexes and constraints run under its own; install what it lacks, and restart untorn"
+                 indexes and constraints run under its own; install what it lacks, and restart \
+                 untorn"
             )
         }))
     }

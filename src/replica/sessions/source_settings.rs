@@ -1,7 +1,7 @@
 //! Writes to a replicated table under the settings of its source (rule "source's settings").
 //!
-//! Every INSERT, UPDATE and COPY of such a table goes through a [`Switch`], because it evaluates the
-//! table's generated columns, indexes and checks. Such a statement must not print any value.
+//! Every INSERT, UPDATE and COPY of such a table goes through a [`Switch`], because it evaluates
+//! the table's generated columns, indexes and checks. Such a statement must not print any value.
 
 use super::session::ReplicaSession;
 use crate::error::StatementError;

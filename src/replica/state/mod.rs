@@ -16,6 +16,7 @@ pub mod sources;
 pub mod table_parts;
 pub mod tables;
 
+use crate::follow::TriedRemedies;
 use crate::limits::APPLY_SESSIONS_MAX;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::assistants::Assistants;
@@ -72,6 +73,7 @@ pub struct ServerState {
     pub(crate) refused: Option<RefusedTransaction>,
     /// How often the schema was adapted since rows were last accepted.
     pub(crate) adaptations: u32,
+    pub(crate) tried_remedies: TriedRemedies,
     /// The refused transactions that an operator chose to skip. One position may have several.
     pub(crate) to_skip: BTreeSet<TransactionId>,
     /// The skips that are not yet recorded on the server.
