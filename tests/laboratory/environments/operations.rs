@@ -322,8 +322,16 @@ fn add_tenant(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
     Some(Effect::Created(copy.into()))
 }
 
+/// Drops the views that name the table in a string, of which PostgreSQL knows nothing.
+fn drop_quoting_views(writer: &mut Writer, table: &mut Table) {
+    for view in table.views.extract_if(.., |view| view.starts_with("quoting")) {
+        writer.run(format!("DROP VIEW {view}"));
+    }
+}
+
 fn drop_table(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
     require(table.name.starts_with('t'))?;
+    drop_quoting_views(writer, table);
     writer.run(format!("DROP TABLE {} CASCADE", table.qualified()));
     Some(Effect::Dropped)
 }
@@ -335,10 +343,7 @@ pub fn can_leave_pattern(writer: &Writer, table: &Table) -> bool {
 
 fn rename_table(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
     require(can_leave_pattern(writer, table))?;
-    // The SQL in a view's string would keep the old name.
-    for view in table.views.extract_if(.., |view| view.starts_with("quoting")) {
-        writer.run(format!("DROP VIEW {view}"));
-    }
+    drop_quoting_views(writer, table);
     let name = format!("renamed_{}", writer.serial());
     alter(writer, table, &format!("RENAME TO {name}"));
     table.name = name;

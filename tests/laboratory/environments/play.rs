@@ -273,7 +273,15 @@ impl Run {
             let status = if green.is_ok() { "green" } else { "not green" };
             let verdict = if verified.status.success() { "equal" } else { "not equal" };
             let lines = differences.join("\n");
-            return fail("rows", format!("the status is {status}, verify says {verdict}\n{lines}"));
+            sleep(PATIENCE).await;
+            let later = expected.differences(&self.servers.replica, Due::AtOnce).await.len();
+            return fail(
+                "rows",
+                format!(
+                    "the status is {status}, verify says {verdict}, and {later} of these \
+                     differences last\n{lines}"
+                ),
+            );
         }
         green?;
         if !verified.status.success() && self.requires("verify") {
