@@ -266,8 +266,12 @@ impl Run {
         let expected = Expected::read(&self.servers, self.installed).await;
         self.count("comparisons", 1);
         self.count("queries", expected.queries());
-        let differences = expected.differences(&self.servers.replica, Due::AtOnce).await;
+        let mut differences = expected.differences(&self.servers.replica, Due::AtOnce).await;
         let verified = self.daemon.config_command(&["verify"]);
+        if green.is_err() {
+            // The replica may have caught up just before it was verified.
+            differences = expected.differences(&self.servers.replica, Due::AtOnce).await;
+        }
         self.find_marks().await?;
         if !differences.is_empty() && (green.is_ok() || verified.status.success()) {
             let status = if green.is_ok() { "green" } else { "not green" };
