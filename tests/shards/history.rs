@@ -13,6 +13,9 @@ const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 /// What [`Change::RewriteKey`] adds to each `id`.
 pub const KEY_SHIFT: i64 = 10_000;
 
+/// What every generated column contains.
+pub const GENERATED_VALUE: &str = "generated";
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Type {
     Int,
@@ -47,6 +50,10 @@ pub enum Change {
     },
     RenameLabel(String, String),
     VacuumFull,
+    /// Adds a stored generated column. It has an attribute number, but no row includes it.
+    Generate(&'static str),
+    /// Makes a generated column an ordinary one, whose values were never sent.
+    DropExpression(&'static str),
 }
 
 /// One transaction.
@@ -62,6 +69,8 @@ pub struct Migration {
 pub struct Table {
     pub name: String,
     pub columns: Vec<(&'static str, Type)>,
+    /// The generated columns, which are not among `columns`.
+    pub generated: Vec<&'static str>,
     /// How many of `id` and `tenant` form the primary key.
     pub key_columns: usize,
     pub is_partitioned: bool,
@@ -77,6 +86,8 @@ pub enum Kinds {
     /// Those that need one copy from each server, of a table with a key.
     Copying,
     All,
+    /// Those of `Catalog`, among generated columns that come and go.
+    Generated,
 }
 
 /// The schema after the migrations that have been drawn.
@@ -93,6 +104,7 @@ impl Default for Schema {
         let table = |name: &str, key_columns, is_partitioned| Table {
             name: name.to_owned(),
             columns: columns.clone(),
+            generated: Vec::new(),
             key_columns,
             is_partitioned,
         };
@@ -131,13 +143,13 @@ impl Schema {
         kinds: Kinds,
         table: usize,
     ) -> Option<Vec<Change>> {
-        use Change::{Add, Backfill, Drop, Rename};
-        let Table { columns, key_columns, is_partitioned, .. } = &self.tables[table];
+        use Change::{Add, Backfill, Drop, DropExpression, Generate, Rename};
+        let Table { columns, generated, key_columns, is_partitioned, .. } = &self.tables[table];
         let &(one, own_type) = columns.choose(random)?;
         let &(other, _) = columns.choose(random)?;
-        let unused = Vec::from_iter(
-            NAMES.into_iter().filter(|name| columns.iter().all(|(used, _)| used != name)),
-        );
+        let mut unused = Vec::from(NAMES);
+        unused.retain(|name| columns.iter().all(|(used, _)| used != name));
+        unused.retain(|name| !generated.contains(name));
         let free = unused.choose(random).copied();
         let mut of = *[own_type, own_type, Type::Int, Type::Text].choose(random)?;
         let old = match (kinds, random.random_range(0..3)) {
@@ -154,7 +166,10 @@ impl Schema {
             Kinds::Distinct | Kinds::Catalog => 0..10,
             Kinds::Copying => 10..14,
             Kinds::All => 0..18,
+            Kinds::Generated if random.random_bool(0.3) => 0..10,
+            Kinds::Generated => 18..26,
         };
+        let computed = generated.first().copied();
         Some(match random.random_range(range) {
             0 => vec![Add(free?, of, old)],
             1 => vec![Add(free?, of, old), Backfill(free?, value)],
@@ -187,6 +202,19 @@ impl Schema {
                 let write = Backfill(other, self.value(random, own_type));
                 vec![Drop(other), Rename(one, other), write, Rename(other, one)]
             }
+            18 | 19 => vec![Generate(free?)],
+            20 => vec![Drop(computed?)],
+            21 => vec![
+                Backfill(one, self.value(random, own_type)),
+                Drop(computed?),
+                Add(free?, of, old),
+            ],
+            22 => vec![Drop(computed?), Add(computed?, of, old), Backfill(computed?, value)],
+            23 if columns.len() > 1 => {
+                vec![Backfill(one, self.value(random, own_type)), Drop(one), Generate(one)]
+            }
+            24 => vec![DropExpression(computed?)],
+            25 => vec![Generate(free?), Backfill(one, self.value(random, own_type)), Drop(free?)],
             _ => return None,
         })
     }
@@ -197,7 +225,15 @@ impl Schema {
             let mut columns = table.columns.iter_mut();
             match change {
                 Change::Add(name, of, _) => table.columns.push((name, *of)),
-                Change::Drop(name) => table.columns.retain(|(own, _)| own != name),
+                Change::Drop(name) => {
+                    table.columns.retain(|(own, _)| own != name);
+                    table.generated.retain(|own| own != name);
+                }
+                Change::Generate(name) => table.generated.push(name),
+                Change::DropExpression(name) => {
+                    table.generated.retain(|own| own != name);
+                    table.columns.push((name, Type::Text));
+                }
                 Change::Rename(from, to) => columns.find(|(own, _)| own == from).unwrap().0 = to,
                 Change::Rewrite(name) => {
                     columns.find(|(own, _)| own == name).unwrap().1 = Type::Text
@@ -255,6 +291,10 @@ impl fmt::Display for Migration {
             Change::RenameLabel(from, to) => {
                 format!("ALTER TYPE state RENAME VALUE '{from}' TO '{to}'")
             }
+            Change::Generate(column) => format!(
+                "{alter} ADD {column} text GENERATED ALWAYS AS ('{GENERATED_VALUE}') STORED"
+            ),
+            Change::DropExpression(column) => format!("{alter} ALTER {column} DROP EXPRESSION"),
             Change::VacuumFull => format!("VACUUM FULL {name}"),
         };
         f.write_str(&Vec::from_iter(changes.iter().map(sql)).join("; "))

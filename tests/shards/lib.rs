@@ -54,8 +54,9 @@ const ROUGH: Variant = Variant {
     copies: None,
 };
 const COUNTED: Variant = Variant { distance: 1, has_faults: false, copies: Some(0), ..ROUGH };
+const GENERATED: Variant = Variant { kinds: Kinds::Generated, ..ROUGH };
 
-pub const VARIANTS: [Variant; 9] = [
+pub const VARIANTS: [Variant; 12] = [
     Variant { name: "one-apart", kinds: Kinds::Catalog, ..COUNTED },
     Variant { name: "far-apart", kinds: Kinds::Distinct, distance: 8, ..COUNTED },
     Variant { name: "look-alike", kinds: Kinds::Catalog, distance: 8, copies: None, ..COUNTED },
@@ -65,6 +66,9 @@ pub const VARIANTS: [Variant; 9] = [
     Variant { name: "polling", notes: Notes::None, ..ROUGH },
     Variant { name: "catalog", kinds: Kinds::Catalog, ..ROUGH },
     Variant { name: "strays", has_strays: true, ..ROUGH },
+    Variant { name: "generated", ..GENERATED },
+    Variant { name: "generated-unsigned", notes: Notes::Unsigned, ..GENERATED },
+    Variant { name: "generated-polling", notes: Notes::None, ..GENERATED },
 ];
 
 #[cfg(test)]

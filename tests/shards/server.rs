@@ -1,6 +1,6 @@
 //! A modeled PostgreSQL server: its catalog, its rows, and what its WAL says about them.
 
-use crate::history::{Change, KEY_SHIFT, Migration, OldRows, Schema, Type};
+use crate::history::{Change, GENERATED_VALUE, KEY_SHIFT, Migration, OldRows, Schema, Type};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,8 +52,10 @@ struct Attribute {
 struct Table {
     oid: u32,
     name: String,
-    /// Dropped columns are `None`.
+    /// Dropped and generated columns are `None`.
     attributes: Vec<Option<Attribute>>,
+    /// The attribute numbers of the generated columns, by their names.
+    generated: BTreeMap<&'static str, i16>,
     key_columns: i16,
     file: u32,
     columns_version: i64,
@@ -109,6 +111,33 @@ impl Table {
         }
     }
 
+    /// Returns the column's number, and whether it had a default or was generated.
+    fn drop_column(&mut self, name: &str) -> (i16, bool) {
+        if let Some(number) = self.generated.remove(name) {
+            return (number, true);
+        }
+        let index = self.index(name);
+        (index as i16 + 1, self.attributes[index].take().unwrap().old_value.is_some())
+    }
+
+    fn add_generated(&mut self, name: &'static str) -> RewriteNote {
+        self.rows.iter_mut().for_each(|row| row.push(None));
+        self.attributes.push(None);
+        self.generated.insert(name, self.attributes.len() as i16);
+        self.new_file();
+        let columns = Some(self.generated.values().copied().collect());
+        RewriteNote { relation: self.oid, columns, is_cast: false }
+    }
+
+    fn drop_expression(&mut self, name: &str) {
+        let index = self.generated.remove(name).unwrap() as usize - 1;
+        self.attributes[index] =
+            Some(Attribute { name: name.into(), of: Type::Text, old_value: None });
+        for row in &mut self.rows {
+            row[index] = Some(GENERATED_VALUE.into());
+        }
+    }
+
     fn rewrite(&mut self, column: usize, convert: impl Fn(&str) -> String) -> RewriteNote {
         for value in self.rows.iter_mut().filter_map(|row| row[column].as_mut()) {
             *value = convert(value);
@@ -152,6 +181,7 @@ impl Server {
                 oid,
                 name,
                 attributes,
+                generated: BTreeMap::new(),
                 key_columns: table.key_columns as i16,
                 file: 1,
                 columns_version: 1,
@@ -174,6 +204,7 @@ impl Server {
 
     fn describe(&self, table: &Table) -> PublishedTable {
         let highest = table.attributes.len() as i16;
+        let generated = BTreeSet::from_iter(table.generated.values().copied());
         let mut scope = Scope {
             publication: Some(1),
             columns_version: Some(table.columns_version),
@@ -185,9 +216,11 @@ impl Server {
                 highest_column: Some(highest),
                 dropped_columns: (1..=highest)
                     .filter(|number| table.attributes[*number as usize - 1].is_none())
+                    .filter(|number| !generated.contains(number))
                     .collect(),
                 ..Traces::default()
             },
+            generated,
             ..Scope::default()
         };
         let mut columns = Vec::new();
@@ -307,16 +340,19 @@ impl Server {
                 table.attributes.push(Some(Attribute { name: (*name).into(), of: *of, old_value }));
             }
             Change::Drop(name) => {
-                let index = table.index(name);
-                let had_expression = table.attributes[index].take().unwrap().old_value.is_some();
+                let (number, had_expression) = table.drop_column(name);
                 let end = self.wal.len() as u64 + 1;
                 events.push(Event::Dropped(DropNote {
                     relation: table.oid,
-                    number: index as i16 + 1,
+                    number,
                     had_expression,
                     end,
                 }));
             }
+            Change::Generate(name) => {
+                rewrites.insert(table.add_generated(name));
+            }
+            Change::DropExpression(name) => table.drop_expression(name),
             Change::Rename(from, to) => {
                 let index = table.index(from);
                 table.attributes[index].as_mut().unwrap().name = (*to).into();
