@@ -14,6 +14,7 @@ use crate::ledger::Ledger;
 use crate::merge::{Merged, Parents, SourceSchemas, Variants, merge, variants};
 use crate::names::Bound;
 use crate::object::{INVALID, Id, Kind, LOCKED, Object, Schema};
+use crate::partitions::mirrors;
 use crate::roles::{self, Roles};
 use crate::scope::{Baseline, Extent, Scope, Sources};
 use crate::selection::Selection;
@@ -165,6 +166,7 @@ fn compare(
         let variants = comparer.variants.get(id);
         // The replica has a provisional index while only some sources have the key.
         let is_among_sources = id.name.contains(PROVISIONAL_PREFIX)
+            || comparer.has_disputed_bounds(id)
             || variants.is_some_and(|variants| comparer.disagreement(id, variants).is_some());
         let object = id.to_string();
         differences.push(Difference {
@@ -288,6 +290,14 @@ impl<'a> Comparer<'a> {
         (!others.is_empty()).then(|| format!("differs between {first} and {}", others.join(", ")))
     }
 
+    /// Whether this is a partition's link that may have to wait until the sources have the same
+    /// partitions.
+    fn has_disputed_bounds(&self, id: &Id) -> bool {
+        id.kind == Kind::Parent
+            && (mirrors::has_mirror(self.replica, id)
+                || !self.replica.has(id) && !mirrors::disputed(self.sources, &id.name).is_empty())
+    }
+
     /// Says why the replica lacks a server's definition of an object.
     fn explain_unmet(&self, id: &Id, wanted: &Object, server: &str) -> Finding {
         let state = if self.replica.has(id) {
@@ -301,6 +311,15 @@ impl<'a> Comparer<'a> {
 
         match id.kind {
             Kind::Detail => Finding::harmless(format!("{state}, {NOT_FOLLOWED}")),
+            Kind::Parent if mirrors::has_mirror(self.replica, id) => {
+                let cause =
+                    format!("{state}, because {}; {} shows its rows", mirrors::CAUSE, id.name);
+                Finding::harmful(cause, None)
+            }
+            // ATTACH would fail.
+            Kind::Parent if self.has_disputed_bounds(id) => {
+                Finding::harmful(format!("{state}: {}", failure.unwrap_or(mirrors::CAUSE)), None)
+            }
             Kind::Other if wanted.has_part("privilege") => Finding::harmful(
                 "needs an administrator, because the object belongs to an extension",
                 sql,
@@ -406,7 +425,7 @@ impl<'a> Comparer<'a> {
 
     /// Whether one of the replica's objects is at no source, and worth listing.
     fn is_surplus(&self, id: &Id) -> bool {
-        if self.variants.contains_key(id) {
+        if self.variants.contains_key(id) || mirrors::link_of(id).is_some() {
             return false;
         }
         if matches!(id.kind, Kind::Role | Kind::Owner) && !self.ledger.has(id) {

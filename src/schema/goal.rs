@@ -26,6 +26,7 @@ use crate::merge::{
 };
 use crate::object::{ENUM, Id, Kind, Object, Schema};
 use crate::outline::Runner;
+use crate::partitions::mirrors;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -180,6 +181,11 @@ impl Situation<'_> {
             Stage::AsText { table, columns } => {
                 self.store_as_text(&mut goal.schema, table, columns)
             }
+        }
+
+        // A mirrored table is attached only together with its parent's other ones.
+        for link in mirrors::links(self.replica) {
+            goal.schema.0.remove(&link);
         }
         goal
     }

@@ -1,8 +1,10 @@
 //! The entry point for changing a replica's schema, used by the replica and by `untorn init`.
 //!
-//! This module describes the replica and chooses the scope. `passes` makes the changes. Afterward,
+//! This module describes the replica and chooses the scope. `passes` makes the changes, and
+//! `mirroring` shows the partitions that they could not attach. Afterward,
 //! access is compared with the sources' (rule "fail closed"), and what still differs is recorded.
 
+mod mirroring;
 mod passes;
 
 use crate::access::{self, Access};
@@ -16,6 +18,7 @@ use crate::scope::{Baseline, Extent, Scope, Sources};
 use crate::steps::Build;
 use crate::type_names::TypeNames;
 use futures::future::BoxFuture;
+use mirroring::show_partitions;
 use passes::change;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -100,7 +103,15 @@ pub fn migrate<'a>(
             Extent::Changed(_) => extent,
         };
 
-        let migrated = describe_and_change(sql, describer, sources, extent, stage).await;
+        let migrated = async {
+            let (initial, scope, mut outcome) =
+                describe_and_change(sql, describer, sources, extent, stage).await?;
+            let mirrored =
+                show_partitions(sql, describer, (sources, &scope), (&initial, stage), &mut outcome);
+            Box::pin(mirrored).await?;
+            Ok::<_, Failure>((initial, scope, outcome))
+        };
+        let migrated = migrated.await;
         // The describer is used again later, so its focus must end even after an error.
         describer.end_focus();
         let (initial, scope, mut outcome) = migrated?;

@@ -11,6 +11,7 @@ use crate::goal::{Situation, Stage};
 use crate::ledger::Ledger;
 use crate::merge::merge;
 use crate::object::{Id, Kind};
+use crate::partitions::mirrors;
 use crate::scope::{Extent, Scope, Sources};
 use std::collections::BTreeSet;
 use untorn_pg_client::{Failure, Sql};
@@ -60,6 +61,9 @@ pub async fn moved_rows(
 
     // Find the existing tables that the sources have attached to a parent.
     let mut links = merged.wanted.ids().filter(|id| id.kind == Kind::Parent).filter(is_possible);
-    moved.alters_table |= links.any(|id| !replica.has(id) && replica.has_named(&id.parent));
+    moved.alters_table |= links.any(|id| {
+        !replica.has(id) && !mirrors::has_mirror(replica, id) && replica.has_named(&id.parent)
+    });
+    moved.alters_table |= mirrors::links(replica).iter().any(|link| !merged.wanted.has(link));
     Ok(moved)
 }

@@ -1,9 +1,12 @@
 //! Creates and attaches partitions so that no reader misses the rows that move into them.
 //!
-//! The functions only build SQL, for the planner in `steps`.
+//! The functions only build SQL, for the planner in `steps`. [`mirrors`] has that for the
+//! partitions that cannot be attached.
+
+pub(crate) mod mirrors;
 
 use crate::goal::Goal;
-use crate::object::{Kind, Object};
+use crate::object::{Id, Kind, Object};
 use crate::outline::Runner;
 use untorn_pg_client::literal;
 
@@ -12,6 +15,18 @@ use untorn_pg_client::literal;
 pub(crate) fn attach_sql(parent: &str, link: &Object) -> String {
     let lock = format!("BEGIN {} END", lock_before_attaching(parent));
     format!("DO {}; {}", literal(&lock), link.definition)
+}
+
+/// Like [`attach_sql`], but takes the rows within the table's bounds out of the default partition.
+/// That is right only if the rows are written through the parent.
+pub(crate) fn attach_moving_rows_sql(id: &Id, link: &Object) -> String {
+    let body = format!(
+        include_str!("partitions/move_rows.sql"),
+        parent = literal(&id.name),
+        part = literal(&id.parent),
+        attach = literal(&link.definition)
+    );
+    format!("DO {}", literal(&body))
 }
 
 /// Returns the statements that create a partition with its parent's columns. Returns `None` unless
@@ -26,7 +41,7 @@ pub(crate) fn create_like_parent(goal: &Goal, table: &str) -> Option<String> {
 
     // ATTACH does not block the parent's readers, unlike PARTITION OF. It fails while another
     // partition overlaps the bounds or the default one has such rows. The table is then used on its
-    // own, so that replication continues, and status reports it.
+    // own, so that replication continues. The next migration mirrors it, or the status reports it.
     let attach = literal(&format!(
         "BEGIN {} {}; EXCEPTION WHEN check_violation OR invalid_object_definition THEN NULL; END",
         lock_before_attaching(parent),

@@ -13,6 +13,7 @@ use crate::goal::{Published, Stage, UnpublishedColumns};
 use crate::merge::SourceSchemas;
 use crate::names::{Bound, OtherNames, bind};
 use crate::object::{Id, Kind, Schema};
+use crate::partitions::mirrors;
 use crate::roles::RoleState;
 use crate::selection::Selection;
 use crate::steps::Build;
@@ -172,6 +173,15 @@ impl Scope {
             | Stage::Remedy(_) => {}
         }
 
+        // Every migration refreshes the mirrors, and may end them.
+        let tables = replica.units().filter(|(_, unit)| unit.kind() == Some(Kind::Table));
+        for (_, unit) in tables {
+            let Some(table) = &unit.name else { continue };
+            let details = unit.objects.of_kind(table, Kind::Detail);
+            for link in details.filter_map(|(id, _)| mirrors::link_of(id)) {
+                names.extend([link.parent, link.name]);
+            }
+        }
         if sources.selection.distribution.is_some() {
             for catalog in sources.catalogs.values() {
                 names.extend(referencing_tables(catalog, &names));

@@ -5,7 +5,7 @@ use crate::rows::digits::Digits;
 use crate::tables::catalog_watch::{CatalogWatch, WatchedTable};
 use crate::tables::layout::{Layout, StoredLayout};
 use crate::tables::names::quoted;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::schema::ExpectedTable;
 use untorn_core::definition::column_types::{ColumnType, ColumnTypes};
 use untorn_core::definition::{ColumnDefinition, TableDefinition};
@@ -16,6 +16,23 @@ use untorn_schema::{Outline, Runner, repairs};
 /// All pairs of a partitioned table on any source and one of its partitions.
 pub(super) type Partitions<'a> = BTreeSet<(&'a str, &'a str)>;
 
+/// Records which partitioned tables have a partition that some source lacks, or has with other
+/// bounds.
+fn note_disputed_bounds(catalog: &mut CatalogWatch, tables: &[ExpectedTable<'_>]) {
+    // Each source that has a table contributes one definition.
+    let mut counts: BTreeMap<_, usize> = BTreeMap::new();
+    for ExpectedTable { definition, .. } in tables {
+        let place = definition.partition.as_ref().map(|place| (&place.parent, &place.bound));
+        *counts.entry((&definition.name, place)).or_default() += 1;
+    }
+    let sources = counts.values().copied().max().unwrap_or(0);
+    let partial = counts.iter().filter(|(_, count)| **count < sources);
+    let disputed = BTreeSet::from_iter(partial.filter_map(|((_, place), _)| Some((*place)?.0)));
+    for (name, table) in &mut catalog.tables {
+        table.has_disputed_bounds = disputed.contains(name);
+    }
+}
+
 /// Adds the layouts that differ from the stored ones to `catalog.changed_layouts`. `checks_digits`
 /// says whether values that a column would round are rejected before they are written.
 pub(super) fn note_layouts(
@@ -23,6 +40,7 @@ pub(super) fn note_layouts(
     tables: &[ExpectedTable<'_>],
     checks_digits: bool,
 ) {
+    note_disputed_bounds(catalog, tables);
     let CatalogWatch { tables: found, stored_layouts, changed_layouts, .. } = catalog;
     let definitions = tables.iter().map(|table| table.definition);
     let layouts = definitions.filter_map(|table| Some((table, &found.get(&table.name)?.layout)));
@@ -139,14 +157,15 @@ pub(super) fn rounding_problem(
     Some(problem.with_table(&table.name))
 }
 
-/// Reports a table that is a partition only at the source, with the SQL that attaches it.
+/// Reports a table that is a partition only at the source, with the SQL that attaches it. That
+/// could fail while the sources' bounds differ, and is then omitted.
 pub(super) fn detached_problem(
     server: &Server,
     table: &TableDefinition,
     replica_table: &WatchedTable,
     parent: Option<&WatchedTable>,
 ) -> Option<Problem> {
-    if replica_table.parent.is_some() {
+    if replica_table.parent.is_some() || replica_table.is_mirrored {
         return None;
     }
     let partition = table.partition.as_ref()?;
@@ -182,7 +201,14 @@ pub(super) fn detached_problem(
         "table {name} is a partition of {parent_name} at the source but not on the replica, so \
          {parent_name} lacks its rows"
     );
-    Some(server.problem(Kind::PartitionDetached, message).with_table(&table.name).with_sql(sql))
+    let problem = server.problem(Kind::PartitionDetached, message).with_table(&table.name);
+    if parent.has_disputed_bounds {
+        return Some(problem.with_remedy(
+            "attach it once all sources that have the parent have the same partitions; until \
+             then, their bounds may conflict",
+        ));
+    }
+    Some(problem.with_sql(sql))
 }
 
 /// Reports a table that is a partition only on the replica. A partitioned table that exists on no

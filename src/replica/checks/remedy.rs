@@ -64,6 +64,15 @@ pub(crate) async fn advise(
     advise_by_state(sql, problem, failure, info).await
 }
 
+/// Whether a row of a mirrored table is within the bounds of an attached one (rule "mirrors").
+pub(crate) fn is_mirror_conflict(failure: &Failure) -> bool {
+    let origin = &failure.origin;
+    sql_state(failure) == SqlState::CHECK_VIOLATION
+        && origin.routine == "exec_stmt_raise"
+        && origin.constraint.is_empty()
+        && !origin.column.is_empty()
+}
+
 /// Adds the remedy for an error that names no constraint of a table, according to its SQLSTATE.
 async fn advise_by_state(
     sql: &mut Sql,
@@ -84,6 +93,12 @@ async fn advise_by_state(
             let root = info.ancestors.last().map_or_else(|| table.clone(), |root| quoted(root));
             let fix = repairs::allow_null(sql, &root, &origin.column).await?;
             problem.with_remedy("the source has no value for that column").with_sql(fix)
+        }
+        // The trigger of a mirror names the partition that is in the way, and that one's parent.
+        SqlState::CHECK_VIOLATION if is_mirror_conflict(failure) => {
+            let partition = failure.table().unwrap_or_default();
+            let fix = repairs::detach_referenced(sql, &partition, &origin.column).await?;
+            problem.with_remedy("the sources' partition bounds differ").with_sql(fix)
         }
         // PostgreSQL reports a row outside the partition bounds as a check violation without a
         // constraint name. The table may be the partitioned one, as here, or a partition, as below.

@@ -15,6 +15,7 @@ use super::migrator::Migrator;
 use super::unaltered::UnalteredTables;
 use super::unaltered::renames_label;
 use super::{Follower, Schemas};
+use crate::checks::remedy::is_mirror_conflict;
 use crate::error::{is_data_exception, sql_state};
 use crate::limits::SCHEMA_ADAPTATIONS_MAX;
 use crate::sessions::all_servers::Sessions;
@@ -106,6 +107,7 @@ impl Follower {
         // PostgreSQL uses the same SQLSTATE for CHECK constraints, so only the name of the
         // reporting function identifies this error.
         routine == Some("ExecPartitionCheckEmitError")
+            || state.rejection.as_ref().is_some_and(is_mirror_conflict)
     }
 
     /// Records a problem's SQL remedy as a concession, which the transaction that ends the hold

@@ -32,6 +32,10 @@ pub(crate) struct WatchedTable {
     pub(crate) is_partitioned: bool,
     /// The table that this one is a partition of.
     pub(crate) parent: Option<String>,
+    /// Whether a parent shows its rows although it is not attached (rule "mirrors").
+    pub(crate) is_mirrored: bool,
+    /// Whether the sources have different partitions of it, as of the last comparison.
+    pub(crate) has_disputed_bounds: bool,
     /// The columns that must be NOT NULL in a partition of this table.
     pub(crate) required: Vec<String>,
     /// The CHECK constraints that such a partition needs. The key is the constraint name.
@@ -60,6 +64,8 @@ impl WatchedTable {
             layout: Layout { oid: row.get("oid"), file: row.get("file"), types, columns },
             is_partitioned: row.get("is_partitioned"),
             parent,
+            is_mirrored: row.get("is_mirrored"),
+            has_disputed_bounds: false,
             required: row.get("required"),
             checks: checks.into_iter().zip(definitions).collect(),
         }

@@ -9,6 +9,10 @@ SELECT
      JOIN pg_catalog.pg_class p ON p.oid = inhparent
      JOIN pg_catalog.pg_namespace s ON s.oid = p.relnamespace
      WHERE c.relispartition AND inhrelid = c.oid) AS parent,
+    EXISTS (SELECT FROM pg_catalog.pg_trigger t
+            JOIN pg_catalog.pg_depend ON (classid, objid) = (t.tableoid, t.oid)
+            WHERE tgrelid = c.oid AND tgname = 'untorn_mirror_insert'
+              AND refclassid = c.tableoid AND refobjid <> c.oid) AS is_mirrored,
     ARRAY(SELECT attname::text FROM pg_catalog.pg_attribute
           WHERE c.relkind = 'p' AND attrelid = c.oid
             AND attnum > 0 AND attnotnull AND NOT attisdropped) AS required,
