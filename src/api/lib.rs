@@ -12,6 +12,7 @@ pub mod direct_copy;
 pub mod leader;
 pub mod limits;
 pub mod metrics;
+pub mod presentation;
 pub mod promotion;
 pub mod proto;
 pub mod source;

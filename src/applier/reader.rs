@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use untorn_api::leader::LeaderError;
 use untorn_api::limits::PAGE_BYTES;
+use untorn_api::presentation::ReplicaPresentation;
 use untorn_api::tablet::schema::ReplicaSchema;
 use untorn_api::tablet::{ReadPage, ReadRequest, TabletError, TabletSnapshot, VersionedRow};
 use untorn_core::coordinator::{Absence, Coordinator, ReadPoint, TabletMap};
@@ -348,6 +349,17 @@ impl Reader {
             }
         }
         Ok(rows)
+    }
+
+    /// Returns what readers see of a table beyond its rows, or `None` for the built-in store.
+    /// `ancestors` are the tables that show its rows at the sources.
+    pub async fn presentation(
+        &self,
+        table: &TableSchema,
+        ancestors: &[String],
+    ) -> Result<Option<ReplicaPresentation>, TabletError> {
+        // A PostgreSQL replica is always a single tablet.
+        self.mapped(0)?.leader.presentation(table, ancestors).await
     }
 
     /// Like [`Self::scan`] for a replica that stores no old versions. Also returns the log position

@@ -165,6 +165,7 @@ use state::large_transactions::{LargeTransactions, adoptions};
 use state::tables::ReplicaTables;
 use std::sync::Arc;
 use untorn_api::direct_copy::DirectCopies;
+use untorn_api::presentation::ReplicaPresentation;
 use untorn_api::promotion::Promotable;
 use untorn_api::tablet::positions::{PositionTable, PositionTableError};
 use untorn_api::tablet::schema::ReplicaSchema;
@@ -350,6 +351,14 @@ impl TabletLeader for PostgresReplica {
 
     async fn wait_for_emptied_change(&self, known: &[String]) -> Vec<String> {
         self.incomplete.wait_for_emptied_change(known).await
+    }
+
+    async fn presentation(
+        &self,
+        table: &TableSchema,
+        ancestors: &[String],
+    ) -> Result<Option<ReplicaPresentation>, TabletError> {
+        self.snapshots.presentation(table, ancestors).await.map(Some)
     }
 
     async fn snapshot(

@@ -4,9 +4,12 @@
 //! This implements `TabletLeader::snapshot`. Servers cannot share a snapshot, so each snapshot also
 //! reads the position in `untorn.progress`. If the positions differ, all are taken again.
 
+mod presentation;
+
 use super::error::tablet_error;
 use super::sessions::citus;
 use super::tables::catalog::read_relation_expr;
+use crate::follow::Follower;
 use crate::promotion::jobs;
 use crate::servers::Servers;
 use crate::servers::sharding::EVERYWHERE;
@@ -56,6 +59,7 @@ struct ServerSnapshot {
 pub(crate) struct SnapshotReader {
     servers: Arc<Servers>,
     connection: Arc<Connection>,
+    follower: Option<Arc<Follower>>,
     /// For each server, the session of its previous snapshot.
     idle: Vec<IdleSession<Sql>>,
 }
@@ -63,7 +67,12 @@ pub(crate) struct SnapshotReader {
 impl SnapshotReader {
     pub(crate) fn new(shared: &Shared, connection: &Arc<Connection>) -> Self {
         let idle = shared.servers.targets().map(|_| IdleSession::default()).collect();
-        Self { servers: Arc::clone(&shared.servers), connection: Arc::clone(connection), idle }
+        Self {
+            servers: Arc::clone(&shared.servers),
+            connection: Arc::clone(connection),
+            follower: shared.follower.clone(),
+            idle,
+        }
     }
 
     /// Takes a snapshot of a table once the server has reached the log position `at`. If `keys` is

@@ -281,11 +281,13 @@ pub trait Probe: Send + Sync {
     }
 
     /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only
-    /// those rows. Returns `None` if the server does not publish the table.
+    /// those rows. These `generated` columns follow the published ones. Returns `None` if the server
+    /// does not publish the table.
     async fn rows(
         &self,
         _table: &str,
         _keys: Option<&[Key]>,
+        _generated: &[String],
     ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
         Ok(None)
     }

@@ -6,6 +6,7 @@
 
 use super::{Catalog, SourceError};
 use crate::direct_copy::RawCopy;
+use crate::presentation::SourcePresentation;
 use async_trait::async_trait;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -89,6 +90,11 @@ pub trait CopyReader: Send {
     /// Other versions of the table's columns that rows may follow.
     fn other_schemas(&self) -> &[TableSchema] {
         &[]
+    }
+
+    /// What else the table's readers see. Only a verification's reader knows that.
+    fn presentation(&self) -> SourcePresentation {
+        SourcePresentation::default()
     }
 
     /// The estimated row count, if known.

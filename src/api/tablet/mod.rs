@@ -35,6 +35,7 @@ pub use untorn_core::record::{
 };
 
 use crate::direct_copy::DirectCopies;
+use crate::presentation::ReplicaPresentation;
 use crate::promotion::Promotable;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -412,6 +413,16 @@ pub trait TabletLeader: Send + Sync {
     /// Waits until the emptied tables differ from the known ones, and returns them.
     async fn wait_for_emptied_change(&self, _known: &[String]) -> Vec<String> {
         std::future::pending().await
+    }
+
+    /// Returns what readers see of a table beyond its rows, or `None` if the tablet has no catalog.
+    /// `ancestors` are the tables that show its rows at the sources.
+    async fn presentation(
+        &self,
+        _table: &TableSchema,
+        _ancestors: &[String],
+    ) -> Result<Option<ReplicaPresentation>, TabletError> {
+        Ok(None)
     }
 
     /// Takes a snapshot of a table at or after a log position, on a tablet that stores no versions.

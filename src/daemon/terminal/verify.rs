@@ -24,6 +24,12 @@ pub struct TableReport {
     pub more: bool,
     /// The rows that could not be settled, each with the reason.
     pub unsettled: Vec<String>,
+    /// How readers see something else than at the sources, apart from the rows that differ.
+    #[serde(default)]
+    pub faults: Vec<String>,
+    /// What readers see at the sources, and was not compared.
+    #[serde(default)]
+    pub uncompared: Vec<String>,
     /// The hybrid time at which the replica was read, as a decimal string.
     pub at: String,
 }
@@ -40,13 +46,19 @@ impl TableReport {
             differences,
             more: result.more,
             unsettled: result.unsettled,
+            faults: result.faults,
+            uncompared: result.uncompared,
             at: result.at.to_u64().to_string(),
         }
     }
 
     /// Whether no row is known to differ, but some could not be settled.
     fn is_inconclusive(&self) -> bool {
-        !self.equal && self.differences.is_empty()
+        !self.equal && !self.differs()
+    }
+
+    fn differs(&self) -> bool {
+        !self.differences.is_empty() || !self.faults.is_empty()
     }
 }
 
@@ -69,10 +81,14 @@ impl VerifyReport {
     #[must_use]
     pub fn summary(&self) -> String {
         let count = self.tables.len();
-        let differ = self.tables.iter().filter(|table| !table.differences.is_empty()).count();
+        let differ = self.tables.iter().filter(|table| table.differs()).count();
         let inconclusive = self.tables.iter().filter(|table| table.is_inconclusive()).count();
         let tables = if count == 1 { "table" } else { "tables" };
+        let partly = self.tables.iter().filter(|table| !table.uncompared.is_empty()).count();
         match (differ, inconclusive) {
+            (0, 0) if partly > 0 => {
+                format!("equal: {count} {tables}, {partly} compared only in part")
+            }
             (0, 0) => format!("equal: {count} {tables}"),
             (0, _) => format!("inconclusive: {inconclusive} of {count} {tables}"),
             (_, 0) => format!("{differ} of {count} {tables} differ"),
@@ -88,11 +104,14 @@ impl fmt::Display for TableReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { table, source_rows, replica_rows, .. } = self;
         if self.equal {
-            return writeln!(f, "{table}: equal, {source_rows} rows");
+            writeln!(f, "{table}: equal, {source_rows} rows")?;
+            return self.write_uncompared(f);
         }
         let count = self.differences.len();
         let finding = if self.is_inconclusive() {
             format!("{} rows are inconclusive", self.unsettled.len())
+        } else if count == 0 {
+            "differs for its readers".to_owned()
         } else {
             format!("{count} rows differ")
         };
@@ -101,6 +120,9 @@ impl fmt::Display for TableReport {
             f,
             "{table}: {finding}{more} (source {source_rows} rows, replica {replica_rows})"
         )?;
+        for fault in &self.faults {
+            writeln!(f, "  {fault}")?;
+        }
         for difference in self.differences.iter().take(PRINTED_MAX) {
             writeln!(f, "  {difference}")?;
         }
@@ -110,6 +132,15 @@ impl fmt::Display for TableReport {
         }
         for row in &self.unsettled {
             writeln!(f, "  inconclusive: {row}")?;
+        }
+        self.write_uncompared(f)
+    }
+}
+
+impl TableReport {
+    fn write_uncompared(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for what in &self.uncompared {
+            writeln!(f, "  not compared: {what}")?;
         }
         Ok(())
     }

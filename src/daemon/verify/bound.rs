@@ -8,6 +8,7 @@
 use super::error::VerifyError;
 use super::window::ComparedServers;
 use async_trait::async_trait;
+use untorn_api::presentation::SourcePresentation;
 use untorn_api::source::{CopyReader, Source, SourceError};
 use untorn_core::coordinator::{Mappings, TableNames};
 use untorn_core::record::{Cell, Key, Row, SourceTabletId, TableSchema};
@@ -49,9 +50,12 @@ impl ComparedServers {
         source: &dyn Source,
         table: &str,
         keys: Option<&[Key]>,
+        generated: &[String],
     ) -> Result<Option<Box<dyn CopyReader>>, VerifyError> {
         let ServerMappings { bound, names, stream } = self.mappings(source).await?;
-        let Some(rows) = source.rows(names.at_source(table), keys).await? else { return Ok(None) };
+        let Some(rows) = source.rows(names.at_source(table), keys, generated).await? else {
+            return Ok(None);
+        };
         let Some((mapping, stream)) = bound.get(table).zip(stream) else { return Ok(Some(rows)) };
         let schema = mapping.bind_current(stream, rows.schema());
         let missing = schema.columns.iter().skip(rows.schema().columns.len());
@@ -77,6 +81,10 @@ impl CopyReader for BoundRows {
 
     fn estimate(&self) -> Option<u64> {
         self.rows.estimate()
+    }
+
+    fn presentation(&self) -> SourcePresentation {
+        self.rows.presentation()
     }
 
     async fn next(&mut self) -> Result<Option<(Vec<(Key, Row)>, usize)>, SourceError> {

@@ -22,6 +22,8 @@
 //! how often each row occurs, allowing for the rows inserted and deleted in the meantime
 //! (`keyless`).
 //!
+//! Readers also see generated columns, and rows through their tables' parents (`presentation`).
+//!
 //! A CDC service needs no settling, because it can be read as of any time (`common_clock`).
 
 mod bound;
@@ -30,6 +32,7 @@ pub mod digest;
 mod error;
 mod events;
 mod keyless;
+mod presentation;
 mod result;
 mod rows;
 pub mod settle;

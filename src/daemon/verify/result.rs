@@ -52,6 +52,10 @@ pub struct TableResult {
     pub more: bool,
     /// The rows that could not be settled, each with the reason.
     pub unsettled: Vec<String>,
+    /// How readers see something else than at the sources, apart from the rows that differ.
+    pub faults: Vec<String>,
+    /// What readers see at the sources, and was not compared.
+    pub uncompared: Vec<String>,
     /// The hybrid time at which the replica was read.
     pub at: HybridTime,
 }
@@ -60,6 +64,6 @@ impl TableResult {
     /// Whether source and replica were found equal.
     #[must_use]
     pub fn is_equal(&self) -> bool {
-        self.differing == 0 && !self.more && self.unsettled.is_empty()
+        self.differing == 0 && !self.more && self.unsettled.is_empty() && self.faults.is_empty()
     }
 }

@@ -168,15 +168,47 @@ impl ComparedTable {
         let after = self.servers.wait_for_catch_up().await?;
         let last = self.replica_snapshot(keys, after).await?;
 
+        let spellings = self.shown_spellings(keys, &mut source_rows, last.as_ref(), after).await?;
         let snapshots = first.zip(last).map(|(first, last)| Snapshots { first, last });
         let window =
             ReadWindow { before, after, quiet, schemas: self.replica_columns(), snapshots };
         let mut evaluations = Vec::new();
         for key in keys {
-            let source_row = source_rows.remove(key).unwrap_or_default();
+            let key = spellings.get(key).unwrap_or(key);
+            let source_row = source_rows.get(key).cloned().unwrap_or_default();
             evaluations.push(self.evaluate_row(&window, key.clone(), source_row));
         }
         stream::iter(evaluations).buffered(CONCURRENT_HISTORIES).try_collect().await
+    }
+
+    /// Finds the keys that the replica has in another spelling, and returns that spelling of each.
+    /// The sources' rows are moved to it, so that all versions of a key are judged together.
+    async fn shown_spellings(
+        &self,
+        keys: &[Key],
+        source_rows: &mut HashMap<Key, SourceRow>,
+        shown: Option<&HashMap<Key, VersionedRow>>,
+        at: ReadPoint,
+    ) -> Result<HashMap<Key, Key>, VerifyError> {
+        let mut spellings = HashMap::new();
+        let asked = BTreeSet::from_iter(keys);
+        // Usually the replica returns only the spellings that it was asked for.
+        let Some(shown) = shown.filter(|shown| shown.keys().any(|key| !asked.contains(key))) else {
+            return Ok(spellings);
+        };
+
+        let absent = source_rows.keys().filter(|key| !shown.contains_key(key));
+        for key in Vec::from_iter(absent.cloned()) {
+            // Only the server can tell which of its keys equals this one.
+            let found = self.replica_snapshot(std::slice::from_ref(&key), at).await?;
+            let mut found = found.into_iter().flat_map(HashMap::into_keys);
+            if let Some(spelling) = found.find(|other| shown.contains_key(other)) {
+                let versions = source_rows.remove(&key).unwrap_or_default();
+                source_rows.entry(spelling.clone()).or_default().extend(versions);
+                spellings.insert(key, spelling);
+            }
+        }
+        Ok(spellings)
     }
 
     /// Reads these rows from a replica that retains no versions. Returns `None` if it does retain
@@ -259,8 +291,10 @@ impl ComparedTable {
     async fn read_source_rows(&self, keys: &[Key]) -> Result<HashMap<Key, SourceRow>, VerifyError> {
         let mut source_rows: HashMap<Key, SourceRow> = HashMap::new();
         for source in &self.servers.sources {
-            let Some(mut rows) =
-                self.servers.rows_of(source.as_ref(), &self.name, Some(keys)).await?
+            let Some(mut rows) = self
+                .servers
+                .rows_of(source.as_ref(), &self.name, Some(keys), &self.findings.generated)
+                .await?
             else {
                 continue;
             };

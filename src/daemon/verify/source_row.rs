@@ -7,6 +7,7 @@ use untorn_api::tablet::schema::VersionRule;
 pub(super) type ColumnHashes = BTreeMap<String, u64>;
 
 /// One server's row for a key.
+#[derive(Clone)]
 pub(super) struct SourceVersion {
     pub(super) server: String,
     pub(super) digest: u128,

@@ -5,11 +5,13 @@
 
 use super::digest::{Columns, Digest, DigestKey, Side, full_row_key};
 use super::error::VerifyError;
+use super::presentation::{self, Findings};
 use super::window::ComparedServers;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use untorn_api::limits::PAGE_BYTES;
+use untorn_api::presentation::SourcePresentation;
 use untorn_api::source::CopyReader;
 use untorn_api::tablet::{ReadRequest, TabletError, VersionedRow};
 use untorn_core::coordinator::ReadPoint;
@@ -44,6 +46,8 @@ pub(super) struct ComparedTable {
     pub(super) replica: Option<TableSchema>,
     /// The columns that any source server has.
     pub(super) columns: Vec<Column>,
+    /// What readers see beyond the replicated values. `columns` includes its generated columns.
+    pub(super) findings: Findings,
 }
 
 /// The replica's column layouts of a table, by schema version. A stored row has the layout of the
@@ -60,10 +64,11 @@ impl ComparedTable {
         let Self { servers, name, .. } = &*self;
         let descriptions = servers.sources.iter().map(|source| async move {
             // An empty list of keys returns the schema and the estimate without any rows.
-            let Some(mut rows) = servers.rows_of(source.as_ref(), name, Some(&[])).await? else {
+            let Some(mut rows) = servers.rows_of(source.as_ref(), name, Some(&[]), &[]).await?
+            else {
                 return Ok(None);
             };
-            let description = (rows.schema().columns.clone(), rows.estimate());
+            let description = (rows.schema().columns.clone(), rows.estimate(), rows.presentation());
             // Reading to the end frees the session for the next read.
             rows.next().await?;
             Ok::<_, VerifyError>(Some(description))
@@ -74,7 +79,9 @@ impl ComparedTable {
         }
 
         let mut total = Some(0);
-        for (columns, estimate) in descriptions.into_iter().flatten() {
+        let mut presentations = Vec::new();
+        for (columns, estimate, presentation) in descriptions.into_iter().flatten() {
+            presentations.push(presentation);
             total = total.zip(estimate).map(|(total, estimate)| total + estimate);
             for column in &columns {
                 if self.columns.iter().all(|known| known.name != column.name) {
@@ -82,7 +89,36 @@ impl ComparedTable {
                 }
             }
         }
+        self.compare_presentations(&presentations).await?;
         Ok(total)
+    }
+
+    /// Compares what readers see beyond the replicated values, and adds the generated columns to
+    /// those that are read.
+    async fn compare_presentations(
+        &mut self,
+        sources: &[SourcePresentation],
+    ) -> Result<(), VerifyError> {
+        let Some(schema) = &mut self.replica else { return Ok(()) };
+        let ancestors = Vec::from_iter(presentation::all_ancestors(sources).into_iter().cloned());
+        let reader = &self.servers.reader;
+        let mut replica = reader.presentation(schema, &ancestors).await?;
+        self.findings = presentation::compare(sources, replica.as_ref());
+        if !self.findings.faults.is_empty() {
+            // The replica may have yet to apply a migration.
+            let at = self.servers.wait_for_catch_up().await?;
+            reader.current_rows(schema, &[], at).await?;
+            replica = reader.presentation(schema, &ancestors).await?;
+            self.findings = presentation::compare(sources, replica.as_ref());
+        }
+
+        for name in &self.findings.generated {
+            let column = Column { name: name.clone(), type_name: "text".to_owned(), key: false };
+            self.columns.push(column.clone());
+            schema.columns.retain(|sent| sent.name != *name);
+            schema.columns.push(column);
+        }
+        Ok(())
     }
 
     /// Whether the table has no key.
@@ -98,7 +134,9 @@ impl ComparedTable {
         let columns = |schema: &TableSchema| {
             self.secret.columns(&schema.columns).restricted_to(&self.columns)
         };
-        let by_version = of_table.map(|schema| (schema.version, columns(schema))).collect();
+        let mut by_version =
+            BTreeMap::from_iter(of_table.map(|schema| (schema.version, columns(schema))));
+        by_version.insert(newest.version, columns(&newest));
         Some(ReplicaColumns { by_version, newest })
     }
 
@@ -107,7 +145,7 @@ impl ComparedTable {
     pub(super) async fn read(&self, sink: &Mutex<impl RowSink>) -> Result<ReadPoint, VerifyError> {
         let opened = self.servers.sources.iter().map(|source| async move {
             // The statement starts here, which fixes the server's snapshot.
-            self.servers.rows_of(source.as_ref(), &self.name, None).await
+            self.servers.rows_of(source.as_ref(), &self.name, None, &self.findings.generated).await
         });
         let opened: Vec<_> = try_join_all(opened).await?.into_iter().flatten().collect();
         let at = self.servers.wait_for_catch_up().await?;
@@ -154,7 +192,7 @@ impl ComparedTable {
 
         // A PostgreSQL replica has no row versions that could expire, so one scan is enough.
         if !self.servers.reader.keeps_versions() {
-            let mut scan = self.servers.reader.scan(schemas.newest.table, at, false);
+            let (mut scan, _) = self.servers.reader.scan_current(&schemas.newest, at).await?;
             while let Some(rows) = scan.next().await? {
                 consume(rows);
             }

@@ -9,6 +9,7 @@ use super::digest::{Digest, DigestKey, Side, Sums};
 use super::error::VerifyError;
 use super::events::{Events, ProgressReporter};
 use super::keyless;
+use super::presentation::Findings;
 use super::result::{Event, TableResult};
 use super::table::{ComparedTable, RowSink};
 use super::window::ComparedServers;
@@ -150,7 +151,14 @@ impl Verifier {
             *result = ServiceTable { servers, name, secret, replica }.compare(events).await?;
             return Ok(());
         }
-        let table = ComparedTable { servers, name, secret, replica, columns: Vec::new() };
+        let table = ComparedTable {
+            servers,
+            name,
+            secret,
+            replica,
+            columns: Vec::new(),
+            findings: Findings::default(),
+        };
         compare_postgres_table(table, events, result).await
     }
 }
@@ -172,6 +180,8 @@ async fn compare_postgres_table(
     *result = TableResult {
         source_rows: reporter.progress.source_rows,
         replica_rows: reporter.progress.replica_rows,
+        faults: table.findings.faults.clone(),
+        uncompared: table.findings.uncompared.clone(),
         at: at.time,
         ..TableResult::default()
     };

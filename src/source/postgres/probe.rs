@@ -115,8 +115,9 @@ impl Probe for PostgresSource {
         &self,
         table: &str,
         keys: Option<&[Key]>,
+        generated: &[String],
     ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
-        self.table_rows(table, keys).await
+        self.table_rows(table, keys, generated).await
     }
 
     async fn open_transactions(&self) -> Result<(u64, u64), SourceError> {

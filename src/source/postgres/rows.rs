@@ -9,8 +9,10 @@ use crate::postgres::server::session::SourceSessions;
 use crate::postgres::tables::copy::TableReader;
 use crate::postgres::tables::guard::ReadGuard;
 use crate::postgres::tables::published::{self, PublishedRelation};
+use crate::postgres::tables::relation::RelationColumn;
 use async_trait::async_trait;
 use std::sync::Arc;
+use untorn_api::presentation::SourcePresentation;
 use untorn_api::source::{Catalog, CopyReader, SourceError};
 use untorn_core::coordinator::RelationInfo;
 use untorn_core::record::{Column, Key, Row, TableId, TableSchema};
@@ -55,6 +57,7 @@ pub(super) struct ComparingSession {
 struct ComparedRows {
     reader: Option<TableReader>,
     schema: TableSchema,
+    presentation: SourcePresentation,
     guard: Option<Arc<ReadGuard>>,
     idle: IdleSession<ComparingSession>,
 }
@@ -63,6 +66,10 @@ struct ComparedRows {
 impl CopyReader for ComparedRows {
     fn schema(&self) -> &TableSchema {
         &self.schema
+    }
+
+    fn presentation(&self) -> SourcePresentation {
+        self.presentation.clone()
     }
 
     fn estimate(&self) -> Option<u64> {
@@ -114,12 +121,53 @@ impl PostgresSource {
         table.name_at_replica(&self.options.tables)
     }
 
+    /// Returns what readers see of a table beyond its published values, and adds these `generated`
+    /// columns to those that are read.
+    async fn present(
+        &self,
+        sql: &Sql,
+        table: &mut PublishedRelation,
+        generated: &[String],
+    ) -> Result<SourcePresentation, Failure> {
+        let relation = &mut table.relation;
+        let sent = Vec::from_iter(relation.columns.iter().map(|column| column.name.clone()));
+        let rows =
+            sql.query_cached(include_str!("presentation.sql"), &[&relation.id, &sent]).await?;
+
+        let is_filtered = table.filter.is_some();
+        let mut presentation = SourcePresentation { is_filtered, ..SourcePresentation::default() };
+        for row in rows {
+            let name: String = row.try_get("name")?;
+            if let Some(schema) = row.try_get("schema_name")? {
+                presentation.ancestors.extend(self.options.tables.name_of(schema, &name));
+                continue;
+            }
+            if !row.try_get("is_generated")? {
+                presentation.withheld.push(name);
+                continue;
+            }
+            if generated.contains(&name) {
+                relation.columns.push(RelationColumn {
+                    number: row.try_get("number")?,
+                    filled: true,
+                    name: name.clone(),
+                    type_id: row.try_get("type_id")?,
+                    modifier: -1,
+                    key: false,
+                });
+            }
+            presentation.generated.push(name);
+        }
+        Ok(presentation)
+    }
+
     /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only
-    /// those rows.
+    /// those rows. These `generated` columns follow the published ones.
     pub(super) async fn table_rows(
         &self,
         table: &str,
         keys: Option<&[Key]>,
+        generated: &[String],
     ) -> Result<Option<Box<dyn CopyReader>>, SourceError> {
         let to_error = |failure: Failure| failure.to_source_error(&self.target.label());
         // A long read must not occupy the cached session.
@@ -133,6 +181,12 @@ impl PostgresSource {
             self.comparing.keep(ComparingSession { sql, guard });
             return Ok(None);
         };
+
+        // An empty list of keys asks only for the description.
+        let mut presentation = SourcePresentation::default();
+        if keys.is_some_and(<[Key]>::is_empty) || !generated.is_empty() {
+            presentation = self.present(&sql, &mut found, generated).await.map_err(to_error)?;
+        }
 
         // Requested keys become an addition to the publication's row filter.
         if let Some(keys) = keys {
@@ -166,7 +220,7 @@ impl PostgresSource {
             TableReader::begin(target, sql, guard.clone(), found, catalog.as_ref()).await?;
         let schema = reader.schema().clone();
         let idle = self.comparing.clone();
-        Ok(Some(Box::new(ComparedRows { reader: Some(reader), schema, guard, idle })))
+        Ok(Some(Box::new(ComparedRows { reader: Some(reader), schema, presentation, guard, idle })))
     }
 
     /// Returns the XID of the cluster's oldest open transaction, including prepared ones, and the

@@ -17,6 +17,7 @@ mod lost_slot;
 mod metrics;
 mod migrations;
 mod overlap;
+mod partition_bounds;
 mod privileges;
 mod promotion;
 mod publication;

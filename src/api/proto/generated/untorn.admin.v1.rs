@@ -710,6 +710,12 @@ pub struct Verdict {
     /// The hybrid time at which the replica was read.
     #[prost(uint64, tag = "6")]
     pub at: u64,
+    /// How readers see something else than at the sources, apart from the rows that differ.
+    #[prost(string, repeated, tag = "7")]
+    pub faults: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What readers see at the sources, and was not compared.
+    #[prost(string, repeated, tag = "8")]
+    pub uncompared: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

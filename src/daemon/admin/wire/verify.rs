@@ -39,6 +39,8 @@ impl From<Event> for proto::VerifyResponse {
                 differing,
                 more,
                 unsettled,
+                faults,
+                uncompared,
                 at,
             }) => {
                 let at = at.to_u64();
@@ -48,6 +50,8 @@ impl From<Event> for proto::VerifyResponse {
                     differing,
                     more,
                     unsettled,
+                    faults,
+                    uncompared,
                     at,
                 })
             }
@@ -79,6 +83,8 @@ impl TryFrom<proto::VerifyResponse> for Event {
                 differing,
                 more,
                 unsettled,
+                faults,
+                uncompared,
                 at,
             }) => {
                 let at = HybridTime::from_u64(at);
@@ -88,6 +94,8 @@ impl TryFrom<proto::VerifyResponse> for Event {
                     differing,
                     more,
                     unsettled,
+                    faults,
+                    uncompared,
                     at,
                 })
             }
@@ -116,6 +124,8 @@ mod tests {
             differing: 7,
             more: true,
             unsettled: vec!["8".into()],
+            faults: vec!["10".into()],
+            uncompared: vec!["11".into()],
             at: HybridTime::from_u64(9),
         };
         for event in
