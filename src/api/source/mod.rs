@@ -281,8 +281,8 @@ pub trait Probe: Send + Sync {
     }
 
     /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only
-    /// those rows. These `generated` columns follow the published ones. Returns `None` if the server
-    /// does not publish the table.
+    /// those rows. These `generated` columns follow the published ones. Returns `None` if the
+    /// server does not publish the table.
     async fn rows(
         &self,
         _table: &str,

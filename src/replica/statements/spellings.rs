@@ -1,9 +1,9 @@
 //! Keys that are equal although their texts differ, such as `1.0` and `1.00`, or `Ann` and `ann` as
 //! `citext` (rule "equal keys").
 //!
-//! A run keeps the last write of each *spelling* of a key. For one stream that is enough: it deletes
-//! a spelling before it has another, and a run's deletes come first. But several streams may write
-//! one key in different spellings, and only the server can tell that.
+//! A run keeps the last write of each *spelling* of a key. For one stream that is enough: it
+//! deletes a spelling before it has another, and a run's deletes come first. But several streams
+//! may write one key in different spellings, and only the server can tell that.
 
 use super::change::too_long;
 use super::key_overlaps::printable;

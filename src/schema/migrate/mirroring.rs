@@ -119,8 +119,8 @@ impl Mirroring<'_> {
         })
     }
 
-    /// Finds the links that need a new mirror. A partition whose rows are written through its parent
-    /// needs none, and takes its rows from the default partition instead.
+    /// Finds the links that need a new mirror. A partition whose rows are written through its
+    /// parent needs none, and takes its rows from the default partition instead.
     async fn find_conflicts(&self, sql: &mut Sql) -> Result<Conflicts, Failure> {
         let mut conflicts = Conflicts::default();
         let mut overlapping = BTreeSet::new();
@@ -190,7 +190,8 @@ impl Mirroring<'_> {
         statements.push(mirrors::REFRESH.to_owned());
         let Err(failure) = attempt(sql, &statements.join("; ")).await? else {
             for Id { parent: table, name: parent, .. } in conflicts {
-                info!(parent: None, table, "{parent} shows a detached table, because {}", mirrors::CAUSE);
+                let cause = mirrors::CAUSE;
+                info!(parent: None, table, cause, "{parent} shows the rows of a detached table");
             }
             return Ok(());
         };

@@ -2,9 +2,9 @@
 //! sources' bounds differ (rule "mirrors").
 //!
 //! Such a table stays on its own, and is written, copied and verified like any other. It is
-//! *mirrored*: triggers repeat its changes in an *overflow* partition of the parent, which takes the
-//! place of the default partition. Descriptions omit the overflow partitions and the triggers, and
-//! have a detail that names the parent instead.
+//! *mirrored*: triggers repeat its changes in an *overflow* partition of the parent, which takes
+//! the place of the default partition. Descriptions omit the overflow partitions and the triggers,
+//! and have a detail that names the parent instead.
 //!
 //! Suppose that shard A has `events_10` for the days 10 to 19, and shard B has day 15 in
 //! `events_default`. The replica then mirrors both tables, and the other partitions stay attached.

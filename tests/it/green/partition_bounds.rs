@@ -112,7 +112,8 @@ async fn a_parent_shows_all_rows_while_the_bounds_differ() {
     site.sources[1]
         .execute(
             "DELETE FROM remarks; CREATE TABLE kept AS SELECT id, day FROM events_default;
-             DELETE FROM events_default; DROP TABLE logs_low, spread_0, spread_1, spread_2, nested_a;
+             DELETE FROM events_default;
+             DROP TABLE logs_low, spread_0, spread_1, spread_2, nested_a;
              CREATE TABLE events_10 PARTITION OF events FOR VALUES FROM (10) TO (20);
              CREATE TABLE events_20 PARTITION OF events FOR VALUES FROM (20) TO (30);
              INSERT INTO events TABLE kept; DROP TABLE kept",
