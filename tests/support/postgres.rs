@@ -78,8 +78,8 @@ impl Postgres {
     }
 
     /// Like [`Self::start_from`], with a cluster of version 15 that has run `sql` and then gone
-    /// through pg_upgrade. Its OID counter has also wrapped around, so that new objects get the OIDs
-    /// that older ones have in other catalogs.
+    /// through pg_upgrade. Its OID counter has also wrapped around, so that new objects get the
+    /// OIDs that older ones have in other catalogs.
     pub async fn start_upgraded(pg_bin: PathBuf, sql: &str, settings: &[&str]) -> Self {
         let name = format!("upgraded{}", pg_bin.to_string_lossy().replace('/', "-"));
         let version = format!("{} {sql}", programs_version(&pg_bin));

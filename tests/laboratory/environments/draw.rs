@@ -20,7 +20,8 @@ const NOISE: &str = "CREATE FUNCTION noise(int, int) RETURNS text RETURN (SELECT
     encode(sha256(int4send($1) || int4send(g)), 'base64'), '') FROM generate_series(1, $2) g)";
 
 /// Publishes generated columns as `untorn init` does.
-const PUBLISH_GENERATED: &str = "ALTER PUBLICATION untorn SET (publish_generated_columns = stored); \
+const PUBLISH_GENERATED: &str = "\
+    ALTER PUBLICATION untorn SET (publish_generated_columns = stored); \
     COMMENT ON PUBLICATION untorn IS 'untorn ignores generated columns'";
 
 /// A row that the first two shards have for a while.

@@ -1,5 +1,5 @@
-//! `environments`: runs drawn histories of writes and migrations in drawn environments, and compares
-//! what readers see at the sources and at the replica.
+//! `environments`: runs drawn histories of writes and migrations in drawn environments, and
+//! compares what readers see at the sources and at the replica.
 //!
 //! A seed selects both. `--sql FILE` runs a history that a failure has printed, perhaps shortened,
 //! in the seed's environment. `--trace` prints each step and the daemon's log.
