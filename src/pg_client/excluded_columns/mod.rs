@@ -81,7 +81,7 @@ impl ExcludedColumns {
         &self.registry
     }
 
-    /// Returns what is known now. It is complete only after [`Self::load`].
+    /// Returns what is known now. It is complete only once the records have been loaded.
     #[must_use]
     pub fn known(&self) -> Known {
         let mut state = self.registry.state.lock();
@@ -93,11 +93,6 @@ impl ExcludedColumns {
     #[must_use]
     pub fn withheld(&self) -> BTreeSet<ColumnName> {
         self.registry.state.lock().server(&self.server).withheld.clone()
-    }
-
-    /// Reads the records of earlier processes, unless that has been done.
-    pub async fn load(&self) -> Result<(), Failure> {
-        self.registry.load().await
     }
 
     /// Makes all records durable.
@@ -175,7 +170,7 @@ impl ExcludedColumns {
     /// Finds the excluded columns in the catalog that a session sees, examines the new ones, and
     /// records the results durably.
     pub async fn refresh(&self, sql: &Sql) -> Result<Vec<Found>, Failure> {
-        self.load().await?;
+        self.registry.load().await?;
         let mut found = self.find(sql).await?;
         // The first query shows which database this is, and that decides which numbers count.
         if found.is_none() {

@@ -156,11 +156,22 @@ impl Registry {
         self.loaded.get_or_try_init(async || self.load_from(replica).await).await.copied()
     }
 
-    /// Reads the records that a replica has.
+    /// Reads the records again, because another daemon may have been the leader meanwhile.
+    pub async fn reload(&self) -> Result<(), Failure> {
+        match &self.replica {
+            Some(replica) if self.loaded.initialized() => {
+                self.save().await?;
+                self.load_from(replica).await
+            }
+            _ => self.load().await,
+        }
+    }
+
+    /// Replaces the state with the records that a replica has.
     pub async fn load_from(&self, replica: &Target) -> Result<(), Failure> {
         let records = store::load(replica).await?;
         let mut rules_by_group = BTreeMap::new();
-        let mut state = self.state.lock();
+        let mut state = State::default();
         for Record { database, shard_group, change } in records {
             state.server(&database.server).origin.clone_from(&database.origin);
             let rules = rules_by_group
@@ -180,6 +191,14 @@ impl Registry {
                 Change::Ended { .. } => {}
             }
         }
+
+        // A server's own answer is newer than its records.
+        let mut shared = self.state.lock();
+        for (name, server) in shared.servers.iter().filter(|(_, server)| !server.origin.is_empty())
+        {
+            state.server(name).origin.clone_from(&server.origin);
+        }
+        *shared = state;
         Ok(())
     }
 

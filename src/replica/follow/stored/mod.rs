@@ -170,14 +170,17 @@ impl Follower {
         staging: &Arc<dyn Staging>,
         owner: Epoch,
     ) -> Result<Mutex<Stored>, TabletError> {
+        // All sources share one registry.
+        let selection = self.selection();
+        if let Some(excluded) = selection.translations.values().find_map(|it| it.excluded.as_ref())
+        {
+            let loaded = excluded.registry().reload().await;
+            loaded.map_err(|failure| TabletError::Indeterminate(failure.message.into()))?;
+        }
+
         let records = Records::read(staging.as_ref(), &self.server_names()).await?;
         let contents = match records.restore(self.first().target.user()) {
             Ok(Restored { contents, mut notes, roles }) => {
-                let selection = self.selection();
-                for excluded in selection.translations.values().flat_map(|it| &it.excluded) {
-                    let loaded = excluded.load().await;
-                    loaded.map_err(|failure| TabletError::Indeterminate(failure.message.into()))?;
-                }
                 notes.translate(&selection);
                 self.notes.lock().restore(notes);
                 // The first server's roles stand for all, until each has been compared again.
