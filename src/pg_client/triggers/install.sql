@@ -111,6 +111,11 @@ BEGIN
             AND NOT EXISTS (SELECT FROM pg_description
                 WHERE objoid = (SELECT typarray FROM pg_type WHERE oid = reltype) OFFSET 0)
             FROM pg_class WHERE oid = relation);
+        -- A transaction's own snapshot hides a key that another has created since. This function does not use it.
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            CONTINUE WHEN (SELECT key IS NOT NULL AND NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = key)
+                FROM pg_class c, pg_get_replica_identity_index(c.oid) AS key WHERE c.oid = relation AND relkind = 'r' LIMIT 1);
+        END IF;
         :identity_query
         INTO change;
         IF change.is_unfixable THEN

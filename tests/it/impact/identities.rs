@@ -75,6 +75,13 @@ async fn every_table_keeps_an_identity() {
         execute(&session, "ROLLBACK").await;
     }
 
+    // A key that is newer than the migration's snapshot is a key too.
+    execute(&session, "BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT").await;
+    site.at_source("CREATE TABLE t (a int PRIMARY KEY)").await;
+    execute(&session, "ALTER TABLE t ADD b int; COMMIT").await;
+    assert_eq!(execute(&session, IDENTITY).await, ["d"]);
+    site.at_source("DROP TABLE t").await;
+
     // The application's own event trigger sees only its statements, under its own search path.
     site.at_source(
         "CREATE TABLE audit (tag text);
