@@ -17,7 +17,7 @@ use crate::unit_id::UnitId;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::naming::lexer::{Path, Token, TokenKind, paths, skip_space, tokenize};
 use untorn_core::naming::schema_at_source;
-use untorn_pg_client::excluded_columns::ColumnName;
+use untorn_pg_client::excluded_columns::{ColumnName, Known, WITHHELD};
 use untorn_pg_client::quote;
 
 /// The result of [`omit`].
@@ -77,21 +77,8 @@ pub(super) fn omit(summaries: &Summaries, names: &Names, translation: &Translati
         if translation.mapping.base.is_some() && summary.mentions_any(&telltales) {
             pruner.remove_late_bound(unit_id, objects);
         }
-        if let Some(known) = &excluded
-            && let Some((table, _)) = objects.of_kind("", Kind::Table).next()
-            && let Some(qualified) = Qualified::first_in(&table.name)
-        {
-            for (id, column) in objects.columns(&table.name) {
-                let name = ColumnName::new(&qualified.schema, &qualified.name, &unquote(&id.name));
-                let number = i16::try_from(column.rank).unwrap_or_default();
-                if let Some(rule) = known.rule_for(unit_id.oid, number, &name) {
-                    let reason = format!(
-                        "source.exclude_columns has {rule}, which covers every name that a matching \
-                         column has had"
-                    );
-                    pruner.remove(unit_id, objects, id, reason);
-                }
-            }
+        if let Some(known) = &excluded {
+            pruner.remove_excluded(unit_id, objects, known);
         }
     }
 
@@ -120,6 +107,37 @@ impl Pruner<'_> {
     /// Returns the objects that remain of a unit, to change them.
     fn remaining(&mut self, unit_id: UnitId, unit: &Schema) -> &mut Schema {
         self.result.remaining.entry(unit_id).or_insert_with(|| unit.clone())
+    }
+
+    /// Removes a table's excluded and withheld columns, or the table if it awaits its admission.
+    fn remove_excluded(&mut self, unit_id: UnitId, unit: &Schema, known: &Known) {
+        let Some((table, _)) = unit.of_kind("", Kind::Table).next() else { return };
+        let Some(qualified) = Qualified::first_in(&table.name) else { return };
+        let mut omitted = Vec::new();
+        let mut has_replicated = false;
+        for (id, column) in unit.columns(&table.name) {
+            let name = ColumnName::new(&qualified.schema, &qualified.name, &unquote(&id.name));
+            let number = i16::try_from(column.rank).unwrap_or_default();
+            match known.rule_for(unit_id.oid, number, &name) {
+                Some(rule) => omitted.push((id, rule)),
+                None => has_replicated = true,
+            }
+        }
+
+        let withheld = || "it is withheld until source.admit_columns has it".to_owned();
+        if !has_replicated && omitted.iter().any(|(_, rule)| *rule == WITHHELD) {
+            return self.remove(unit_id, unit, table, withheld());
+        }
+        for (id, rule) in omitted {
+            let reason = match rule {
+                WITHHELD => withheld(),
+                _ => format!(
+                    "source.exclude_columns has {rule}, which covers every name that a matching \
+                     column has had"
+                ),
+            };
+            self.remove(unit_id, unit, id, reason);
+        }
     }
 
     /// Removes a unit that makes no sense beside other sources' objects.

@@ -240,13 +240,15 @@ impl Judge<'_> {
         is_attributed: bool,
     ) -> Vec<CopyNeed> {
         let name = &schema.name;
+        // The stream may go on removing the wrong values until it describes the table again.
+        let needs_reopening = info.numbers == ColumnNumbers::Unknown;
         let need = |table: &str, reason, damage, search| CopyNeed {
             stream,
             table: table.to_owned(),
             reason,
             damage,
             search,
-            needs_reopening: false,
+            needs_reopening,
         };
         let part = self.others.part(stream, name);
         let Some(part) =
@@ -272,8 +274,7 @@ impl Judge<'_> {
         if !is_attributed {
             return vec![CopyNeed {
                 damage,
-                // The stream may go on removing the wrong values until it describes the table again.
-                needs_reopening: info.numbers == ColumnNumbers::Unknown,
+                needs_reopening,
                 ..CopyNeed::of_misplaced(stream, name, Reason::Unattributed)
             }];
         }

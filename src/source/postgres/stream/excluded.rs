@@ -116,18 +116,31 @@ fn verdicts_by_name(
     if !is_unseen && attributes.iter().any(|attribute| attribute.is_excluded) {
         verdicts = classify(&sent, &attributes, is_current);
     }
+    // Without its key, no row could be read. A key that has its name and place is taken to be the same.
+    if let Some(entry) = reported {
+        let key = entry.keys.primary_key();
+        let unchanged = entry.columns.iter().zip(&sent).take_while(|(it, sent)| it.name == **sent);
+        for ((column, _), verdict) in unchanged.zip(&mut verdicts) {
+            if *verdict == Verdict::Ambiguous && key.contains(&column.name) && !column.is_excluded {
+                *verdict = Verdict::Replicated;
+            }
+        }
+    }
+    let is_key = |position: usize| sends_key(relation.replident) && relation.columns[position].key;
+    // A column that no catalog has shown may be generated from an excluded one.
+    let may_be_derived = relation.numbers == ColumnNumbers::InOrderOrGenerated
+        && (attributes.iter().any(|attribute| attribute.is_excluded)
+            || sent.iter().any(|column| known.rule_for_name(&name_of(relation, column)).is_some()));
     for (position, (verdict, column)) in verdicts.iter_mut().zip(sent).enumerate() {
         let name = name_of(relation, column);
+        let is_named = attributes.iter().any(|attribute| attribute.names.contains(column));
+        let is_in_doubt = position >= examined && !known.trusts_name(&name)
+            || may_be_derived && !is_named && !is_key(position);
         // A table that no catalog or note has shown may be a partition of any other.
-        let is_likely = is_unseen
-            && (known.may_be_inherited(column)
-                || attributes.iter().any(|attribute| attribute.names.contains(column)));
+        let is_likely = is_unseen && (known.may_be_inherited(column) || is_named);
         if is_likely || known.rule_for_name(&name).is_some() {
             *verdict = Verdict::Excluded;
-        } else if *verdict == Verdict::Replicated
-            && position >= examined
-            && !known.trusts_name(&name)
-        {
+        } else if *verdict == Verdict::Replicated && is_in_doubt {
             *verdict = Verdict::Ambiguous;
         }
     }
@@ -209,11 +222,14 @@ impl StreamDecoder {
         };
 
         let has_rule = |column: &str| known.rule_for_name(&name_of(relation, column)).is_some();
+        // The leader must learn that an examined table's rows are in doubt.
+        let is_in_doubt = verdicts.contains(&Verdict::Ambiguous);
         let is_withheld = !verdicts.contains(&Verdict::Replicated)
+            && !(is_in_doubt && known.is_examined(relation.id, 0))
             && !relation.columns.iter().all(|column| has_rule(&column.name));
         relation.refusal = refusal(relation, &known, &verdicts);
         relation.omit(|position| verdicts[position] != Verdict::Replicated);
-        if verdicts.contains(&Verdict::Ambiguous) {
+        if is_in_doubt {
             relation.numbers = ColumnNumbers::Unknown;
         }
         Ok(if is_withheld { Rows::Withheld } else { Rows::Replicated })

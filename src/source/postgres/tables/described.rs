@@ -94,6 +94,15 @@ impl Tables {
         }
     }
 
+    /// Returns the OIDs of the tables that lack a column which was admitted after they had been
+    /// described. That changes nothing in the catalog.
+    pub fn with_admitted(&self, rules: &TableRules) -> Vec<u32> {
+        let Some(excluded) = &rules.excluded_columns else { return Vec::new() };
+        let known = excluded.known();
+        let admitted = self.iter().filter(|table| table.entry.has_newly_admitted(&known));
+        admitted.map(|table| table.entry.oid).collect()
+    }
+
     /// Whether both have the same entry for a table, or neither has one.
     pub fn agrees_on(&self, other: &Self, oid: u32) -> bool {
         match (self.get(oid), other.get(oid)) {

@@ -157,6 +157,14 @@ impl Entry {
         })
     }
 
+    /// Whether it lacks a column that has since been admitted.
+    pub(super) fn has_newly_admitted(&self, known: &Known) -> bool {
+        self.columns.iter().filter(|column| column.is_withheld).any(|column| {
+            let name = ColumnName::new(&self.namespace, &self.name, &column.name);
+            known.rule_for(self.oid, column.number, &name).is_none()
+        })
+    }
+
     /// Whether the whole table awaits an admission, because it has no other columns to replicate.
     pub fn is_withheld(&self) -> bool {
         self.columns.iter().any(|column| column.is_withheld)

@@ -138,18 +138,20 @@ impl CachedPublication {
     }
 
     /// Determines which tables must be described again after these changes of the catalog.
+    /// `admitted` has the tables with newly admitted columns.
     async fn outdated(
         &self,
         sql: &Sql,
         changes: Option<&Changes>,
         placements: &str,
+        admitted: Vec<u32>,
     ) -> Result<Outdated, Failure> {
         if placements != self.placements || !type_parts::are_current(sql, &self.names).await? {
             return Ok(Outdated::Everything);
         }
 
         // These tables are described again even if the catalog is unchanged.
-        let mut oids = Vec::new();
+        let mut oids = admitted;
         if let Some(writers) = &self.open
             && writers.have_ended(sql).await?
         {
@@ -258,12 +260,18 @@ impl PublicationWatch {
         stored: Option<ReadTables>,
     ) -> Result<Poll, Failure> {
         let mut last = self.last.lock().await;
+        let mut admitted = Vec::new();
         if let Some(found) = last.as_mut() {
             found.tables = found.tables.without_excluded(rules);
+            admitted = found.tables.with_admitted(rules);
         }
+        let has_admitted = !admitted.is_empty();
 
         // The catalog cannot have changed if the server has written nothing.
-        if !has_news && let Some(found) = last.as_ref() {
+        if !has_news
+            && !has_admitted
+            && let Some(found) = last.as_ref()
+        {
             let now = Activity::read(sql).await?;
             if now.fingerprint == found.wal {
                 target.watcher().confirm(&found.wal);
@@ -290,7 +298,7 @@ impl PublicationWatch {
         // Choose the tables to start from, and find out which of them are outdated.
         let (outdated, known_tables) = match (last.as_ref(), stored) {
             (Some(found), _) => (
-                found.outdated(sql, changes.as_ref(), &placements).await?,
+                found.outdated(sql, changes.as_ref(), &placements, admitted).await?,
                 Arc::clone(&found.tables),
             ),
             (None, Some(stored)) if stored.version == version && placements.is_empty() => {
@@ -339,7 +347,8 @@ impl PublicationWatch {
         // If nothing has changed, this reading was made because the open writers have ended, and
         // they are forgotten. Otherwise the tables that were just described join them.
         let mut open = None;
-        if changes.is_some() || last.as_ref().is_some_and(|found| found.placements != placements) {
+        let has_moved = last.as_ref().is_some_and(|found| found.placements != placements);
+        if changes.is_some() || has_moved || has_admitted {
             open = open_writers(last.as_ref().and_then(|found| found.open.clone()), &described);
         }
 
