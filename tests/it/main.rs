@@ -110,6 +110,7 @@ mod replica_tables;
 mod replica_tablet;
 mod replica_values;
 mod round_trips;
+mod row_history;
 mod runtime;
 mod schema_objects;
 mod script;

@@ -4,10 +4,10 @@
 use super::{Trial, in_database, start_pair};
 use crate::cdc_source::output_text;
 use crate::follow_schema::until_followed;
+use crate::row_history::excluded::assert_nowhere;
 use crate::source_settings::{EVENTS, insert_sql};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use std::process::Command;
 use untorn_support::postgres::{Postgres, execute};
 
 /// Creates the databases `db0`, `db1`, … with these scripts, as sources with these names.
@@ -27,16 +27,6 @@ impl Trial {
         until_followed(&self.daemon).await;
         let verified = self.daemon.config_command(&["verify"]);
         assert!(verified.status.success(), "{}", output_text(&verified));
-    }
-
-    /// Fails if any of the replica's or the daemon's files contains this text. That includes the
-    /// replica's WAL, and so all that the transaction log has ever had.
-    fn assert_nowhere(&self, replica: &Postgres, text: &str) {
-        let mut grep = Command::new("grep");
-        grep.args(["--recursive", "--files-with-matches", text]);
-        let found = grep.arg(replica.socket_dir()).arg(self.daemon.directory()).output().unwrap();
-        assert_eq!(String::from_utf8_lossy(&found.stdout), "");
-        assert!(!self.daemon.log().contains(text));
     }
 }
 
@@ -381,7 +371,7 @@ async fn an_excluded_column_stays_away_under_any_name() {
     execute(&source, &rekey).await;
     let has_stopped = |status: &serde_json::Value| status.to_string().contains("part of its key");
     trial.daemon.until_status("the stream has stopped", has_stopped).await;
-    trial.assert_nowhere(&replica, SECRET);
+    assert_nowhere(&trial.daemon, &replica, SECRET);
 }
 
 /// The columns of `t` besides its key, in their order, and which of them is excluded.
@@ -462,7 +452,7 @@ async fn drawn_renames_never_leak(options: &[&str]) {
         }
         trial.until_verified().await;
     }
-    trial.assert_nowhere(&replica, SECRET);
+    assert_nowhere(&trial.daemon, &replica, SECRET);
 }
 
 #[tokio::test(flavor = "multi_thread")]
