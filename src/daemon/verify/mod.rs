@@ -31,6 +31,7 @@ mod common_clock;
 pub mod digest;
 mod error;
 mod events;
+mod key_order;
 mod keyless;
 mod presentation;
 mod result;

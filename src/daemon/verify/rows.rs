@@ -7,6 +7,7 @@
 
 use super::error::VerifyError;
 use super::events::Events;
+use super::key_order::KeyOrder;
 use super::result::{Difference, Event, Progress, TableResult};
 use super::settle::{
     CONFIRMATIONS, CONFIRMATIONS_WITHOUT_HISTORY, DifferenceKind, ObservedRow, ROUNDS, RowOutcome,
@@ -290,18 +291,21 @@ impl ComparedTable {
     /// Reads these rows from the source servers.
     async fn read_source_rows(&self, keys: &[Key]) -> Result<HashMap<Key, SourceRow>, VerifyError> {
         let mut source_rows: HashMap<Key, SourceRow> = HashMap::new();
-        for source in &self.servers.sources {
+        for (source, layout) in self.servers.sources.iter().zip(&self.source_columns) {
+            let order = KeyOrder::new(self.key_layout(), layout);
+            let keys = Vec::from_iter(keys.iter().map(|key| order.apply(key.clone())));
             let Some(mut rows) = self
                 .servers
-                .rows_of(source.as_ref(), &self.name, Some(keys), &self.findings.generated)
+                .rows_of(source.as_ref(), &self.name, Some(&keys), &self.findings.generated)
                 .await?
             else {
                 continue;
             };
             let columns = self.secret.columns(&rows.schema().columns);
+            let order = KeyOrder::new(&rows.schema().columns, self.key_layout());
             while let Some((page, _)) = rows.next().await? {
                 for (key, row) in page {
-                    let (key, digest) = self.digest(key, &columns, &row.cells);
+                    let (key, digest) = self.digest(order.apply(key), &columns, &row.cells);
                     source_rows.entry(key).or_default().push(SourceVersion {
                         server: source.name().to_owned(),
                         digest: digest.row,

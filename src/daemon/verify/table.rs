@@ -5,6 +5,7 @@
 
 use super::digest::{Columns, Digest, DigestKey, Side, full_row_key};
 use super::error::VerifyError;
+use super::key_order::KeyOrder;
 use super::presentation::{self, Findings};
 use super::window::ComparedServers;
 use futures::future::try_join_all;
@@ -46,6 +47,8 @@ pub(super) struct ComparedTable {
     pub(super) replica: Option<TableSchema>,
     /// The columns that any source server has.
     pub(super) columns: Vec<Column>,
+    /// The columns of each source server, in the order of `servers.sources`.
+    pub(super) source_columns: Vec<Vec<Column>>,
     /// What readers see beyond the replicated values. `columns` includes its generated columns.
     pub(super) findings: Findings,
 }
@@ -76,6 +79,11 @@ impl ComparedTable {
         let descriptions = try_join_all(descriptions).await?;
         if descriptions.iter().all(Option::is_none) {
             return Err(VerifyError::UnknownTable(self.name.clone()));
+        }
+
+        for description in &descriptions {
+            let columns = description.as_ref().map(|(columns, ..)| columns.clone());
+            self.source_columns.push(columns.unwrap_or_default());
         }
 
         let mut total = Some(0);
@@ -121,6 +129,15 @@ impl ComparedTable {
         Ok(())
     }
 
+    /// Returns the columns in whose order keys are compared. The built-in store keeps each source's
+    /// keys as they are, so there is no common order.
+    pub(super) fn key_layout(&self) -> &[Column] {
+        match &self.replica {
+            Some(replica) if !self.servers.reader.keeps_versions() => &replica.columns,
+            _ => &[],
+        }
+    }
+
     /// Whether the table has no key.
     pub(super) fn is_keyless(&self) -> bool {
         !self.columns.iter().any(|column| column.key)
@@ -160,11 +177,12 @@ impl ComparedTable {
         sink: &Mutex<impl RowSink>,
     ) -> Result<(), VerifyError> {
         let columns = self.secret.columns(&rows.schema().columns);
+        let order = KeyOrder::new(&rows.schema().columns, self.key_layout());
         while let Some((page, _)) = rows.next().await? {
             let count = page.len() as u64;
             let mut sink = sink.lock();
             for (key, row) in page {
-                let (key, digest) = self.digest(key, &columns, &row.cells);
+                let (key, digest) = self.digest(order.apply(key), &columns, &row.cells);
                 sink.row(Side::Source, key, digest);
             }
             sink.page(Side::Source, count);
@@ -321,6 +339,7 @@ impl ComparedTable {
     /// Returns a key as human-readable (column, value) pairs.
     pub(super) fn key_columns(&self, key: &Key) -> Vec<(String, String)> {
         let keyless = self.is_keyless();
+        let key = &KeyOrder::new(self.key_layout(), &self.columns).apply(key.clone());
         let columns = self.columns.iter().filter(|column| keyless || column.key);
         let mut names = columns.map(|column| column.name.clone());
         let texts = key.columns().unwrap_or_else(|| vec![key.0.to_vec()]);

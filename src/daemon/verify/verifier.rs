@@ -157,6 +157,7 @@ impl Verifier {
             secret,
             replica,
             columns: Vec::new(),
+            source_columns: Vec::new(),
             findings: Findings::default(),
         };
         compare_postgres_table(table, events, result).await

@@ -143,3 +143,24 @@ async fn a_temporal_key_needs_no_other_index() {
     let indexes = "SELECT indexname FROM pg_indexes WHERE tablename = 'prices'";
     assert_eq!(site.replica().execute(indexes).await, ["prices_pkey"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn verify_matches_keys_whose_columns_the_shards_have_in_different_orders() {
+    let mut site = Site::uncached(Setup { sources: 2, ..Setup::default() }).await;
+    for (index, columns) in ["id int, day int", "day int, id int"].into_iter().enumerate() {
+        let sql = format!(
+            "CREATE TABLE visits ({columns}, note text, PRIMARY KEY (id, day));
+             INSERT INTO visits VALUES (1, 2, 'from {index}')"
+        );
+        site.sources[index].execute(&sql).await;
+    }
+    site.start();
+    until_true(site.replica(), "SELECT to_regclass('visits') IS NOT NULL").await;
+    site.run(&["status", "--wait"]);
+    site.run(&["verify"]);
+
+    site.by_hand("UPDATE visits SET note = 'spoiled' WHERE id = 2").await;
+    let verified = site.daemon.admin_command(&["verify"]);
+    let report = String::from_utf8_lossy(&verified.stdout);
+    assert!(!verified.status.success() && report.contains("id 2, day 1"), "{report}");
+}
