@@ -280,3 +280,28 @@ async fn a_copy_that_lacks_a_removed_row_is_repeated() {
     open_gate(&site).await;
     assert_green_with(&site, "lacks a row").await;
 }
+
+/// A table is not locked while it waits for another table's copy, and a query finds columns by their
+/// present names.
+#[tokio::test(flavor = "multi_thread")]
+async fn columns_that_exchange_names_after_the_snapshot_are_not_mixed_up() {
+    let source_keys = "copy_parallel = 1\ncopy_rate = \"1MiB\"";
+    let mut site = Site::uncached(Setup { source_keys, ..Setup::default() }).await;
+    site.at_source(
+        "CREATE TABLE first (id int PRIMARY KEY, body text);
+         INSERT INTO first SELECT n, repeat(md5(n::text), 50) FROM generate_series(1, 3000) n;
+         CREATE TABLE pairs (id int PRIMARY KEY, a text, b text);
+         INSERT INTO pairs SELECT n, 'a', 'b' FROM generate_series(1, 40000) n;
+         CREATE TABLE small AS SELECT * FROM pairs LIMIT 3; ALTER TABLE small ADD PRIMARY KEY (id)",
+    )
+    .await;
+    site.start();
+    let is_copying = "SELECT count(*) > 0 FROM pg_locks WHERE relation = 'first'::regclass";
+    until_true(&site.sources[0], is_copying).await;
+    for table in ["pairs", "small"] {
+        let rename = |(from, to)| format!("ALTER TABLE {table} RENAME {from} TO {to};");
+        site.at_source(&[("a", "c"), ("b", "a"), ("c", "b")].map(rename).concat()).await;
+    }
+    site.green("the names were exchanged").await;
+    assert!(site.daemon.log().contains("a column was renamed or dropped"));
+}

@@ -13,6 +13,7 @@ use super::guard::ReadGuard;
 use super::privileges;
 use super::published::PublishedRelation;
 use super::relation::RelationColumn;
+use super::renamed_columns;
 use crate::postgres::decoding::charset::{Charset, ENCODING_REMEDY, is_unencodable};
 use crate::postgres::decoding::long_values::is_too_long;
 use crate::postgres::decoding::tuple::ROW_VALUE_BYTES_MAX;
@@ -20,7 +21,7 @@ use crate::postgres::error::{SourceFailure, fatal, transient};
 use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
 use bytes::{Buf, Bytes};
-use futures::future::try_join;
+use futures::future::{try_join, try_join3};
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio_postgres::CopyOutStream;
@@ -245,15 +246,37 @@ impl TableReader {
     }
 
     pub(super) async fn start(&mut self) -> Result<(), SourceError> {
-        let Err(failure) = self.send_statement().await else { return Ok(()) };
+        let Err(failure) = self.send_first_statement().await else { return Ok(()) };
         if self.resume_if_yielded().await? {
             return Ok(());
         }
         Err(read_error(&self.target, &self.table, failure).await)
     }
 
-    /// Sends the COPY, for the rows after the bookmark if there is one.
+    /// Locks the table, and sends the COPY if its columns still have their names.
+    async fn send_first_statement(&mut self) -> Result<(), Failure> {
+        let (oids, names): (Vec<u32>, Vec<String>) = self.table.stored_in().into_iter().unzip();
+        let lock = renamed_columns::lock_sql(&names);
+        let renamed = renamed_columns::find(&self.sql, &oids);
+        let (_, renamed, statement) =
+            try_join3(self.sql.shared_text(&lock), renamed, self.statement()).await?;
+        if !renamed.is_empty() {
+            let code = SqlState::UNDEFINED_COLUMN;
+            return Err(Failure::new(code.code(), "a column was renamed or dropped"));
+        }
+        self.rows = Some(self.sql.copy_out(&statement).await?);
+        Ok(())
+    }
+
+    /// Sends the COPY for the rows after the bookmark, which has found the columns' present names.
     async fn send_statement(&mut self) -> Result<(), Failure> {
+        let statement = self.statement().await?;
+        self.rows = Some(self.sql.copy_out(&statement).await?);
+        Ok(())
+    }
+
+    /// Prepares the session, and returns the COPY for the rows that have not been read.
+    async fn statement(&self) -> Result<String, Failure> {
         let mut table = self.table.clone();
         if let Some(last) =
             self.bookmark.as_ref().and_then(|bookmark| bookmark.last(self.is_binary))
@@ -270,8 +293,7 @@ impl TableReader {
             (false, Some(_)) => " (ENCODING 'SQL_ASCII')",
             (false, None) => "",
         };
-        self.rows = Some(self.sql.copy_out(&format!("COPY {source} TO STDOUT{options}")).await?);
-        Ok(())
+        Ok(format!("COPY {source} TO STDOUT{options}"))
     }
 
     /// Returns complete rows without the format's header and trailer, or `None` after the last.

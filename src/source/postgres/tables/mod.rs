@@ -30,6 +30,7 @@ pub mod publication_watch;
 pub mod published;
 mod raw_copy;
 pub mod relation;
+mod renamed_columns;
 pub mod reporter;
 pub mod reports;
 pub mod row_identity;

@@ -8,11 +8,12 @@ use super::copy_decoder::CopyDecoder;
 use super::exported::Exported;
 use super::published::PublishedRelation;
 use super::relation::type_names;
+use super::renamed_columns;
 use crate::limits::SMALL_TABLES_TEXT_BYTES_MAX;
 use crate::postgres::error::SourceFailure;
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::{try_join_all, try_join3};
+use futures::future::{try_join, try_join_all, try_join3};
 use std::collections::BTreeMap;
 use tokio_postgres::types::Type;
 use untorn_api::limits::COPY_PAGE_BYTES;
@@ -43,14 +44,19 @@ fn copy_statement(table: &PublishedRelation) -> String {
     format!("COPY {} ({}) TO STDOUT", table.relation.quoted(), columns.join(", "))
 }
 
-/// Returns the OIDs of the tables that were not renamed or rewritten since the snapshot. The
-/// session must have locked the tables.
+/// Returns the OIDs of the tables that were not rewritten since the snapshot, and have kept their
+/// own and their columns' names. The session must have locked the tables.
 async fn unchanged(sql: &Sql, tables: &[&PublishedRelation]) -> Result<Vec<u32>, Failure> {
     let oids: Vec<u32> = tables.iter().map(|table| table.relation.id).collect();
     let names: Vec<String> = tables.iter().map(|table| table.relation.quoted()).collect();
-    let rows =
-        sql.query_typed(UNCHANGED, &[(&oids, Type::OID_ARRAY), (&names, Type::TEXT_ARRAY)]).await?;
-    Ok(rows.iter().map(|row| row.try_get("oid")).collect::<Result<_, _>>()?)
+    let (rows, renamed) = try_join(
+        sql.query_typed(UNCHANGED, &[(&oids, Type::OID_ARRAY), (&names, Type::TEXT_ARRAY)]),
+        renamed_columns::find(sql, &oids),
+    )
+    .await?;
+    let mut kept: Vec<u32> = rows.iter().map(|row| row.try_get("oid")).collect::<Result<_, _>>()?;
+    kept.retain(|oid| !renamed.contains(oid));
+    Ok(kept)
 }
 
 /// Returns readers for the tables that could be read, by name. The caller must read the others
