@@ -126,6 +126,8 @@ async fn every_path_writes_under_the_sources_settings() {
     site.sources[0].execute(&format!("SET default_toast_compression = lz4; {other_url}")).await;
     let is_refused = |status: &serde_json::Value| status.to_string().contains("index row");
     site.daemon.until_status("the refusal", is_refused).await;
+    let has_remedy = |status: &serde_json::Value| status.to_string().contains("another method");
+    site.daemon.until_status("its remedy", has_remedy).await;
     assert!(site.daemon.log().matches("adapted the replica's schema").count() < 5);
     site.sources[0].execute("ALTER DATABASE postgres RESET default_toast_compression").await;
     site.replica.until_rows("SELECT 1 FROM pages HAVING count(*) = 2").await;

@@ -30,6 +30,15 @@ pub(crate) async fn advise(
             .with_sql(fix));
     }
 
+    // An index row is too large. The index may be a key, so dropping it is not the usual remedy.
+    if sql_state(failure) == SqlState::PROGRAM_LIMIT_EXCEEDED && !origin.constraint.is_empty() {
+        return Ok(problem.with_remedy(
+            "if the source has this index too, it has compressed the value with another method: \
+             set default_toast_compression in the source's database to the method that its \
+             writers use, or shorten the value; otherwise drop the index on the replica",
+        ));
+    }
+
     // If the error names a constraint of a table, the usual remedy is to drop it.
     if !origin.constraint.is_empty()
         && let Some(constrained) = failure.table()
