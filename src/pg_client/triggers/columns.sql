@@ -45,14 +45,22 @@ BEGIN
     END LOOP;
     RETURN tables;
 END $$;
+-- Returns the number of each table's last column that is older than the transaction, in the catalog that the caller sees.
+CREATE FUNCTION :schema.last_old_columns(tables oid[]) RETURNS int[] LANGUAGE plpgsql STABLE
+    SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan :plan_settings AS $$
+BEGIN
+    RETURN ARRAY(
+        SELECT (SELECT attnum FROM pg_attribute WHERE attrelid = relation AND age(xmin) > 0 ORDER BY attnum DESC LIMIT 1)
+        FROM unnest(tables) AS relation);
+END $$;
 -- Names and numbers come from functions that read the newest catalog, whatever the transaction's snapshot is.
-CREATE FUNCTION :schema.table_columns(relation oid, is_rename boolean) RETURNS json LANGUAGE plpgsql STABLE
+CREATE FUNCTION :schema.table_columns(relation oid, last_old int, is_rename boolean) RETURNS json LANGUAGE plpgsql STABLE
     SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan :plan_settings AS $$
 DECLARE
     class constant oid := 'pg_class'::regclass;
     address record := pg_identify_object_as_address(class, relation, 0);
     is_current boolean := current_setting('transaction_isolation') = 'read committed';
-    highest int := 0;
+    highest int;
     has_generated boolean;
     ignores_generated boolean := false;
     derived json;
@@ -66,18 +74,20 @@ BEGIN
     IF address.type <> 'table' OR address.object_names IS NULL OR address.object_names[1] = 'pg_temp' THEN
         RETURN NULL;
     END IF;
+    -- An outdated version of the row can hide the transaction's own.
+    SELECT count(*) = 1 AND bool_and(xmax = '0') AS is_newest, bool_or(age(xmin) <= 0 OR NOT is_current AND xmax <> '0') AS is_recent,
+        bool_or(relkind = 'p' OR relhassubclass) IS TRUE AS has_children, array_agg(xmin::text::int8) AS writers,
+        coalesce(max(relnatts), 0) AS highest
+    INTO seen FROM pg_class WHERE oid = relation;
+    highest := seen.highest;
     WHILE pg_describe_object(class, relation, highest + 1) IS NOT NULL LOOP
         highest := highest + 1;
     END LOOP;
-    -- An outdated version of the row can hide the transaction's own.
-    SELECT count(*) = 1 AND bool_and(xmax = '0') AS is_newest, bool_or(age(xmin) <= 0 OR NOT is_current AND xmax <> '0') AS is_recent,
-        bool_or(relkind = 'p' OR relhassubclass) IS TRUE AS has_children, array_agg(xmin::text::int8) AS writers
-    INTO seen FROM pg_class WHERE oid = relation;
     SELECT json_agg(json_build_object('number', number,
             'name', (pg_identify_object_as_address(class, relation, number)).object_names[3],
             'is_generated', is_generated IS TRUE,
             -- A new column changes its table's row too.
-            'is_added', (is_recent AND seen.is_recent AND NOT is_rename) IS TRUE) ORDER BY number)
+            'is_added', (is_recent AND seen.is_recent AND NOT is_rename AND number > coalesce(last_old, 0)) IS TRUE) ORDER BY number)
             FILTER (WHERE has_column_privilege(relation, number::int2, 'SELECT') IS NOT NULL),
         bool_and(is_newest), array_agg(DISTINCT writer) FILTER (WHERE is_recent), bool_or(is_generated)
     INTO found_columns, are_seen, writers, has_generated
@@ -110,7 +120,8 @@ BEGIN
         'writers', coalesce(writers || seen.writers || key.writers, '{}'));
 END $$;
 -- Returns the note about the tables whose columns or keys a statement may have changed. It must be called by an event trigger.
-CREATE FUNCTION :schema.columns(event text) RETURNS bytea LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+CREATE FUNCTION :schema.columns(event text, changed oid[], last_old_columns int[]) RETURNS bytea LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     key bytea := (SELECT sha256(textsend(rolpassword)) FROM pg_authid WHERE rolname = ':role');
     is_rename boolean := false;
@@ -120,13 +131,11 @@ BEGIN
     IF key IS NULL THEN
         RETURN NULL;
     ELSIF event = 'ddl_command_end' THEN
-        is_rename := EXISTS (SELECT FROM pg_event_trigger_ddl_commands() WHERE objsubid > 0);
+        is_rename := EXISTS (SELECT FROM pg_event_trigger_ddl_commands() WHERE objsubid > 0 AND starts_with(command_tag, 'ALTER '));
     END IF;
-    IF event <> 'ddl_command_start' THEN
-        SELECT json_agg(described) FILTER (WHERE described IS NOT NULL) INTO tables
-        FROM (SELECT DISTINCT relation FROM unnest(:schema.changed_tables(event)) AS relation WHERE relation IS NOT NULL) r,
-            :schema.table_columns(relation, is_rename) AS described;
-    END IF;
+    SELECT json_agg(described) FILTER (WHERE described IS NOT NULL) INTO tables
+    FROM (SELECT DISTINCT * FROM unnest(changed, last_old_columns) AS t (relation, last_old) WHERE relation IS NOT NULL) r,
+        :schema.table_columns(relation, last_old, is_rename) AS described;
     body := convert_to(json_build_object('tables', coalesce(tables, '[]'), 'fills_new_table', event = 'ddl_command_start')::text, 'UTF8');
     RETURN textsend(':columns_note' || replace(encode(sha256(key || sha256(body)) || body, 'base64'), chr(10), ''));
 END $$;

@@ -4,22 +4,29 @@ DROP SCHEMA IF EXISTS :schema CASCADE;
 CREATE SCHEMA :schema;
 :definitions
 :column_functions
-CREATE FUNCTION :schema.write_note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
+CREATE FUNCTION :schema.note_rewrite() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     rewritten_columns text := '';
+BEGIN
+    :rewritten_columns
+    PERFORM pg_logical_emit_message(true, ':schema', ':rewrite' || oid || rewritten_columns) FROM pg_class
+    WHERE oid = pg_event_trigger_table_rewrite_oid() AND relpersistence <> 't';
+EXCEPTION WHEN OTHERS THEN
+    NULL;  -- untorn also polls the catalog.
+END $$;
+-- As a STABLE function, this one sees the catalog as it was before the statement. The volatile ones that it calls see the result.
+CREATE FUNCTION :schema.write_note() RETURNS event_trigger LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    tables oid[];
     columns bytea;
     definitions bytea;
 BEGIN
     IF TG_EVENT = 'ddl_command_start' THEN
         -- The rows of CREATE TABLE AS precede the note that describes their table.
-        columns := :schema.columns(TG_EVENT);
+        columns := :schema.columns(TG_EVENT, '{}', '{}');
         PERFORM pg_logical_emit_message(true, ':schema', columns) WHERE columns IS NOT NULL;
-        RETURN;
-    ELSIF TG_EVENT = 'table_rewrite' THEN
-        :rewritten_columns
-        PERFORM pg_logical_emit_message(true, ':schema', ':rewrite' || oid || rewritten_columns) FROM pg_class
-        WHERE oid = pg_event_trigger_table_rewrite_oid() AND relpersistence <> 't';
         RETURN;
     ELSIF TG_EVENT = 'sql_drop' THEN
         -- Rows do not carry attribute numbers. These notes show which columns they have.
@@ -33,7 +40,8 @@ BEGIN
     END IF;
     IF FOUND THEN
         BEGIN
-            columns := :schema.columns(TG_EVENT);
+            tables := :schema.changed_tables(TG_EVENT);
+            columns := :schema.columns(TG_EVENT, tables, :schema.last_old_columns(tables));
         EXCEPTION WHEN OTHERS THEN
             NULL;  -- A token without this note is a gap in the history.
         END;
@@ -160,7 +168,7 @@ BEGIN
     IF session_user NOT IN (':role', current_user) THEN
         RAISE insufficient_privilege USING MESSAGE = 'only :role may remove untorn''s event triggers';
     ELSIF EXISTS (SELECT FROM pg_publication WHERE pubname = :publication) THEN
-        DROP FUNCTION IF EXISTS :schema.write_note CASCADE;
+        DROP FUNCTION IF EXISTS :schema.write_note, :schema.note_rewrite CASCADE;
     ELSE
         DROP SCHEMA :schema CASCADE;
     END IF;
@@ -176,7 +184,7 @@ GRANT EXECUTE ON FUNCTION :schema.uninstall(), :schema.signing_key(), :schema.ba
 REVOKE EXECUTE ON FUNCTION :schema.definitions, :schema.columns FROM PUBLIC;
 CREATE EVENT TRIGGER :schema_ddl ON ddl_command_end EXECUTE FUNCTION :schema.write_note();
 CREATE EVENT TRIGGER :schema_drop ON sql_drop EXECUTE FUNCTION :schema.write_note();
-CREATE EVENT TRIGGER :schema_rewrite ON table_rewrite EXECUTE FUNCTION :schema.write_note();
+CREATE EVENT TRIGGER :schema_rewrite ON table_rewrite EXECUTE FUNCTION :schema.note_rewrite();
 CREATE EVENT TRIGGER :schema_fill ON ddl_command_start WHEN TAG IN ('CREATE TABLE AS', 'SELECT INTO')
     EXECUTE FUNCTION :schema.write_note();
 CREATE EVENT TRIGGER :schema_identity_ddl ON ddl_command_end

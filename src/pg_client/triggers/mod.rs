@@ -106,7 +106,7 @@ impl Template {
             .replace(":format", DEFINITIONS_FORMAT)
             .replace(":entries_format", ENTRIES_FORMAT)
             .replace(":identity_query", &identity::trigger_query().replace('\n', "\n        "))
-            .replace(":rewritten_columns", &rewritten_columns.replace('\n', "\n        "))
+            .replace(":rewritten_columns", &rewritten_columns.replace('\n', "\n    "))
             .replace(":rewrite", REWRITE_NOTE)
             .replace(":dropped", DROP_NOTE)
             .replace(":is_plain", published::IS_PLAIN)

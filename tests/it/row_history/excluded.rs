@@ -80,6 +80,12 @@ async fn every_kind_of_transaction_tells_its_columns_names() {
              \\meanwhile \\meanwhile COMMIT",
             "SELECT count(n) FROM copied",
         ),
+        // A copied comment is a subcommand about one column, as a rename is.
+        (
+            "COMMENT ON COLUMN admins.id IS 'key'; CREATE TABLE guests (LIKE admins INCLUDING ALL);
+             INSERT INTO guests VALUES (1, secret())",
+            "SELECT id FROM guests",
+        ),
         // The harmless column gets the number of the one that was rolled back.
         (
             "BEGIN; SAVEPOINT first; ALTER TABLE users ADD password text;
@@ -119,6 +125,18 @@ async fn every_kind_of_transaction_tells_its_columns_names() {
     site.until_warning("public.users.p5").await;
     until_followed(&site.daemon).await;
     site.assert_public("SELECT id, mail FROM users UNION ALL SELECT id, b FROM events").await;
+
+    // A statement that alters such a column has not added it.
+    site.play_unseen(&format!(
+        "BEGIN; {trigger} DISABLE; ALTER TABLE users ADD password text;
+         ALTER TABLE users RENAME password TO p6; {trigger} ENABLE ALWAYS; COMMIT;
+         ALTER TABLE users ALTER p6 TYPE varchar(60), ADD city text;
+         UPDATE users SET p6 = secret(), city = 'public'"
+    ))
+    .await;
+    site.until_warning("public.users.p6").await;
+    until_followed(&site.daemon).await;
+    site.assert_public("SELECT id, city FROM users").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -142,6 +160,9 @@ async fn without_notes_an_option_withholds_every_new_column() {
     site.until_warning("public.events.weight, public.users.hash, public.users.mail").await;
     let gaps = output_text(&site.daemon.admin_command(&["promote", "--check"]));
     assert!(gaps.contains("lacks the withheld column public.vault.hash"), "{gaps}");
+
+    let verified = output_text(&site.daemon.admin_command(&["verify", "--table", "public.vault"]));
+    assert!(verified.contains("not compared: the whole table"), "{verified}");
 
     site.admit(r#"["events.weight", "vault.id"]"#).await;
     site.assert_public("SELECT id, weight FROM events UNION ALL SELECT id, 0 FROM vault").await;
