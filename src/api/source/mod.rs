@@ -280,6 +280,12 @@ pub trait Probe: Send + Sync {
         Ok(None)
     }
 
+    /// Returns the names of the tables that are not replicated because all of their columns are
+    /// withheld.
+    async fn withheld_tables(&self) -> Result<Vec<String>, SourceError> {
+        Ok(Vec::new())
+    }
+
     /// Reads a table's rows in one statement, and thus from one snapshot. With `keys`, reads only
     /// those rows. These `generated` columns follow the published ones. Returns `None` if the
     /// server does not publish the table.

@@ -69,6 +69,7 @@ impl Verifier {
         }
         for source in &servers.sources {
             tables.extend(servers.tables_of(source.as_ref()).await?);
+            tables.extend(source.withheld_tables().await?);
         }
         Ok(tables.into_iter().collect())
     }
@@ -151,6 +152,10 @@ impl Verifier {
             *result = ServiceTable { servers, name, secret, replica }.compare(events).await?;
             return Ok(());
         }
+        if replica.is_none() && is_withheld(&servers, &name).await? {
+            result.uncompared.push("the whole table, because its columns are withheld".to_owned());
+            return Ok(());
+        }
         let table = ComparedTable {
             servers,
             name,
@@ -162,6 +167,15 @@ impl Verifier {
         };
         compare_postgres_table(table, events, result).await
     }
+}
+
+async fn is_withheld(servers: &ComparedServers, name: &str) -> Result<bool, VerifyError> {
+    for source in &servers.sources {
+        if source.withheld_tables().await?.iter().any(|withheld| withheld == name) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Compares a table of PostgreSQL servers: computes checksums, narrows them to keys, and settles

@@ -111,6 +111,10 @@ impl Probe for PostgresSource {
         self.published_names().await.map(Some)
     }
 
+    async fn withheld_tables(&self) -> Result<Vec<String>, SourceError> {
+        self.withheld_names().await
+    }
+
     async fn rows(
         &self,
         table: &str,

@@ -100,6 +100,19 @@ impl PostgresSource {
         Ok(tables.iter().filter_map(|table| self.name_of(table)).collect())
     }
 
+    /// Returns the names that the withheld tables would have on the replica.
+    pub(super) async fn withheld_names(&self) -> Result<Vec<String>, SourceError> {
+        let rules = Arc::clone(&self.options.tables);
+        if rules.excluded_columns.as_ref().is_none_or(|excluded| excluded.withheld().is_empty()) {
+            return Ok(Vec::new());
+        }
+        let publication = self.options.publication.clone();
+        let tables =
+            self.query(async |sql| published::list(sql, &publication, &rules).await).await?;
+        let withheld = tables.iter().filter(|table| table.is_withheld).map(|table| &table.relation);
+        Ok(withheld.filter_map(|table| rules.name_of(&table.namespace, &table.name)).collect())
+    }
+
     /// Returns the schemas that the replicated tables should have on the replica.
     pub(super) async fn schemas(&self, sql: &mut Sql) -> Result<Vec<TableSchema>, SourceError> {
         let label = self.target.label();
