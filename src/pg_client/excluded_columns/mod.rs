@@ -34,6 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use store::{Change, Record};
+use tracing::info;
 use untorn_core::naming::columns::Attribute;
 use untorn_core::timeline::columns::TableColumns;
 
@@ -118,6 +119,12 @@ impl ExcludedColumns {
         // Facts of one kind are stored by one statement, and no other kind depends on this one.
         facts.sort_by_key(|fact| matches!(fact, Fact::Examined { .. }));
         for fact in facts {
+            if let Fact::Omitted(Column { name, rule, is_partition: false, .. }) = &fact
+                && rule != WITHHELD
+            {
+                let column = name.to_pattern();
+                info!(parent: None, stream = self.server, %column, rule, "excluding a column");
+            }
             self.add_unsaved(state, Change::Fact(fact));
         }
     }

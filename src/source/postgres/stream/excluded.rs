@@ -171,10 +171,11 @@ fn refusal(relation: &Relation, known: &Known, verdicts: &[Verdict]) -> Option<P
         return Some(Problem::new(Kind::TableDefinition, message));
     }
 
+    let rule = known.rule_for_name(&name).map(|rule| format!(" \"{rule}\"")).unwrap_or_default();
     let message = format!(
         "the excluded column {column} is part of its key; change the key, identify its rows by \
-         their other columns with the statement below, or remove the column from \
-         source.exclude_columns"
+         their other columns with the statement below, or narrow the pattern{rule} in \
+         source.exclude_columns, which covers every name that a matching column has had"
     );
     let identify = format!("ALTER TABLE {} REPLICA IDENTITY FULL;", relation.quoted());
     Some(Problem::new(Kind::ReplicaIdentity, message).with_sql(identify))

@@ -23,7 +23,7 @@ pub fn warning(target: &Target, rules: &TableRules) -> Option<String> {
     let cause = if excluded.policy().withholds_new {
         "source.withhold_new_columns is set"
     } else {
-        "the event triggers have not recorded which names they have had"
+        "it is not known which names they have had"
     };
     Some(format!(
         "the replica lacks these new columns of {}, because {cause}: {listed}; add each to \
