@@ -275,10 +275,11 @@ impl ReplicaSession {
         let key = key.join(", ");
         let pairs = pairs.join(", ");
 
+        // A row occurs once for each spelling of its key that a run has deleted.
         self.note_displacement();
         Ok(format!(
             "INSERT INTO untorn.displaced_rows
-             SELECT {name}, {hash}, coalesce(t.{COLUMN}, ''), ROW({key})::text,
+             SELECT DISTINCT {name}, {hash}, coalesce(t.{COLUMN}, ''), ROW({key})::text,
                  pg_catalog.jsonb_object(ARRAY[{pairs}])
              FROM {from}
              ON CONFLICT (table_name, source, key_hash) DO UPDATE SET columns = excluded.columns"

@@ -89,6 +89,16 @@ async fn each_shard_keeps_its_spelling(replica_keys: &'static str) {
 
     site.on_each_key(2, "UPDATE $t SET id = $0").await;
     site.assert_spelling(0, "an update only respells the key").await;
+
+    // One run deletes two spellings of a key, of which the table shows another source's row.
+    site.on_each_key(1, &insert("0")).await;
+    site.run(&["status", "--wait"]);
+    site.on_each_key(2, "UPDATE $t SET n = 5").await;
+    site.until_problem("key-overlap", Some("public.numbers")).await;
+    assert!(site.daemon.terminate().success());
+    site.on_each_key(1, "UPDATE $t SET id = $1; DELETE FROM $t").await;
+    site.start();
+    site.green("two spellings have left").await;
     site.run(&["verify"]);
 }
 
