@@ -24,7 +24,7 @@ use untorn_api::limits::RETRY_FIRST_MS;
 use untorn_api::source::SourceSnapshot;
 use untorn_core::coordinator::{CommitOrder, Notice, StreamLifecycle, StreamTerms};
 use untorn_core::problem::Problem;
-use untorn_core::record::{HybridTime, SourceTabletId};
+use untorn_core::record::{HybridTime, OpId, SourceTabletId};
 
 /// How copies are read.
 #[derive(Clone, Copy, Debug)]
@@ -137,7 +137,7 @@ impl Copier {
         // A new slot comes with a snapshot, from which all published tables are copied.
         if let Some((base, snapshot)) = self.context.take_snapshot() {
             // The cached names may be from before the stream rejoined, and no longer apply.
-            self.update_names(&opened).await?;
+            self.update_names(&opened, OpId::ZERO).await?;
             let tables =
                 snapshot.tables().iter().map(|table| table.published.name.clone()).collect();
             return self.copy(opened, base, snapshot, tables).await;

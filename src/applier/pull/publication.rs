@@ -358,7 +358,7 @@ impl Copier {
         });
 
         let mut requested = requested.await?;
-        self.update_names(opened).await?;
+        self.update_names(opened, until).await?;
         if let Some(request) = request {
             reports.reported.store(request, Ordering::Release);
         }
@@ -385,9 +385,19 @@ impl Copier {
     }
 
     /// Fetches from the leader which tables have another name at the server than in the log.
-    pub(super) async fn update_names(&self, opened: &StreamOpened) -> Result<(), SessionError> {
+    /// `until` is a position that the server has reached.
+    pub(super) async fn update_names(
+        &self,
+        opened: &StreamOpened,
+        until: OpId,
+    ) -> Result<(), SessionError> {
         let (names, must_reopen) = self.leader.table_names(opened.stream).await?;
-        if must_reopen {
+
+        // The cause may be one of the stream's next changes. If it were reopened before it has
+        // advanced, it would receive that change again, and be reopened forever.
+        let after = opened.resume.after;
+        let can_reopen = self.context.progress().durable > after || after >= until;
+        if must_reopen && can_reopen {
             let message = "a table or column has another name at the replica now";
             self.context.request_reopen(Problem::new(Kind::Starting, message));
         }
