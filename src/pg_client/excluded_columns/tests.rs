@@ -158,11 +158,12 @@ fn new_columns_await_their_admission_and_partitions_follow_their_root() {
 
     let root = table(1, "public.events", "id kind note password");
     let partition = table(2, "public.events_1", "id kind note password");
-    assert_eq!(states(&server.known(), &root), "rrwx");
+    assert_eq!(states(&server.known(), &root), "r?wx");
     examine(
         [candidates(&root, None), candidates(&partition, Some(1))].concat(),
         Unexamined::Unknown,
     );
+    assert_eq!(states(&server.known(), &root), "rrwx");
     assert_eq!(states(&server.known(), &partition), "rrwx");
     let noted = partition_of(&[&root], table(3, "public.events_2", "+id +kind +note +password"));
     assert_eq!(follow(&server, &noted), "rrwx");

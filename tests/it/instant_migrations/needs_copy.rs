@@ -51,9 +51,9 @@ async fn no_value_ends_up_in_another_column() {
     let is_copied = |number: &usize| {
         log.contains(&format!("a table needs a new copy table=\"public.t{number}\""))
     };
-    // Only the rewrite and the prepared drop need copies. The rows of the latter arrive before the
-    // catalog shows their columns.
-    assert_eq!(Vec::from_iter((0..CASES.len()).filter(is_copied)), [5, 8], "{log}");
+    // Only the rewrite needs a copy. The rows of the prepared cases arrive before the catalog shows
+    // their columns, but after the notes that describe those.
+    assert_eq!(Vec::from_iter((0..CASES.len()).filter(is_copied)), [5], "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -45,7 +45,7 @@ async fn the_application_migrates_on_each_side_and_nothing_is_copied() {
         let mut servers = [&site.sources[0], &site.replica];
         servers.rotate_left(turn % 2);
         let [primary, replica] = servers;
-        assert_eq!(primary.execute(ACTIVITY).await, ["1|1|5"]);
+        assert_eq!(primary.execute(ACTIVITY).await, ["1|1|6"]);
         assert_eq!(replica.execute(ACTIVITY).await, ["0|0|0"]);
         assert_eq!(order(primary).await, Ok(i64::try_from(turn).unwrap() + 1));
 
