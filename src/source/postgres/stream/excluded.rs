@@ -225,15 +225,15 @@ impl StreamDecoder {
         let has_rule = |column: &str| known.rule_for_name(&name_of(relation, column)).is_some();
         // The leader must learn that an examined table's rows are in doubt.
         let is_in_doubt = verdicts.contains(&Verdict::Ambiguous);
-        let is_withheld = !verdicts.contains(&Verdict::Replicated)
-            && !(is_in_doubt && known.is_examined(relation.id, 0))
-            && !relation.columns.iter().all(|column| has_rule(&column.name));
+        let is_replicated = verdicts.contains(&Verdict::Replicated)
+            || is_in_doubt && known.is_examined(relation.id, 0)
+            || relation.columns.iter().all(|column| has_rule(&column.name));
         relation.refusal = refusal(relation, &known, &verdicts);
         relation.omit(|position| verdicts[position] != Verdict::Replicated);
         if is_in_doubt {
             relation.numbers = ColumnNumbers::Unknown;
         }
-        Ok(if is_withheld { Rows::Withheld } else { Rows::Replicated })
+        Ok(if is_replicated { Rows::Replicated } else { Rows::Withheld })
     }
 
     /// Whether the last report has a message's table as it is, and has found nothing to remove.
