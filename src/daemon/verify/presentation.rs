@@ -89,7 +89,8 @@ impl Findings {
             }
         }
 
-        for name in replica.strangers.iter().filter(|_| !ancestors.is_empty()) {
+        let strangers = if ancestors.is_empty() { &[] } else { &replica.strangers[..] };
+        for name in strangers {
             if replica.follows {
                 self.faults
                     .push(format!("its parent also shows {name}, whose rows are from no source"));

@@ -108,7 +108,8 @@ impl Follower {
             let result = server.use_settings(combined.clone()).await;
             let warning =
                 result.map_err(|failure| TabletError::Indeterminate(server.problem(&failure)))?;
-            server.schema.lock().settings_warning = warning.filter(|_| affect_stored_values);
+            server.schema.lock().settings_warning =
+                if affect_stored_values { warning } else { None };
         }
 
         self.store_settings(staging, &newest).await?;

@@ -53,7 +53,8 @@ impl Follower {
     /// Records the error of a batch, for which remedies are tried next.
     pub(crate) fn begin_remedies(&self, server: &mut ServerState, error: &TabletError) {
         let problem = error.problem(self.first().target.name());
-        let (position, tried) = (server.progress.position, &mut server.tried_remedies);
+        let position = server.progress.position;
+        let tried = &mut server.tried_remedies;
         // After another kind of failure, it is unknown whether the last remedy would have helped.
         if tried.position != position || !problem.kind.is_table_mismatch() {
             tried.trials.clear();

@@ -28,9 +28,10 @@ impl ReplicaSession {
             return Ok(());
         }
         let keeps_versions = table.info.keeps_versions();
-        let deletes = table.deletes.iter_mut().filter(|_| keeps_versions);
-        let mut all =
-            Vec::from_iter(table.puts.iter_mut().chain(&mut table.patches).chain(deletes));
+        let mut all = Vec::from_iter(table.puts.iter_mut().chain(&mut table.patches));
+        if keeps_versions {
+            all.extend(&mut table.deletes);
+        }
 
         let mut writes = Vec::new();
         for rows in &all {

@@ -32,7 +32,10 @@ const DETAIL: &str = "the mirror in ";
 
 /// If this is the detail of a mirrored table, returns the link that the mirror stands for.
 pub(crate) fn link_of(id: &Id) -> Option<Id> {
-    let parent = id.name.strip_prefix(DETAIL).filter(|_| id.kind == Kind::Detail)?;
+    if id.kind != Kind::Detail {
+        return None;
+    }
+    let parent = id.name.strip_prefix(DETAIL)?;
     Some(Id::new(&id.parent, Kind::Parent, parent))
 }
 

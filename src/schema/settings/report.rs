@@ -35,7 +35,7 @@ fn note(name: &str, cause: String) -> Difference {
 
 /// Says which value a source has, unless that may be a secret.
 fn value_at(name: &str, source: &Settings) -> String {
-    let value = source.values.get(name).filter(|_| !is_custom(name));
+    let value = if is_custom(name) { None } else { source.values.get(name) };
     format!("{} at {}", value.map_or("one value", String::as_str), source.server)
 }
 
