@@ -1,7 +1,7 @@
 # The untorn image: one static binary in an empty root file system, run as an unprivileged user.
 #
 #   docker build -t untorn .
-#   docker buildx build --platform linux/amd64,linux/arm64 -t REGISTRY/untorn:0.5.0 --push .
+#   docker buildx build --platform linux/amd64,linux/arm64 -t REGISTRY/untorn:0.6.0 --push .
 #   docker run --rm -it untorn demo
 #   docker run -v ./untorn.toml:/etc/untorn/untorn.toml:ro -v untorn:/var/lib/untorn \
 #       --read-only --cap-drop ALL untorn
@@ -80,7 +80,7 @@ RUN cargo cyclonedx --features full --format json --spec-version 1.5 --target "$
         --override-filename untorn.cdx
 
 FROM scratch
-ARG VERSION=0.5.0
+ARG VERSION=0.6.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="untorn" \
       org.opencontainers.image.description="Replicates several PostgreSQL servers into one consistent replica, with atomic transactions" \

@@ -1,4 +1,4 @@
-# Publishes a release when a tag such as v0.5.0 is pushed, and only if the tests pass on that commit.
+# Publishes a release when a tag such as v0.6.0 is pushed, and only if the tests pass on that commit.
 #
 # The repository variable IMAGE_PREFIX names a registry and a path in it, such as
 # registry.example/team. The image becomes PREFIX/untorn, and the chart oci://PREFIX/charts/untorn.

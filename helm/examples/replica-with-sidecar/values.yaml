@@ -1,6 +1,6 @@
 # This example uses untorn's tablet server as the database. Replace it with yours in
 # templates/replica.yaml.
-image: untorn:0.5.0
+image: untorn:0.6.0
 storage: 50Gi
 
 # The values for the untorn chart, whose templates add the container, its volumes and its volume
