@@ -40,17 +40,13 @@ fn the_runbook_has_every_kind_of_problem() {
 
 #[test]
 fn the_versions_of_postgresql_are_those_that_ci_runs() {
-    let mut table = "| Sources | Replica | What CI runs |\n|---|---|---|\n".to_owned();
+    let mut table = "| Sources | Replica | What is tested |\n|---|---|---|\n".to_owned();
     for line in include_str!("../postgresql-versions").lines().filter(|line| !line.starts_with('#'))
     {
         let [source, replica, tests] = Vec::from_iter(line.split(' '))[..] else {
             panic!("{line}")
         };
-        let tests = match tests {
-            "all" => "all tests",
-            "main" => "the main path",
-            _ => "the main path, with every second commit",
-        };
+        let tests = if tests == "all" { "all tests" } else { "the main path" };
         table += &format!("| {source} | {replica} | {tests} |\n");
     }
     assert_up_to_date("docs/getting-started/install.md", "versions", &table);
