@@ -8,8 +8,10 @@
 //! and are described together. So a list of OIDs here says what to read again, and never which
 //! object has changed.
 
+mod commits;
 mod watcher;
 
+pub use commits::{Commits, TRANSACTION, ignore_commit};
 pub use watcher::{Observation, Watcher};
 
 use crate::{Failure, Sql};
@@ -91,13 +93,14 @@ pub struct Changes {
 }
 
 impl Fingerprints {
-    /// Returns a query whose result changes when a replica's catalog should be read again.
-    ///
-    /// A replica writes WAL all the time, so `WAL` causes a reading at nearly every poll. A large
-    /// catalog uses the statistics instead, which may show other sessions' changes a little later.
-    #[must_use]
-    pub fn replica_activity(&self) -> &'static str {
-        if self.entries.len() < LARGE_CATALOG_ENTRIES { WAL } else { CATALOG_WRITES }
+    /// Returns a text that changes when the statistics show a write to a large catalog. For a
+    /// small one it returns `None`, because reading that after any commit costs little.
+    pub async fn writes_if_large(&self, sql: &Sql) -> Result<Option<String>, Failure> {
+        if self.entries.len() < LARGE_CATALOG_ENTRIES {
+            return Ok(None);
+        }
+        let rows = sql.query_cached(CATALOG_WRITES, &[]).await?;
+        Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
     }
 
     /// Returns what has changed since these fingerprints were read, or `None` if nothing has.

@@ -10,7 +10,7 @@ use tokio_postgres::Row;
 use untorn_core::definition::column_types::ColumnTypes;
 use untorn_core::problem::Problem;
 use untorn_core::record::table_name;
-use untorn_pg_client::catalog_changes::{Fingerprints, Observation};
+use untorn_pg_client::catalog_changes::{Commits, Fingerprints, Observation};
 use untorn_pg_client::column_types::read_column_types;
 use untorn_pg_client::settings::briefly;
 use untorn_pg_client::{Failure, Sql, Target};
@@ -89,14 +89,39 @@ impl Default for WatchedSchema {
 /// One watch for each of the replica's servers, in their order.
 pub(crate) type CatalogWatches = tokio::sync::Mutex<Vec<CatalogWatch>>;
 
+/// The signs that a server's catalog has changed, which cost far less than reading it.
+enum Activity {
+    Commits(Commits),
+    /// A replica commits all the time, so a large catalog relies on the statistics instead. They
+    /// may show other sessions' changes a little later.
+    CatalogWrites(String),
+}
+
+impl Activity {
+    async fn read(sql: &Sql, known: &Fingerprints) -> Result<Self, Failure> {
+        match known.writes_if_large(sql).await? {
+            Some(writes) => Ok(Self::CatalogWrites(writes)),
+            None => Commits::read(sql).await.map(Self::Commits),
+        }
+    }
+
+    fn has_catalog_of(&self, earlier: &Self) -> bool {
+        match (self, earlier) {
+            (Self::Commits(now), Self::Commits(earlier)) => now.has_catalog_of(earlier),
+            (Self::CatalogWrites(now), Self::CatalogWrites(earlier)) => now == earlier,
+            _ => false,
+        }
+    }
+}
+
 /// The cached catalog of one server.
 pub(crate) struct CatalogWatch {
     pub(crate) target: Target,
     /// A separate session, because the one that applies changes may be busy for hours.
     pub(crate) sql: Option<Sql>,
-    /// The server's activity at the last refresh. While it is unchanged, nothing is read. It is
-    /// `None` after a failure, so that the next refresh tries again.
-    wal: Option<String>,
+    /// The server's activity at the last refresh. It is `None` after a failure, so that the next
+    /// refresh tries again.
+    activity: Option<Activity>,
     /// Identifies the state of the catalog that `tables` reflects.
     fingerprints: Fingerprints,
     /// See [`Observation::roles`].
@@ -123,7 +148,7 @@ impl CatalogWatch {
         Self {
             target,
             sql: None,
-            wal: None,
+            activity: None,
             fingerprints: Fingerprints::default(),
             roles: None,
             has_changed: false,
@@ -173,9 +198,12 @@ impl CatalogWatch {
     /// Reads what has changed.
     pub(crate) async fn refresh(&mut self) -> Result<(), Failure> {
         let mut sql = self.take_session().await?;
-        let mut wal = sql.text(self.fingerprints.replica_activity()).await?;
-        if wal == self.wal {
+        let now = Activity::read(&sql, &self.fingerprints).await?;
+        let is_unchanged = self.activity.take().is_some_and(|earlier| now.has_catalog_of(&earlier));
+        let mut activity = Some(now);
+        if is_unchanged {
             self.sql = Some(sql);
+            self.activity = activity;
             return Ok(());
         }
 
@@ -187,19 +215,19 @@ impl CatalogWatch {
         // This also releases the locks.
         sql.text("ROLLBACK TO tables").await?;
         if self.failure.is_some() {
-            wal = None;
+            activity = None;
         }
 
         if let Some(WatchedSchema { describer, roles, failure }) = &mut self.schema {
             roles.update(&mut sql, &observation).await?;
             *failure = describer.catch_up(&mut sql, &self.target, &observation).await.err();
             if failure.is_some() {
-                wal = None;
+                activity = None;
             }
         }
         sql.text("ROLLBACK").await?;
         self.sql = Some(sql);
-        self.wal = wal;
+        self.activity = activity;
         Ok(())
     }
 

@@ -21,10 +21,12 @@ use bytes::Bytes;
 use futures::FutureExt;
 use session::{Arguments, Hosts, PRIVILEGES_REMEDY};
 use std::ops::RangeInclusive;
+use std::sync::LazyLock;
 use tokio_postgres::Row;
 use tokio_postgres::types::FromSql;
 use untorn_api::txn_log::{LogError, LogWatch, WatchState};
 use untorn_core::record::LogPosition;
+use untorn_pg_client::catalog_changes::{TRANSACTION, ignore_commit};
 use untorn_pg_client::{Target, literal, quote, row_security};
 
 /// Creates the tables. `epoch` and `owner` duplicate the manifest's fields in human-readable form.
@@ -58,6 +60,13 @@ const APPEND: &str = "
     FROM (SELECT FROM head WHERE id = 1 AND manifest = $3 FOR SHARE) AS owned
     WHERE $1 - 1 = $4::bigint OR EXISTS (SELECT FROM entry WHERE position = $1 - 1)
     ON CONFLICT DO NOTHING RETURNING true";
+
+static PUT_HEARTBEAT: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "INSERT INTO heartbeat VALUES ($1, $2) ON CONFLICT (daemon) DO UPDATE SET value = $2
+         RETURNING {TRANSACTION}"
+    )
+});
 
 /// Waits until the synchronous standby has every earlier commit. A row lock is written to the WAL,
 /// so this statement's commit waits for the standby as a write does.
@@ -325,9 +334,9 @@ impl LogWatch for PostgresStore {
 
     async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
         self.create_tables().await?;
-        let upsert =
-            "INSERT INTO heartbeat VALUES ($1, $2) ON CONFLICT (daemon) DO UPDATE SET value = $2";
-        self.query(upsert, &[&daemon, &&heartbeat[..]]).await.map(drop)
+        let stored = self.query_row(&PUT_HEARTBEAT, &[&daemon, &&heartbeat[..]]).await?;
+        ignore_commit(&stored);
+        Ok(())
     }
 
     async fn remove_heartbeat(&mut self, daemon: &str) -> Result<(), LogError> {
