@@ -17,10 +17,32 @@ use record::Record;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
+use tokio::sync::Notify;
 use untorn_core::problem::ServerState;
 
 /// The watched records, by `Target::login_key`.
 static RECORDS: Mutex<BTreeMap<Arc<str>, Weak<Mutex<Record>>>> = Mutex::new(BTreeMap::new());
+
+/// Signals that a record may have ceased to be sound.
+static REPORTED: Notify = Notify::const_new();
+
+/// Waits until one of these logins has failed, or is in doubt.
+pub async fn until_doubted(logins: &[LoginHealth]) {
+    loop {
+        let reported = REPORTED.notified();
+        if !logins.iter().all(|login| login.record.lock().is_sound(Instant::now())) {
+            return;
+        }
+        reported.await;
+    }
+}
+
+/// Changes a record, and wakes its monitor.
+fn update<T>(record: &Mutex<Record>, change: impl FnOnce(&mut Record) -> T) -> T {
+    let result = change(&mut record.lock());
+    REPORTED.notify_waiters();
+    result
+}
 
 /// Whether a failed login shows that the server is stopped, stopping or starting.
 #[must_use]
@@ -93,20 +115,20 @@ impl Reporter {
         let Some(record) = self.record.upgrade() else { return login.await };
         if self.is_inconclusive {
             // The probe then makes an ordinary login, at all hosts.
-            return login.await.inspect_err(|_| record.lock().doubt(Instant::now()));
+            return login.await.inspect_err(|_| update(&record, |it| it.doubt(Instant::now())));
         }
         let password = password.await;
         let began_at = Instant::now();
-        record.lock().admit(password, began_at)?;
+        update(&record, |it| it.admit(password, began_at))?;
         let result = login.await;
-        record.lock().on_login(result.as_ref().err(), began_at, Instant::now());
+        update(&record, |it| it.on_login(result.as_ref().err(), began_at, Instant::now()));
         result
     }
 
     /// Records a statement's error, and returns it.
     pub(crate) fn failed(&self, failure: Failure) -> Failure {
         if let Some(record) = self.record.upgrade() {
-            record.lock().on_failed_statement(&failure, Instant::now());
+            update(&record, |it| it.on_failed_statement(&failure, Instant::now()));
         }
         failure
     }

@@ -48,6 +48,11 @@ impl Record {
         }
     }
 
+    /// Whether nothing is wrong or in doubt, so that the state cannot change by time alone.
+    pub(super) fn is_sound(&self, now: Instant) -> bool {
+        self.outage(now).is_none() && self.doubted_at.is_none()
+    }
+
     pub(super) fn doubt(&mut self, now: Instant) {
         self.doubted_at.get_or_insert(now);
     }

@@ -114,6 +114,14 @@ impl Election {
         self.term.is_some() && self.peers.values().any(|peer| peer.may_be_alive(&self.timing))
     }
 
+    /// Whether this daemon leads without any peer or trouble. A round that leaves this so has no
+    /// news for anybody.
+    pub(super) fn leads_alone(&self) -> bool {
+        self.term.as_ref().is_some_and(|term| term.is_confirmed && term.end.is_none())
+            && self.peers.is_empty()
+            && self.round_error.is_none()
+    }
+
     fn since_last_success(&self, now: Duration) -> Duration {
         now.saturating_sub(self.succeeded_at.unwrap_or(now))
     }
@@ -240,9 +248,10 @@ impl Election {
         if reaches_more && !is_newer { Some(next.profile.name.clone()) } else { None }
     }
 
-    /// Records which source servers this daemon cannot reach.
-    pub(super) fn handle_unreachable(&mut self, unreachable: Vec<String>) {
-        self.own.unreached = Some(unreachable);
+    /// Records which source servers this daemon cannot reach. Returns whether that has changed.
+    pub(super) fn handle_unreachable(&mut self, unreachable: Vec<String>) -> bool {
+        let before = self.own.unreached.replace(unreachable);
+        before != self.own.unreached
     }
 
     /// Records why this daemon cannot read or take over the log, or that it can again.

@@ -86,7 +86,11 @@ async fn run_rounds(
             return;
         }
         let times = (round_start - started)..started.elapsed();
-        election.send_modify(|election| election.handle_round(times, result));
+        election.send_if_modified(|election| {
+            let was_quiet = election.leads_alone();
+            election.handle_round(times, result);
+            !(was_quiet && election.leads_alone())
+        });
 
         // Wait for the next round. If the daemon exits meanwhile, start the last round early, so
         // that its successor need not wait for a whole interval.
@@ -132,7 +136,7 @@ pub(super) async fn check_sources(
                 unreachable.push(source.name().to_owned());
             }
         }
-        election.send_modify(|election| election.handle_unreachable(unreachable));
+        election.send_if_modified(|election| election.handle_unreachable(unreachable));
         sleep(SOURCE_CHECK_INTERVAL).await;
     }
 }

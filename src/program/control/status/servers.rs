@@ -119,6 +119,9 @@ impl ServerHealth {
     async fn monitor(&self) {
         let mut logged = ServerState::Ok;
         loop {
+            if logged == ServerState::Ok {
+                untorn_pg_client::health::until_doubted(&self.logins).await;
+            }
             tokio::time::sleep(HEALTH_TICK).await;
             join_all(self.logins.iter().map(LoginHealth::probe_if_needed)).await;
 

@@ -23,6 +23,8 @@ pub(super) struct Builds {
     /// The process ID of the backend that runs the builds.
     process: Mutex<Option<i32>>,
     canceled: Notify,
+    /// Signals a new comparison of the schemas, which may call for probes.
+    pub(super) compared: Notify,
     /// Whether a migration has requested more builds while these were running.
     has_more: Mutex<bool>,
 }

@@ -30,8 +30,11 @@ struct Turn {
 }
 
 impl Follower {
-    /// Waits a moment, and runs the probes that are due. May be canceled.
+    /// Waits until there are probes and a moment longer, and runs those that are due. May be canceled.
     pub(super) async fn run_probes(&self, server: &FollowedServer, schedule: &mut Schedule) {
+        if schedule.0.is_empty() && server.probes().is_empty() {
+            server.builds.compared.notified().await;
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
         let mut earlier = std::mem::take(&mut schedule.0);
         for probe in server.probes() {

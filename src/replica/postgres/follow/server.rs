@@ -191,6 +191,7 @@ impl FollowedServer {
         schema.rolling_since =
             is_rolling.then(|| schema.rolling_since.unwrap_or_else(Instant::now));
         schema.differences = Some(found.into());
+        self.builds.compared.notify_one();
         schema.is_refused = refusal.is_some();
         schema.warning =
             refusal.map(|cause| format!("the schema is not followed: {cause}")).or(summary);

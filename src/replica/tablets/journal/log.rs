@@ -12,6 +12,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use untorn_api::txn_log::{AppendOutcome, LogError, Snapshot, TransactionLog, read_back};
@@ -35,6 +36,8 @@ pub(super) struct Journal {
     pub(super) bytes: usize,
     /// Positions about [`JOURNAL_TRIM_BYTES`] apart, which divide a trim into short requests.
     trim_points: VecDeque<LogPosition>,
+    /// Wakes the compactor after an append, and ends it when the journal is dropped.
+    pub(super) appended: Option<SyncSender<()>>,
     /// The first permanent failure, if there has been one.
     failure: Option<StoreFailed>,
     /// Tells the store's owner that the failure was a takeover by another process.
@@ -62,6 +65,7 @@ impl Journal {
             volatile: BTreeSet::new(),
             bytes: 0,
             trim_points: VecDeque::new(),
+            appended: None,
             failure: None,
             is_fenced,
         };
@@ -175,6 +179,10 @@ impl Journal {
             appended
         })?;
         self.count_entry(changes.len());
+        if let Some(appended) = &self.appended {
+            // If the channel is full, the compactor has yet to see the last notification.
+            appended.try_send(()).ok();
+        }
         Ok(())
     }
 

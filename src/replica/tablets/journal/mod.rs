@@ -22,6 +22,7 @@ use log::Journal;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
+use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use untorn_api::txn_log::TransactionLog;
@@ -84,10 +85,14 @@ impl<S: Store> Journaled<S> {
     /// Returns a loop that compacts the journal until this store and its clones are dropped.
     pub(crate) fn compactor(&self) -> impl FnOnce() + use<S> {
         let store = self.store.clone();
+        let (sender, appended) = sync_channel(1);
+        if let Some(journal) = &self.journal {
+            journal.lock().appended = Some(sender);
+        }
         let journal = self.journal.as_ref().map(Arc::downgrade);
         move || {
             if let Some(journal) = journal {
-                run_compactor(&store, &journal);
+                run_compactor(&store, &journal, &appended);
             }
         }
     }
@@ -122,33 +127,31 @@ impl<S: Store> Journaled<S> {
 }
 
 /// Compacts the journal whenever it is mostly garbage. Returns once the journal has been dropped.
-fn run_compactor(store: &impl Store, journal: &Weak<Mutex<Journal>>) {
-    let mut next_search = Instant::now();
-    let mut searched_at_bytes = 0;
+fn run_compactor(store: &impl Store, journal: &Weak<Mutex<Journal>>, appended: &Receiver<()>) {
     while let Some(journal) = journal.upgrade() {
         let started_at = Instant::now();
-        // An unchanged journal is not searched again. Only a write can make garbage, and the search
-        // reads up to a quarter of the journal's size.
-        let bytes = journal.lock().bytes;
-        if started_at >= next_search && bytes != searched_at_bytes {
-            searched_at_bytes = bytes;
-            let is_needed = is_mostly_garbage(store, &journal);
-            next_search = Instant::now() + started_at.elapsed() * PAUSE_FACTOR;
+        let is_needed = is_mostly_garbage(store, &journal);
+        // The search reads up to a quarter of the journal's size.
+        let next_search =
+            Instant::now() + (started_at.elapsed() * PAUSE_FACTOR).max(COMPACT_INTERVAL);
 
-            let result = match is_needed {
-                Ok(true) => compact(store, &journal),
-                Ok(false) => Ok(()),
-                Err(failure) => Err(failure),
-            };
-            if let Err(failure) = result {
-                // This thread has no caller to tell, so the store's next sync reports the failure.
-                journal.lock().fail(failure);
-            }
+        let result = match is_needed {
+            Ok(true) => compact(store, &journal),
+            Ok(false) => Ok(()),
+            Err(failure) => Err(failure),
+        };
+        if let Err(failure) = result {
+            // This thread has no caller to tell, so the store's next sync reports the failure.
+            journal.lock().fail(failure);
         }
 
-        // The sleeping compactor must not keep the journal of a dropped store open.
+        // The waiting compactor must not keep the journal of a dropped store open.
         drop(journal);
-        std::thread::sleep(COMPACT_INTERVAL);
+        // Only an append can make garbage.
+        if appended.recv().is_err() {
+            return;
+        }
+        std::thread::sleep(next_search.saturating_duration_since(Instant::now()));
     }
 }
 

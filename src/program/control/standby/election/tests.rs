@@ -267,7 +267,9 @@ fn a_server_that_is_down_blocks_neither_a_restart_nor_a_standby() {
 
     // The leader restarts, and may lead although it reaches fewer servers than before.
     world.daemons[0] = daemon("d0-again", 0);
-    world.daemons.iter_mut().for_each(|daemon| daemon.handle_unreachable(vec!["shard-b".into()]));
+    for daemon in &mut world.daemons {
+        daemon.handle_unreachable(vec!["shard-b".into()]);
+    }
     assert_eq!(world.after(3 * SECOND), (2, vec![0]));
 
     // The standby reaches as many servers as that leader, and so may succeed it.
