@@ -101,8 +101,20 @@ impl Inspector {
     /// The sources' WAL is then also flushed, so that `TableChecks::visible_as_of` covers
     /// asynchronous commits.
     pub fn request_check(&self) {
+        if let Some(view) = &self.local_leader {
+            view.leader.pace.activity.record();
+        }
         for context in self.streams.iter() {
             context.request_check();
+        }
+    }
+
+    /// Sleeps for `short`. While the leader is idle, it sleeps until that ends instead, but at most
+    /// for `long`.
+    pub async fn pause(&self, short: Duration, long: Duration) {
+        match &self.local_leader {
+            Some(view) => view.leader.pace.activity.pause(short, long).await,
+            None => tokio::time::sleep(short).await,
         }
     }
 

@@ -16,6 +16,7 @@
 //! **Uses** `untorn-core`, `untorn-follow`, and the traits of `untorn-api`. It does not know which
 //! source, replica or transaction log is behind them, so the simulator can substitute its own.
 
+mod activity;
 mod backup_cut;
 mod exit;
 mod first_rows;

@@ -38,7 +38,7 @@ pub const POSITIONS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub const POSITIONS_PAUSE_PER_UNDECIDED: Duration = Duration::from_micros(2);
 
 /// How often a PostgreSQL replica is polled for waiting readers while it has none. The first reader
-/// waits up to this much longer.
+/// waits up to this much longer. Readers wait for writes, so an idle applier polls less often.
 pub const POSITIONS_IDLE_EVERY: Duration = Duration::from_millis(100);
 
 /// How often positions are written to the replica while no reader is waiting, so that reading an
@@ -132,6 +132,11 @@ pub const COUNTED_TRANSACTIONS: usize = 50_000;
 
 /// Interval between the leader's ticks. No decision waits for a tick.
 pub const TICK_MS: u64 = 100;
+/// After this long without work, an applier counts as idle. It is longer than the steps that follow
+/// a commit, such as the replica's sync.
+pub const IDLE_AFTER: Duration = Duration::from_millis(1_500);
+/// How often an idle applier polls for conditions that it would normally be woken for.
+pub const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Idle time after which a stream reports its acknowledged position, so that garbage collection
 /// continues.

@@ -1,5 +1,6 @@
 //! The [`Pace`] that an applier's pullers and its leader share (rule "pace").
 
+use crate::activity::Activity;
 use crate::limits::{CYCLE_SPREAD, PACE_SUSPENDED_FOR};
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -16,6 +17,7 @@ pub(crate) struct SharedPace {
     pub(crate) interval: Duration,
     changed: Notify,
     awaited_runs: AtomicUsize,
+    pub(crate) activity: Activity,
 }
 
 /// A run of a cycle that is being stored. The leader's next log entry waits for its report.
@@ -36,6 +38,7 @@ impl SharedPace {
             interval,
             changed: Notify::new(),
             awaited_runs: AtomicUsize::new(0),
+            activity: Activity::new(),
         }
     }
 
@@ -80,6 +83,7 @@ impl SharedPace {
 
     /// Lets no run wait for a while. Whoever waits for the replica calls this repeatedly.
     pub(crate) fn suspend(&self) {
+        self.activity.record();
         self.change(|pace, now| pace.suspend(now + PACE_SUSPENDED_FOR));
     }
 

@@ -1,7 +1,7 @@
 //! Measures the replica's staged bytes for the coordinator, which chooses the streams that pause.
 
 use crate::inspector::LeaderView;
-use crate::limits::TICK_MS;
+use crate::limits::{IDLE_POLL_INTERVAL, TICK_MS};
 use crate::pull::Streams;
 use std::time::Duration;
 use untorn_api::leader::{LeaderError, StreamState};
@@ -17,7 +17,10 @@ pub(crate) async fn enforce(view: &LeaderView, streams: &Streams) -> Result<(), 
     let mut was_exceeded = true;
     let mut ticks = 0;
     loop {
-        tokio::time::sleep(Duration::from_millis(TICK_MS) * ticks).await;
+        // The grace periods of an exceeded limit are counted in measurements.
+        let pause = Duration::from_millis(TICK_MS) * ticks;
+        let idle_pause = if was_exceeded { pause } else { IDLE_POLL_INTERVAL };
+        view.leader.pace.activity.pause(pause, idle_pause).await;
         let is_waived = view.staging_waiver.try_write().is_err();
         let is_exceeded = !is_waived && staged_bytes(view).await > limit;
         if !is_exceeded && !was_exceeded {

@@ -16,7 +16,7 @@ use super::wait_meter::WaitMeter;
 use crate::exit::ExitReason;
 use crate::host::Clock;
 use crate::leader::{LeaderCommand, RecopyResult, Reply};
-use crate::limits::{COUNTED_TRANSACTIONS, TICK_MS};
+use crate::limits::{COUNTED_TRANSACTIONS, IDLE_POLL_INTERVAL, TICK_MS};
 use crate::local::LocalShared;
 use crate::pace::SharedPace;
 use crate::read_state::{FinishedCounts, PullerStates, ReadState};
@@ -25,11 +25,12 @@ use ::metrics::counter;
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info};
 use untorn_api::leader::{CopyFinished, CreatedSlot, PullerId, StreamState};
 use untorn_api::metrics::{CAUSE, STATUS, STREAM, TRANSACTIONS_FINISHED, WAITED};
@@ -44,6 +45,8 @@ use untorn_core::record::{
 
 /// How many commands are handled before the task looks at the transaction log again.
 const COMMANDS_AT_ONCE: usize = 64;
+
+const TICK: Duration = Duration::from_millis(TICK_MS);
 
 /// Collects a replica tablet's decisions, so that its queue is locked once for all of them.
 pub(crate) struct Outbox {
@@ -97,8 +100,8 @@ pub(crate) struct LeaderTask {
 impl LeaderTask {
     /// Runs until it is stopped or the log is lost.
     pub(crate) async fn run(mut self) -> ExitReason {
-        let mut tick = tokio::time::interval(Duration::from_millis(TICK_MS));
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut next_tick = pin!(sleep_until(Instant::now()));
+        let mut ticked_at = Instant::now();
         let mut batch = Vec::new();
         let mut stopping = false;
         self.publish_read_state();
@@ -121,6 +124,12 @@ impl LeaderTask {
                 }
             }
 
+            // An entry may give the ticks work again.
+            let soon = ticked_at + TICK;
+            if self.appending_bytes.is_some() && soon < next_tick.deadline() {
+                next_tick.as_mut().reset(soon);
+            }
+
             // Commands come last, so that a flood of them cannot delay decisions or ticks.
             tokio::select! {
                 biased;
@@ -137,15 +146,9 @@ impl LeaderTask {
                         self.await_other_reports();
                     }
                 }
-                _ = tick.tick() => {
-                    if self.coordinator.state().is_held() {
-                        self.pace.suspend();
-                    }
-                    self.coordinator.handle_tick(self.clock.now());
-                    self.tick_local();
-                    if self.wait_meter.is_due() {
-                        self.count_waiting();
-                    }
+                () = &mut next_tick => {
+                    ticked_at = Instant::now();
+                    next_tick.as_mut().reset(ticked_at + self.tick());
                 }
                 count = self.inputs.recv_many(&mut batch, COMMANDS_AT_ONCE) => {
                     // The count is zero only if every handle has been dropped.
@@ -161,6 +164,25 @@ impl LeaderTask {
                 }
             }
         }
+    }
+
+    /// Does the periodic work, and returns how soon that must be repeated (rule "idle").
+    fn tick(&mut self) -> Duration {
+        if self.coordinator.state().is_held() {
+            self.pace.suspend();
+        }
+        // This is tested first, so that work which ends in this tick counts too.
+        let is_at_rest = self.coordinator.is_at_rest();
+        self.coordinator.handle_tick(self.clock.now());
+        self.tick_local();
+        if self.wait_meter.is_due() {
+            self.count_waiting();
+        }
+
+        if !is_at_rest {
+            self.pace.activity.record();
+        }
+        if self.pace.activity.is_idle() { IDLE_POLL_INTERVAL } else { TICK }
     }
 
     fn may_append(&self) -> bool {

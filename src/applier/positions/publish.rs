@@ -138,7 +138,8 @@ async fn keep_current(
         if let Some(ready) = ready {
             table.write(&ready.positions).await.map_err(PublishError::replica)?;
         }
-        sleep(pause).await;
+        let idle_pause = if queue.is_empty() { POSITIONS_WRITE_EVERY } else { pause };
+        leader.pace.activity.pause(pause, idle_pause).await;
     }
 }
 

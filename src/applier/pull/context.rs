@@ -33,6 +33,8 @@ pub(crate) struct StreamContext {
     pub(crate) source: Arc<dyn Source>,
     /// Makes the puller ask for the leader's directives now.
     pub(crate) heartbeat_due: Notify,
+    /// Tells the table checker that the publication is known for a later time.
+    pub(crate) publication_known: Notify,
     /// Locked while the source's definitions are being read for the table checker.
     pub(crate) reading_turn: Arc<tokio::sync::Mutex<()>>,
     /// Requests to the copier to read the publication and report it to the leader.
@@ -96,6 +98,7 @@ impl StreamContext {
             name: source.name().to_owned(),
             source,
             heartbeat_due: Notify::new(),
+            publication_known: Notify::new(),
             retired_at: Mutex::default(),
             reading_turn: Arc::default(),
             progress: Mutex::default(),
@@ -155,6 +158,7 @@ impl StreamContext {
                 progress.publication_read_at = read_at;
             }
         });
+        self.publication_known.notify_one();
     }
 
     /// Locks the progress of the running copies for reading or updating.

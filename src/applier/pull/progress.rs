@@ -55,16 +55,18 @@ pub struct StreamProgress {
 }
 
 impl StreamProgress {
-    /// Counts an event as activity, unless it only repeats the source's position.
-    pub(super) fn note_activity(&mut self, event: &StreamEvent) {
+    /// Counts an event as activity, unless it only repeats the source's position. Returns whether
+    /// it counts.
+    pub(super) fn note_activity(&mut self, event: &StreamEvent) -> bool {
         if let StreamEvent::Batch(batch) = event {
             let head = batch.upto.max(batch.head);
             if batch.records.is_empty() && head == self.head {
-                return;
+                return false;
             }
             self.head = head;
         }
         self.active_at = Some(Instant::now());
+        true
     }
 
     /// Updates the lateness from a batch. Within the backlog, a batch without commits does not mean

@@ -320,7 +320,9 @@ impl<'a> Pull<'a> {
         let responded_at = self.puller.clock.now();
         self.puller.context.update_progress(|progress| {
             progress.responded_at = responded_at;
-            progress.note_activity(&event);
+            if progress.note_activity(&event) {
+                self.puller.pace.activity.record();
+            }
 
             // With a common clock, safe time measures a stream's lag.
             if let StreamEvent::Batch(batch) = &event

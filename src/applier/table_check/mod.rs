@@ -20,11 +20,13 @@ use crate::limits::{PUBLICATION_POLL_MS, PUBLICATION_WAIT, TABLE_CHECK_TICK};
 use crate::positions::prove_visible;
 use crate::schema_driver::{Publications, SchemaDriver, awaited_change, give_up_overdue_holds};
 use futures::future::{OptionFuture, join_all, join4};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 use untorn_api::leader::StreamState;
 use untorn_api::tablet::schema::{Freshness, ReplicaSchema};
@@ -261,7 +263,7 @@ impl TableChecker {
             follower.version(Freshness::Now).await.ok();
         }
         loop {
-            tokio::time::sleep(TABLE_CHECK_TICK).await;
+            self.until_due().await;
             if self.may_rest().await {
                 continue;
             }
@@ -271,8 +273,35 @@ impl TableChecker {
                 // everything.
                 self.is_complete = false;
                 self.checks.send_modify(|checks| checks.error = Some(problem));
-                tokio::time::sleep(4 * TABLE_CHECK_TICK).await;
+                sleep(4 * TABLE_CHECK_TICK).await;
             }
+        }
+    }
+
+    /// Waits for the next tick. While everything is settled, only a new reading of a publication
+    /// can change a result, so there is no tick without one (rule "idle").
+    async fn until_due(&self) {
+        let activity = &self.view.leader.pace.activity;
+        // A stream that another process pulls announces no readings here.
+        let is_settled = self.is_complete
+            && self.pace().is_settled()
+            && !self.streams.iter().any(|context| context.is_elsewhere());
+        if !is_settled || !activity.is_idle() {
+            return sleep(TABLE_CHECK_TICK).await;
+        }
+
+        let readings = self.streams.iter().map(|context| context.publication_known.notified());
+        let poll_interval = Duration::from_millis(PUBLICATION_POLL_MS);
+        tokio::select! {
+            biased;
+            (Some(()), _) = StreamExt::into_future(FuturesUnordered::from_iter(readings)) => {}
+            () = activity.pause(TABLE_CHECK_TICK, 2 * poll_interval) => {}
+        }
+        // One check covers the readings of all streams that are polled at about the same time.
+        sleep(TABLE_CHECK_TICK / 2).await;
+        sleep_until(self.checked_at + TABLE_CHECK_TICK).await;
+        for context in &self.streams {
+            context.publication_known.notified().now_or_never();
         }
     }
 

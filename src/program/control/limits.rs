@@ -190,6 +190,8 @@ pub const CHECK_LAG_MAX: Duration = Duration::from_secs(5);
 pub const CHECK_PLAN_TIME: Duration = Duration::from_secs(30);
 /// How often its task looks for work.
 pub const CHECK_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The same while nothing is replicated.
+pub const CHECK_IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a proof is tried for a row that the stream keeps writing.
 pub const PROOF_ROUNDS: usize = 3;
 /// How long a proof waits for the transactions that are open at the sources.

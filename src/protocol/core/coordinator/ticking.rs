@@ -1,12 +1,13 @@
 //! Periodic work, in the order in which it runs.
 
-use super::Coordinator;
 use super::transactions::backpressure::Laggards;
+use super::{Coordinator, StreamRecord};
 use crate::record::{HybridTime, SourceTabletId};
 
 impl Coordinator {
-    /// Runs the periodic work; called about every 100 ms. Needed for nudges, orphans, missing parts
-    /// and failed queries, and to log the tablets' progress when there is no other input.
+    /// Runs the periodic work; called about every 100 ms, and less often while
+    /// [`Self::is_at_rest`]. Needed for nudges, orphans, missing parts and failed queries, and to
+    /// log the tablets' progress when there is no other input.
     pub fn handle_tick(&mut self, now: HybridTime) {
         // These steps can let transactions be decided or evicted, so they precede `settle`.
         self.queries.retry();
@@ -35,6 +36,22 @@ impl Coordinator {
         });
         let awaited = self.stream_to_nudge();
         self.queries.issue_due(self.log.state(), awaited, now, &mut self.outputs);
+    }
+
+    /// Whether no transaction, copy, hold or change of the streams is under way.
+    #[must_use]
+    pub fn is_at_rest(&self) -> bool {
+        let state = self.state();
+        let is_stream_settled = |record: &StreamRecord| {
+            record.joining.is_none() && !self.has_unfinished_copies(record.stream)
+        };
+        state.commits.safe.is_some()
+            && state.commits.transactions.is_empty()
+            && state.commits.work.all().is_empty()
+            && !state.is_held()
+            && state.parts.removals.leaving.is_empty()
+            && state.live_streams().all(is_stream_settled)
+            && state.lagging_stream().is_none()
     }
 
     /// Returns the stream that must advance first. A paused stream cannot, so the one that it waits

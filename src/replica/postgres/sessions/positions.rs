@@ -8,6 +8,8 @@ use super::take_over::{Owner, to_bigint};
 use async_trait::async_trait;
 use futures::future::try_join_all;
 use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_postgres::types::ToSql;
 use untorn_api::tablet::positions::{PositionTable, PositionTableError};
 use untorn_core::coordinator::SourcePositions;
 use untorn_core::limits::CONNECT_TIMEOUT;
@@ -64,13 +66,17 @@ impl PositionSessions {
     }
 
     /// Runs a query on every server, and returns for each whether the result is true.
-    async fn query_all(&mut self, query: &str) -> Result<Vec<bool>, PositionTableError> {
-        try_join_all(self.sessions.iter_mut().map(|(label, sql)| async move {
-            let result = tokio::time::timeout(CONNECT_TIMEOUT, sql.text(query)).await;
+    async fn query_all(
+        &self,
+        query: &str,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<bool>, PositionTableError> {
+        try_join_all(self.sessions.iter().map(|(label, sql)| async move {
+            let result = timeout(CONNECT_TIMEOUT, sql.query_cached(query, parameters)).await;
             let result =
                 result.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")));
-            let value = result.map_err(|failure| failed(label, failure))?;
-            Ok(value.as_deref() == Some("t"))
+            let rows = result.map_err(|failure| failed(label, failure))?;
+            Ok(rows.first().is_some_and(|row| matches!(row.try_get(0), Ok(true))))
         }))
         .await
     }
@@ -87,24 +93,24 @@ impl PositionTable for PositionSessions {
     }
 
     async fn has_waiters(&mut self) -> Result<bool, PositionTableError> {
-        Ok(self.query_all(IS_AWAITED).await?.contains(&true))
+        Ok(self.query_all(IS_AWAITED, &[]).await?.contains(&true))
     }
 
     async fn write(&mut self, positions: &SourcePositions) -> Result<(), PositionTableError> {
         let servers = positions.iter().map(|(name, at)| (name.clone(), lsn(*at)));
-        let servers = literal(&serde_json::Value::from_iter(servers).to_string());
+        let servers = serde_json::Value::from_iter(servers).to_string();
 
         // One statement checks the ownership, and updates the row or inserts it if it is missing.
         let write = format!(
             "WITH owned AS ({}),
-                  updated AS (UPDATE untorn.positions SET servers = {servers}
+                  updated AS (UPDATE untorn.positions SET servers = $1::text::jsonb
                               FROM owned RETURNING true),
-                  inserted AS (INSERT INTO untorn.positions SELECT {servers} FROM owned
+                  inserted AS (INSERT INTO untorn.positions SELECT $1::text::jsonb FROM owned
                                WHERE NOT EXISTS (TABLE updated))
              TABLE owned",
             self.ownership_query
         );
-        let is_refused = self.query_all(&write).await?.contains(&false);
+        let is_refused = self.query_all(&write, &[&servers]).await?.contains(&false);
         if is_refused { Err(PositionTableError::NotOwned) } else { Ok(()) }
     }
 }

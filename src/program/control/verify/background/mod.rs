@@ -15,8 +15,8 @@ use super::verifier::Verifier;
 use super::window::ComparedServers;
 use crate::admin::Inspect;
 use crate::limits::{
-    CHECK_LAG_MAX, CHECK_PLAN_TIME, CHECK_POLL_INTERVAL, CHECK_REST_ROWS, CHECK_VISIT_ROWS,
-    REPAIR_RETRY_INTERVAL,
+    CHECK_IDLE_INTERVAL, CHECK_LAG_MAX, CHECK_PLAN_TIME, CHECK_POLL_INTERVAL, CHECK_REST_ROWS,
+    CHECK_VISIT_ROWS, REPAIR_RETRY_INTERVAL,
 };
 use crate::status::notices::Notices;
 use pass::{Interruption, Outcome, Pass};
@@ -109,8 +109,24 @@ impl BackgroundComparisons {
                     CHECK_POLL_INTERVAL
                 }
             };
-            sleep(pause).await;
+            match inspect.applier() {
+                Ok(applier) => applier.pause(pause, self.idle_pause(pause)).await,
+                Err(_) => sleep(pause).await,
+            }
         }
+    }
+
+    /// Returns how long to pause while nothing is replicated. New backfills and repairs come with
+    /// replicated work, so only those that have begun and the next check matter.
+    fn idle_pause(&self, pause: Duration) -> Duration {
+        if pause.is_zero() || !self.backfill_at.is_empty() || self.schedule.count_repairs() > 0 {
+            return pause;
+        }
+        let until_check = match self.rate {
+            0 => CHECK_IDLE_INTERVAL,
+            _ => self.check_at.saturating_duration_since(Instant::now()),
+        };
+        until_check.min(CHECK_IDLE_INTERVAL).max(pause)
     }
 
     /// Does the work that is due, and returns how long to pause.
@@ -199,7 +215,8 @@ impl BackgroundComparisons {
     ) -> Result<(), VerifyError> {
         let rest = self.time_of(CHECK_REST_ROWS);
         let Some(mut record) = self.schedule.next_check(SystemTime::now(), rest) else {
-            self.check_at = Instant::now() + self.time_of(CHECK_VISIT_ROWS);
+            // All tables are resting. Looking again this soon hardly prolongs that.
+            self.check_at = Instant::now() + rest / 20;
             return Ok(());
         };
         let known = record.differing;
