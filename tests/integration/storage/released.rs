@@ -60,6 +60,11 @@ async fn the_data_directory_of_9f66e6c_opens_and_has_every_row() {
     assert_opens("9f66e6c", &["public.orders", "public.log_lines", "local.notes"]).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_directory_of_35bbff4_opens_and_has_every_row() {
+    assert_opens("35bbff4", &["public.orders", "public.log_lines", "local.notes"]).await;
+}
+
 async fn assert_opens(commit: &str, tables: &[&str]) {
     let archive = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join(format!("tests/compatibility/released/{commit}.tar.gz"));

@@ -128,7 +128,7 @@ def changes(trial):
     trial.start_two_sources(by_hand=False)
     c = trial.add(servers.source("shard-c", 200, 0, by_hand=False), with_secret=False)
     c.sql("DELETE FROM accounts")
-    commit = "9f66e6c"
+    commit = "35bbff4"
     tag = commit if commit in sh("ctr --namespace k8s.io images list --quiet", quiet=True) else "current"
     given = {"image": {"repository": "registry.example/untorn", "tag": tag},
              "init": {"sources": [url_secret(name) for name in BOTH], "replica": url_secret("reports")}}
