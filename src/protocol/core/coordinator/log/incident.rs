@@ -15,7 +15,7 @@ pub enum IncidentItem {
     Skipped { transaction: String, tables: Vec<String> },
     /// The incident for a stream's part of a table needs no more attention.
     TableClosed { stream: SourceTabletId, table: String },
-    /// The incident for partially visible transactions needs no more attention.
+    /// An operator accepted all partially visible transactions. It is only read.
     PartialClosed,
     /// One of several partially visible transactions needs no more attention.
     PartialAccepted { transaction: String },

@@ -92,13 +92,7 @@ impl Coordinator {
             // Nothing was logged, so the response need not wait for entries in flight.
             return Promise { after: self.durable(), value: false };
         }
-        // Older versions can read the log as long as the older item suffices.
-        let item = if self.state().commits.incidents.earlier_partials.is_empty() {
-            IncidentItem::PartialClosed
-        } else {
-            IncidentItem::PartialAccepted { transaction: name.to_owned() }
-        };
-        self.handle_incident(now, item);
+        self.handle_incident(now, IncidentItem::PartialAccepted { transaction: name.to_owned() });
         self.log.promise(true)
     }
 

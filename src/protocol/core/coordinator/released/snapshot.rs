@@ -1,11 +1,10 @@
 //! Snapshots: the serialized state, which replaces the log up to its position.
 //!
-//! Each format version appends fields to the previous one. A snapshot is written in the oldest
-//! version that can represent the state, so that older builds can read it if possible. The order of
-//! the fields below is part of the format.
+//! Each format version appends fields to the previous one, and only the newest is written. The order
+//! of the fields below is part of the format.
 //!
 //! Every `VersionN` borrows its fields from the state with `of`, so writing a snapshot clones
-//! nothing. `is_needed_for` says whether any field that the version adds is in use.
+//! nothing.
 
 use super::bindings::{self, Bindings};
 use super::snapshot_core::Core;
@@ -156,13 +155,6 @@ impl<'a> Version8<'a> {
 }
 
 impl<'a> Version9<'a> {
-    fn is_needed_for(state: &State) -> bool {
-        state.commits.generation != Generation::default()
-            || !state.commits.adopted.is_empty()
-            || state.commits.disputes != Disputes::default()
-            || state.commits.markers != Markers::default()
-    }
-
     fn of(state: &'a State) -> Self {
         Self {
             base: Version8::of(state),
@@ -184,10 +176,6 @@ impl<'a> Version9<'a> {
 }
 
 impl<'a> Version10<'a> {
-    fn is_needed_for(state: &State) -> bool {
-        state.commits.local != LocalState::default() || !state.tables.source_versions.is_empty()
-    }
-
     fn of(state: &'a State) -> Self {
         Self {
             base: Version9::of(state),
@@ -205,10 +193,6 @@ impl<'a> Version10<'a> {
 }
 
 impl<'a> Version11<'a> {
-    fn is_needed_for(state: &State) -> bool {
-        state.commits.incidents != Incidents::default() || !state.parts.incidents.tables.is_empty()
-    }
-
     fn of(state: &'a State) -> Self {
         let Incidents { last_commits, rewound, partial, .. } = state.commits.incidents.clone();
         let tables = Cow::Borrowed(&state.parts.incidents);
@@ -226,10 +210,6 @@ impl<'a> Version11<'a> {
 }
 
 impl<'a> Version12<'a> {
-    fn is_needed_for(state: &State) -> bool {
-        state.parts.holds != Holds::default() || state.parts.removals != Removals::default()
-    }
-
     fn of(state: &'a State) -> Self {
         Self {
             base: Version11::of(state),
@@ -262,15 +242,6 @@ impl Version13<'_> {
 }
 
 impl<'a> Version14<'a> {
-    fn is_needed_for(state: &State) -> bool {
-        state.tables.mappings != Mappings::default()
-            || !by_source(state, |source| &source.history).is_empty()
-            || !state.parts.notes.is_empty()
-            || state.commits.transactions.spans().next().is_some()
-            || !state.parts.incidents.relations.is_empty()
-            || !state.commits.incidents.earlier_partials.is_empty()
-    }
-
     fn of(state: &'a State) -> Self {
         Self {
             base: Version12::of(state),
@@ -303,10 +274,6 @@ impl<'a> Version14<'a> {
 }
 
 impl<'a> Version15<'a> {
-    fn is_needed_for(state: &State) -> bool {
-        !by_source(state, |source| &source.read.scope).is_empty()
-    }
-
     fn of(state: &'a State) -> Self {
         Self { base: Version14::of(state), scopes: by_source(state, |source| &source.read.scope) }
     }
@@ -364,23 +331,9 @@ impl State {
         Ok(state)
     }
 
-    /// Encodes the state in the oldest version that can represent it.
+    /// Encodes the state in the newest format.
     pub(crate) fn snapshot(&self) -> Result<Vec<u8>, CodecError> {
-        if Version15::is_needed_for(self) {
-            codec::encode(SNAPSHOT_VERSION, &Version15::of(self))
-        } else if Version14::is_needed_for(self) {
-            codec::encode(14, &Version14::of(self))
-        } else if Version12::is_needed_for(self) {
-            codec::encode(12, &Version12::of(self))
-        } else if Version11::is_needed_for(self) {
-            codec::encode(11, &Version11::of(self))
-        } else if Version10::is_needed_for(self) {
-            codec::encode(10, &Version10::of(self))
-        } else if Version9::is_needed_for(self) {
-            codec::encode(9, &Version9::of(self))
-        } else {
-            codec::encode(8, &Version8::of(self))
-        }
+        codec::encode(SNAPSHOT_VERSION, &Version15::of(self))
     }
 }
 
@@ -601,7 +554,6 @@ mod tests {
             (8..=SNAPSHOT_VERSION).zip(GOLDEN).filter(|(version, _)| *version != 13)
         {
             let state = state_of(version);
-            // Earlier versions had the scope as text, which this one only reads.
             if version == SNAPSHOT_VERSION {
                 assert_eq!(hex(&state.snapshot().unwrap()), golden);
             }
@@ -614,13 +566,12 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_sufficient_version_is_written() {
-        for (version, change) in CHANGES {
+    fn every_field_is_restored() {
+        for (_, change) in CHANGES {
             let mut state = with_one_stream();
             change(&mut state);
             assert_ne!(state, with_one_stream());
             let bytes = state.snapshot().unwrap();
-            assert_eq!(bytes[0], version);
             assert_eq!(State::restore(POSITION, &bytes), Ok(state));
         }
     }
