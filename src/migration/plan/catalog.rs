@@ -5,11 +5,10 @@
 //! the units that have not changed, so comparing them reads no definition.
 
 use crate::object::{Id, Kind, Object, Schema};
-use crate::released::AnyUnit;
 use crate::tokens::unquote;
 use crate::translation::Origin;
 use crate::unit_id::{UnitId, split_by_catalog};
-use serde::{Deserialize, Deserializer, Serialize, de};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -47,15 +46,8 @@ impl Unit {
 }
 
 /// The objects of all units that have one OID, in the form in which they are stored.
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize)]
 pub struct StoredUnit(Vec<(Id, Object)>);
-
-impl<'de> Deserialize<'de> for StoredUnit {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let objects = AnyUnit::deserialize(deserializer)?.into_objects();
-        objects.map(Self).ok_or_else(|| de::Error::custom("an object has an unknown form"))
-    }
-}
 
 /// The description of one server's database. Clones share their units.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -318,7 +310,6 @@ mod tests {
 
     #[test]
     fn objects_that_share_an_oid_are_separate_units() {
-        // Released versions have stored both objects in one record, too.
         let mut both = Catalog::default();
         both.set(OID, Some(StoredUnit(table_and_function().into())));
         assert_eq!(names(&both), [(Some("t"), 2), (Some("f()"), 2)]);

@@ -25,8 +25,7 @@
 //! accept rejected rows. [`additions`] has what untorn adds to a table for its own use.
 //! [`own`] keeps the objects that the replica's users have created, and `weak_forms` has what takes
 //! the place of a violated constraint. [`settings`] has those that a source's expressions depend on.
-//! [`failover`] covers what differs on purpose between a primary and a replica. [`released`] reads
-//! the descriptions of earlier versions.
+//! [`failover`] covers what differs on purpose between a primary and a replica.
 
 mod access;
 pub mod additions;
@@ -63,7 +62,7 @@ mod outline;
 pub mod own;
 mod partitions;
 mod printing;
-pub mod released;
+mod released;
 mod renames;
 pub mod repairs;
 pub mod roles;

@@ -40,8 +40,9 @@ const FINGERPRINTS: &str = include_str!("fingerprints.sql");
 
 /// Whether the session's role has triggers that mark every DDL statement, and no other role can
 /// read the key. Roles that could take a base backup or become a superuser do not count.
-pub const HAS_RELIABLE_NOTES: &str = "(SELECT pg_catalog.count(*) = 2 FROM pg_catalog.pg_event_trigger
+pub const HAS_RELIABLE_NOTES: &str = "(SELECT pg_catalog.count(*) = 3 FROM pg_catalog.pg_event_trigger
         WHERE evtname IN (('untorn_notes_' || session_user || '_ddl')::name,
+            ('untorn_notes_' || session_user || '_fill')::name,
             ('untorn_notes_' || session_user || '_drop')::name)
             AND evtenabled = 'A')
     AND NOT EXISTS (SELECT FROM pg_catalog.pg_roles r, pg_catalog.unnest(ARRAY(

@@ -227,7 +227,7 @@ async fn definitions_count_only_with_a_signature_that_no_other_role_can_make() {
                 EXCEPTION WHEN division_by_zero THEN NULL; END;
                 PERFORM pg_logical_emit_message(true, '{PREFIX}', substring(prosrc, '[-0-9a-f]{{36}}'))
                 FROM pg_proc WHERE proname = 'write_note';
-                PERFORM pg_logical_emit_message(true, '{PREFIX}', 'define '::bytea || sha256({key} || sha256(body)) || body);
+                PERFORM pg_logical_emit_message(true, '{PREFIX}', 'definitions ' || translate(encode(sha256({key} || sha256(body)) || body, 'base64'), E'\\n', ''));
              END $$"
         )
     };

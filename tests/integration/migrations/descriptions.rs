@@ -1,53 +1,43 @@
-//! Describing only the kinds of object that are present gives what one query for all kinds gives.
-//!
-//! That query is the one of version 0.3.0. Its notes must be converted to exactly what today's
-//! triggers describe.
+//! A schema has the same description, whether it is read at once, in parts or by the triggers.
 
-use std::collections::{BTreeMap, BTreeSet};
 use untorn_capture::triggers::DEFINITIONS_FORMAT;
 use untorn_pg_client::Target;
-use untorn_schema::{Catalog, Watch, released};
+use untorn_schema::{Catalog, Describer, Watch};
 use untorn_support::postgres::{Postgres, execute};
 use untorn_support::prepared::Prepared;
 
 const OBJECTS: &str = include_str!("descriptions.sql");
-const RELEASED_QUERY: &str = include_str!("../../compatibility/released/408fb93-describe.sql");
+/// The unit of all roles, which no note describes.
+const ROLES: u32 = 0;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_triggers_describe_each_unit_as_the_released_query_does() {
+async fn the_triggers_describe_each_unit_as_a_reading_of_the_whole_catalog_does() {
     let prepared = Prepared::new(1, &[]).await;
-    let session = prepared.sources[0].connect().await;
+    let source = &prepared.sources[0];
+    let session = source.connect().await;
     execute(&session, OBJECTS).await;
-    execute(&session, "SET search_path = ''; SET quote_all_identifiers = on; SET jit = off").await;
 
-    let released = RELEASED_QUERY.replace("current_user", "'untorn_reader'");
-    let query = format!(
-        "SELECT unit::oid, to_jsonb(object)::text AS object FROM (\n{released}) object WHERE unit <> 0"
-    );
-    let mut expected: BTreeMap<u32, BTreeSet<String>> = BTreeMap::new();
-    for row in session.query(&query, &[&false, &None::<Vec<u32>>]).await.unwrap() {
-        expected.entry(row.get("unit")).or_default().insert(row.get("object"));
-    }
-    assert!(expected.len() > 70, "{} units", expected.len());
+    let mut sql = Target::parse("a", &source.url("postgres"), None).unwrap().sql().await.unwrap();
+    sql.text("BEGIN").await.unwrap();
+    let read = Describer::for_reader("untorn_reader").describe(&mut sql).await.unwrap();
+    let mut whole = Catalog::clone(&read);
+    whole.set(ROLES, None);
 
-    let describe = async |units: Vec<u32>| {
-        let query = "SELECT value::jsonb::text AS object
-            FROM json_array_elements(untorn_notes_untorn_reader.describe($1))";
-        let rows = session.query(query, &[&units]).await.unwrap();
-        catalog(DEFINITIONS_FORMAT, &rows.iter().map(|row| row.get("object")).collect())
+    let describe = async |units: &[u32]| {
+        let query = "SELECT untorn_notes_untorn_reader.describe($1)::text";
+        let objects: String = session.query_one(query, &[&units]).await.unwrap().get(0);
+        let note = format!(r#"{{"format": "{DEFINITIONS_FORMAT}", "objects": {objects}}}"#);
+        Catalog::of_note(&note).unwrap_or_else(|| panic!("unreadable: {note}"))
     };
-    for (unit, objects) in &expected {
-        assert_eq!(describe(vec![*unit]).await, catalog(released::FORMAT, objects));
+    let mut oids = Vec::new();
+    for (oid, unit) in whole.changes_since(&Catalog::default()) {
+        let mut expected = Catalog::default();
+        expected.set(oid, unit);
+        assert_eq!(describe(&[oid]).await, expected);
+        oids.push(oid);
     }
-    let together = describe(expected.keys().copied().collect()).await;
-    assert_eq!(together, catalog(released::FORMAT, &expected.into_values().flatten().collect()));
-}
-
-/// Reads the rows of a description as a note of this format.
-fn catalog(format: &str, objects: &BTreeSet<String>) -> Catalog {
-    let objects = Vec::from_iter(objects.iter().map(String::as_str)).join(", ");
-    let note = format!(r#"{{"format": "{format}", "objects": [{objects}]}}"#);
-    Catalog::of_note(&note).unwrap_or_else(|| panic!("unreadable: {note}"))
+    assert!(oids.len() > 70, "{} units", oids.len());
+    assert_eq!(describe(&oids).await, whole);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,6 +2,7 @@
 //! its directories and is killed too. For each kind of replica and log, no read may be torn or go
 //! back in time, and in the end the replica must equal the source.
 
+mod excluded;
 mod rolling;
 
 use super::oracle::Oracle;
@@ -33,7 +34,9 @@ const RUNNING_MS: u64 = 1_500;
 struct OldProgram {
     path: PathBuf,
     has_init: bool,
-    notes_have_definitions: bool,
+    excludes_columns: bool,
+    /// Whether this version relies on the notes of its event triggers.
+    has_usable_triggers: bool,
 }
 
 impl OldProgram {
@@ -41,9 +44,14 @@ impl OldProgram {
         let path = std::env::var_os(OLD)
             .expect("run this campaign with tests/compatibility/upgrade OLD_PROGRAM");
         let printed = untorn_harness::process::run(Command::new(&path).arg("--version")).unwrap();
-        let has_init = !printed.contains(" 0.1.");
-        let notes_have_definitions = has_init && !printed.contains(" 0.2.");
-        Self { path: path.into(), has_init, notes_have_definitions }
+        let mut numbers = printed.split([' ', '.']).filter_map(|word| word.parse::<u32>().ok());
+        let version = numbers.next().zip(numbers.next()).expect("a version number");
+        Self {
+            path: path.into(),
+            has_init: version >= (0, 2),
+            excludes_columns: version >= (0, 4),
+            has_usable_triggers: version >= (0, 5),
+        }
     }
 }
 
@@ -61,6 +69,10 @@ pub fn run(options: &Options) -> Report {
             for hold in [true, false] {
                 rolling::run(&old, hold).await;
                 count(counts, "rolling_migrations");
+            }
+            if old.excludes_columns {
+                excluded::run(&old).await;
+                count(counts, "renamed_secrets");
             }
         }
     })
@@ -119,17 +131,19 @@ async fn run_seed(seed: u64, variant: Variant, old: &OldProgram, counts: &mut Co
     *counts.entry("transfers").or_default() += tellers.stop().await;
     oracle.finish(&daemon, &bank, counts).await;
     if let (Variant::Init, Some(replica)) = (variant, &replica) {
-        assert_schema_follows(&daemon, &bank, replica, "with_older_triggers").await;
+        let is_announced = follows_migration(&daemon, &bank, replica, "with_older_triggers").await;
         let is_outdated =
             |status: &serde_json::Value| status["warnings"].to_string().contains("event triggers");
-        daemon.until_status("a warning of outdated triggers", is_outdated).await;
-        let function = "SELECT 'untorn_notes_untorn_reader.write_note'::regproc::oid";
-        let older_function = bank[0].execute(function).await;
+        if old.has_usable_triggers {
+            assert!(is_announced, "the older triggers' notes were ignored");
+            assert!(!is_outdated(&daemon.status().unwrap()));
+        } else {
+            daemon.until_status("a warning of outdated triggers", is_outdated).await;
+        }
         run_init_again(&mut daemon, &bank, replica);
-        assert_ne!(bank[0].execute(function).await, older_function, "the triggers were kept");
         assert_eq!(daemon.copied_rows(), 0, "running init again has copied rows");
-        assert!(!is_outdated(&daemon.status().unwrap()));
-        assert_schema_follows(&daemon, &bank, replica, "after_another_init").await;
+        assert!(follows_migration(&daemon, &bank, replica, "after_another_init").await);
+        assert!(!is_outdated(&daemon.status().unwrap()), "the triggers were kept");
         bank[0].execute("CREATE TABLE keyless (n int); DELETE FROM keyless").await;
     }
     assert!(daemon.terminate().success(), "the daemon did not shut down cleanly");
@@ -145,13 +159,14 @@ fn run_init_again(daemon: &mut Daemon, sources: &[Postgres], replica: &Postgres)
     daemon.until_green();
 }
 
-/// Adds a column and an index, which the event triggers must announce.
-async fn assert_schema_follows(
+/// Adds a column and an index, and waits until the replica has them. Returns whether the event
+/// triggers have announced them.
+async fn follows_migration(
     daemon: &Daemon,
     bank: &[Postgres],
     replica: &Postgres,
     column: &str,
-) {
+) -> bool {
     daemon.until_green();
     let log_start = daemon.log().len();
     for source in bank {
@@ -162,5 +177,5 @@ async fn assert_schema_follows(
     daemon.until_green();
     let expected = definitions(&bank[0]);
     daemon.until("equal schemas", || (definitions(replica) == expected).then_some(())).await;
-    assert!(daemon.log()[log_start..].contains("a transaction changed the schema"));
+    daemon.log()[log_start..].contains("a transaction changed the schema")
 }

@@ -52,7 +52,7 @@ pub async fn run(old: &OldProgram, hold: bool) {
     let log_start = daemon.log().len();
     migrate(2, MIGRATION).await;
     assert_equal(&daemon, &shards, &replica).await;
-    if old.notes_have_definitions && hold {
+    if old.has_usable_triggers && hold {
         assert_eq!(daemon.copied_rows(), 0, "the upgrade has copied rows");
         let log = &daemon.log()[log_start..];
         assert!(log.contains("from the stream"), "the older triggers' notes were ignored\n{log}");

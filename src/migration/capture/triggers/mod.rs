@@ -20,7 +20,6 @@ use untorn_pg_client::catalog_changes::AFFECTED;
 use untorn_pg_client::{Failure, Sql, literal, quote};
 
 /// The suffixes of the triggers' names. Each name begins with the name of the triggers' schema.
-/// The last one was added together with the notes about columns.
 const TRIGGERS: [&str; 6] = ["ddl", "drop", "rewrite", "identity_ddl", "identity_drop", "fill"];
 
 /// Followed by the name of untorn's role, this gives both the name of the triggers' schema and the
@@ -129,9 +128,7 @@ impl Template {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum State {
     Current,
-    /// They are those of version 0.2.0, which only write notes.
-    Outdated,
-    /// Some of them were dropped or disabled.
+    /// Some of them are absent or disabled.
     Incomplete,
     Missing,
 }
@@ -144,9 +141,7 @@ pub struct Triggers {
     token: Option<String>,
     /// Whether their notes have definitions.
     has_definitions: bool,
-    /// Whether they write notes about columns, which those of version 0.4.0 do not.
-    has_columns: bool,
-    /// The digest of the [`Template`] that has installed them. Version 0.3.0 has recorded none.
+    /// The digest of the [`Template`] that has installed them.
     revision: Option<String>,
 }
 
@@ -164,42 +159,26 @@ impl Triggers {
                 state: State::Missing,
                 token: None,
                 has_definitions: false,
-                has_columns: false,
                 revision: None,
             });
         };
 
         let enabled_triggers: i64 = row.try_get("enabled_triggers")?;
-        let has_columns: bool = row.try_get("has_columns")?;
-        let expected_triggers = TRIGGERS.len() - usize::from(!has_columns);
-        let state = if row.try_get("is_outdated")? {
-            State::Outdated
-        } else if enabled_triggers == expected_triggers as i64 {
-            State::Current
-        } else {
-            State::Incomplete
-        };
+        let are_complete = enabled_triggers == TRIGGERS.len() as i64;
         Ok(Self {
             role,
-            state,
+            state: if are_complete { State::Current } else { State::Incomplete },
             token: row.try_get("token")?,
             has_definitions: row.try_get("has_definitions")?,
-            has_columns,
             revision: row.try_get("revision")?,
         })
     }
 
-    /// Whether the session's role has triggers that write signed notes about columns, even if
-    /// somebody has disabled them.
+    /// Whether the session's role has triggers that can sign notes. That includes incomplete ones,
+    /// so that a column without a note is withheld.
     pub async fn write_history(sql: &Sql, role: &str) -> Result<bool, Failure> {
         let triggers = Self::read(sql, role).await?;
-        Ok(triggers.has_columns && triggers.signer(sql).await?.key.is_some())
-    }
-
-    /// Whether they are installed, but are too old to write notes about columns.
-    #[must_use]
-    pub fn predate_history(&self) -> bool {
-        self.state != State::Missing && !self.has_columns
+        Ok(triggers.signer(sql).await?.key.is_some())
     }
 
     /// Whether installing this template would give the same functions.
@@ -222,7 +201,7 @@ impl Triggers {
     /// Reads the token and the key that identify the triggers' notes. The session must belong to
     /// untorn's role.
     pub async fn signer(&self, sql: &Sql) -> Result<Signer, Failure> {
-        let mut signer = Signer { token: self.token(sql).await?, key: None };
+        let mut signer = Signer { token: self.token.clone(), key: None };
         if self.has_definitions {
             let query = format!("SELECT {}.signing_key() AS key", quote(&self.schema()));
             if let Some(row) = sql.query_typed(&query, &[]).await?.first() {
@@ -230,15 +209,6 @@ impl Triggers {
             }
         }
         Ok(signer)
-    }
-
-    /// Returns the token. Outdated triggers keep it in the view `secret`.
-    async fn token(&self, sql: &Sql) -> Result<Option<String>, Failure> {
-        if self.state != State::Outdated {
-            return Ok(self.token.clone());
-        }
-        let schema = quote(&self.schema());
-        sql.shared_text(&format!("SET LOCAL lock_timeout = '100ms'; TABLE {schema}.secret")).await
     }
 
     /// Returns the SQL with which the session's user creates or replaces the triggers. The name of
@@ -249,11 +219,10 @@ impl Triggers {
         publication: &str,
         template: &Template,
     ) -> Result<String, Failure> {
-        // Keep the token, so that the notes which are still in the WAL stay valid. Reading it fails
-        // if the view `secret` was restored without data, and a new token is then needed.
-        let token = match self.token(sql).await {
-            Ok(Some(token)) => token,
-            _ => sql.text("SELECT pg_catalog.gen_random_uuid()").await?.unwrap_or_default(),
+        // Keep the token, so that the notes which are still in the WAL stay valid.
+        let token = match &self.token {
+            Some(token) => token.clone(),
+            None => sql.text("SELECT pg_catalog.gen_random_uuid()").await?.unwrap_or_default(),
         };
 
         // A superuser's function runs as its definer. Other administrators cannot alter every

@@ -28,8 +28,6 @@ pub const DROP_NOTE: &str = "dropped ";
 pub const COLUMNS_NOTE: &str = "columns ";
 /// Begins a note with definitions. A signature and JSON follow, together in Base64.
 pub(super) const DEFINITIONS_NOTE: &str = "definitions ";
-/// Begins the same note as the triggers of version 0.3.0 write it, without any encoding.
-const BINARY_DEFINITIONS_NOTE: &str = "define ";
 /// The size above which the triggers omit a statement's definitions.
 pub(super) const DEFINITIONS_BYTES_MAX: usize = 1 << 20;
 
@@ -163,10 +161,7 @@ impl Signer {
 
 /// Returns the signature and the body of a note with definitions.
 fn signed_definitions(content: &[u8]) -> Option<Vec<u8>> {
-    match content.strip_prefix(DEFINITIONS_NOTE.as_bytes()) {
-        Some(encoded) => STANDARD.decode(encoded).ok(),
-        None => content.strip_prefix(BINARY_DEFINITIONS_NOTE.as_bytes()).map(<[u8]>::to_vec),
-    }
+    STANDARD.decode(content.strip_prefix(DEFINITIONS_NOTE.as_bytes())?).ok()
 }
 
 /// Computes `SHA-256(key || SHA-256(body))`. Both inputs of the outer hash have a fixed length,
@@ -190,13 +185,6 @@ mod tests {
         format!("{DEFINITIONS_NOTE}{}", STANDARD.encode(signed)).into_bytes()
     }
 
-    #[test]
-    fn released_notes_are_read() {
-        let note = [&b"define "[..], &sign(b"key", b"a"), b"a"].concat();
-        let definitions = notes(&[TOKEN.as_bytes(), &note], 100).definitions(&signer());
-        assert_eq!(definitions, Some(vec![Bytes::from("a")]));
-    }
-
     fn notes(messages: &[&[u8]], room: usize) -> Notes {
         let mut notes = Notes::default();
         messages.iter().for_each(|message| notes.add(message, room));
@@ -212,7 +200,10 @@ mod tests {
         let definitions = |messages: &[&[u8]]| notes(messages, 100).definitions(&signer());
         let both = Some(vec![Bytes::from("a"), Bytes::from("b")]);
         assert_eq!(definitions(&[mark, &first, mark, &second]), both);
-        assert_eq!(definitions(&[mark, &first, &forged, b"define ", b"?", mark, &second]), both);
+        assert_eq!(
+            definitions(&[mark, &first, &forged, b"definitions ", b"?", mark, &second]),
+            both
+        );
         assert_eq!(definitions(&[mark, &first, mark]), None);
         assert_eq!(definitions(&[mark, &forged]), None);
         assert_eq!(notes(&[mark, &first], 10).definitions(&signer()), None);

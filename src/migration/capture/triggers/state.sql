@@ -1,8 +1,6 @@
 -- Describes the event triggers whose functions are in the schema $1. Returns no row unless that
 -- schema exists and belongs to an administrator.
 SELECT
-    EXISTS (SELECT FROM pg_catalog.pg_class WHERE relname = 'secret' AND relnamespace = n.oid)
-        AS is_outdated,
     (SELECT pg_catalog.count(*) FROM pg_catalog.pg_event_trigger
      WHERE evtenabled = 'A'
          AND n.oid = (SELECT pronamespace FROM pg_catalog.pg_proc WHERE oid = evtfoid))
@@ -12,8 +10,6 @@ SELECT
         AS token,
     EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proname = 'definitions' AND pronamespace = n.oid)
         AS has_definitions,
-    EXISTS (SELECT FROM pg_catalog.pg_proc WHERE proname = 'columns' AND pronamespace = n.oid)
-        AS has_columns,
     (SELECT pg_catalog.substring(prosrc, 'revision ([0-9a-f]{16})') FROM pg_catalog.pg_proc
      WHERE proname = 'definitions' AND pronamespace = n.oid)
         AS revision

@@ -393,7 +393,7 @@ impl Described {
 }
 
 /// Spells the type `json` in the same way for all versions of PostgreSQL.
-pub(crate) fn normalized(id: Id, object: Object) -> (Id, Object) {
+fn normalized(id: Id, object: Object) -> (Id, Object) {
     let id = id.renamed(&with_quoted_json(&id.parent), with_quoted_json);
     (id, object.rewritten(with_quoted_json))
 }

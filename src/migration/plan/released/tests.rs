@@ -1,6 +1,5 @@
 use super::*;
-use crate::catalog::{Catalog, StoredUnit};
-use crate::object::{Aspect, Facts, Firing, Key, Part};
+use crate::object::{Aspect, Part};
 
 const TABLE: &str = r#""s"."t""#;
 
@@ -64,86 +63,4 @@ fn a_ledger_row_keeps_the_name_under_which_it_is_stored() {
     assert_eq!(ids[0].aspect, Aspect::Collation);
     assert!(ids.iter().all(|id| id.top_name() == r#"collation "s"."c""#));
     assert_eq!(read(&serde_json::to_string(&ids).unwrap()), ids);
-}
-
-fn convert(kind: Kind, name: &str, definition: &str, parts: &[&str]) -> Option<Object> {
-    let released = ReleasedObject {
-        definition: definition.to_owned(),
-        parts: parts.iter().map(ToString::to_string).collect(),
-        ..ReleasedObject::default()
-    };
-    object(TABLE, kind, name, released).map(|(_, object)| object)
-}
-
-#[test]
-fn keywords_in_names_and_literals_mean_nothing() {
-    let facts = |kind, name, definition| convert(kind, name, definition, &[]).unwrap().facts;
-    assert_eq!(
-        facts(Kind::Key, "k", r#"UNIQUE NULLS NOT DISTINCT (" DEFERRABLE")"#),
-        Facts::Key(Key {
-            indexed: vec![r#"" DEFERRABLE""#.into()],
-            are_nulls_equal: true,
-            ..Key::default()
-        })
-    );
-    assert_eq!(
-        facts(Kind::Generated, "g", r#"json COLLATE "C" GENERATED ALWAYS AS (') ') STORED"#),
-        Facts::Generated {
-            data_type: r#""json""#.into(),
-            collate_clause: r#" COLLATE "C""#.into(),
-            expression: "') '".into(),
-            is_stored: true
-        }
-    );
-    assert_eq!(
-        facts(Kind::Default, r#"DEFAULT of "uuid""#, r#"ALTER TABLE t ALTER "uuid" SET DEFAULT 1"#),
-        Facts::Default { is_null: false, is_unique: false }
-    );
-    assert_eq!(
-        facts(
-            Kind::Function,
-            "f()",
-            "CREATE FUNCTION f()\nAS $function$ SECURITY DEFINER$function$"
-        ),
-        Facts::Routine { is_security_definer: false }
-    );
-    assert_eq!(
-        facts(
-            Kind::Other,
-            r#"event trigger "e""#,
-            r#"CREATE; ALTER EVENT TRIGGER "e" ENABLE ALWAYS"#
-        ),
-        Facts::EventTrigger { name: r#""e""#.into(), firing: Firing::Always }
-    );
-}
-
-#[test]
-fn a_marker_is_no_definition() {
-    let invalid = convert(Kind::UniqueIndex, "i", "INVALID", &["a"]).unwrap();
-    assert_eq!(invalid.facts, Facts::Invalid { columns: vec!["a".into()] });
-    let mood = convert(Kind::Type, "mood", "ENUM", &["'ok'"]).unwrap();
-    assert_eq!(mood.labels(), ["'ok'"]);
-    assert!(invalid.definition.is_empty() && mood.definition.is_empty());
-    assert!(convert(Kind::Column, "c", "integer", &[]).is_none());
-}
-
-#[test]
-fn a_stored_unit_equals_the_note_from_which_it_came() {
-    let id = r#""parent": "\"s\".\"t\"", "kind": "privileges", "name": "for \"r\"""#;
-    let object = r#""definition": "REVOKE", "removal": "REVOKE", "owner": "\"o\"",
-        "origin": "7\"r\"", "rank": 0"#;
-    let noted = format!(r#"{{{id}, {object}, "parts": ["; GRANT MAINTAIN"], "unit": 7}}"#);
-    let note = format!(r#"{{"format": "{FORMAT}", "objects": [{noted}]}}"#);
-    let expected = Catalog::of_note(&note).unwrap();
-    assert_eq!(expected.objects().next().unwrap().1.maintain(), Some("; GRANT MAINTAIN"));
-
-    let stored =
-        format!(r#"[[{{{id}}}, {{{object}, "parts": [], "maintain": "; GRANT MAINTAIN"}}]]"#);
-    let unit: StoredUnit = serde_json::from_str(&stored).unwrap();
-    let rewritten = serde_json::to_string(&unit).unwrap();
-    for unit in [unit, serde_json::from_str(&rewritten).unwrap()] {
-        let mut catalog = Catalog::default();
-        catalog.set(7, Some(unit));
-        assert_eq!(catalog, expected);
-    }
 }

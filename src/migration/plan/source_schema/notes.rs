@@ -3,7 +3,6 @@
 use crate::catalog::{Catalog, Unit};
 use crate::describe::Described;
 use crate::object::{Aspect, Id, Kind, Object};
-use crate::released;
 use crate::unit_id::{SystemCatalog, UnitId};
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -17,23 +16,15 @@ pub struct NotedObjects(pub(super) Vec<(u32, Id, Object)>);
 #[derive(Deserialize)]
 struct Fields {
     format: String,
-    /// The format decides how these are read.
-    objects: serde_json::Value,
+    objects: Vec<Described>,
 }
 
 impl Fields {
     fn into_objects(self) -> Option<Vec<(u32, Id, Object)>> {
-        match &*self.format {
-            DEFINITIONS_FORMAT => {
-                let objects = Vec::<Described>::deserialize(self.objects).ok()?;
-                objects.into_iter().map(Described::into_object).collect()
-            }
-            released::FORMAT => {
-                let objects = Vec::<released::Noted>::deserialize(self.objects).ok()?;
-                objects.into_iter().map(released::Noted::into_object).collect()
-            }
-            _ => None,
+        if self.format != DEFINITIONS_FORMAT {
+            return None;
         }
+        self.objects.into_iter().map(Described::into_object).collect()
     }
 }
 

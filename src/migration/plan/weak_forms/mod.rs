@@ -231,27 +231,28 @@ fn remove_with_ancestors(schema: &mut Schema, id: &Id, constraint: &Object) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::released::{self, ReleasedObject};
-
-    fn index_for(kind: Kind, definition: &str) -> Option<String> {
-        let described = ReleasedObject { definition: definition.into(), ..Default::default() };
-        let (id, object) = released::object("t", kind, "k", described).unwrap();
-        plain_index(&id, &object)
-    }
+    use crate::object::{Facts, Key};
 
     #[test]
     fn an_index_has_the_columns_of_its_constraint() {
-        for (definition, expected) in [
-            (r#"UNIQUE ("a", "b)") INCLUDE ("c")"#, Some(r#"USING "btree" ("a", "b)")"#)),
-            (r#"UNIQUE NULLS NOT DISTINCT ("a") DEFERRABLE"#, Some(r#"USING "btree" ("a")"#)),
-            (r#"PRIMARY KEY ("EXCLUDE") DEFERRABLE"#, Some(r#"USING "btree" ("EXCLUDE")"#)),
-            (r#"UNIQUE ("a", "p" WITHOUT OVERLAPS)"#, None),
-            (r#"EXCLUDE USING "gist" ("p" WITH &&)"#, None),
-        ] {
-            assert_eq!(index_for(Kind::Key, definition).as_deref(), expected, "{definition}");
-        }
+        let index_for = |key: Key| {
+            let constraint = Object { facts: Facts::Key(key), ..Object::default() };
+            plain_index(&Id::new("t", Kind::Key, "k"), &constraint)
+        };
+        let key = Key {
+            indexed: vec![r#""a""#.into(), r#""b""#.into()],
+            included: vec![r#""c""#.into()],
+            is_deferrable: true,
+            are_nulls_equal: true,
+            ..Key::default()
+        };
+        assert_eq!(index_for(key.clone()).as_deref(), Some(r#"USING "btree" ("a", "b")"#));
+        assert_eq!(index_for(Key { is_exclusion: true, ..key }), None);
+
         let partial = r#"USING "btree" ("lower"("a")) WHERE "b""#;
-        assert_eq!(index_for(Kind::UniqueIndex, partial).as_deref(), Some(partial));
+        let index = Object { definition: partial.into(), ..Object::default() };
+        let id = Id::new("t", Kind::UniqueIndex, "k");
+        assert_eq!(plain_index(&id, &index).as_deref(), Some(partial));
     }
 
     #[test]

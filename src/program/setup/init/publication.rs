@@ -74,7 +74,7 @@ impl TriggerPlan {
             || (publishing.is_dormant && triggers.state == State::Incomplete);
         let template = Template::new(&untorn_schema::trigger_queries());
         let are_up_to_date = triggers.are_from(&template);
-        // Without the privilege to replace them, triggers of another version are still of use.
+        // Without the privilege to replace them, complete triggers of another revision still work.
         if are_installed && (are_up_to_date || !may_install) {
             return Ok(Self::Keep);
         }

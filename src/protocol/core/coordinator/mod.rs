@@ -169,7 +169,7 @@ pub use parts::rewrites::{Rewrite, RewriteNote};
 pub use parts::state::{
     Absence, Hold, Holds, PartState, Removals, TableCopy, TableEvent, TableIncident, TableIncidents,
 };
-pub use released::{ReleasedItem, SNAPSHOT_VERSION, ScopeFields};
+pub use released::{ReleasedItem, SNAPSHOT_VERSION};
 pub use state::State;
 pub use status::{CountsView, StreamView};
 pub use tables::*;

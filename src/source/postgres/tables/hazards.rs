@@ -17,16 +17,13 @@ pub struct Hazards {
     pub rejected: Vec<Unsuitable>,
     /// The state of the event triggers, or `None` if they are neither installed nor expected.
     triggers: Option<State>,
-    /// See [`Triggers::predate_history`].
-    lacks_history: bool,
 }
 
 impl Hazards {
     pub async fn read(sql: &Sql, role: &str, publication: &str) -> Result<Self, Failure> {
         let mut rejected = identity::unsuitable(sql, publication).await?;
         rejected.retain(|table| table.is_rejected);
-        let triggers = Triggers::read(sql, role).await?;
-        let state = triggers.state;
+        let state = Triggers::read(sql, role).await?.state;
 
         // `untorn init` names the role after the publication, and installs the triggers. A source
         // that was set up by hand need not have them.
@@ -34,8 +31,7 @@ impl Hazards {
         // A Citus node never gets them.
         let are_expected =
             state != State::Missing || is_from_init && citus_version(sql).await?.is_none();
-        let lacks_history = triggers.predate_history();
-        Ok(Self { rejected, triggers: are_expected.then_some(state), lacks_history })
+        Ok(Self { rejected, triggers: are_expected.then_some(state) })
     }
 
     /// Examines the tables of these OIDs again. The publication and the triggers must be unchanged.
@@ -74,24 +70,16 @@ impl Hazards {
             ));
         }
 
-        if self.lacks_history && self.triggers == Some(State::Current) {
-            warnings.push(format!(
-                "untorn's event triggers at {server} are outdated, so they record no history of \
-                 columns and keys; run `untorn init` again"
-            ));
-        }
         let state = match self.triggers {
             None | Some(State::Current) => return warnings,
-            Some(State::Outdated) => "outdated, so",
-            Some(State::Incomplete) => {
-                "disabled or incomplete, so definitions may arrive after their rows, and"
-            }
-            Some(State::Missing) => "missing, so definitions may arrive after their rows, and",
+            Some(State::Incomplete) => "outdated, disabled or incomplete",
+            Some(State::Missing) => "missing",
         };
         warnings.push(format!(
-            "untorn's event triggers at {server} are {state} a new table without a primary key may \
-             reject UPDATE and DELETE; if an administrator may create event triggers there, run \
-             `untorn init` again as that role; otherwise give each new table a primary key"
+            "untorn's event triggers at {server} are {state}, so definitions may arrive after their \
+             rows, and a new table without a primary key may reject UPDATE and DELETE; if an \
+             administrator may create event triggers there, run `untorn init` again as that role; \
+             otherwise give each new table a primary key"
         ));
         warnings
     }

@@ -31,7 +31,6 @@ pub mod publication_watch;
 pub mod published;
 mod raw_copy;
 pub mod relation;
-mod released;
 pub mod renamed_columns;
 pub mod reporter;
 pub mod reports;

@@ -3,11 +3,9 @@
 use super::described::{Described, Tables};
 use super::entry::Entry;
 use super::new_tables::Rules;
-use super::released;
 use super::rules::TableRules;
 use super::type_parts::Names;
 use serde::Deserialize;
-use serde_json::Value;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_capture::triggers::ENTRIES_FORMAT;
@@ -41,7 +39,7 @@ struct Fields {
 struct Published {
     format: String,
     publication: String,
-    entries: Vec<Value>,
+    entries: Vec<Entry>,
     existing: Vec<u32>,
 }
 
@@ -51,14 +49,9 @@ struct Published {
 /// unrelated object is renamed, or if its name is too long for the replica. A reading reports that.
 pub fn parse(json: &[u8], publication: &str, rules: &TableRules) -> Option<Note> {
     Note::parse(json, |Fields { published }| {
-        let Published { format, publication: noted_for, entries, mut existing } = published;
-        let read_entry = match &*format {
-            ENTRIES_FORMAT => |entry| serde_json::from_value(entry).ok(),
-            released::ENTRIES_FORMAT => released::read_entry,
-            _ => return None,
-        };
-        let mut entries: Vec<Entry> = entries.into_iter().map(read_entry).collect::<Option<_>>()?;
-        if noted_for != publication
+        let Published { format, publication: noted_for, mut entries, mut existing } = published;
+        if format != ENTRIES_FORMAT
+            || noted_for != publication
             || entries.iter().any(Names::are_needed_by)
             || entries.iter().any(|entry| rules.check_name(&entry.namespace, &entry.name).is_err())
         {

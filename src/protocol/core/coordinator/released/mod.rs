@@ -8,7 +8,6 @@ mod snapshot_core;
 
 pub(super) use bindings::EarlierNames;
 pub use bindings::ReleasedItem;
-pub use scope::ScopeFields;
 pub use snapshot::SNAPSHOT_VERSION;
 
 use super::log::Item;

@@ -1,5 +1,5 @@
-//! Reads the text of a [`Scope`], which the log and the event triggers' notes contained up to
-//! untorn 0.4. The gRPC messages of pullers still contain it.
+//! Reads the text of a [`Scope`], which the log contained up to untorn 0.4, and which the gRPC
+//! messages of pullers contain.
 //!
 //! ```text
 //! #PUBLICATION SINCE COLUMNS/PARTS FILE FILTER
@@ -11,35 +11,6 @@
 use crate::coordinator::tables::{Distribution, File, OwnedRow, Scope, Storage, TextForms, Traces};
 use crate::pg_text::scalar::from_hex;
 use std::str::FromStr;
-
-/// The keys of the traces, in the order in which a note lists their values.
-const TRACES: [&str; 11] = [
-    "options",
-    "name",
-    "schema",
-    "storage",
-    "partitions",
-    "trigger",
-    "namespace",
-    "numbers",
-    "bases",
-    "missing",
-    "cleared",
-];
-
-/// The fields of a scope that a released note has as text.
-#[derive(Default)]
-pub struct ScopeFields<'a> {
-    pub publication: &'a str,
-    pub since: &'a str,
-    pub columns: &'a str,
-    pub file: &'a str,
-    pub generated: &'a str,
-    pub running: &'a str,
-    /// Texts of the form `key:value`.
-    pub parts: Vec<&'a str>,
-    pub traces: [Option<&'a str>; 11],
-}
 
 fn numbers<T: FromStr>(list: &str) -> impl Iterator<Item = T> {
     list.split('.').filter_map(|number| number.parse().ok())
@@ -54,33 +25,6 @@ fn pair<A: FromStr, B: FromStr>(text: &str, separator: char) -> Option<(A, B)> {
 fn words(text: &str) -> Vec<u16> {
     let word = |digits| u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
     text.as_bytes().chunks(4).filter_map(word).collect()
-}
-
-impl ScopeFields<'_> {
-    #[must_use]
-    pub fn parse(&self) -> Scope {
-        let flags = self.since.split('.').filter(|flag| matches!(*flag, "t" | "f"));
-        let mut scope = Scope {
-            publication: self.publication.parse().ok(),
-            operations: flags.map(|flag| flag == "t").collect(),
-            membership: numbers(self.since).collect(),
-            columns_version: self.columns.parse().ok(),
-            file: pair(self.file, ':').map(|(relation, node)| File { relation, node }),
-            ..Scope::default()
-        };
-        let parts = self.parts.iter().filter_map(|part| part.split_once(':'));
-        for (key, value) in
-            [("generated", self.generated), ("now", self.running)].into_iter().chain(parts)
-        {
-            read_part(&mut scope, key, value);
-        }
-        for (key, value) in TRACES.iter().zip(self.traces) {
-            if let Some(value) = value {
-                read_trace(&mut scope.traces, key, value);
-            }
-        }
-        scope
-    }
 }
 
 fn read_part(scope: &mut Scope, key: &str, value: &str) {
@@ -172,10 +116,20 @@ impl From<&str> for Scope {
             return Self { filter: text.to_owned(), ..Self::default() };
         };
         let (columns, parts) = columns.split_once('/').unwrap_or((columns, ""));
-        let parts = parts.split(',').collect();
-        let fields =
-            ScopeFields { publication, since, columns, file, parts, ..ScopeFields::default() };
-        Self { filter: filter.to_owned(), ..fields.parse() }
+        let flags = since.split('.').filter(|flag| matches!(*flag, "t" | "f"));
+        let mut scope = Self {
+            publication: publication.parse().ok(),
+            operations: flags.map(|flag| flag == "t").collect(),
+            membership: numbers(since).collect(),
+            filter: filter.to_owned(),
+            columns_version: columns.parse().ok(),
+            file: pair(file, ':').map(|(relation, node)| File { relation, node }),
+            ..Self::default()
+        };
+        for (key, value) in parts.split(',').filter_map(|part| part.split_once(':')) {
+            read_part(&mut scope, key, value);
+        }
+        scope
     }
 }
 

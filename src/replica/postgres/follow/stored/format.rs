@@ -9,8 +9,8 @@ use untorn_capture::triggers::DEFINITIONS_FORMAT;
 use untorn_core::coordinator::SourcePositions;
 use untorn_core::record::{Epoch, LogPosition};
 use untorn_follow::notes::{Names, Pending};
+use untorn_schema::Past;
 use untorn_schema::roles::RoleState;
-use untorn_schema::{Past, released};
 
 /// The version of the records' format. Increase it when a record changes. Records of another
 /// format are discarded.
@@ -32,7 +32,7 @@ impl Format {
     }
 
     pub(super) fn is_readable(&self) -> bool {
-        *self == Self::current() || self.format == format!("{FORMAT} {}", released::FORMAT)
+        *self == Self::current()
     }
 }
 

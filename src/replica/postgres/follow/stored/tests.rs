@@ -216,31 +216,6 @@ fn nothing_is_restored_from_doubtful_records() {
     assert!(process.records().is_empty());
 }
 
-#[test]
-fn the_records_of_a_released_version_are_restored() {
-    let mut process = Process::new();
-    let mut catalog = Catalog::default();
-    define(&mut catalog, 5, "SELECT");
-    process.migrate(10, &catalog);
-    process.save();
-
-    let released = json!([5, [[
-        {"parent": "", "kind": "materialized view", "name": "v5"},
-        {"definition": "SELECT", "removal": "", "parts": [], "maintain": null,
-         "owner": "", "origin": "", "rank": 0}
-    ]]]);
-    for (key @ (map, _), record) in process.records() {
-        if map == HEADER_MAP {
-            let mut header: Value = decode(&record).unwrap();
-            header["format"] = json!("1 format f8b50d23e28818be");
-            process.set(key, Some(encode(&header)));
-        } else if MAPS[map].1 == RecordKind::Unit {
-            process.set(key, Some(encode(&released)));
-        }
-    }
-    assert!(process.restore().unwrap().notes.due[&10].catalogs[SERVER].has_named("v5"));
-}
-
 /// Pins the stored format. If this fails, increase `FORMAT`.
 #[test]
 fn golden_records() {
