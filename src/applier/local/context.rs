@@ -6,19 +6,17 @@
 use super::shared::{LocalCatalog, LocalCommand, LocalReply, LocalShared};
 use super::table::AnyTable;
 use crate::leader::{LeaderCommand, LeaderHandle};
-use crate::limits::LOCAL_STORE_TIMEOUT;
 use crate::reader::{NotReady, READ_RETRY_DELAY, Reader};
 use crate::tablets::Tablet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
+use untorn_api::tablet::TabletError;
 use untorn_api::tablet::change_log::ChangeLog;
-use untorn_api::tablet::{LocalRead, LocalRows, TabletError};
-use untorn_core::coordinator::ReadPoint;
 use untorn_core::local::{LocalError, Reason};
 use untorn_core::pg_text::timestamp;
-use untorn_core::record::{HybridTime, LogPosition, TableId, table_name};
+use untorn_core::record::{HybridTime, TableId, table_name};
 use untorn_core::router::Router;
 
 /// The handles through which local transactions access the leader and the tablets.
@@ -83,32 +81,6 @@ impl LocalContext {
         self.router
             .tablet_index(table, key)
             .ok_or_else(|| Reason::Unavailable.error("the replica has no tablets"))
-    }
-
-    /// Checks that every tablet supports local tables. An older tablet server would fail at the
-    /// first decision about a local table, and thereby stop replication too.
-    pub(super) async fn check_tablets(&self) -> Result<(), LocalError> {
-        // This read waits for nothing and asks for no keys. It only tests that the call exists.
-        let at = ReadPoint { position: LogPosition(0), time: HybridTime::MAX };
-        let empty_read = LocalRead {
-            table: TableId(u32::MAX),
-            at,
-            rows: LocalRows::Keys { keys: Vec::new(), with_rows: false },
-        };
-        for tablet in &self.tablets {
-            let read = retry_tablet_call(LOCAL_STORE_TIMEOUT, || {
-                tablet.leader.read_local(empty_read.clone())
-            })
-            .await;
-            read.map_err(|error| {
-                let cause = tablet_error(tablet, &error);
-                Reason::Unavailable.error(format!(
-                    "{cause}; every tablet server must be running, and at least as new as the \
-                     daemon"
-                ))
-            })?;
-        }
-        Ok(())
     }
 
     /// Returns the ID, as text, and the change stream of each tablet that has one.

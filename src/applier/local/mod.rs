@@ -116,7 +116,6 @@ impl LocalTables {
         }
         let columns = LocalLayout::validate_columns(table, columns)?;
         let name = table_name(local_schema, table);
-        self.0.check_tablets().await?;
         self.0.request(|reply| LocalCommand::Create { name, columns, reply }).await
     }
 

@@ -72,11 +72,7 @@ pub async fn promote(
 
     // Keep the application from writing to both sides. The promotion has already happened, so a
     // failure here is only a warning.
-    if ends_replication
-        && is_promoted
-        && let Some(installation) = installation
-        && installation.has_way_back
-    {
+    if ends_replication && is_promoted && installation.has_way_back {
         let file = &options.client.config_file;
         let closed = Box::pin(close_sources(file, installation.reversals, &mut report)).await;
         if let Err(error) = closed {

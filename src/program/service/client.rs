@@ -95,10 +95,9 @@ impl Daemon {
     /// Connects, and refuses a daemon of another installation.
     pub async fn connect(&self) -> Result<AdminClient, ClientError> {
         let mut client = AdminClient::connect(self.address.clone()).await?;
-        if let Some(expected) = &self.expected
-            && let Some(running) = client.identify().await?
-            && !installation::is_same(expected, &running)
-        {
+        let Some(expected) = &self.expected else { return Ok(client) };
+        let running = client.identify().await?;
+        if !installation::is_same(expected, &running) {
             return Err(ClientError::OtherInstallation(format!(
                 "the daemon at {} does not run {}, but another installation:\n{}\ngive each \
                  installation its own admin.listen, or name the one that you mean with --config \

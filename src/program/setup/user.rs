@@ -35,11 +35,8 @@ pub async fn connect_confirmed(
     let daemon = options.daemon()?;
     let mut client = daemon.connect().await?;
     if user.is_asked() {
-        let details = match client.identify().await? {
-            Some(running) => installation::describe(&running) + "\n",
-            None => String::new(),
-        };
-        user.confirm(&format!("The daemon at {}:\n{details}{question}", daemon.address))?;
+        let details = installation::describe(&client.identify().await?);
+        user.confirm(&format!("The daemon at {}:\n{details}\n{question}", daemon.address))?;
     }
     Ok(client)
 }

@@ -1,10 +1,10 @@
 //! The oracle: a green status means that both sides are equal, and from any other status the
 //! printed remedies lead to green.
 
+use super::compare;
 use super::failure::{Failure, Kind};
 use super::schedule::{On, Publication};
 use super::world::{REPLICA, World};
-use super::{compare, released};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -128,7 +128,7 @@ impl Checkpoints {
                 .get(&remedy(problem))
                 .is_none_or(|(_, last)| last.elapsed() > self.timeouts.remedy)
         };
-        let problems = replication["troubles"].as_array()?.iter().map(released::complete);
+        let problems = replication["troubles"].as_array()?.iter().cloned();
         problems.filter(is_actionable).find(is_due)
     }
 }

@@ -15,7 +15,6 @@ mod events;
 mod failure;
 mod load;
 mod play;
-mod released;
 mod schedule;
 mod schema;
 mod shrink;

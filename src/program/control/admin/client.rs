@@ -69,23 +69,10 @@ impl AdminClient {
         Ok(Self { service })
     }
 
-    /// Returns the installation that the daemon belongs to, or `None` if the daemon is too old to
-    /// support this call.
-    pub async fn identify(&mut self) -> Result<Option<proto::Installation>, ClientError> {
-        match self.service.identify(proto::IdentifyRequest {}).await {
-            Ok(response) => Ok(Some(response.into_inner())),
-            // An older daemon requires the admin role for any call that it does not know, so it
-            // answers other clients with `PermissionDenied`.
-            Err(status)
-                if matches!(
-                    status.code(),
-                    tonic::Code::Unimplemented | tonic::Code::PermissionDenied
-                ) =>
-            {
-                Ok(None)
-            }
-            Err(status) => Err(client_error(status)),
-        }
+    /// Returns the installation that the daemon belongs to.
+    pub async fn identify(&mut self) -> Result<proto::Installation, ClientError> {
+        let response = self.service.identify(proto::IdentifyRequest {}).await;
+        Ok(response.map_err(client_error)?.into_inner())
     }
 
     /// Returns the daemon's current status.

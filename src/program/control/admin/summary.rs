@@ -35,6 +35,8 @@ pub enum SummaryError {
     LookupTimedOut(#[from] Elapsed),
     #[error(transparent)]
     Http(#[from] HttpError),
+    #[error("/summary has answered {0}")]
+    Status(StatusCode),
     #[error(transparent)]
     Malformed(#[from] serde_json::Error),
 }
@@ -56,11 +58,11 @@ impl Summary {
     }
 
     /// Fetches a summary from every address that the URL's host resolves to. Addresses that fail
-    /// are omitted. An entry is `None` if that process is too old to serve `/summary`.
+    /// are omitted.
     ///
     /// # Errors
     /// No process responds.
-    pub async fn fetch_all(url: &Uri) -> Result<Vec<Option<Self>>, SummaryError> {
+    pub async fn fetch_all(url: &Uri) -> Result<Vec<Self>, SummaryError> {
         let authority = url.authority().map_or("", |authority| authority.as_str());
         let addresses = timeout(SUMMARY_TIMEOUT, lookup_host(authority)).await??;
         let results = join_all(addresses.map(Self::fetch)).await;
@@ -71,12 +73,12 @@ impl Summary {
         Ok(results.into_iter().flatten().collect())
     }
 
-    async fn fetch(address: SocketAddr) -> Result<Option<Self>, SummaryError> {
+    async fn fetch(address: SocketAddr) -> Result<Self, SummaryError> {
         let request = Request::get(format!("http://{address}/summary")).body(Body::empty());
         let request = request.map_err(HttpError::from)?;
         match http::send(request, None, SUMMARY_TIMEOUT).await? {
-            (StatusCode::NOT_FOUND, _) => Ok(None),
-            (_, body) => Ok(serde_json::from_slice(&body)?),
+            (StatusCode::OK, body) => Ok(serde_json::from_slice(&body)?),
+            (status, _) => Err(SummaryError::Status(status)),
         }
     }
 }

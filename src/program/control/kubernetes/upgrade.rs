@@ -10,11 +10,7 @@ use tokio::time::sleep;
 /// not respond are ignored, because they will start with the new version.
 pub async fn wait_for_tablet_servers(url: &Uri) {
     let own = version_numbers(env!("CARGO_PKG_VERSION"));
-
-    // A server without `/summary` is older than every version that has it.
-    let is_older = |summary: &Option<Summary>| {
-        summary.as_ref().is_none_or(|summary| version_numbers(&summary.version) < own)
-    };
+    let is_older = |summary: &Summary| version_numbers(&summary.version) < own;
     while Summary::fetch_all(url).await.is_ok_and(|summaries| summaries.iter().any(is_older)) {
         tracing::info!(%url, "waiting until the tablet servers have been upgraded");
         sleep(SUMMARY_TIMEOUT).await;

@@ -195,9 +195,7 @@ impl<'a> Reversal<'a> {
     async fn connect_daemon(&self, reversals: u32) -> Result<AdminClient, SetupError> {
         let mut client = self.options.client.connect().await?;
         let running = client.identify().await?;
-        let runs_direction =
-            running.is_some_and(|running| running.has_way_back && running.reversals == reversals);
-        if !runs_direction {
+        if !running.has_way_back || running.reversals != reversals {
             return Err(SetupError::other(
                 "the daemon has not read [way_back], or runs another direction; restart it",
             ));

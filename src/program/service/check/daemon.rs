@@ -30,8 +30,8 @@ pub(super) async fn until_healthy(url: &Uri, timeout: Duration) -> DaemonHealth 
 
 /// Asks the daemons at a metrics address once, and judges by their leader's state.
 async fn ask(url: &Uri) -> DaemonHealth {
-    let summaries: Vec<Summary> = match Summary::fetch_all(url).await {
-        Ok(summaries) => summaries.into_iter().flatten().collect(),
+    let summaries = match Summary::fetch_all(url).await {
+        Ok(summaries) => summaries,
         Err(cause) => {
             return DaemonHealth::Unhealthy(format!("no daemon responds at {url}: {cause}"));
         }
@@ -44,7 +44,7 @@ async fn ask(url: &Uri) -> DaemonHealth {
         None => 2,
     });
     let Some(leader) = leader else {
-        return DaemonHealth::Unhealthy(format!("the daemon at {url} is an older version"));
+        return DaemonHealth::Unhealthy(format!("no daemon responds at {url}"));
     };
 
     let problems = summaries.iter().flat_map(|summary| &summary.problems);

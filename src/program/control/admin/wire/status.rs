@@ -12,7 +12,6 @@ use crate::status::{
 };
 use untorn_api::admin_enum_conversions;
 use untorn_api::proto::admin as proto;
-use untorn_api::proto::convert::problem::received;
 use untorn_core::problem::ServerState;
 use untorn_core::record::{Epoch, HybridTime};
 
@@ -182,7 +181,7 @@ impl TryFrom<proto::StreamStatus> for StreamStatus {
         Ok(Self {
             state,
             name: stream.name,
-            cause: stream.cause.map(|text| received(stream.problem, text)),
+            cause: stream.problem.map(Into::into),
             tables: stream.tables.into_iter().map(Into::into).collect(),
             tables_checked_seconds: stream.tables_checked_seconds,
             visible_as_of_seconds: stream.visible_as_of_seconds,
@@ -200,7 +199,7 @@ impl TryFrom<proto::StreamStatus> for StreamStatus {
                 tables: copy.tables,
                 rows_per_second: copy.rows_per_second,
                 eta_seconds: copy.eta_seconds,
-                cause: copy.cause.map(|text| received(stream.copy_problem, text)),
+                cause: stream.copy_problem.map(Into::into),
             },
         })
     }

@@ -6,7 +6,6 @@
 //! transaction log's encoding, so both processes must have the same format version.
 
 use crate::leader::{Directives, Reported, StreamOpened, StreamState};
-use crate::proto::convert::problem::received;
 use crate::proto::convert::{Malformed, op_id, required};
 use crate::proto::transaction as pb;
 use crate::source::{OpenBranch, Resume};
@@ -15,8 +14,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use untorn_core::coordinator::{
-    CommitOrder, FORMAT_VERSION, MappedTablet, PublishedColumn, PublishedTable, StreamTerms,
-    TabletMap, TransactionStatus,
+    CommitOrder, FORMAT_VERSION, MappedTablet, PublishedColumn, PublishedTable, TabletMap,
+    TransactionStatus,
 };
 use untorn_core::record::{Epoch, OpId, ReplicaTabletId, SourceTabletId, codec};
 
@@ -28,11 +27,6 @@ pub fn encoded(value: &impl Serialize) -> Result<Bytes, codec::CodecError> {
 /// Decodes the output of `encoded`. `field` names the message's field in an error.
 pub fn decoded<T: DeserializeOwned>(field: &'static str, bytes: &[u8]) -> Result<T, Malformed> {
     codec::decode(FORMAT_VERSION, bytes).map_err(|error| Malformed::new(field, error.to_string()))
-}
-
-/// Decodes the terms. An older leader sends none.
-fn terms_from(bytes: &[u8]) -> Result<StreamTerms, Malformed> {
-    if bytes.is_empty() { Ok(StreamTerms::default()) } else { decoded("terms", bytes) }
 }
 
 impl From<PublishedColumn> for pb::PublishedColumn {
@@ -88,8 +82,6 @@ impl TryFrom<pb::PublishedTable> for PublishedTable {
 
 impl From<StreamState> for pb::StreamState {
     fn from(state: StreamState) -> Self {
-        // The cause is sent both as fields and as text, because an older version knows only the
-        // text.
         let problem = match &state {
             StreamState::Waiting { cause } | StreamState::Stopped { cause } => {
                 Some(cause.clone().into())
@@ -120,12 +112,12 @@ impl TryFrom<pb::StreamState> for StreamState {
                 Self::Copying { rows, total }
             }
             pb::stream_state::State::Running(pb::Running {}) => Self::Running,
-            pb::stream_state::State::Waiting(cause) => {
-                Self::Waiting { cause: received(state.problem, cause) }
+            pb::stream_state::State::Waiting(_) => {
+                Self::Waiting { cause: required("stream_state.problem", state.problem)?.into() }
             }
             pb::stream_state::State::BackPressure(tablet) => Self::BackPressure { tablet },
-            pb::stream_state::State::Stopped(cause) => {
-                Self::Stopped { cause: received(state.problem, cause) }
+            pb::stream_state::State::Stopped(_) => {
+                Self::Stopped { cause: required("stream_state.problem", state.problem)?.into() }
             }
         })
     }
@@ -150,7 +142,7 @@ impl TryFrom<pb::StreamStateResponse> for Directives {
         Ok(Self {
             pause_for: response.pause_for,
             check_running,
-            terms: terms_from(&response.terms)?,
+            terms: decoded("terms", &response.terms)?,
         })
     }
 }
@@ -263,7 +255,7 @@ fn resume_from_pb(stream: SourceTabletId, resume: pb::Resume) -> Result<Resume, 
         after: op_id("resume.after", resume.after)?,
         relied_on: resume.relied_on.map(Into::into).unwrap_or_default(),
         open_branches: open_branches.collect::<Result<_, _>>()?,
-        terms: terms_from(&resume.terms)?,
+        terms: decoded("resume.terms", &resume.terms)?,
         last_commit: if resume.last_commit.is_empty() {
             None
         } else {

@@ -74,10 +74,3 @@ impl From<pb::Problem> for Problem {
         .into()
     }
 }
-
-/// Returns the received problem, or builds one from the text, which is all that an older version
-/// sends.
-#[must_use]
-pub fn received(problem: Option<pb::Problem>, text: String) -> Problem {
-    problem.map_or_else(|| text.into(), Problem::from)
-}

@@ -1,7 +1,4 @@
 //! Writes a [`Scope`] for the field `PublishedTable.scope`, from which `Scope::from` reads it.
-//!
-//! That field is released as text. An older leader would ignore a typed field in its place, and
-//! would then miss the changes that need a copy.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

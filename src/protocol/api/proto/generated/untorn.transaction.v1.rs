@@ -101,8 +101,7 @@ pub struct Resume {
     pub after: ::core::option::Option<super::super::cdc::v1::OpId>,
     #[prost(message, repeated, tag = "3")]
     pub open_branches: ::prost::alloc::vec::Vec<OpenBranch>,
-    /// The state that the transaction log records for a CDC service's stream, encoded like a report;
-    /// empty if there is none.
+    /// The state that the transaction log records for a CDC service's stream, encoded like a report.
     #[prost(bytes = "bytes", tag = "4")]
     pub terms: ::prost::bytes::Bytes,
     /// The highest position of the stream's server that the transaction log relies on.
