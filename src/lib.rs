@@ -9,8 +9,7 @@
 //! **Uses** every other crate. `docs/internals/architecture.md` describes them, with the rules, the
 //! terminology and the path of one record.
 
-pub use untorn_api::{access, proto, tablet};
-pub use untorn_applier as applier;
+pub use untorn_api::{access, tablet};
 pub use untorn_cli as cli;
 pub use untorn_control::admin;
 pub use untorn_core::{local, record};

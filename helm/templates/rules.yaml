@@ -1,7 +1,5 @@
 {{- if .Values.metrics.rules.enabled }}
 {{- $disabled := .Values.metrics.rules.disabled | default list }}
-{{- /* An earlier chart's default, which --reuse-values retains, does not exist. */}}
-{{- $runbook := .Values.metrics.rules.runbook | default "" | trimPrefix "https://docs.rs/untorn/latest/untorn/docs/runbook/" }}
 {{- /* Only the chart's own monitor is known to add the release label. */}}
 {{- $scope := printf "namespace=%q, release=%q" .Release.Namespace .Release.Name }}
 {{- if not (include "untorn.monitor" . | fromJson).enabled }}
@@ -18,7 +16,7 @@ spec:
       rules:
         {{- range $rule := .rules }}
         {{- if not (has .alert $disabled) }}
-        {{- with $runbook }}
+        {{- with $.Values.metrics.rules.runbook }}
         {{- $_ := set $rule.annotations "runbook_url" (printf "%s#%s" . ($rule.alert | lower)) }}
         {{- end }}
         {{- /* Gives every metric a selector, and then adds the scope to every selector. */}}

@@ -296,7 +296,6 @@ def check_rendering(rendered, untorn, serves=False):
     assert ("kind: Role\n" in text) == needs_api >= ("serviceAccountToken" in text), "a needless right"
     jobs = [m for _, m in found if m["kind"] == "Job" and m["metadata"]["labels"]["app.kubernetes.io/component"] == "init"]
     only_jobs_administer(jobs, [m for _, m in found if m not in jobs])
-    assert "docs.rs" not in text, "links to a page that does not exist"
     for path, manifest in found:
         valid(path, manifest)
         if manifest["kind"] in ("StatefulSet", "Job", "Pod"):

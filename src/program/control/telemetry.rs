@@ -134,8 +134,7 @@ pub fn parse(text: &str) -> Result<EnvFilter, TelemetryError> {
 }
 
 /// Maps the names that users write in a filter to the real targets of events, which start with a
-/// crate's name. A name may have several targets. The last is the name that released versions had
-/// for a crate.
+/// crate's name. A name may have several targets.
 const TARGETS: &[(&str, &str)] = &[
     ("untorn::access", "untorn_api::access"),
     ("untorn::admin", "untorn_control::admin"),
@@ -155,7 +154,6 @@ const TARGETS: &[(&str, &str)] = &[
     ("untorn::tablet", "untorn_replica"),
     ("untorn::tablet::postgres", "untorn_replica"),
     ("untorn::txn_log", "untorn_txn_log"),
-    ("untorn_daemon", "untorn_control"),
 ];
 
 /// Extends a filter so that a directive such as `untorn::source=debug` selects the crate that has
@@ -199,14 +197,6 @@ mod tests {
             assert!(!enabled!(target: "untorn_applier::pull", Level::DEBUG));
             assert!(enabled!(target: "untorn_store::engine", Level::DEBUG));
             assert!(enabled!(target: "untorn_replica", Level::DEBUG));
-        });
-    }
-
-    #[test]
-    fn released_names_of_crates_select_their_code() {
-        with_filter("warn,untorn_daemon::standby=debug", || {
-            assert!(enabled!(target: "untorn_control::standby::candidate", Level::DEBUG));
-            assert!(!enabled!(target: "untorn_control::verify", Level::INFO));
         });
     }
 }
