@@ -1,10 +1,9 @@
 //! Checks the manual's table of PostgreSQL features against real servers. Each feature is a case in
 //! `tests/integration/manual/features/`, with statements for the source (`source:`), a PostgreSQL
 //! replica (`replica:`) or both (`both:`). Those before `---` run before the copy starts, and the
-//! others after it. `=> embedded | PostgreSQL` gives the expected outcome at each kind of replica;
-//! a leading `~` means that it is not achieved yet. The outcome after `untorn init` is that at
-//! PostgreSQL, unless `init:` follows. Cases share a database, each in its own schema; `in:` moves
-//! cases that would interfere to another database.
+//! others after it. `=> embedded | PostgreSQL` gives the expected outcome at each kind of replica.
+//! The outcome after `untorn init` is that at PostgreSQL, unless `init:` follows. Cases share a
+//! database, each in its own schema; `in:` moves cases that would interfere to another database.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -16,8 +15,6 @@ use untorn_support::script::{Action, Script};
 
 /// How long a ready replica may differ from the source, while an altered table is copied again.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The shorter timeout for cases in which a difference is expected.
-const SHORT_CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(8);
 const PAGE: &str = "docs/reference/features.md";
 
 #[derive(Debug, Default)]
@@ -178,11 +175,9 @@ async fn outcomes(
 ) -> BTreeMap<usize, String> {
     let mut remaining = features.to_vec();
     let mut found = BTreeMap::new();
-    let unfinished = features[0].1.expected.iter().any(|(expected, _)| expected.starts_with('~'));
-    let timeout = if unfinished { SHORT_CONVERGENCE_TIMEOUT } else { CONVERGENCE_TIMEOUT };
     loop {
         let (script, owners) = script(&remaining, name, kind);
-        let outcome = ends.run_script(name, &script, &[kind], timeout).await;
+        let outcome = ends.run_script(name, &script, &[kind], CONVERGENCE_TIMEOUT).await;
         let result =
             outcome.results.into_iter().map(|(_, verdict)| verdict).next().expect("a verdict");
         let stop_message = match &result {
@@ -272,10 +267,8 @@ async fn assert_outcomes(kind: Kind) {
     let ends = ServerPair::start(&[]).await;
     let mut groups: BTreeMap<String, Vec<(usize, &Feature)>> = BTreeMap::new();
     for (number, feature) in &features {
-        // A feature that stops a stream runs alone, as does one that is not replicated yet and so
-        // might stop it.
-        let expected = feature.expected_at(kind);
-        let is_alone = expected == "named" || expected.starts_with('~');
+        // A feature that stops a stream runs alone.
+        let is_alone = feature.expected_at(kind) == "named";
         let suffix = if is_alone { number.to_string() } else { String::new() };
         groups.entry(format!("{}{suffix}", feature.group)).or_default().push((*number, feature));
     }
@@ -296,14 +289,7 @@ async fn assert_outcomes(kind: Kind) {
             let feature = features[number].1;
             let expected = feature.expected_at(kind);
             tried += 1;
-            if let Some(expected) = expected.strip_prefix('~') {
-                if expected == outcome {
-                    failures.push(format!(
-                        "{kind:?}, {}: the outcome is now \"{outcome}\": remove the ~",
-                        feature.title
-                    ));
-                }
-            } else if expected != outcome {
+            if expected != outcome {
                 failures.push(format!(
                     "{kind:?}, {}: expected {expected}, found {outcome}",
                     feature.title
@@ -332,7 +318,6 @@ fn page(entries: &[Entry]) -> String {
 /// Lists the features that arrive at every kind of replica, and has a table of the others.
 fn section(features: &[&Feature]) -> String {
     let cell = |(outcome, note): &(String, String)| {
-        let outcome = if outcome.starts_with('~') { "**not yet**" } else { outcome };
         if note.is_empty() { outcome.to_owned() } else { format!("{outcome}: {note}") }
     };
     let mut list = String::new();

@@ -17,6 +17,6 @@ pub enum IncidentItem {
     TableClosed { stream: SourceTabletId, table: String },
     /// An operator accepted all partially visible transactions. It is only read.
     PartialClosed,
-    /// One of several partially visible transactions needs no more attention.
+    /// A partially visible transaction needs no more attention.
     PartialAccepted { transaction: String },
 }
