@@ -10,6 +10,7 @@
 //!
 //! **Uses** `untorn-core`.
 
+pub mod abandon;
 pub mod catalog_changes;
 mod certificate;
 mod chain;

@@ -29,6 +29,16 @@ pub const BACKEND_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How many checks in a row must find that a backend waits for the session that waits for it.
 pub const BACKEND_CHECKS_UNTIL_LOST: u32 = 3;
 
+/// How often a server checks during a statement whether its client is gone. A user's statement, or a
+/// migration, may be waiting for the locks of an abandoned one.
+pub const CONNECTION_CHECK_INTERVAL: &str = "100ms";
+/// How long untorn tries to cancel an abandoned statement. The next attempt and the program's exit
+/// wait for that, so a silent server delays them by this much.
+pub const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a canceled session may take to end before the request is repeated. Each request costs
+/// the server a process.
+pub const CANCEL_REPEAT_INTERVAL: Duration = Duration::from_millis(500);
+
 /// How long a server's state may be in doubt before a login is made only to find it out.
 pub const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// The pause after a failed login. It doubles up to the maximum.

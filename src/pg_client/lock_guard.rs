@@ -8,6 +8,7 @@
 //! A blocked concurrent index build is only reported. No query queues behind it, and it waits for
 //! all older snapshots, so giving way would end the copies of all tables.
 
+use crate::abandon::CONNECTION_CHECK;
 use crate::limits::{CATALOG_READ_GRACE, UNGUARDED_READ};
 use crate::login::Session;
 use crate::silence::IDLE;
@@ -92,7 +93,8 @@ impl LockGuard {
         name: &GuardedName,
         grace: Duration,
     ) -> Result<Self, Failure> {
-        let mut sql = target.sql_with(&[("search_path", "")]).await?;
+        // The loop must last as long as the guarded sessions, even if its own client is gone.
+        let mut sql = target.sql_with(&[("search_path", ""), (CONNECTION_CHECK, "0")]).await?;
         let mut reports = sql.take_reports();
         let script = include_str!("lock_guard.sql")
             .replace(":code", REPORT_CODE)

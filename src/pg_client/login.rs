@@ -15,6 +15,7 @@ use super::silence::Place;
 use super::socket::{AttemptError, Socket, Wire};
 use super::timeline::TIMELINE;
 use super::tls::{Tls, Transport};
+use crate::abandon::Route;
 use crate::read_gate::ReadGate;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
@@ -219,8 +220,21 @@ impl Target {
         login: &Login,
     ) -> Result<Opened<S>, AttemptError> {
         let gate = Arc::default();
-        let mut wire = Wire::connect(host, transport, tls, &|tcp| S::wrap_tcp(tcp, &gate)).await?;
+        let peer = OnceLock::new();
+        let wrap_tcp = |tcp: TcpStream| {
+            peer.get_or_init(|| tcp.peer_addr().ok().map(|address| address.ip()));
+            S::wrap_tcp(tcp, &gate)
+        };
+        let mut wire = Wire::connect(host, transport, tls, &wrap_tcp).await?;
         wire.gate = gate;
+        wire.in_flight.set_route(Route {
+            login_key: Arc::clone(&self.login_key),
+            host: host.clone(),
+            peer: peer.into_inner().flatten().or(host.address),
+            tls: tls.clone(),
+            is_encrypted: wire.encrypted,
+            is_ordinary: S::IS_ORDINARY,
+        });
         wire.require_auth =
             self.parameters.text("require_auth").and_then(|text| RequireAuth::parse(text).ok());
 

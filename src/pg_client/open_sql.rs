@@ -1,16 +1,29 @@
 //! Opens a SQL session: logs in, rejects a transaction pooler, and applies the session settings.
 
+use super::abandon::{OnAbandon, until_canceled};
 use super::connect::Target;
 use super::error::Failure;
 use super::sql::Sql;
 use super::{pool, settings};
 use crate::login::Session;
 use futures::future::BoxFuture;
+use std::sync::atomic::Ordering;
 
 impl Target {
     /// Opens a SQL session with the settings that give values the same text form in every session.
     pub async fn sql(&self) -> Result<Sql, Failure> {
         self.sql_with(&[]).await
+    }
+
+    /// Like [`Self::sql_with`], for a session with [`OnAbandon::Cancel`]. It first waits for the
+    /// statements that this login has canceled, so that an attempt does not run beside the last one.
+    pub async fn cancelable_sql(&self, overrides: &[(&str, &str)]) -> Result<Sql, Failure> {
+        let host = &self.hosts[self.last_host.load(Ordering::Relaxed)];
+        until_canceled(&self.login_key, host).await;
+        let sql = self.sql_with(overrides).await?;
+        // Only now is it known that no pooler shares the backend with other clients.
+        sql.set_on_abandon(OnAbandon::Cancel);
+        Ok(sql)
     }
 
     /// Like [`Self::sql`], with additional settings.

@@ -2,8 +2,9 @@
 //! that affect the text form of a value or the behavior of untorn's statements. A source's
 //! expressions run under [`crate::source_settings`] instead.
 
+use super::abandon::CONNECTION_CHECK;
 use super::error::Failure;
-use super::limits::BRIEF_LOCK_TIMEOUT_MS;
+use super::limits::{BRIEF_LOCK_TIMEOUT_MS, CONNECTION_CHECK_INTERVAL};
 use super::literal;
 use super::sql::Sql;
 use sha2::{Digest, Sha256};
@@ -62,6 +63,10 @@ pub fn digest(value: &str) -> String {
 const ENCODING: &str = "CASE pg_catalog.current_setting('server_encoding') WHEN 'SQL_ASCII' THEN \
      'SQL_ASCII' ELSE 'UTF8' END";
 
+/// Whether the server can check its client's connection. On other platforms, such as Windows, it
+/// rejects any interval but zero.
+const HAS_CONNECTION_CHECK: &str = "pg_catalog.version() ~ 'linux|darwin|bsd'";
+
 /// Makes values that name a table, type or function (`regclass` and similar) schema-qualified,
 /// because the search path may differ on another server.
 pub const QUALIFIED_NAMES: (&str, &str) = ("search_path", "");
@@ -91,8 +96,14 @@ pub async fn finish_read(sql: &mut Sql) -> Result<(), Failure> {
 pub fn statement(overrides: &[(&str, &str)]) -> String {
     let is_overridden = |name: &str| overrides.iter().any(|(more, _)| *more == name);
     let all = COMMON.iter().filter(|(name, _)| !is_overridden(name)).chain(overrides);
-    let rows: Vec<String> =
+    let mut rows: Vec<String> =
         all.map(|(name, value)| format!("('{name}', {})", literal(value))).collect();
+    if !is_overridden(CONNECTION_CHECK) {
+        rows.push(format!(
+            "('{CONNECTION_CHECK}',
+              CASE WHEN {HAS_CONNECTION_CHECK} THEN '{CONNECTION_CHECK_INTERVAL}' ELSE '0' END)"
+        ));
+    }
     // A setting that already has the value is set too, or a reload of the server's configuration
     // would change it.
     // Request English messages if the role may set that, both for users and for the code that

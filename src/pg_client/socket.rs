@@ -1,7 +1,8 @@
 //! The connection to a server: a socket, optionally with TLS.
 //!
 //! `login` opens a `Wire` and hands it to a session. All of the session's bytes pass through the
-//! wire, so it also enforces `require_auth`, and ends a wait that would never end.
+//! wire, so it also enforces `require_auth`, ends a wait that would never end, and cancels what the
+//! session abandons.
 
 use super::chain;
 use super::error::Failure;
@@ -9,6 +10,7 @@ use super::parameters::HostAddress;
 use super::require_auth::RequireAuth;
 use super::silence::SilenceWatch;
 use super::tls::{Tls, Transport};
+use crate::abandon::InFlight;
 use crate::limits::CONNECTION_DEAD_AFTER;
 use crate::read_gate::ReadGate;
 use postgres_protocol::message::frontend;
@@ -50,6 +52,8 @@ pub struct Wire {
     pub server_end_point: Option<Vec<u8>>,
     /// The authentication methods that the server may request, if they are restricted.
     pub require_auth: Option<RequireAuth>,
+    /// The session's unanswered requests.
+    pub in_flight: Arc<InFlight>,
     pub(crate) silence: SilenceWatch,
     /// Whether the last write found the socket's buffer full.
     is_blocked: bool,
@@ -99,6 +103,7 @@ impl Wire {
             require_auth: None,
             silence,
             gate: Arc::default(),
+            in_flight: Arc::default(),
             is_blocked: false,
         }
     }
@@ -136,12 +141,16 @@ impl Wire {
             .map_err(|e| Failure::connection(format!("TLS: {e}{}", tls_hint(&e))))?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let server_end_point = certificate.and_then(chain::server_end_point);
-        Ok(Self { encrypted: true, server_end_point, ..Self::from_socket(stream) })
+        let mut wire = Self::from_socket(stream);
+        wire.encrypted = true;
+        wire.server_end_point = server_end_point;
+        Ok(wire)
     }
 
-    /// Drops the connection, even if the server is still sending.
+    /// Drops the connection, even if the server is still sending, and abandons its statements.
     pub fn close(&mut self) {
-        self.socket = Box::new(tokio::io::empty());
+        let socket = std::mem::replace(&mut self.socket, Box::new(tokio::io::empty()));
+        self.in_flight.close(socket);
         self.silence = SilenceWatch::default();
     }
 
@@ -157,6 +166,12 @@ impl Wire {
         let error = std::task::ready!(self.silence.poll(cx));
         self.close();
         Poll::Ready(Err(error))
+    }
+}
+
+impl Drop for Wire {
+    fn drop(&mut self) {
+        self.close();
     }
 }
 

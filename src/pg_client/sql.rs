@@ -5,6 +5,7 @@
 //! pipelined, and cost one round trip. They are sent in order, except that a statement which must
 //! first be prepared can be overtaken by later ones.
 
+use super::abandon::{BackendKey, InFlight, OnAbandon};
 use super::error::Failure;
 use super::health::Reporter;
 use super::login::{BindingMode, Login, Session};
@@ -45,6 +46,7 @@ const REPORTS_MAX: usize = 1024;
 struct Driver {
     io: Mutex<futures::future::BoxFuture<'static, Result<(), tokio_postgres::Error>>>,
     health: Reporter,
+    in_flight: Arc<InFlight>,
 }
 
 /// A session at a server, opened by [`crate::Target::sql`].
@@ -84,6 +86,7 @@ impl Session for Sql {
         // The wire has already negotiated TLS, or decided against it, so tokio-postgres must use it
         // unchanged.
         config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
+        let in_flight = Arc::clone(&wire.in_flight);
         let (client, connection) = match config.connect_raw(wire, PassThrough).await {
             // tokio-postgres does not say where a missing password was looked for, so its error is
             // replaced. That error has no code, and is recognized by coming neither from the server
@@ -98,20 +101,22 @@ impl Session for Sql {
             connected => connected?,
         };
 
-        let backend_pid = login_pid(&client).await?;
+        let key = backend_key(&client).await?;
+        in_flight.set_key(key);
         let warnings = Arc::default();
         let (reporter, reports) = mpsc::channel(REPORTS_MAX);
         Ok(Self {
             client,
             statements: Mutex::default(),
             variants: Mutex::default(),
-            backend_pid,
+            backend_pid: key.process_id,
             connection: Driver {
                 // Fused, so that a request on a closed session fails instead of panicking.
                 io: Mutex::new(
                     run_connection(connection, Arc::clone(&warnings), reporter).fuse().boxed(),
                 ),
                 health: login.health.clone(),
+                in_flight,
             },
             reports,
             warnings,
@@ -147,15 +152,16 @@ async fn run_connection(
     Ok(())
 }
 
-/// Returns the backend process ID that the server reported at login. tokio-postgres exposes it only
-/// in a cancel request, which consists of a length, a code, the process ID and the secret key.
-async fn login_pid(client: &Client) -> Result<i32, Failure> {
+/// Returns the key that the server sent at login. tokio-postgres exposes it only in a cancel
+/// request, which consists of a length, a code, the process ID and the secret.
+async fn backend_key(client: &Client) -> Result<BackendKey, Failure> {
     // The request is written to a pipe in memory, so nothing is canceled.
     let (ours, mut theirs) = tokio::io::duplex(64);
     client.cancel_token().cancel_query_raw(Wire::from_socket(ours), PassThrough).await?;
-    let mut request = [0; 16];
-    theirs.read_exact(&mut request).await?;
-    Ok(i32::from_be_bytes([request[8], request[9], request[10], request[11]]))
+    let _length_and_code = theirs.read_u64().await?;
+    let process_id = theirs.read_i32().await?;
+    let secret = theirs.read_i32().await?;
+    Ok(BackendKey { process_id, secret })
 }
 
 /// A TLS connector that does nothing, because the wire is already set up.
@@ -190,6 +196,11 @@ impl Sql {
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.client.is_closed()
+    }
+
+    /// Chooses what happens to a statement that is still running when the session is dropped.
+    pub fn set_on_abandon(&self, action: OnAbandon) {
+        self.connection.in_flight.set_on_abandon(action);
     }
 
     /// Prepares the session for DDL if the server is a Citus coordinator.
@@ -537,7 +548,10 @@ impl Sql {
 
     /// Starts a `COPY … TO STDOUT`. Read its data with [`Self::next_copy_data`].
     pub async fn copy_out(&mut self, sql: &str) -> Result<Pin<Box<CopyOutStream>>, Failure> {
-        Ok(Box::pin(drive(&self.connection, self.client.copy_out(sql)).await?))
+        let copy = drive(&self.connection, self.client.copy_out(sql)).await?;
+        // The statement also runs between the calls that read its data.
+        self.connection.in_flight.on_request();
+        Ok(Box::pin(copy))
     }
 
     /// Returns the next fragment of `COPY` data, or `None` at its end.
@@ -546,7 +560,11 @@ impl Sql {
         copy: &mut Pin<Box<CopyOutStream>>,
     ) -> Result<Option<bytes::Bytes>, Failure> {
         use futures::TryStreamExt;
-        drive(&self.connection, copy.try_next()).await
+        let data = drive(&self.connection, copy.try_next()).await;
+        if !matches!(data, Ok(Some(_))) {
+            self.connection.in_flight.on_response();
+        }
+        data
     }
 }
 
@@ -555,6 +573,7 @@ async fn drive<T>(
     connection: &Driver,
     response: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T, Failure> {
+    connection.in_flight.on_request();
     // The response is polled first, which queues its request before the connection is polled.
     let result = tokio::select! {
         biased;
@@ -564,5 +583,6 @@ async fn drive<T>(
             Err(error) => error.into(),
         }),
     };
+    connection.in_flight.on_response();
     result.map_err(|failure| connection.health.failed(failure))
 }

@@ -174,7 +174,9 @@ impl Watch {
     async fn session(&mut self) -> Result<Sql, Failure> {
         match self.sql.take().and_then(Sql::if_alive) {
             Some(sql) => Ok(sql),
-            None => self.target.sql_with(&[("search_path", ""), ("lock_timeout", "300ms")]).await,
+            None => {
+                self.target.cancelable_sql(&[("search_path", ""), ("lock_timeout", "300ms")]).await
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 use crate::error::CommandError;
 use tokio::runtime::Builder;
 use untorn_control::telemetry;
+use untorn_pg_client::abandon::wait_for_cancel_requests;
 
 /// Runs a future to completion on a new runtime.
 pub fn block_on<T, E: Into<CommandError>>(
@@ -10,7 +11,11 @@ pub fn block_on<T, E: Into<CommandError>>(
 ) -> Result<T, CommandError> {
     let runtime =
         Builder::new_multi_thread().enable_all().build().map_err(CommandError::Runtime)?;
-    runtime.block_on(future).map_err(Into::into)
+    let result = runtime.block_on(future);
+    // This drops the remaining tasks, and with them their sessions.
+    drop(runtime);
+    wait_for_cancel_requests();
+    result.map_err(Into::into)
 }
 
 /// Starts logging for a command that takes no filter from a configuration. `RUST_LOG` overrides

@@ -61,14 +61,14 @@ async fn a_server_cannot_leave_the_required_authentication_method() {
 }
 
 /// A PgBouncer in front of a server. It is killed on drop.
-struct Pooler {
+pub(super) struct Pooler {
     process: Child,
     port: u16,
     _dir: TempDir,
 }
 
 impl Pooler {
-    async fn start(server: &Postgres, mode: &str) -> Self {
+    pub(super) async fn start(server: &Postgres, mode: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let port = free_port();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -104,7 +104,7 @@ impl Pooler {
         pooler
     }
 
-    fn url(&self) -> String {
+    pub(super) fn url(&self) -> String {
         format!("postgres://postgres@127.0.0.1:{}/postgres?sslmode=disable", self.port)
     }
 }

@@ -1,5 +1,6 @@
 //! Setting untorn up on PostgreSQL servers, and removing it.
 
+mod abandoned_statements;
 mod check_connect;
 mod check_folder;
 mod connections;

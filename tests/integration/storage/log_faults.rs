@@ -227,6 +227,32 @@ async fn a_write_whose_wait_for_the_standby_is_cancelled_is_not_confirmed() {
     assert_eq!(log.read(LogPosition(1), usize::MAX).await.unwrap()[0].entry, "entry");
 }
 
+/// A canceled write would become visible to other daemons, although the standby lacks it.
+#[tokio::test(flavor = "multi_thread")]
+async fn without_its_standby_a_write_keeps_waiting_but_its_confirmations_do_not_pile_up() {
+    let primary = Postgres::start().await;
+    let section = format!("[log]\nkind = 'postgres'\nurl = '{}'", primary.url("postgres"));
+    let (mut log, epoch) = opened(&section).await;
+    primary.execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'").await;
+    primary.execute("SELECT pg_reload_conf()").await;
+    primary.execute("CHECKPOINT").await;
+
+    let write = async {
+        log.append(LogPosition(1), epoch, "entry".into()).await.unwrap_err();
+        loop {
+            log.read(LogPosition(1), usize::MAX).await.unwrap_err();
+        }
+    };
+    let waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    let observe = async {
+        let first = primary.until_rows(&format!("{waiting} AND query ~ '^SELECT'")).await.remove(0);
+        primary.until_rows(&format!("SELECT 1 WHERE {first} NOT IN ({waiting})")).await;
+    };
+    tokio::select! { () = write => {}, () = observe => {} }
+    assert_eq!(primary.execute(&format!("{waiting} AND query ~ 'INSERT'")).await.len(), 1);
+    assert_eq!(primary.execute("SELECT count(*) FROM log.entry").await, ["0"]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn postgresql_commits_synchronously_and_its_hazards_are_named() {
     let server = LogServer::start(LogKind::Postgres).await;

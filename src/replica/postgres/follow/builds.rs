@@ -130,9 +130,7 @@ impl Follower {
 impl FollowedServer {
     /// Opens a session whose work is canceled if a migration waits for it.
     pub(super) async fn background_session(&self) -> Result<Sql, Failure> {
-        // With this setting, the server stops the work when the session is closed or untorn is
-        // killed.
-        let mut sql = self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
+        let mut sql = self.target.sql().await?;
         *self.builds.process.lock() = Some(sql.backend_pid());
         sql.adapt_to_citus().await?;
         Ok(sql)

@@ -212,10 +212,7 @@ impl FollowedServer {
     ) -> Result<(), Failure> {
         let _turn = self.views.turn.lock().await;
         let lock_timeout = BRIEF_LOCK_TIMEOUT_MS.to_string();
-        // The connection check makes the server stop a refresh when its session is closed.
-        let settings =
-            [("client_connection_check_interval", "100ms"), ("lock_timeout", &lock_timeout)];
-        let mut sql = self.target.sql_with(&settings).await?;
+        let mut sql = self.target.sql_with(&[("lock_timeout", &lock_timeout)]).await?;
         self.views.state.lock().process = Some(sql.backend_pid());
 
         // Stop following the sources once the server has been promoted.

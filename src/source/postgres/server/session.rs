@@ -10,6 +10,7 @@ use crate::postgres::error::SourceFailure;
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
 use untorn_api::source::SourceError;
+use untorn_pg_client::abandon::CONNECTION_CHECK;
 use untorn_pg_client::login::Session;
 use untorn_pg_client::{Failure, Sql, Target, pool, settings};
 
@@ -32,7 +33,8 @@ const CAP_SENDER_TIMEOUT: &str =
 /// The sessions that a source opens on a [`Target`].
 #[allow(async_fn_in_trait, reason = "`Target` is the only implementor, and its futures are `Send`")]
 pub trait SourceSessions {
-    /// Opens an SQL session.
+    /// Opens an SQL session. Its statements are canceled if it is dropped, so none may be a commit
+    /// that waits for a standby.
     async fn session(&self) -> Result<Sql, SourceError>;
 
     /// Opens a replication session. A command fails if it cannot acquire a lock within
@@ -48,7 +50,7 @@ pub trait SourceSessions {
 
 impl SourceSessions for Target {
     async fn session(&self) -> Result<Sql, SourceError> {
-        let session = self.sql_with(&SOURCE_SETTINGS).await;
+        let session = self.cancelable_sql(&SOURCE_SETTINGS).await;
         session.map_err(|failure| {
             let failure =
                 if pool::is_pooler_rejection(&failure) { pooler_error("") } else { failure };
@@ -77,7 +79,9 @@ async fn open_replication(
     lock_timeout: Duration,
 ) -> Result<ReplicationSession, Failure> {
     let lock_timeout = lock_timeout.as_millis().to_string();
-    let settings = [&SOURCE_SETTINGS[..], &[("lock_timeout", &lock_timeout)]].concat();
+    // A walsender watches its socket itself. The check would wake it for as long as it streams.
+    let own_settings = [("lock_timeout", lock_timeout.as_str()), (CONNECTION_CHECK, "0")];
+    let settings = [&SOURCE_SETTINGS[..], &own_settings].concat();
     let settings = format!("{} UNION ALL {CAP_SENDER_TIMEOUT}", settings::statement(&settings));
     let (mut session, process) = match target.open::<ReplicationSession>(Some(&settings)).await {
         // The response of PgBouncer before version 1.23, and of other poolers.
@@ -93,6 +97,7 @@ async fn open_replication(
         session.command("IDENTIFY_SYSTEM").await.map_err(|_| pooler_error(""))?;
         session.command(&settings).await?;
     }
+    session.cancel_on_abandon();
     citus::use_plain_decoder(&mut session).await?;
     Ok(session)
 }

@@ -22,6 +22,7 @@ use tokio::net::TcpStream;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::fallible_iterator::FallibleIterator;
 use untorn_core::limits::CONNECT_TIMEOUT;
+use untorn_pg_client::abandon::{BackendKey, OnAbandon};
 use untorn_pg_client::login::{BindingMode, Login, Session};
 use untorn_pg_client::read_gate::ReadGate;
 use untorn_pg_client::socket::{Socket, Wire};
@@ -136,11 +137,17 @@ impl ReplicationSession {
                 }
                 Message::ErrorResponse(body) => failure = Some(server_failure(body.fields())),
                 Message::ReadyForQuery(_) => {
+                    self.socket.in_flight.on_response();
                     return failure.map_or_else(|| Ok(first.unwrap_or_default()), Err);
                 }
                 _ => {}
             }
         }
+    }
+
+    /// Has a command canceled if it is still running when the session is closed or dropped.
+    pub(super) fn cancel_on_abandon(&self) {
+        self.socket.in_flight.set_on_abandon(OnAbandon::Cancel);
     }
 
     pub fn read_gate(&self) -> Arc<ReadGate> {
@@ -169,10 +176,15 @@ impl ReplicationSession {
                 while self.frame()?.is_none() {
                     self.fill().await?;
                 }
+                // A stream needs no cancel request, because it ends with its connection.
+                self.socket.in_flight.on_response();
                 return Ok(());
             }
             match self.message().await? {
-                Message::ErrorResponse(body) => return Err(server_failure(body.fields())),
+                Message::ErrorResponse(body) => {
+                    self.socket.in_flight.on_response();
+                    return Err(server_failure(body.fields()));
+                }
                 Message::NoticeResponse(body) => {
                     self.consistency.on_notice(&server_message_from(body.fields()))?
                 }
@@ -235,6 +247,7 @@ impl ReplicationSession {
                     ERROR_RESPONSE => return Err(failure_of(&body)),
                     NOTICE_RESPONSE => self.on_notice(&body)?,
                     READY_FOR_QUERY => {
+                        self.socket.in_flight.on_response();
                         self.consistency.on_block_end()?;
                         self.copy_ended = true;
                     }
@@ -324,7 +337,11 @@ impl ReplicationSession {
         loop {
             match self.login_message().await? {
                 Message::ReadyForQuery(_) => return Ok(()),
-                Message::BackendKeyData(body) => self.process = body.process_id(),
+                Message::BackendKeyData(body) => {
+                    self.process = body.process_id();
+                    let key = BackendKey { process_id: self.process, secret: body.secret_key() };
+                    self.socket.in_flight.set_key(key);
+                }
                 Message::ParameterStatus(_) | Message::NoticeResponse(_) => {}
                 _ => return Err(unexpected_login_message()),
             }
@@ -427,6 +444,7 @@ impl ReplicationSession {
     async fn send_query(&mut self, sql: &str) -> Result<(), Failure> {
         let mut out = BytesMut::new();
         frontend::query(sql, &mut out)?;
+        self.socket.in_flight.on_request();
         self.send(&out).await
     }
 

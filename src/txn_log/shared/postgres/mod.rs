@@ -68,10 +68,6 @@ static PUT_HEARTBEAT: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// Waits until the synchronous standby has every earlier commit. A row lock is written to the WAL,
-/// so this statement's commit waits for the standby as a write does.
-const AWAIT_STANDBY: &str = "SELECT FROM head FOR SHARE";
-
 /// Returns the SQL that enables row security. It is needed because entries contain the keys of
 /// replicated rows, and those of a staging journal contain whole rows.
 fn hide_rows_sql() -> String {
@@ -220,9 +216,10 @@ impl LogStore for PostgresStore {
         // The caller may conclude from this result that its write succeeded. What was just read
         // must therefore reach the standby first, or a failover could lose an acknowledged entry.
         if self.is_in_doubt {
-            self.write(AWAIT_STANDBY, &[]).await?;
-            // `write` has cleared the flag, but an abandoned attempt may still arrive later.
-            self.is_in_doubt = true;
+            // The flag stays set, because an abandoned attempt may still arrive later.
+            let request =
+                self.connection.request(&(), |session, ()| session.await_standby().boxed());
+            request.await.inspect_err(|_| self.has_tables = false)?;
         }
         let manifest = column::<Option<&[u8]>>(&row, "manifest")?.map(decode).transpose()?;
         let last: i64 = column(&row, "last_position")?;

@@ -14,6 +14,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement};
+use untorn_pg_client::abandon::OnAbandon;
 use untorn_pg_client::login::is_not_ready;
 use untorn_pg_client::timeline::TIMELINE;
 use untorn_pg_client::{Failure, Sql, Target, quote};
@@ -26,6 +27,10 @@ const TERMINATE_STALLED: &str = "
       AND l.mode <> 'AccessShareLock'
       AND a.datname = current_database() AND a.application_name = 'untorn'
       AND a.wait_event_type = 'Client'";
+
+/// A row lock is written to the WAL, so this statement's commit waits for the standby as a write
+/// does.
+const AWAIT_STANDBY: &str = "SELECT FROM head FOR SHARE";
 
 pub(super) const PRIVILEGES_REMEDY: &str =
     "make the user the owner of the schema: CREATE SCHEMA … AUTHORIZATION …";
@@ -149,6 +154,18 @@ impl LogSession {
             return Err(AttemptError::Transient(cause.into()));
         }
         Ok(rows)
+    }
+
+    /// Waits until the synchronous standby has every earlier commit.
+    ///
+    /// An abandoned wait is canceled, or each attempt would leave a backend until the standby is
+    /// back. A write is not, because other daemons would then read what the standby lacks. Its locks
+    /// make later attempts fail instead.
+    pub(super) async fn await_standby(&mut self) -> Result<(), AttemptError> {
+        self.sql.set_on_abandon(OnAbandon::Cancel);
+        let result = self.write(AWAIT_STANDBY, &[]).await;
+        self.sql.set_on_abandon(OnAbandon::Close);
+        result.map(drop)
     }
 
     pub(super) async fn run_script(&mut self, script: &str) -> Result<(), AttemptError> {

@@ -41,8 +41,7 @@ impl Pool {
             return Ok(Lease { sql, _permit });
         }
 
-        // With this setting, the server stops an index build if untorn is killed.
-        let mut sql = self.target.sql_with(&[("client_connection_check_interval", "1s")]).await?;
+        let mut sql = self.target.sql().await?;
         sql.text(&settings(LOCK_TIMEOUT, false)).await?;
         sql.adapt_to_citus().await?;
         Ok(Lease { sql, _permit })
