@@ -204,22 +204,18 @@ impl PostgresSource {
             )),
             _ => Ok(()),
         };
-        let inspected =
-            self.query_within(self.opening_timeout.current(), is_same_server, async |sql| {
-                // The limit is reset only if these queries end within it.
-                self.opening_timeout.grow();
-                let (server, notes, citus, standbys) = join4(
-                    inspect::inspect(sql, publication, slot),
-                    self.prepare_for_schema_changes(sql, catalog),
-                    CitusStream::load(sql),
-                    sql.shared_text("SHOW synchronous_standby_names"),
-                )
-                .await;
-                self.opening_timeout.reset();
-                let server = server?;
-                self.note_standbys(&standbys?.unwrap_or_default());
-                Ok((server, notes, citus))
-            });
+        let inspected = self.query_checked(is_same_server, async |sql| {
+            let (server, notes, citus, standbys) = join4(
+                inspect::inspect(sql, publication, slot),
+                self.prepare_for_schema_changes(sql, catalog),
+                CitusStream::load(sql),
+                sql.shared_text("SHOW synchronous_standby_names"),
+            )
+            .await;
+            let server = server?;
+            self.note_standbys(&standbys?.unwrap_or_default());
+            Ok((server, notes, citus))
+        });
 
         // The errors of the inspection are the most helpful, so they take precedence.
         let (server, notes, citus) = Box::pin(inspected).await?;

@@ -50,10 +50,7 @@ impl PostgresSource {
         };
         let stored = self.reports.reporter().read.clone();
         let Poll { result, seen, after } = self
-            .query_within(self.reading_timeout.current(), is_followed, async |sql| {
-                // A large catalog or a slow server may need more time. The timeout grows in
-                // advance, because an attempt that times out never gets past the query.
-                self.reading_timeout.grow();
+            .query_checked(is_followed, async |sql| {
                 let read = self.publication_watch.read(
                     sql,
                     &self.target,
@@ -62,9 +59,7 @@ impl PostgresSource {
                     has_news,
                     stored,
                 );
-                let read = Box::pin(read).await;
-                self.reading_timeout.reset();
-                read
+                Box::pin(read).await
             })
             .await?;
 

@@ -28,6 +28,8 @@ use crate::postgres::server::session::SourceSessions;
 use async_trait::async_trait;
 use futures::future::{join3, try_join};
 use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::panic::Location;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -94,8 +96,8 @@ pub struct PostgresSource {
     pub(super) has_unfinished_slot: AtomicBool,
     /// Whether the server may choose the stream as its synchronous standby.
     pub(super) is_synchronous: AtomicBool,
-    /// Limits the queries with which a stream begins.
-    pub(super) opening_timeout: GrowingTimeout,
+    /// How long each query on the cached session may take, by the place that it is called from.
+    query_timeouts: Mutex<HashMap<&'static Location<'static>, Arc<GrowingTimeout>>>,
     /// The end of the WAL before this process took over the stream. A slot that starts here or
     /// later may belong to a successor, and is never dropped. `u64::MAX` if no other process can
     /// take over.
@@ -104,8 +106,6 @@ pub struct PostgresSource {
     pub(super) creation_timeout: GrowingTimeout,
     /// How long a later copy waits for the transactions that have written to its table.
     writers_timeout: GrowingTimeout,
-    /// How long a reading of the publication may take.
-    pub(super) reading_timeout: GrowingTimeout,
     /// The outcome of earlier connections' attempts to read in blocks.
     pub(super) block_attempts: Arc<BlockAttempts>,
     /// Whether the next change contains a value that is too long for the text format.
@@ -136,7 +136,6 @@ impl PostgresSource {
             target,
             creation_timeout: GrowingTimeout::new(options.slot_lock_timeout),
             writers_timeout: GrowingTimeout::new(WRITERS_TIMEOUT),
-            reading_timeout: GrowingTimeout::new(CONNECT_TIMEOUT),
             options,
             sql: CachedSession::default(),
             last_response: LastResponse::default(),
@@ -156,7 +155,7 @@ impl PostgresSource {
             guards: ReadGuards::default(),
             comparing: IdleSession::default(),
             is_synchronous: AtomicBool::new(false),
-            opening_timeout: GrowingTimeout::new(CONNECT_TIMEOUT),
+            query_timeouts: Mutex::default(),
         })
     }
 
@@ -189,34 +188,45 @@ impl PostgresSource {
     }
 
     /// Runs a query on the cached session, reconnecting if that has closed.
-    pub(super) async fn query<T>(
+    #[track_caller]
+    pub(super) fn query<T>(
         &self,
         run: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
-    ) -> Result<T, SourceError> {
-        self.query_checked(|_| Ok(()), run).await
+    ) -> impl Future<Output = Result<T, SourceError>> {
+        self.query_checked(|_| Ok(()), run)
     }
 
     /// Like [`PostgresSource::query`], but fails unless the server is the one that is followed.
-    pub(super) async fn query_followed<T>(
+    #[track_caller]
+    pub(super) fn query_followed<T>(
         &self,
         run: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
-    ) -> Result<T, SourceError> {
-        self.query_checked(|identity| self.check_followed(identity), run).await
+    ) -> impl Future<Output = Result<T, SourceError>> {
+        self.query_checked(|identity| self.check_followed(identity), run)
     }
 
-    async fn query_checked<T>(
+    /// Like [`PostgresSource::query`], but fails unless `check` accepts the session's server.
+    ///
+    /// Each caller has a timeout of its own. The quick queries would reset a shared one between the
+    /// attempts of a slow query, which would then never end (rule "always ahead").
+    #[track_caller]
+    pub(super) fn query_checked<T>(
         &self,
         check: impl Fn(&ServerIdentity) -> Result<(), SourceError>,
         run: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
-    ) -> Result<T, SourceError> {
-        self.query_within(CONNECT_TIMEOUT, check, run).await
+    ) -> impl Future<Output = Result<T, SourceError>> {
+        let mut timeouts = self.query_timeouts.lock();
+        let timeout = timeouts
+            .entry(Location::caller())
+            .or_insert_with(|| Arc::new(GrowingTimeout::new(CONNECT_TIMEOUT)));
+        self.query_within(Arc::clone(timeout), check, run)
     }
 
-    /// Runs a query on the cached session, if `check` accepts that session's server. The session is
-    /// taken out of the cache meanwhile, so it is not reused after a failed or canceled query.
-    pub(super) async fn query_within<T>(
+    /// The session is taken out of the cache during the query. So it is dropped if the query fails
+    /// or is abandoned, which cancels its statement.
+    async fn query_within<T>(
         &self,
-        timeout: Duration,
+        timeout: Arc<GrowingTimeout>,
         check: impl Fn(&ServerIdentity) -> Result<(), SourceError>,
         run: impl AsyncFnOnce(&mut Sql) -> Result<T, Failure>,
     ) -> Result<T, SourceError> {
@@ -236,9 +246,16 @@ impl PostgresSource {
             }
         };
 
-        let result = tokio::time::timeout(timeout, run(&mut sql)).await;
-        let result =
-            result.unwrap_or_else(|_| Err(Failure::connection("the server does not respond")));
+        let result = match tokio::time::timeout(timeout.current(), run(&mut sql)).await {
+            Ok(result) => {
+                timeout.reset();
+                result
+            }
+            Err(_) => {
+                timeout.grow();
+                Err(Failure::connection("the server does not respond"))
+            }
+        };
         self.last_response.note(result.is_ok());
 
         // Do not cache a standby's session. Its timeline is unknown (zero), so after a promotion

@@ -33,6 +33,42 @@ async fn server(tables: &str) -> (Postgres, PostgresSource) {
     (postgres, source)
 }
 
+/// Each attempt is canceled before the next one begins, and gets more time, although other queries
+/// succeed in between.
+#[tokio::test]
+async fn a_slow_query_is_repeated_alone_and_with_more_time() {
+    let (postgres, source) = server(
+        "SET allow_system_table_mods = on;
+         CREATE OR REPLACE VIEW pg_catalog.pg_prepared_xacts AS
+         SELECT '1'::xid AS transaction, 'slow' AS gid, now() AS prepared, current_user AS owner,
+             current_database() AS database
+         FROM pg_advisory_xact_lock_shared(1)",
+    )
+    .await;
+    let blocker = postgres.connect().await;
+    execute(&blocker, "SELECT pg_advisory_lock(1)").await;
+    let waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'advisory'";
+    let let_pass = async |seconds| {
+        postgres.until_rows(waiting).await;
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        tokio::time::resume();
+    };
+
+    for seconds in [11, 21] {
+        let (result, ()) = tokio::join!(source.prepared(), let_pass(seconds));
+        assert!(result.unwrap_err().to_string().contains("does not respond"));
+        source.flushed().await.unwrap();
+        assert_eq!(postgres.execute(waiting).await, [""; 0]);
+    }
+    let release = async {
+        let_pass(11).await;
+        execute(&blocker, "SELECT pg_advisory_unlock(1)").await;
+    };
+    let (result, ()) = tokio::join!(source.prepared(), release);
+    assert_eq!(result.unwrap()[0].gid, "slow");
+}
+
 const ACCOUNTS: &str = "CREATE TABLE accounts (id int PRIMARY KEY, balance int)";
 
 #[tokio::test(flavor = "multi_thread")]
