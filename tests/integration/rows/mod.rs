@@ -5,6 +5,7 @@ pub mod damaged_rows;
 mod distributed;
 pub mod every_row;
 mod key_lookups;
+mod linear_queries;
 mod markers;
 mod moved_rows;
 mod one_writer;

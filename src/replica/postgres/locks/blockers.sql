@@ -14,5 +14,6 @@ FROM waiting, locks l
 -- Reading pg_locks is expensive, so that happens only while the process waits.
 WHERE EXISTS (TABLE waiting)
   AND coalesce(l.pid, 0) = ANY (blockers)
-  AND tag IN (SELECT tag FROM locks JOIN waiting USING (pid) WHERE NOT granted)
+  -- An array is computed once, whereas a join might scan the locks again for each lock.
+  AND tag = ANY (ARRAY(SELECT tag FROM locks JOIN waiting USING (pid) WHERE NOT granted))
 GROUP BY 1, 2, 3

@@ -168,8 +168,9 @@ impl<'a> Observer<'a> {
         let query = DESCRIPTIONS.replace(":activity", activity);
         let rows = self.sql.query(&query, &[&transactions, &relations]).await;
         let rows = rows.map_err(|failure| tablet_error(&failure, &server, self.target.user()))?;
-        let remaining: Vec<&str> = rows.iter().map(|row| row.get("virtualtransaction")).collect();
-        self.blockers.retain(|blocker| remaining.contains(&blocker.transaction.as_str()));
+        let remaining: BTreeSet<&str> =
+            rows.iter().map(|row| row.get("virtualtransaction")).collect();
+        self.blockers.retain(|blocker| remaining.contains(blocker.transaction.as_str()));
         let Some(oldest) = rows.first() else { return Ok(()) };
 
         let text = |row: &tokio_postgres::Row, column: &str| {

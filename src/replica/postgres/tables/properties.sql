@@ -35,12 +35,14 @@ LATERAL (
         UNION ALL SELECT inhrelid FROM below JOIN pg_catalog.pg_inherits ON inhparent = part
         WHERE c.relkind = 'p')
     SELECT pg_catalog.array_agg(part) FROM below) AS tree (parts),
--- The functions in the constraints of the table and of its domains.
+-- The functions in the constraints of the table and of its domains. OFFSET makes the server look each
+-- constraint up. A join might read the dependencies of all constraints for every table.
 LATERAL (
     SELECT pg_catalog.bool_or(f.provolatile <> 'i') AS is_mutable
     FROM pg_catalog.pg_constraint k
-    JOIN pg_catalog.pg_depend d
-      ON d.classid = 'pg_catalog.pg_constraint'::regclass AND d.objid = k.oid
+    CROSS JOIN LATERAL (
+        SELECT refclassid, refobjid FROM pg_catalog.pg_depend
+        WHERE classid = 'pg_catalog.pg_constraint'::regclass AND objid = k.oid OFFSET 0) AS d
     JOIN pg_catalog.pg_proc f
       ON d.refclassid = 'pg_catalog.pg_proc'::regclass AND f.oid = d.refobjid
     WHERE k.conrelid = c.oid

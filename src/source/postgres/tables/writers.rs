@@ -8,16 +8,16 @@
 //! wait for all on the server.
 
 use crate::limits::WRITERS_POLL;
+use std::collections::HashSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use untorn_pg_client::{Failure, Sql, literal};
 
 const WRITERS: &str = include_str!("writers.sql");
 
-/// Selects the XIDs in $1 that are still open. A transaction holds the lock on its own XID until it
-/// is visible.
+/// Selects the XIDs that are open. A transaction holds the lock on its own XID until it is visible.
 const OPEN: &str = "SELECT transactionid::text AS xid FROM pg_catalog.pg_locks
-    WHERE transactionid = ANY ($1::text[]::xid[]) AND mode = 'ExclusiveLock' AND granted";
+    WHERE locktype = 'transactionid' AND mode = 'ExclusiveLock' AND granted";
 
 /// How many transactions a message names.
 const NAMED_MAX: usize = 5;
@@ -80,9 +80,9 @@ impl Writers {
         while !writers.is_empty() && Instant::now() < deadline {
             sleep(pause).await;
             pause = longest.min(pause * 2);
-            let xids: Vec<&String> = writers.iter().map(|writer| &writer.xid).collect();
-            let open = sql.query_cached(OPEN, &[&xids]).await?;
-            writers.retain(|writer| open.iter().any(|row| row.get::<_, &str>("xid") == writer.xid));
+            let rows = sql.query_cached(OPEN, &[]).await?;
+            let open: HashSet<&str> = rows.iter().map(|row| row.get("xid")).collect();
+            writers.retain(|writer| open.contains(writer.xid.as_str()));
         }
         Ok(Self(writers))
     }
