@@ -20,7 +20,7 @@ mod memory;
 mod observed;
 mod owner;
 #[cfg(feature = "shared-log")]
-pub mod shared;
+mod shared;
 mod sled;
 #[cfg(feature = "sqlite")]
 mod sqlite;

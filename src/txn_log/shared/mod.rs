@@ -9,7 +9,6 @@
 mod connection;
 #[cfg(feature = "etcd")]
 mod etcd;
-pub mod floor;
 mod format;
 #[cfg(any(feature = "etcd", feature = "object-store"))]
 mod https;

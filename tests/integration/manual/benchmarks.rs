@@ -34,22 +34,6 @@ fn application_compares_memory_and_a_slow_disk() {
 
 #[test]
 #[ignore = "expensive: tests/prove long"]
-fn clusters_compares_sources_and_replicas() {
-    let lines = bench("clusters --servers 2 --transactions 200 --turns 1");
-    assert_eq!(lines.len(), 4, "{lines:?}");
-    assert!(lines.iter().all(|line| line["times"].as_f64() > Some(0.0)), "{lines:?}");
-}
-
-#[test]
-#[ignore = "another benchmark: tests/prove long"]
-fn reporting_compares_options_and_numbers_of_databases() {
-    let lines = bench("reporting --transactions 200 --databases 2 --turns 1");
-    assert_eq!(lines.len(), 8, "{lines:?}");
-    assert!(lines.iter().all(|line| line["times"].as_f64() > Some(0.0)), "{lines:?}");
-}
-
-#[test]
-#[ignore = "expensive: tests/prove long"]
 fn servers_compares_with_subscriptions() {
     let lines = bench(
         "servers --servers 2 --rows 100 --transfers 20 --turns 1 --workloads items --seconds 2",
@@ -100,17 +84,6 @@ fn impact_times_statements_and_waits() {
     assert_eq!(
         lines.iter().filter(|line| line["times"].as_f64() > Some(0.0)).count(),
         11,
-        "{lines:?}"
-    );
-}
-
-#[test]
-#[ignore = "another benchmark: tests/prove long"]
-fn failover_measures_three_pauses() {
-    let lines = bench("failover --tables 2");
-    assert_eq!(
-        lines.iter().filter(|line| line["seconds"].as_f64() > Some(0.0)).count(),
-        3,
         "{lines:?}"
     );
 }

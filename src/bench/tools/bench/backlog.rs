@@ -234,7 +234,6 @@ pub struct Backlog {
     open: watch::Sender<bool>,
     /// Whether a poll waits when no records are available.
     long_polls: AtomicBool,
-    is_first_silent: AtomicBool,
 }
 
 impl Backlog {
@@ -249,7 +248,6 @@ impl Backlog {
             cursors,
             open: watch::Sender::new(false),
             long_polls: true.into(),
-            is_first_silent: false.into(),
         })
     }
 
@@ -261,11 +259,6 @@ impl Backlog {
     /// Makes the transactions that commit readable.
     pub fn open(&self) {
         self.open.send_replace(true);
-    }
-
-    /// Sets whether the first tablet behaves as if the source had not been opened.
-    pub fn set_first_tablet_silent(&self, is_silent: bool) {
-        self.is_first_silent.store(is_silent, Relaxed);
     }
 
     /// Makes polls return immediately, even with no records.
@@ -280,12 +273,7 @@ impl Backlog {
 
     /// Returns a tablet's next readable records after the index `after`.
     fn page(&self, tablet: u64, after: u64, max_bytes: usize) -> Vec<CdcRecord> {
-        let is_silent = tablet == 0 && self.is_first_silent.load(Relaxed);
-        let limit = if *self.open.borrow() && !is_silent {
-            u64::MAX
-        } else {
-            self.spec.records_before(tablet)
-        };
+        let limit = if *self.open.borrow() { u64::MAX } else { self.spec.records_before(tablet) };
         let Some(cursor) = self.cursors.get(tablet as usize) else { return Vec::new() };
         let mut cached = cursor.lock();
         let new_cursor = || {

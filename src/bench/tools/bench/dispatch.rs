@@ -18,20 +18,10 @@ pub fn run(
             Bench::Servers(args) => bench::servers::servers(&args, out).await,
             Bench::Application(args) => Box::pin(bench::servers::application(&args, out)).await,
             Bench::Sessions(args) => Box::pin(bench::sessions::sessions(&args, out)).await,
-            Bench::Clusters(args) => Box::pin(bench::clusters::clusters(&args, out)).await,
-            Bench::Reporting(args) => Box::pin(bench::reporting::reporting(&args, out)).await,
-            Bench::Failover(args) => Box::pin(bench::failover::failover(&args, out)).await,
             Bench::Changes(args) => Box::pin(bench::changes::changes(&args, out)).await,
             Bench::Impact(args) => Box::pin(bench::impact::impact(&args, out)).await,
-            Bench::Markers(args) => bench::markers::markers(&args, out).await,
-            #[cfg(feature = "sql")]
-            Bench::Console(args) => bench::console::console(&args, out).await,
             Bench::Embedded(args) => bench::embedded::embedded(&args, out, spawn_worker).await,
-            Bench::Tablet(args) => Box::pin(bench::tablet::tablet(&args, out, spawn_worker)).await,
             Bench::Cdc(args) => bench::cdc::cdc(&args, out, spawn_worker).await,
-            Bench::Copy(args) => bench::copy::copy(&args, out).await,
-            #[cfg(feature = "shared-log")]
-            Bench::Log(args) => bench::log::log(&args, out).await,
             Bench::Takeover(args) => Box::pin(bench::takeover::takeover(&args, out)).await,
             Bench::Scale(args) => bench::scale::scale(&args, out).await,
         }

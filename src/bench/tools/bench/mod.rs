@@ -5,38 +5,27 @@
 //! within one run, where both competitors share the machine. [`torn`] has both replicate two-phase
 //! transfers between several servers, and checks at the replica a sum that no transfer may change.
 //! [`embedded`] applies multi-tablet transactions to embedded tablets, compared with writing the
-//! same rows directly to the store. [`copy`] compares the initial copy with `pg_dump | psql`, and
-//! draining a backlog with `pg_recvlogical`. [`scale`] compares untorn with itself at a tenth of
-//! the size.
+//! same rows directly to the store. [`scale`] compares untorn with itself at a tenth of the
+//! size.
 
 pub mod backlog;
 pub mod cdc;
 pub mod ceiling;
 pub mod changes;
-pub mod clusters;
-#[cfg(feature = "sql")]
-pub mod console;
 pub mod contest;
-pub mod copy;
 pub mod daemon;
 mod dispatch;
 pub mod embedded;
-pub mod failover;
 pub mod impact;
 pub mod latency;
 mod line;
-#[cfg(feature = "shared-log")]
-pub mod log;
-pub mod markers;
 pub mod process;
 pub mod race;
 pub mod report;
-pub mod reporting;
 pub mod scale;
 pub mod server;
 pub mod servers;
 pub mod sessions;
-pub mod tablet;
 pub mod takeover;
 pub mod torn;
 mod transfers;
@@ -67,13 +56,6 @@ pub enum Bench {
     Application(servers::ApplicationArgs),
     /// Time a backlog that is already staged, with one session at the replica and with several
     Sessions(sessions::SessionsArgs),
-    /// Compare a CDC service with a PostgreSQL source, and several replica servers with one
-    Clusters(clusters::ClustersArgs),
-    /// Time a backlog with each option of a reporting database and without, and compare the
-    /// daemon's cost for many databases with that for few
-    Reporting(reporting::ReportingArgs),
-    /// Replicate the same transfers between two servers with and without markers
-    Markers(markers::MarkersArgs),
     /// Count what migrations cost at a PostgreSQL replica, and what untorn runs at an idle source,
     /// compared with the required values
     Changes(changes::ChangesArgs),
@@ -83,26 +65,12 @@ pub enum Bench {
     /// Apply transactions from gRPC sources to embedded tablets, compared with writing to the store
     /// directly
     Embedded(EmbeddedArgs),
-    /// Write and read local tables, compared with using the store directly at the same durability
-    Tablet(tablet::TabletArgs),
     /// Read from a CDC service that replays generated records, compared with a client that discards
     /// them
     Cdc(CdcArgs),
-    /// Copy a server's rows into embedded tablets, compared with `pg_dump | psql`; then drain a
-    /// backlog, compared with `pg_recvlogical`
-    Copy(CopyArgs),
-    /// Append to a shared transaction log, compared with the minimal requests that an append needs
-    #[cfg(feature = "shared-log")]
-    Log(log::LogBenchArgs),
     /// Kill, freeze and disconnect the leader, and measure how soon its standby makes a new commit
     /// visible
     Takeover(takeover::TakeoverArgs),
-    /// Time a switchover and a promotion, from the last write to the next
-    Failover(failover::FailoverArgs),
-    /// Query the same rows in the console and in PostgreSQL, and measure replication while an
-    /// endless query runs
-    #[cfg(feature = "sql")]
-    Console(console::ConsoleArgs),
     /// Repeat a task at ten times the size, and compare the cost
     Scale(ScaleArgs),
 }
@@ -148,32 +116,6 @@ pub struct CdcArgs {
         value_parser = clap::value_parser!(u16).range(1..=256)
     )]
     pub streams: Vec<u16>,
-    /// Working directory and output format.
-    #[command(flatten)]
-    pub output: CommonArgs,
-}
-
-/// `untorn bench copy`.
-#[derive(Args, Debug)]
-pub struct CopyArgs {
-    /// Rows to copy, about 110 bytes each
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 1_000_000,
-        value_parser = clap::value_parser!(u64).range(1..)
-    )]
-    pub rows: u64,
-    /// Rows in the backlog: 40% in single-row transactions, the rest in one transaction; 0 skips
-    /// the backlog
-    #[arg(long, value_name = "N", default_value_t = 500_000)]
-    pub changes: u64,
-    /// Also copy the same rows from this many servers
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(2..=16))]
-    pub shards: Option<u64>,
-    /// Directory that contains initdb, postgres, pg_dump, psql and pg_recvlogical
-    #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
-    pub pg_bin: PathBuf,
     /// Working directory and output format.
     #[command(flatten)]
     pub output: CommonArgs,

@@ -109,7 +109,6 @@ impl Pipeline {
                 settings: Settings {
                     commit_order: CommitOrder::CommonClock,
                     gate: plan.gate,
-                    is_without_source: plan.source_tablets.is_empty(),
                     ..Settings::default()
                 },
             },
@@ -125,11 +124,6 @@ impl Pipeline {
         let reader = inspector.reader().ok_or(PipelineError::NotLeader)?;
         let inspected = Arc::new(InspectedApplier::new(inspector.clone(), false));
         Ok(Self { applier: Mutex::new(applier), reader, inspector, inspected, workers: exited })
-    }
-
-    #[must_use]
-    pub fn inspector(&self) -> &Inspector {
-        &self.inspector
     }
 }
 
