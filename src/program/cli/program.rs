@@ -12,7 +12,6 @@ use crate::{documentation, help};
 use clap::FromArgMatches;
 use std::io::{self, Write};
 use std::process::ExitCode;
-use untorn_service::engines::spawn_worker;
 use untorn_tools::bench;
 
 /// Runs the command given on the command line, and returns the exit code. `revision` is the commit
@@ -76,7 +75,7 @@ fn execute(command: Command, revision: &str) -> Result<ExitCode, CommandError> {
         Command::Trim(args) => block_on(repair::trim(&args, out))?,
 
         Command::Bench(benchmark) => {
-            let running = bench::run(benchmark, out, spawn_worker);
+            let running = bench::run(benchmark, out);
             block_on(async { running.await.map_err(CommandError::other) })?;
         }
         Command::Completions { shell } => documentation::completions(shell, out)?,

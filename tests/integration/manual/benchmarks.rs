@@ -69,37 +69,3 @@ fn torn_finds_no_torn_read() {
     let untorn = &bench("torn --servers 2 --seconds 1")[1];
     assert!(untorn["reads"].as_u64() > Some(0) && untorn["torn_reads"] == 0, "{untorn}");
 }
-
-#[test]
-#[ignore = "another benchmark: tests/prove long"]
-fn race_ends_with_equal_rows() {
-    let lines = bench("race --points small --rows 1000 --latency-seconds 0");
-    assert_eq!(lines.iter().filter(|line| line["equal"] == true).count(), 4, "{lines:?}");
-}
-
-#[test]
-#[ignore = "another benchmark: tests/prove long"]
-fn impact_times_statements_and_waits() {
-    let lines = bench("impact --tables 3 --turns 1");
-    assert_eq!(
-        lines.iter().filter(|line| line["times"].as_f64() > Some(0.0)).count(),
-        11,
-        "{lines:?}"
-    );
-}
-
-#[test]
-fn changes_counts_the_rows_of_a_rewrite() {
-    let lines = bench("changes --only rewrite --servers 1 --rows 100");
-    assert_eq!(lines.len(), 8, "{lines:?}");
-    assert!(lines[0]["value"] == 100.0 && lines[0]["met"] == true, "{lines:?}");
-    assert!(lines[6]["name"] == "wider integer" && lines[6]["value"] == 0.0, "{lines:?}");
-}
-
-#[test]
-#[ignore = "another benchmark: tests/prove long"]
-fn changes_runs_all_parts() {
-    let lines = bench("changes --servers 2 --rows 100 --tables 3 --seconds 1 --transactions 10");
-    // pg_repack adds two lines where it is installed.
-    assert!(matches!(lines.len(), 48 | 50), "{lines:?}");
-}

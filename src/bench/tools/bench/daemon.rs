@@ -4,25 +4,36 @@ use super::server::BenchServer;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 use untorn_harness::init::{Init, with_keys};
 use untorn_harness::ports::free_port;
 use untorn_harness::process::Process;
 
-/// Returns a command for the program under test: the one that `UNTORN_PROGRAM` names, or else this
-/// one.
-pub(super) fn program() -> io::Result<Command> {
+static CHOSEN_PROGRAM: OnceLock<PathBuf> = OnceLock::new();
+
+/// Names the program under test, for a process that is not untorn itself. The first call counts.
+pub fn choose_program(path: PathBuf) {
+    CHOSEN_PROGRAM.get_or_init(|| path);
+}
+
+/// Returns a command for the program under test: the chosen one, the one that `UNTORN_PROGRAM`
+/// names, or else this one.
+pub fn program() -> io::Result<Command> {
+    if let Some(path) = CHOSEN_PROGRAM.get() {
+        return Ok(Command::new(path));
+    }
     match std::env::var_os("UNTORN_PROGRAM") {
         Some(path) => Ok(Command::new(path)),
         None => std::env::current_exe().map(Command::new),
     }
 }
 
-pub(crate) fn config_file(database: &str, dir: &Path) -> PathBuf {
+pub fn config_file(database: &str, dir: &Path) -> PathBuf {
     dir.join(format!("{database}.toml"))
 }
 
 /// An installation that `untorn init` sets up.
-pub(super) struct Installation<'a> {
+pub struct Installation<'a> {
     /// The name of its configuration and of its new database on `replica`, and the prefix of its
     /// roles and slots.
     pub name: &'a str,
@@ -36,12 +47,12 @@ pub(super) struct Installation<'a> {
 
 impl<'a> Installation<'a> {
     /// Returns the installation with all defaults.
-    pub(super) fn new(name: &'a str, sources: &'a [BenchServer], replica: &'a BenchServer) -> Self {
+    pub fn new(name: &'a str, sources: &'a [BenchServer], replica: &'a BenchServer) -> Self {
         Self { name, sources, replica, options: &[], replica_keys: "" }
     }
 
     /// Sets the servers up, and returns the sections of the configuration.
-    pub(super) async fn init(&self, dir: &Path) -> io::Result<String> {
+    pub async fn init(&self, dir: &Path) -> io::Result<String> {
         let create = format!("CREATE DATABASE {}", self.name);
         self.replica.connect("postgres").await?.run(&create).await?;
         let init = Init {
@@ -56,52 +67,18 @@ impl<'a> Installation<'a> {
     }
 
     /// Sets the servers up, writes the configuration, and returns its admin address.
-    pub(super) async fn install(&self, dir: &Path) -> io::Result<String> {
+    pub async fn install(&self, dir: &Path) -> io::Result<String> {
         write_sections(self.name, &self.init(dir).await?, dir)
     }
 }
 
-/// Writes a configuration that replicates `sources` into embedded tablets. Returns the admin
-/// address.
-///
-/// # Errors
-/// Fails if the file cannot be written.
-pub fn write_embedded_config(name: &str, sources: &[String], dir: &Path) -> io::Result<String> {
-    write(name, sources, "\"embedded\"", dir)
-}
-
-/// Writes a configuration for servers that are set up by hand, and returns its admin address.
-/// `replica` is the replica's kind, followed by its other settings.
-pub(super) fn write(
-    database: &str,
-    sources: &[String],
-    replica: &str,
-    dir: &Path,
-) -> io::Result<String> {
-    let mut tablets = String::new();
-    for (index, source) in sources.iter().enumerate() {
-        // The sources may be databases of one server, where slot names must be unique.
-        let slot =
-            if sources.len() > 1 { format!("{database}_{index}") } else { database.to_owned() };
-        tablets += &format!(
-            "[[source.tablets]]\n\
-             name = \"source-{index}\"\n\
-             url = {source:?}\n\
-             publication = \"untorn\"\n\
-             slot = {slot:?}\n"
-        );
-    }
-    let sections = format!("[source]\nkind = 'postgres'\n{tablets}[replica]\nkind = {replica}");
-    write_sections(database, &sections, dir)
-}
-
 /// Writes these sections with a data directory and free ports, and returns the admin address.
-pub(crate) fn write_sections(name: &str, sections: &str, dir: &Path) -> io::Result<String> {
+pub fn write_sections(name: &str, sections: &str, dir: &Path) -> io::Result<String> {
     write_with_metrics(name, sections, "127.0.0.1:0", dir)
 }
 
 /// Like [`write_sections`], with the address of the metrics.
-pub(super) fn write_with_metrics(
+pub fn write_with_metrics(
     name: &str,
     sections: &str,
     metrics: &str,

@@ -6,14 +6,14 @@ use std::time::Duration;
 use untorn_harness::proxy::{Fault, Proxy};
 
 /// A network path to a server with a given round-trip time. Dropping it closes its connections.
-pub(super) struct Line {
+pub struct Line {
     server_port: u16,
     /// There is no proxy if the round-trip time is zero, because a proxy itself adds latency.
     proxy: Option<Proxy>,
 }
 
 impl Line {
-    pub(super) async fn to(server: &BenchServer, round_trip: Duration) -> io::Result<Self> {
+    pub async fn to(server: &BenchServer, round_trip: Duration) -> io::Result<Self> {
         let mut line = Self { server_port: server.port, proxy: None };
         if !round_trip.is_zero() {
             let proxy = Proxy::to(format!("127.0.0.1:{}", server.port)).await?;
@@ -28,7 +28,7 @@ impl Line {
     }
 
     /// Makes a configuration reach the server through this line.
-    pub(super) fn redirect(&self, configuration: &str) -> io::Result<String> {
+    pub fn redirect(&self, configuration: &str) -> io::Result<String> {
         let direct = format!("127.0.0.1:{}/", self.server_port);
         if !configuration.contains(&direct) {
             return Err(io::Error::other(format!("the configuration does not name {direct}")));

@@ -18,7 +18,7 @@ pub const PUBLISHER_SETTINGS: [&str; 6] = [
 
 /// A running server. Dropping it shuts it down.
 pub struct BenchServer {
-    pub(super) port: u16,
+    pub port: u16,
     pub(super) pg_bin: PathBuf,
     pub(super) process: Server,
 }

@@ -1,13 +1,41 @@
 //! Counts torn reads, while two-phase commits transfer money between servers as fast as they can.
 
-use super::TornArgs;
+use super::CommonArgs;
 use super::contest::{Contest, Pauses, Reads, UNTORN};
 use super::daemon::{Daemon, Installation};
+use clap::Args;
 use serde::Serialize;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use untorn_control::terminal::Format;
+
+/// `untorn bench torn`.
+#[derive(Args, Debug)]
+pub struct TornArgs {
+    /// Numbers of source servers; each value is one run
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_values_t = [2, 4],
+        value_parser = clap::value_parser!(u16).range(2..=8)
+    )]
+    pub servers: Vec<u16>,
+    /// How long to run transfers, in seconds
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 20,
+        value_parser = clap::value_parser!(u64).range(1..=3600)
+    )]
+    pub seconds: u64,
+    /// Directory that contains initdb and postgres
+    #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
+    pub pg_bin: PathBuf,
+    /// Working directory and output format.
+    #[command(flatten)]
+    pub output: CommonArgs,
+}
 
 /// What a competitor's reader saw.
 #[derive(Clone, PartialEq, Debug, Serialize)]

@@ -5,12 +5,12 @@ use std::io;
 use std::time::{Duration, Instant};
 
 /// How long one competitor may take for one workload.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(1_200);
+pub const TIMEOUT: Duration = Duration::from_secs(1_200);
 /// How often completion is checked and memory is sampled.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Polls `done` until it returns true. Fails if it fails, or after [`TIMEOUT`].
-pub(super) async fn until(done: impl AsyncFnMut() -> io::Result<bool>) -> io::Result<()> {
+pub async fn until(done: impl AsyncFnMut() -> io::Result<bool>) -> io::Result<()> {
     within(TIMEOUT, done).await
 }
 
@@ -30,22 +30,22 @@ pub(super) async fn within(
 }
 
 /// Repeats a query until it returns true.
-pub(super) async fn until_true(session: &BenchSession, sql: &str) -> io::Result<()> {
+pub async fn until_true(session: &BenchSession, sql: &str) -> io::Result<()> {
     until(async || Ok(session.run(sql).await?.as_deref() == Some("t"))).await
 }
 
 /// Returns the value that `fraction` of the samples do not exceed, or 0 if there are none.
-pub(super) fn percentile(samples: &mut [f64], fraction: f64) -> f64 {
+pub fn percentile(samples: &mut [f64], fraction: f64) -> f64 {
     samples.sort_by(f64::total_cmp);
     let rank = (samples.len() as f64 * fraction).ceil() as usize;
     samples.get(rank.saturating_sub(1)).copied().unwrap_or_default()
 }
 
 /// Returns the median of the samples, or 0 if there are none.
-pub(super) fn median(samples: &mut [f64]) -> f64 {
+pub fn median(samples: &mut [f64]) -> f64 {
     percentile(samples, 0.5)
 }
 
-pub(super) fn milliseconds_since(start: Instant) -> f64 {
+pub fn milliseconds_since(start: Instant) -> f64 {
     start.elapsed().as_secs_f64() * 1e3
 }

@@ -1,7 +1,7 @@
 //! Counts the rows that are copied and the WAL that is written when one table is migrated.
 //!
-//! These are the parts `instant` and `rewrite` of `untorn bench changes`. A migration is *free* if
-//! untorn follows it without copying rows, and with little WAL at the replica.
+//! These are the parts `instant` and `rewrite` of `changes`. A migration is *free* if untorn
+//! follows it without copying rows, and with little WAL at the replica.
 
 use super::figure::{Figure, Limit, Printer};
 use super::site::{self, Node, Site};

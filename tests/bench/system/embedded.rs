@@ -1,12 +1,9 @@
 //! Measures durable multi-tablet transactions end to end, including gRPC. The baseline writes the
 //! same rows directly to the store, with the same durability and in the same run.
 
-use super::EmbeddedArgs;
-use super::backlog::{Backlog, BacklogSpec, TABLETS_PER_TRANSACTION, VALUE_BYTES};
-use super::process::memory_bytes;
-use crate::demo::Plan;
-use crate::demo::pipeline::Pipeline;
-use crate::demo::replica::Replica;
+use crate::backlog::{Backlog, BacklogSpec, TABLETS_PER_TRANSACTION, VALUE_BYTES};
+use crate::memory::memory_bytes;
+use clap::Args;
 use fjall::PersistMode;
 use serde::Serialize;
 use std::io::{self, Write};
@@ -18,9 +15,59 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tonic::transport::server::TcpIncoming;
 use untorn_control::terminal::Format;
+use untorn_service::engines::spawn_worker;
 use untorn_store::cdc_service::cdc_service;
 use untorn_store::embedded::{keyspace_options, memtable_bytes, open_database};
-use untorn_store::engine::Worker;
+use untorn_tools::bench::CommonArgs;
+use untorn_tools::demo::Plan;
+use untorn_tools::demo::pipeline::Pipeline;
+use untorn_tools::demo::replica::Replica;
+
+/// The options of `embedded`.
+#[derive(Args, Debug)]
+pub struct EmbeddedArgs {
+    /// Transactions per measurement, each with four rows; proportionally fewer when --rows is
+    /// larger
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 50_000,
+        value_parser = clap::value_parser!(u64).range(100..)
+    )]
+    pub transactions: u64,
+    /// Numbers of source tablets; each value is one measurement
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        num_args = 0..,
+        default_values_t = [2, 4, 16, 64],
+        value_parser = clap::value_parser!(u16).range(1..=256)
+    )]
+    pub tablets: Vec<u16>,
+    /// Numbers of transactions that stay undecided throughout; each value is one measurement
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        num_args = 0..,
+        default_values_t = [10_000, 100_000, 1_000_000]
+    )]
+    pub waiting: Vec<u64>,
+    /// Rows per transaction; each value is one measurement
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        num_args = 0..,
+        default_values_t = [1, 10, 100, 1_000],
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
+    pub rows: Vec<u64>,
+    /// Working directory and output format.
+    #[command(flatten)]
+    pub output: CommonArgs,
+}
 
 /// The time limit for one measurement.
 const TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -55,15 +102,11 @@ pub struct CurvePoint {
     pub memory_bytes: u64,
 }
 
-/// Runs every measurement. `spawn` runs a tablet store's worker on a dedicated thread.
+/// Runs every measurement.
 ///
 /// # Errors
 /// Fails if the working directory, the output or the replica fails.
-pub async fn embedded(
-    args: &EmbeddedArgs,
-    out: &mut (impl Write + Send),
-    spawn: impl Fn(Worker) -> io::Result<()>,
-) -> io::Result<()> {
+pub async fn embedded(args: &EmbeddedArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     let dir = args.output.scratch_dir("embedded");
     if args.output.format == Format::Text {
         writeln!(
@@ -76,7 +119,7 @@ pub async fn embedded(
     for (index, (curve, spec)) in workloads(args).into_iter().enumerate() {
         let point = dir.path.join(index.to_string());
         let store = write_directly(spec, &point.join("bare"))?;
-        let seconds = replicate(spec, &point.join("untorn"), &spawn).await?;
+        let seconds = replicate(spec, &point.join("untorn")).await?;
         let rate = |count: u64, seconds: f64| count as f64 / seconds;
         let rows = spec.transactions * spec.rows;
         let measured = CurvePoint {
@@ -166,13 +209,9 @@ fn write_directly(spec: BacklogSpec, dir: &Path) -> io::Result<f64> {
 }
 
 /// Returns the seconds that untorn takes to replicate the transactions.
-pub(super) async fn replicate(
-    spec: BacklogSpec,
-    dir: &Path,
-    spawn: impl Fn(Worker) -> io::Result<()>,
-) -> io::Result<f64> {
+pub(super) async fn replicate(spec: BacklogSpec, dir: &Path) -> io::Result<f64> {
     let drained = async |backlog: Arc<Backlog>, plan| {
-        let replica = Pipeline::start(plan, spawn).await.map_err(io::Error::other)?;
+        let replica = Pipeline::start(plan, spawn_worker).await.map_err(io::Error::other)?;
         let drained = async {
             let exited = || io::Error::other("the replica exited unexpectedly");
             // The waiting transactions are read before the clock starts.

@@ -5,27 +5,55 @@
 //! daemon's start, or from the first commit of the changes, until everything is visible. What
 //! matters is the ratio: cost should grow no faster than size.
 
-use super::ScaleArgs;
-use super::daemon::{Daemon, program, write_embedded_config};
-use super::process::{cpu_seconds, peak_memory_bytes, reset_peak};
-use super::server::{BenchServer, PUBLISHER_SETTINGS, ScratchDir};
-use super::wait::until;
-use clap::ValueEnum;
+use crate::memory::{peak_memory_bytes, reset_peak};
+use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 use untorn_control::admin::client::AdminClient;
 use untorn_control::status::{CopyPhase, Status, StreamHealth};
 use untorn_control::terminal::Format;
+use untorn_tools::bench::CommonArgs;
+use untorn_tools::bench::daemon::{Daemon, program, write_sections};
+use untorn_tools::bench::process::cpu_seconds;
+use untorn_tools::bench::server::{BenchServer, PUBLISHER_SETTINGS, ScratchDir};
+use untorn_tools::bench::wait::until;
 
-/// The name of the daemon and of its slots.
+/// The name of the daemon.
 const NAME: &str = "untorn";
 /// How often the daemon's status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long an idle installation is measured.
 const IDLE: Duration = Duration::from_secs(6);
+
+/// The options of `scale`.
+#[derive(Args, Debug)]
+pub struct ScaleArgs {
+    /// Dimensions to scale
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_values_t = Dimension::value_variants().to_vec()
+    )]
+    pub only: Vec<Dimension>,
+    /// Size of the large run, as a multiple of the small one
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10,
+        value_parser = clap::value_parser!(u64).range(2..=100)
+    )]
+    pub times: u64,
+    /// Directory that contains initdb and postgres
+    #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
+    pub pg_bin: PathBuf,
+    /// Working directory and output format.
+    #[command(flatten)]
+    pub output: CommonArgs,
+}
 
 /// The quantity that is scaled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, Serialize)]
@@ -253,8 +281,7 @@ async fn measure(
         at_source.run("CREATE PUBLICATION untorn FOR ALL TABLES; ANALYZE").await?;
     }
 
-    let urls: Vec<String> = databases.iter().map(|database| server.url(database)).collect();
-    let admin = write_embedded_config(NAME, &urls, &dir.path)?;
+    let admin = write_sections(NAME, &sections(&server, &databases), &dir.path)?;
     let mut daemon = Daemon::start(NAME, &dir.path)?;
     let mut steps = Vec::new();
 
@@ -298,6 +325,19 @@ async fn measure(
     }
     daemon.stop()?;
     Ok(steps)
+}
+
+/// Returns the sections of a configuration that replicates these databases into embedded tablets.
+fn sections(server: &BenchServer, databases: &[String]) -> String {
+    let mut sections = "[source]\nkind = 'postgres'\n".to_owned();
+    for database in databases {
+        let url = server.url(database);
+        sections += &format!(
+            "[[source.servers]]\nname = '{database}'\nurl = '{url}'\n\
+             publication = 'untorn'\nslot = '{database}'\n"
+        );
+    }
+    sections + "[replica]\nkind = 'embedded'"
 }
 
 /// Waits until the daemon's status satisfies `is_done`.

@@ -1,12 +1,7 @@
-//! The installation that `untorn bench changes` measures: sources, a replica and a daemon, with
-//! counters for their statements, WAL, CPU time and copied rows.
+//! The installation that `changes` measures: sources, a replica and a daemon, with counters for
+//! their statements, WAL, CPU time and copied rows.
 
 use super::{ChangesArgs, NAME};
-use crate::bench::daemon::{Daemon, Installation, config_file, program, write_with_metrics};
-use crate::bench::line::Line;
-use crate::bench::process::cpu_seconds;
-use crate::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
-use crate::bench::wait::TIMEOUT;
 use std::io;
 use std::process::Command;
 use std::time::Duration;
@@ -16,6 +11,11 @@ use untorn_api::metrics::STREAM_COPIED_ROWS;
 use untorn_harness::init::Init;
 use untorn_harness::ports::free_port;
 use untorn_harness::process;
+use untorn_tools::bench::daemon::{Daemon, Installation, config_file, program, write_with_metrics};
+use untorn_tools::bench::line::Line;
+use untorn_tools::bench::process::cpu_seconds;
+use untorn_tools::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, ScratchDir};
+use untorn_tools::bench::wait::TIMEOUT;
 
 const SETTINGS: [&str; 6] = [
     "fsync=off",

@@ -1,18 +1,18 @@
 //! Measures what untorn costs the application: the time of the event triggers, and the longest
 //! waits for its locks at a source and at the replica.
 
-use super::CommonArgs;
-use super::daemon::{Daemon, Installation, program, write_sections};
-use super::report::Ratio;
-use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
-use super::wait::{POLL_INTERVAL, median, until_true};
+use crate::ratio::Ratio;
 use clap::Args;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 use untorn_harness::init::{Init, with_keys};
+use untorn_tools::bench::CommonArgs;
+use untorn_tools::bench::daemon::{Daemon, Installation, program, write_sections};
+use untorn_tools::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
+use untorn_tools::bench::wait::{POLL_INTERVAL, median, until_true};
 
-/// `untorn bench impact`.
+/// The options of `impact`.
 #[derive(Args, Debug)]
 pub struct ImpactArgs {
     /// Other tables in the database in which DDL is timed
@@ -71,7 +71,7 @@ struct StatementTimes {
     without_untorn: Vec<f64>,
 }
 
-/// Runs `untorn bench impact`, and prints its results to `out`.
+/// Runs `impact`, and prints its results to `out`.
 ///
 /// # Errors
 /// Fails if a server or the daemon fails.

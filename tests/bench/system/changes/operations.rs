@@ -1,19 +1,19 @@
-//! The part `operations` of `untorn bench changes`: measures a new partition, a rebuild and a hold,
-//! with one source.
+//! The part `operations` of `changes`: measures a new partition, a rebuild and a hold, with one
+//! source.
 //!
 //! A *rebuild* copies all tables again, and rewrites the rows that differ. During a *hold*, the
 //! replica queues transactions instead of showing them, until a copy has finished.
 
 use super::{ChangesArgs, NAME};
-use crate::bench::daemon::{Daemon, Installation};
-use crate::bench::process::{peak_memory_bytes, reset_peak};
-use crate::bench::report::Ratio;
-use crate::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
-use crate::bench::wait::{median, milliseconds_since, until, until_true};
+use crate::memory::{peak_memory_bytes, reset_peak};
+use crate::ratio::Ratio;
 use std::io::{self, Write};
 use std::time::Instant;
 use untorn_control::admin::client::AdminClient;
 use untorn_harness::server::DELAY_COPIES;
+use untorn_tools::bench::daemon::{Daemon, Installation};
+use untorn_tools::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
+use untorn_tools::bench::wait::{median, milliseconds_since, until, until_true};
 
 const TABLES: &str = "
     CREATE TABLE items (id int PRIMARY KEY, n int, body text);

@@ -1,14 +1,10 @@
 //! Reads a replaying CDC service three times in one run: discarding the records, validating them as
 //! untorn's streams do, and applying them.
 
-use super::CdcArgs;
-use super::backlog::{Backlog, BacklogSpec, TABLETS_PER_TRANSACTION};
-use super::embedded::{replicate, with_server};
-use super::process::cpu_seconds;
-use crate::demo::Plan;
-use crate::demo::pipeline::Pipeline;
-use crate::demo::replica::Replica;
+use crate::backlog::{Backlog, BacklogSpec, TABLETS_PER_TRANSACTION};
+use crate::embedded::{replicate, with_server};
 use async_trait::async_trait;
+use clap::Args;
 use serde::Serialize;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -23,7 +19,37 @@ use untorn_api::source::{LoggedCatalog, Resume, Source, SourceError, StreamEvent
 use untorn_control::terminal::Format;
 use untorn_core::coordinator::RelationInfo;
 use untorn_core::record::{Column, TableId, TableSchema};
-use untorn_store::engine::Worker;
+use untorn_service::engines::spawn_worker;
+use untorn_tools::bench::CommonArgs;
+use untorn_tools::bench::process::cpu_seconds;
+use untorn_tools::demo::Plan;
+use untorn_tools::demo::pipeline::Pipeline;
+use untorn_tools::demo::replica::Replica;
+
+/// The options of `cdc`.
+#[derive(Args, Debug)]
+pub struct CdcArgs {
+    /// Transactions per measurement, each with four rows
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 200_000,
+        value_parser = clap::value_parser!(u64).range(100..)
+    )]
+    pub transactions: u64,
+    /// Numbers of streams; each value is one measurement
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_values_t = [1, 64],
+        value_parser = clap::value_parser!(u16).range(1..=256)
+    )]
+    pub streams: Vec<u16>,
+    /// Working directory and output format.
+    #[command(flatten)]
+    pub output: CommonArgs,
+}
 
 /// How long CPU use is measured while the source returns only empty pages.
 const IDLE: Duration = Duration::from_secs(3);
@@ -47,15 +73,11 @@ struct CdcResult {
     idle_cores: f64,
 }
 
-/// Runs every measurement. `spawn` runs a tablet store's worker on a dedicated thread.
+/// Runs every measurement.
 ///
 /// # Errors
 /// Fails if the working directory, the output or the replica fails.
-pub async fn cdc(
-    args: &CdcArgs,
-    out: &mut (impl Write + Send),
-    spawn: impl Fn(Worker) -> io::Result<()>,
-) -> io::Result<()> {
+pub async fn cdc(args: &CdcArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     if args.output.format == Format::Text {
         writeln!(
             out,
@@ -73,8 +95,7 @@ pub async fn cdc(
         };
         let (records, discarded) = with_server(Backlog::new(spec), &dir.path, discard).await?;
         let (_, read) = with_server(Backlog::new(spec), &dir.path, read).await?;
-        let applied = replicate(spec, &dir.path.join("applied"), &spawn).await?;
-        let measure_idle = async |backlog, plan| idle(backlog, plan, &spawn).await;
+        let applied = replicate(spec, &dir.path.join("applied")).await?;
         let measured = CdcResult {
             streams,
             records,
@@ -83,8 +104,7 @@ pub async fn cdc(
             read_times_discarded: discarded / read,
             applied_per_second: records as f64 / applied,
             applied_times_discarded: discarded / applied,
-            idle_cores: with_server(Backlog::new(spec), &dir.path.join("idle"), measure_idle)
-                .await?,
+            idle_cores: with_server(Backlog::new(spec), &dir.path.join("idle"), idle).await?,
         };
         match args.output.format {
             Format::Json => writeln!(out, "{}", serde_json::to_string(&measured)?)?,
@@ -174,13 +194,9 @@ async fn read(backlog: Arc<Backlog>, plan: Plan) -> io::Result<(u64, f64)> {
 }
 
 /// Returns the fraction of a core that this process uses while the source returns empty pages.
-async fn idle(
-    backlog: Arc<Backlog>,
-    plan: Plan,
-    spawn: impl Fn(Worker) -> io::Result<()>,
-) -> io::Result<f64> {
+async fn idle(backlog: Arc<Backlog>, plan: Plan) -> io::Result<f64> {
     backlog.disable_long_polls();
-    let replica = Pipeline::start(plan, spawn).await.map_err(io::Error::other)?;
+    let replica = Pipeline::start(plan, spawn_worker).await.map_err(io::Error::other)?;
 
     // Keep the work of starting up out of the measurement.
     sleep(IDLE / 3).await;

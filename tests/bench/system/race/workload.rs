@@ -1,10 +1,9 @@
-//! The workloads of `untorn bench race`. They are deterministic, so every run changes the same
-//! rows.
+//! The workloads of `race`. They are deterministic, so every run changes the same rows.
 
 use clap::ValueEnum;
 
 /// Rows in the table before a workload starts.
-pub const INITIAL_ROWS: u64 = 100_000;
+const INITIAL_ROWS: u64 = 100_000;
 
 /// A workload.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -87,8 +86,7 @@ impl RaceWorkload {
 }
 
 /// The beginning of an update. The caller appends the rest of the condition, such as `= 1`.
-pub(super) const UPDATE: &str =
-    "UPDATE race SET n = n + 1, changed = changed + interval '1 s' WHERE id";
+const UPDATE: &str = "UPDATE race SET n = n + 1, changed = changed + interval '1 s' WHERE id";
 
 /// The updates of transaction `t`. They use a formula instead of `random()`, because a volatile
 /// condition is evaluated for every row of the table.

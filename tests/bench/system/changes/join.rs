@@ -1,6 +1,6 @@
 //! Measures what it costs to add a source with many partitions to a running installation.
 //!
-//! This is the part `join` of `untorn bench changes`.
+//! This is the part `join` of `changes`.
 
 use super::ChangesArgs;
 use super::figure::{Figure, Limit, Printer};

@@ -1,11 +1,11 @@
 //! Measures how fast a source streams a workload to a client that discards it: the upper bound for
 //! any streaming consumer.
 
-use super::server::BenchServer;
 use std::io;
 use std::time::{Duration, Instant};
 use untorn_pg_client::Target;
 use untorn_source::postgres::SourceSessions;
+use untorn_tools::bench::server::BenchServer;
 
 /// The replication slot. It must exist before the workload runs.
 pub const SLOT: &str = "ceiling";

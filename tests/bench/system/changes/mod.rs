@@ -8,14 +8,14 @@ mod migrations;
 mod operations;
 mod site;
 
-use super::CommonArgs;
 use clap::{Args, ValueEnum};
 use figure::Printer;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
+use untorn_tools::bench::CommonArgs;
 
-/// `untorn bench changes`.
+/// The options of `changes`.
 #[derive(Args, Debug)]
 pub struct ChangesArgs {
     /// Parts to run

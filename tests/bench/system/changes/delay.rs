@@ -1,16 +1,16 @@
 //! Measures how much frequent DDL delays the rows of another table.
 //!
-//! This is the part `delay` of `untorn bench changes`. It times inserts into `probe` until they are
-//! visible at the replica, first without DDL and then with it.
+//! This is the part `delay` of `changes`. It times inserts into `probe` until they are visible at
+//! the replica, first without DDL and then with it.
 
 use super::ChangesArgs;
 use super::figure::{Figure, Limit, Printer};
 use super::site::Site;
-use crate::bench::latency::delays;
-use crate::bench::wait::percentile;
+use crate::probes::delays;
 use std::io::{self, Write};
 use std::time::Duration;
 use tokio::time::{Instant, interval};
+use untorn_tools::bench::wait::percentile;
 
 const TABLES: &str =
     "CREATE TABLE probe (id bigserial PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)";

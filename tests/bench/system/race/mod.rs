@@ -1,22 +1,72 @@
-//! `untorn bench race`: compares how fast untorn and a native subscription apply a backlog.
+//! Compares how fast untorn and a native subscription apply a backlog.
 //!
 //! A *competitor* is one of the two systems, with or without synchronous commit. A *point* is one
 //! workload. Each competitor has its own database on one replica server, and its slot is created
 //! before the workload runs. So they all drain the same WAL, one after the other, while the source
 //! is idle. A result counts only if the rows match the source.
 
-use super::daemon::{Daemon, Installation};
-use super::latency;
-use super::process::{cpu_seconds, memory_bytes};
-use super::report::{Drain, Latency, latency_table, table};
-use super::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
-use super::wait::{POLL_INTERVAL, TIMEOUT, until, until_true};
-use super::workload::{RaceWorkload, TABLES, initial_rows};
-use super::{RaceArgs, ceiling};
+mod ceiling;
+mod latency;
+mod report;
+mod workload;
+
+use crate::memory::memory_bytes;
+use clap::Args;
+use report::{Drain, Latency, latency_table, table};
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 use untorn_control::terminal::Format;
+use untorn_tools::bench::CommonArgs;
+use untorn_tools::bench::daemon::{Daemon, Installation};
+use untorn_tools::bench::process::cpu_seconds;
+use untorn_tools::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
+use untorn_tools::bench::wait::{POLL_INTERVAL, TIMEOUT, until, until_true};
+use workload::{RaceWorkload, TABLES, initial_rows};
+
+/// The options of `race`.
+#[derive(Args, Debug)]
+pub struct RaceArgs {
+    /// Workloads to run
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_values_t = [
+            RaceWorkload::Small,
+            RaceWorkload::Hot,
+            RaceWorkload::Rows,
+            RaceWorkload::Inserts,
+        ]
+    )]
+    pub points: Vec<RaceWorkload>,
+    /// Rows changed by each workload
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 200_000,
+        value_parser = clap::value_parser!(u64).range(1_000..)
+    )]
+    pub rows: u64,
+    /// Seconds to measure latency after `small`: each competitor at half of its own throughput, and
+    /// untorn also at half of the subscription's; 0 skips this
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10,
+        value_parser = clap::value_parser!(u64).range(..=3600)
+    )]
+    pub latency_seconds: u64,
+    /// Set untorn up with `init --local-log`
+    #[arg(long)]
+    pub local_log: bool,
+    /// Directory that contains initdb and postgres
+    #[arg(long, value_name = "DIR", default_value = "/usr/lib/postgresql/15/bin")]
+    pub pg_bin: PathBuf,
+    /// Working directory and output format.
+    #[command(flatten)]
+    pub output: CommonArgs,
+}
 
 /// The first `server_version_num` at which a subscription applies large transactions while they are
 /// being streamed.

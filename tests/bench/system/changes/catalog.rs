@@ -1,14 +1,14 @@
 //! Measures what a large catalog costs: while its source is idle, and for one DDL statement.
 //!
-//! These are the parts `idle` and `catalog` of `untorn bench changes`.
+//! These are the parts `idle` and `catalog` of `changes`.
 
 use super::figure::{Figure, Limit, Printer};
 use super::site::{Node, Site};
 use super::{ChangesArgs, Part};
-use crate::bench::wait::until;
 use std::io::{self, Write};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
+use untorn_tools::bench::wait::until;
 
 const FEW_TABLES: u32 = 30;
 const STATEMENTS_PER_SECOND_MAX: f64 = 5.0;

@@ -1,72 +1,23 @@
-//! Measures how long a commit at the source takes to become visible at the replica under load. The
-//! load is half of the competitor's throughput; untorn is also measured at half of the native
-//! subscription's.
-//!
-//! `untorn bench race` uses this for each *competitor*: untorn, or a native subscription. A *probe*
-//! is a single-row commit that is timed.
+//! Times *probes*: single-row commits to the table `probe`, until they are visible at the replica.
 
-use super::report::Latency;
-use super::server::{BenchServer, BenchSession};
-use super::wait::until;
-use super::workload::paced;
 use std::io;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
+use untorn_tools::bench::server::BenchSession;
 
 /// The interval between probe commits. Probes do not wait for earlier ones, so a stall counts
 /// against every commit that it delays.
 const PROBE_EVERY: Duration = Duration::from_millis(10);
 /// The interval between polls of the replica.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// How long probes run back to back before the load starts.
-const WARM_UP: Duration = Duration::from_secs(1);
 /// The capacity for probes that are not visible yet: half a minute's worth.
 const PROBES_WAITING: usize = 3_000;
 /// How long a probe may take to become visible.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Measures commit latency for `seconds`, under a load of two-update transactions at the given
-/// rate. The competitor must be running.
-///
-/// # Errors
-/// Fails if a server fails, or if a commit does not become visible in time.
-pub async fn measure(
-    competitor: &'static str,
-    source: &BenchServer,
-    replica: &BenchSession,
-    transactions_per_second: u64,
-    seconds: u64,
-) -> io::Result<Latency> {
-    let load = source.connect("postgres").await?;
-    let probe = source.connect("postgres").await?;
-    // Warm up. The first probe becomes visible only after any backlog, and the others give the
-    // competitor time to leave its catch-up mode.
-    let started_at = Instant::now();
-    while started_at.elapsed() < WARM_UP {
-        let id = commit(&probe).await?;
-        until(async || Ok(newest(replica).await? >= id)).await?;
-    }
-    load.run("SET synchronous_commit = off").await?;
-    let workload = paced(transactions_per_second, seconds);
-    let (mut millis, _) = tokio::try_join!(delays(&probe, replica, seconds), load.run(&workload))?;
-    millis.sort_unstable_by(f64::total_cmp);
-    let quantile = |fraction: f64| {
-        millis.get((millis.len() as f64 * fraction) as usize).copied().unwrap_or_default()
-    };
-    Ok(Latency {
-        point: "latency",
-        competitor,
-        rows_per_second: 2 * transactions_per_second,
-        commits: millis.len() as u64,
-        p50_ms: quantile(0.50),
-        p99_ms: quantile(0.99),
-        max_ms: millis.last().copied().unwrap_or_default(),
-    })
-}
-
 /// Commits rows to the table `probe` for `seconds`, and returns the milliseconds until each was
 /// visible.
-pub(super) async fn delays(
+pub async fn delays(
     source: &BenchSession,
     replica: &BenchSession,
     seconds: u64,
@@ -107,11 +58,13 @@ async fn watch(
     Ok(millis)
 }
 
-async fn commit(source: &BenchSession) -> io::Result<u64> {
+/// Commits a probe, and returns its ID.
+pub async fn commit(source: &BenchSession) -> io::Result<u64> {
     query_u64(source, "INSERT INTO probe DEFAULT VALUES RETURNING id").await
 }
 
-async fn newest(replica: &BenchSession) -> io::Result<u64> {
+/// Returns the ID of the newest probe that is visible.
+pub async fn newest(replica: &BenchSession) -> io::Result<u64> {
     query_u64(replica, "SELECT max(id) FROM probe").await
 }
 
