@@ -1,4 +1,5 @@
-//! The benchmarks of a PostgreSQL replica run at a small size. Each fails by itself if rows differ.
+//! The benchmarks of `untorn bench` run at a small size. Each fails by itself if rows differ. The
+//! tests in `failover` run `takeover`.
 
 use crate::tablets::cdc_source::output_text;
 use serde_json::Value;
@@ -14,7 +15,6 @@ fn bench(arguments: &str) -> Vec<Value> {
 }
 
 #[test]
-#[ignore = "expensive: tests/prove long"]
 fn sessions_compares_with_a_single_one() {
     let lines = bench("sessions --sessions 1,2 --transactions 50 --turns 1");
     assert_eq!(lines[1]["sessions"], 2);
@@ -22,7 +22,6 @@ fn sessions_compares_with_a_single_one() {
 }
 
 #[test]
-#[ignore = "expensive: tests/prove long"]
 fn application_compares_memory_and_a_slow_disk() {
     let lines = bench("application --servers 2 --rows 400 --transactions 200 --turns 1");
     let [memory, disk] = &lines[..] else { panic!("{lines:?}") };
@@ -33,7 +32,6 @@ fn application_compares_memory_and_a_slow_disk() {
 }
 
 #[test]
-#[ignore = "expensive: tests/prove long"]
 fn servers_compares_with_subscriptions() {
     let lines = bench(
         "servers --servers 2 --rows 100 --transfers 20 --turns 1 --workloads items --seconds 2",
@@ -51,20 +49,14 @@ fn servers_compares_with_subscriptions() {
 }
 
 #[test]
-#[ignore = "another benchmark: tests/prove long"]
-fn servers_draws_the_other_workloads() {
-    let dir = tempfile::tempdir().unwrap();
-    let chart = dir.path().join("chart.svg");
-    let size = "--servers 2 --rows 100 --transfers 200 --turns 1";
+fn servers_drains_the_other_workloads() {
     let lines =
-        bench(&format!("servers {size} --workloads tpcb,tables --chart {}", chart.display()));
+        bench("servers --servers 2 --rows 100 --transfers 20 --turns 1 --workloads tpcb,tables");
     assert_eq!(lines.len(), 4, "{lines:?}");
-    let speed = format!("{:.2}×", lines[0]["speed"].as_f64().unwrap());
-    assert!(std::fs::read_to_string(chart).unwrap().contains(&speed));
+    assert!(lines.iter().all(|line| line["speed"].as_f64() > Some(0.0)), "{lines:?}");
 }
 
 #[test]
-#[ignore = "another benchmark: tests/prove long"]
 fn torn_finds_no_torn_read() {
     let untorn = &bench("torn --servers 2 --seconds 1")[1];
     assert!(untorn["reads"].as_u64() > Some(0) && untorn["torn_reads"] == 0, "{untorn}");

@@ -5,7 +5,6 @@
 //! load. This file has the order of those jobs.
 
 mod application;
-mod chart;
 mod cost;
 mod help_desk;
 mod load;
@@ -47,9 +46,6 @@ pub struct ServersArgs {
     /// Duration of the steady load
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = value_parser!(u32).range(1..))]
     pub seconds: u32,
-    /// Also draw the results as a chart in this SVG file
-    #[arg(long, value_name = "FILE")]
-    pub chart: Option<PathBuf>,
     /// Round-trip time to the sources in milliseconds, such as 80; untorn is then 1 ms from the
     /// replica
     #[arg(long, value_name = "MS", default_value_t = 0)]
@@ -85,14 +81,12 @@ const STEADY_DELAY: &str = "delay under steady load, median";
 /// # Errors
 /// Fails if a server or a competitor fails, or if rows differ.
 pub async fn servers(args: &ServersArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
-    let mut runs = Vec::new();
-    for &servers in &args.servers {
-        let mut samples = Samples { servers, measures: Vec::new() };
-        for &workload in args
-            .workloads
-            .iter()
-            .filter(|&&workload| workload == Workload::Items || runs.is_empty())
-        {
+    for (run, &servers) in args.servers.iter().enumerate() {
+        let mut samples = Samples::new(servers);
+        for &workload in &args.workloads {
+            if run > 0 && workload != Workload::Items {
+                continue;
+            }
             let dir = args.output.scratch_dir("servers");
             let ServersArgs { ref pg_bin, rows, distance, .. } = *args;
             let layout = Layout { pg_bin, servers, rows, distance };
@@ -102,11 +96,8 @@ pub async fn servers(args: &ServersArgs, out: &mut (impl Write + Send)) -> io::R
             }
         }
         samples.print(args.output.format, out)?;
-        runs.push(samples);
     }
-    let Some(path) = &args.chart else { return Ok(()) };
-    std::fs::write(path, chart::draw(&runs))
-        .map_err(|error| io::Error::other(format!("could not write {}: {error}", path.display())))
+    Ok(())
 }
 
 /// Takes every measurement once for each system.

@@ -11,20 +11,20 @@ use untorn_control::terminal::table::TextTable;
 pub(super) const DUMPED: &str = "first copy beside pg_dump";
 
 /// The costs of one job in each turn.
-pub(super) struct Measure {
-    pub name: String,
+struct Measure {
+    name: String,
     native: Vec<Cost>,
     untorn: Vec<Cost>,
 }
 
 impl Measure {
     /// Returns untorn's speed as a multiple of the baseline's, by elapsed time.
-    pub(super) fn speed(&self) -> f64 {
+    fn speed(&self) -> f64 {
         typical(&self.native).milliseconds / typical(&self.untorn).milliseconds
     }
 
     /// Like [`Self::speed`], by CPU time, if that was measured.
-    pub(super) fn cpu_speed(&self) -> Option<f64> {
+    fn cpu_speed(&self) -> Option<f64> {
         let [native, untorn] = [&self.native, &self.untorn].map(|costs| typical(costs).cpu.total());
         (native > 0.0 && untorn > 0.0).then(|| native / untorn)
     }
@@ -96,11 +96,15 @@ fn typical(costs: &[Cost]) -> Cost {
 
 /// The measures with one number of servers, in the order in which they were taken.
 pub(super) struct Samples {
-    pub servers: u16,
-    pub measures: Vec<Measure>,
+    servers: u16,
+    measures: Vec<Measure>,
 }
 
 impl Samples {
+    pub(super) fn new(servers: u16) -> Self {
+        Self { servers, measures: Vec::new() }
+    }
+
     pub(super) fn record(&mut self, name: &str, system: System, cost: Cost) {
         let index =
             self.measures.iter().position(|measure| measure.name == name).unwrap_or_else(|| {
