@@ -7,6 +7,7 @@ mod backlog;
 mod cdc;
 mod changes;
 mod embedded;
+mod idle;
 mod impact;
 mod memory;
 mod probes;
@@ -41,6 +42,9 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Benchmark {
+    /// Measure the CPU time of a start and of an idle installation, with native subscriptions and
+    /// with untorn
+    Idle(idle::IdleArgs),
     /// Apply the same changes to a PostgreSQL server with a native subscription and with untorn
     Race(race::RaceArgs),
     /// Count what migrations cost at a PostgreSQL replica, and what untorn runs at an idle source,
@@ -83,6 +87,7 @@ async fn main() -> ExitCode {
 async fn run(benchmark: Benchmark) -> io::Result<()> {
     let out = &mut io::stdout();
     match benchmark {
+        Benchmark::Idle(args) => Box::pin(idle::idle(&args, out)).await,
         Benchmark::Race(args) => Box::pin(race::race(&args, out)).await,
         Benchmark::Changes(args) => Box::pin(changes::changes(&args, out)).await,
         Benchmark::Impact(args) => Box::pin(impact::impact(&args, out)).await,

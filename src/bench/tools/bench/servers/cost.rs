@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// CPU time in milliseconds. That of the benchmark's own sessions is left out.
 #[derive(Clone, Copy, Default, Serialize)]
-pub(super) struct CpuTime {
+pub struct CpuTime {
     pub daemon: f64,
     /// The replica's server, without `log`.
     pub replica: f64,
@@ -19,13 +19,13 @@ pub(super) struct CpuTime {
 }
 
 impl CpuTime {
-    pub(super) fn total(&self) -> f64 {
+    pub fn total(&self) -> f64 {
         self.daemon + self.replica + self.log + self.sources
     }
 }
 
 #[derive(Clone, Copy, Default)]
-pub(super) struct Cost {
+pub struct Cost {
     pub milliseconds: f64,
     pub cpu: CpuTime,
     /// The writing transactions at the replica's server.

@@ -5,11 +5,11 @@
 //! load. This file has the order of those jobs.
 
 mod application;
-mod cost;
+pub mod cost;
 mod help_desk;
 mod load;
 mod samples;
-mod site;
+pub mod site;
 mod workload;
 
 use super::CommonArgs;

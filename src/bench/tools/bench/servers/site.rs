@@ -35,7 +35,7 @@ const REPLICA_SETTINGS: [&str; 4] = [
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum System {
+pub enum System {
     /// PostgreSQL's own tools: subscriptions, or `pg_dump`.
     Native,
     Untorn,
@@ -43,7 +43,7 @@ pub(super) enum System {
 
 /// The size of a site.
 #[derive(Clone, Copy)]
-pub(super) struct Layout<'a> {
+pub struct Layout<'a> {
     pub pg_bin: &'a Path,
     pub servers: u16,
     /// The rows of all sources together.
@@ -53,7 +53,7 @@ pub(super) struct Layout<'a> {
 }
 
 /// The servers of one run, which all of its turns share.
-pub(super) struct Site<'a> {
+pub struct Site<'a> {
     pub workload: Workload,
     pub sources: Vec<BenchServer>,
     pub sessions: Vec<BenchSession>,
@@ -71,7 +71,7 @@ pub(super) struct Site<'a> {
 }
 
 /// One system with its database at the replica, for one turn.
-pub(super) struct Competitor {
+pub struct Competitor {
     pub system: System,
     database: String,
     pub session: BenchSession,
@@ -81,7 +81,7 @@ pub(super) struct Competitor {
 }
 
 /// The counters at the beginning of a job.
-pub(super) struct Meter {
+pub struct Meter {
     next_xid: u64,
     clocks: Clocks,
     started_at: Instant,
@@ -93,11 +93,7 @@ pub(super) fn first_key(source: u64) -> u64 {
 }
 
 impl<'a> Site<'a> {
-    pub(super) async fn start(
-        layout: Layout<'_>,
-        workload: Workload,
-        dir: &'a Path,
-    ) -> io::Result<Self> {
+    pub async fn start(layout: Layout<'_>, workload: Workload, dir: &'a Path) -> io::Result<Self> {
         let Layout { pg_bin, servers, rows, distance } = layout;
         let sources = start_sources(pg_bin, servers, dir).await?;
         let sessions =
@@ -185,7 +181,7 @@ impl<'a> Site<'a> {
     }
 
     /// Sets a system up with a new database at the replica, without starting it.
-    pub(super) async fn prepare(&self, system: System, turn: u16) -> io::Result<Competitor> {
+    pub async fn prepare(&self, system: System, turn: u16) -> io::Result<Competitor> {
         let database = match system {
             System::Untorn => format!("untorn_{turn}"),
             System::Native => format!("native_{turn}"),
@@ -251,7 +247,7 @@ impl<'a> Site<'a> {
     }
 
     /// Stops a competitor, and waits until its slots are inactive.
-    pub(super) async fn stop_replication(&self, competitor: &mut Competitor) -> io::Result<()> {
+    pub async fn stop_replication(&self, competitor: &mut Competitor) -> io::Result<()> {
         self.for_subscriptions(competitor, |name, _| format!("ALTER SUBSCRIPTION {name} DISABLE"))
             .await?;
         if let Some(mut daemon) = competitor.daemon.take() {
@@ -271,7 +267,7 @@ impl<'a> Site<'a> {
     }
 
     /// Starts a competitor, and returns the cost until all rows are visible.
-    pub(super) async fn catch_up(&self, competitor: &mut Competitor) -> io::Result<Cost> {
+    pub async fn catch_up(&self, competitor: &mut Competitor) -> io::Result<Cost> {
         let mut visible = String::new();
         for session in &self.sessions {
             // This gives the slot a recent restart point, as it would have after an outage.
@@ -293,7 +289,7 @@ impl<'a> Site<'a> {
         self.cost_since(&meter, competitor).await
     }
 
-    pub(super) async fn start_meter(&self, competitor: &Competitor) -> io::Result<Meter> {
+    pub async fn start_meter(&self, competitor: &Competitor) -> io::Result<Meter> {
         let next_xid =
             number(&competitor.session, "SELECT pg_snapshot_xmax(pg_current_snapshot())").await?;
         let daemon = competitor.daemon.as_ref().map(Daemon::pid);
@@ -301,11 +297,7 @@ impl<'a> Site<'a> {
         Ok(Meter { next_xid, clocks, started_at: Instant::now() })
     }
 
-    pub(super) async fn cost_since(
-        &self,
-        before: &Meter,
-        competitor: &Competitor,
-    ) -> io::Result<Cost> {
+    pub async fn cost_since(&self, before: &Meter, competitor: &Competitor) -> io::Result<Cost> {
         let milliseconds = milliseconds_since(before.started_at);
         let now = self.start_meter(competitor).await?;
         Ok(Cost {
@@ -317,7 +309,7 @@ impl<'a> Site<'a> {
 
     /// Fails unless each competitor arrives at the rows of all sources. Then removes the
     /// competitors, so that the next turn can set up its own.
-    pub(super) async fn verify_and_remove(&self, competitors: Vec<Competitor>) -> io::Result<()> {
+    pub async fn verify_and_remove(&self, competitors: Vec<Competitor>) -> io::Result<()> {
         let expected: i128 = try_join_all(self.sessions.iter().map(hash)).await?.iter().sum();
         for mut competitor in competitors {
             self.catch_up(&mut competitor).await?;
