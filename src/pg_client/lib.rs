@@ -7,6 +7,7 @@
 //! To connect, parse a URL into a `Target`, and call `Target::sql`. The clones of a `Target` share
 //! what they know about changes of the server's catalog ([`catalog_changes`]). The crate also has
 //! the queries that sources and replicas share, such as those of [`ranges`] and [`column_types`].
+//! [`own_schema`] has the migrations of the replica's schema `untorn`, which several crates use.
 //!
 //! **Uses** `untorn-core`.
 
@@ -27,6 +28,7 @@ pub mod limits;
 pub mod lock_guard;
 pub mod login;
 mod open_sql;
+pub mod own_schema;
 pub mod parameters;
 mod password;
 pub mod pipelined;

@@ -14,7 +14,6 @@ use crate::catalog::{Catalog, SourceCatalogs};
 use crate::goal::Published;
 use crate::merge::{SourceSchemas, variants};
 use crate::object::{Aspect, Id, Kind, Object, Schema};
-use crate::released::AnyId;
 use crate::roles::PUBLIC;
 use crate::scope::{ObjectScope, SchemaInputs};
 use crate::tokens::pieces;
@@ -25,8 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Not;
 use std::sync::Arc;
 pub use untorn_core::definition::PROVISIONAL_PREFIX;
-use untorn_pg_client::settings::briefly;
-use untorn_pg_client::{Failure, Sql, literal};
+use untorn_pg_client::{Failure, Sql, literal, own_schema};
 
 /// The comment on a table or column that was created for rows, without the source's definition.
 pub const PROVISIONAL_COMMENT: &str = "created by untorn until its definition arrives";
@@ -89,16 +87,7 @@ impl Spelling {
     }
 }
 
-/// The table has a row for each top-level object, with the entries of all that belong to it. The
-/// key is a digest of its name, because a function's name may be too long for an index.
-const CREATE: &str = "DROP TABLE IF EXISTS untorn.schema_ledger;
-    CREATE TABLE untorn.schema_ledger (digest bytea PRIMARY KEY, entries text NOT NULL)";
-
-/// Distinguishes the current table from that of version 0.2.0, which has one row and no digests.
-/// The query returns no row if the table is missing.
-const HAS_DIGESTS: &str = "SELECT attname = 'digest' FROM pg_catalog.pg_attribute
-    WHERE attrelid = pg_catalog.to_regclass('untorn.schema_ledger') AND attnum = 1";
-
+/// The table has a row for each top-level object, with the entries of all that belong to it.
 const LOAD: &str = "SELECT EXISTS (SELECT FROM untorn.schema_ledger) AS is_in_use, ARRAY(
         SELECT entries FROM untorn.schema_ledger
         WHERE digest = ANY (ARRAY(SELECT pg_catalog.sha256(pg_catalog.unnest($1::bytea[]))))
@@ -138,14 +127,11 @@ pub async fn vanished_tables(
 #[derive(Clone, Default)]
 pub(crate) struct Ledger {
     pub(crate) entries: BTreeMap<Id, Entry>,
-    /// The entries as they were loaded, so that only changes are saved. `None` if the table has to
-    /// be created.
+    /// The entries as they were loaded, so that only changes are saved. `None` if these entries
+    /// replace all stored ones.
     stored: Option<BTreeMap<Id, Entry>>,
     /// Whether any object is followed, even one that was not loaded.
     is_in_use: bool,
-    /// The entries that were not asked for, if the table has the old format. Saving creates that
-    /// table again, and must not lose them.
-    unloaded: BTreeMap<Id, Entry>,
 }
 
 /// What [`Ledger::adopt`] does with the origins that an entry has already.
@@ -175,40 +161,32 @@ impl Ledger {
         sql: &mut Sql,
         names: Option<&BTreeSet<&str>>,
     ) -> Result<Self, Failure> {
-        let Some(has_digests) = sql.text(HAS_DIGESTS).await?.map(|found| found == "t") else {
+        // `untorn verify` also compares a replica at which no daemon has run.
+        if !own_schema::has_table(sql, "schema_ledger").await? {
             return Ok(Self::default());
-        };
+        }
         let rows = match names {
-            Some(names) if has_digests => {
+            Some(names) => {
                 let names: Vec<&[u8]> = names.iter().map(|name| name.as_bytes()).collect();
                 sql.query(LOAD, &[&names]).await?
             }
-            _ => sql.query(LOAD_ALL, &[]).await?,
+            None => sql.query(LOAD_ALL, &[]).await?,
         };
 
         let mut ledger = Self::default();
         let Some(row) = rows.first() else { return Ok(ledger) };
         let entry_lists: Vec<&str> = row.try_get("entry_lists")?;
         for json in entry_lists {
-            let entries: Vec<(AnyId, Entry)> =
-                serde_json::from_str(json).map_err(Failure::connection)?;
-            for (id, entry) in entries {
-                let id = Id::from(id);
-                if names.is_none_or(|names| names.contains(id.top_name())) {
-                    ledger.entries.insert(id, entry);
-                } else {
-                    ledger.unloaded.insert(id, entry);
-                }
-            }
+            let entries: Vec<(Id, Entry)> = serde_json::from_str(json).map_err(|error| {
+                Failure::connection(format!(
+                    "could not read untorn.schema_ledger: {error}; after an upgrade, start the new \
+                     daemon first"
+                ))
+            })?;
+            ledger.entries.extend(entries);
         }
-
-        // For a table in the old format, `stored` stays `None`, so that `save` replaces it.
-        if has_digests {
-            ledger.is_in_use = row.try_get("is_in_use")?;
-            ledger.stored = Some(ledger.entries.clone());
-        } else {
-            ledger.is_in_use = !(ledger.entries.is_empty() && ledger.unloaded.is_empty());
-        }
+        ledger.is_in_use = row.try_get("is_in_use")?;
+        ledger.stored = Some(ledger.entries.clone());
         Ok(ledger)
     }
 
@@ -238,11 +216,11 @@ impl Ledger {
     /// Writes the rows that have changed.
     pub(crate) async fn save(&self, sql: &mut Sql) -> Result<(), Failure> {
         if self.stored.is_none() {
-            sql.text(&briefly(CREATE)).await?;
+            sql.text("DELETE FROM untorn.schema_ledger").await?;
         }
 
         let before = rows(self.stored.iter().flatten());
-        let now = rows(self.unloaded.iter().chain(&self.entries));
+        let now = rows(&self.entries);
         let mut names = Vec::new();
         let mut texts = Vec::new();
 

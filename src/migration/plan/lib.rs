@@ -62,7 +62,6 @@ mod outline;
 pub mod own;
 mod partitions;
 mod printing;
-mod released;
 mod renames;
 pub mod repairs;
 pub mod roles;

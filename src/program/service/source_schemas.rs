@@ -6,7 +6,7 @@ use crate::error::ServiceError;
 use crate::limits::DIRECTION_READ_TIMEOUT;
 use tokio::time::timeout;
 use untorn_control::config::{DaemonConfig, ReplicaConfig};
-use untorn_pg_client::Failure;
+use untorn_pg_client::{Failure, own_schema};
 use untorn_schema::translation::record::{self, Verdict};
 
 /// Records the schemas of new sources. Returns why the configuration must not be used, if it must
@@ -26,10 +26,7 @@ pub(crate) async fn confirm(config: &DaemonConfig) -> Result<Option<String>, Ser
             Verdict::Recorded => Ok(None),
             Verdict::Mismatch(cause) => Ok(Some(format!("{}: {cause}", target.label()))),
             Verdict::Incomplete(statements) => {
-                // Even with IF NOT EXISTS, CREATE SCHEMA requires the privilege to create one.
-                if sql.text("SELECT pg_catalog.to_regnamespace('untorn')").await?.is_none() {
-                    sql.text("CREATE SCHEMA untorn").await?;
-                }
+                own_schema::migrate(&mut sql).await?;
                 sql.text(&statements).await.map(|_| None)
             }
         }

@@ -58,7 +58,7 @@ use crate::user::User;
 use context::Context;
 use futures::future::LocalBoxFuture;
 use installed::Installed;
-use model::{IS_PROMOTED, Model};
+use model::{Model, is_promoted};
 use naming::Naming;
 use plan::Plan;
 use reconcile::Differences;
@@ -406,7 +406,7 @@ impl<'a> Run<'a> {
         let Some(model) = &mut self.model else { return Ok(warnings) };
         for following in self.servers.following(&self.context)? {
             // A promoted database no longer follows its former sources.
-            if following.server.holds(IS_PROMOTED).await? {
+            if is_promoted(&mut following.server).await? {
                 continue;
             }
             let mut at_server = schema::build(following, &mut model.survey, &self.context).await?;

@@ -28,12 +28,6 @@ BEGIN
     END IF;
 
     -- This table tells these privileges from those that an administrator has granted.
-    IF pg_catalog.to_regclass('untorn.dump_roles') IS NULL THEN
-        IF allowed = '{}' THEN
-            RETURN;
-        END IF;
-        CREATE TABLE untorn.dump_roles (role name PRIMARY KEY, had_usage boolean NOT NULL, may_read boolean NOT NULL);
-    END IF;
     INSERT INTO untorn.dump_roles
     SELECT role, pg_catalog.has_schema_privilege(role, 'untorn', 'USAGE'), true FROM pg_catalog.unnest(allowed) AS role
     ON CONFLICT DO NOTHING;

@@ -82,7 +82,8 @@ async fn changed_objects_are_described(options: &[&str]) {
     let former = "CREATE TABLE untorn.former (one boolean PRIMARY KEY, entries text NOT NULL);
         INSERT INTO untorn.former SELECT true, json_agg(entry) FROM untorn.schema_ledger, json_array_elements(entries::json) entry;
         DROP TABLE untorn.schema_ledger; ALTER TABLE untorn.former RENAME TO schema_ledger;
-        ALTER TABLE untorn.schema_ledger OWNER TO untorn_writer; CREATE VIEW own AS SELECT 1";
+        ALTER TABLE untorn.schema_ledger OWNER TO untorn_writer; DROP FUNCTION untorn.schema_version;
+        CREATE VIEW own AS SELECT 1";
     replica.execute(former).await;
     sources[0].execute("DROP VIEW v").await;
     daemon.start();

@@ -172,7 +172,9 @@ async fn every_server_of_a_replica_gets_the_function_also_after_an_upgrade() {
     let (servers, mut daemon) = start(1, &(postgres_replica(&replica) + &second)).await;
     daemon.terminate();
     let reader = replica.connect_to("second").await;
-    execute(&reader, "DROP FUNCTION untorn.wait_for; DROP TABLE untorn.positions").await;
+    let earlier =
+        "DROP FUNCTION untorn.wait_for, untorn.schema_version; DROP TABLE untorn.positions";
+    execute(&reader, earlier).await;
     daemon.start();
     daemon.until_ready().await;
     let writer = servers[0].connect().await;

@@ -1,4 +1,4 @@
-//! The transaction log and the data directory.
+//! The transaction log, the data directory, and the replica's schema `untorn`.
 
 mod full_disk;
 #[cfg(feature = "full")]
@@ -6,5 +6,6 @@ mod log_engines;
 #[cfg(feature = "full")]
 mod log_faults;
 mod log_owners;
+mod own_schema;
 mod power_cut;
 mod released;

@@ -3,6 +3,7 @@
 //! back in time, and in the end the replica must equal the source.
 
 mod excluded;
+mod own_schema;
 mod rolling;
 
 use super::oracle::Oracle;
@@ -66,6 +67,7 @@ pub fn run(options: &Options) -> Report {
     trial::run_all(options, &variants, n, 1, async |seed, variant, _, counts| {
         run_seed(seed, variant, &old, counts).await;
         if variant == Variant::Init {
+            own_schema::init_first(&old).await;
             for hold in [true, false] {
                 rolling::run(&old, hold).await;
                 count(counts, "rolling_migrations");
@@ -131,6 +133,7 @@ async fn run_seed(seed: u64, variant: Variant, old: &OldProgram, counts: &mut Co
     *counts.entry("transfers").or_default() += tellers.stop().await;
     oracle.finish(&daemon, &bank, counts).await;
     if let (Variant::Init, Some(replica)) = (variant, &replica) {
+        own_schema::assert_is_latest(replica).await;
         let is_announced = follows_migration(&daemon, &bank, replica, "with_older_triggers").await;
         let is_outdated =
             |status: &serde_json::Value| status["warnings"].to_string().contains("event triggers");

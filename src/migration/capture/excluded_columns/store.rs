@@ -5,7 +5,7 @@ use super::known::{Column, Fact};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use untorn_core::timeline::columns::TableColumns;
-use untorn_pg_client::{Failure, Sql, Target};
+use untorn_pg_client::{Failure, Target, own_schema};
 
 const LOAD_OMITTED: &str = "SELECT *, table_oid AS relation, column_number AS number
     FROM untorn.excluded_columns ORDER BY found_at";
@@ -117,10 +117,6 @@ fn at_replica(replica: &Target, failure: &Failure) -> Failure {
     ))
 }
 
-async fn exists(sql: &mut Sql, table: &str) -> Result<bool, Failure> {
-    Ok(sql.text(&format!("SELECT pg_catalog.to_regclass('{table}')")).await?.is_some())
-}
-
 /// Returns the records that give the present state. The omitted columns come last, the oldest first.
 pub(super) async fn load(replica: &Target) -> Result<Vec<Record>, Failure> {
     read_records(replica).await.map_err(|failure| at_replica(replica, &failure))
@@ -136,8 +132,8 @@ async fn read_records(replica: &Target) -> Result<Vec<Record>, Failure> {
         Ok::<_, Failure>(())
     };
 
-    // Version 0.4.0 has created only the table of omitted columns.
-    if exists(&mut sql, "untorn.examined_tables").await? {
+    // A standby and `untorn check` read these tables before the schema has been migrated.
+    if own_schema::has_table(&sql, "examined_tables").await? {
         for row in sql.query("TABLE untorn.examined_tables", &[]).await? {
             let fact = match row.try_get("table_oid")? {
                 0 => Fact::Examines(true),
@@ -151,7 +147,7 @@ async fn read_records(replica: &Target) -> Result<Vec<Record>, Failure> {
             add(&row, Change::Prepared { xid: row.try_get("xid")?, tables })?;
         }
     }
-    if exists(&mut sql, "untorn.excluded_columns").await? {
+    if own_schema::has_table(&sql, "excluded_columns").await? {
         for row in sql.query(LOAD_OMITTED, &[]).await? {
             add(&row, Change::Fact(Fact::Omitted(Column::from_row(&row)?)))?;
         }
@@ -164,7 +160,7 @@ async fn read_records(replica: &Target) -> Result<Vec<Record>, Failure> {
 pub(super) async fn save(replica: &Target, records: &[Record]) -> Result<(), Failure> {
     let write = async {
         let mut sql = replica.sql_with(&[("synchronous_commit", "on")]).await?;
-        sql.text(include_str!("create.sql")).await?;
+        own_schema::migrate(&mut sql).await?;
         sql.text("BEGIN").await?;
         for alike in records.chunk_by(|one, next| one.statement() == next.statement()) {
             let rows = Value::from_iter(alike.iter().map(Record::to_row)).to_string();

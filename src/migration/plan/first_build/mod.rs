@@ -30,7 +30,7 @@ use crate::unit_id::UnitId;
 use administrator::Task;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use untorn_pg_client::{Failure, Sql, quote};
+use untorn_pg_client::{Failure, Sql, own_schema, quote};
 
 /// About how many locks one transaction takes. A server has room for about 6,000 by default.
 const BATCH_LOCKS: usize = 2000;
@@ -39,9 +39,6 @@ const LOCKS_OF_UNIT: usize = 4;
 /// A round resolves at least one level of dependencies between batches, or between the two roles.
 const ROUNDS_MAX: usize = 10;
 
-/// Returns a value once replication has started. From then on, the schema may change only together
-/// with the rows.
-const IS_STARTED: &str = "SELECT pg_catalog.to_regclass('untorn.progress')";
 /// Returns the user tables whose files are not empty, and whether this role sees all their rows.
 const TABLES_WITH_PAGES: &str = "SELECT oid,
         pg_catalog.has_schema_privilege(relnamespace, 'USAGE')
@@ -88,6 +85,13 @@ struct Progress {
     ledger: Ledger,
     /// Whether replication has started.
     is_started: bool,
+}
+
+/// Whether replication has started. From then on, the schema may change only together with the rows.
+async fn is_started(sql: &Sql) -> Result<bool, Failure> {
+    // After a switchover, the former primary has no progress until the daemon takes it over.
+    Ok(own_schema::has_rows(sql, "progress").await?
+        || own_schema::has_rows(sql, "direction").await?)
 }
 
 impl<'a> Blueprint<'a> {
@@ -161,7 +165,7 @@ impl<'a> Blueprint<'a> {
         let mut ledger =
             Ledger::load_scope(sql, &self.sources, &ObjectScope::ALL, &catalog).await?;
         let replica = ledger.respell(catalog.schema(), &[]);
-        let is_started = sql.text(IS_STARTED).await?.is_some();
+        let is_started = is_started(sql).await?;
         Ok(Progress { catalog, replica, ledger, is_started })
     }
 
@@ -241,7 +245,7 @@ impl<'a> Blueprint<'a> {
         describer: &mut Describer,
         mut failures: BTreeMap<String, String>,
     ) -> Result<Vec<Difference>, Failure> {
-        let is_started = writer.text(IS_STARTED).await?.is_some();
+        let is_started = is_started(writer).await?;
         let inputs = (&self.sources, None);
         let mut found =
             compare_changed(writer, describer, inputs, Some(self.role)).await?.differences;
@@ -319,7 +323,8 @@ impl<'a> Blueprint<'a> {
         names: &BTreeSet<String>,
     ) -> Result<bool, Failure> {
         // A daemon may have started since the round began.
-        if sql.text(&format!("BEGIN; {IS_STARTED}")).await?.is_some() {
+        sql.text("BEGIN").await?;
+        if is_started(sql).await? {
             sql.text("COMMIT").await?;
             return Ok(false);
         }

@@ -5,11 +5,7 @@
 use super::Fact;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use untorn_pg_client::{Failure, Sql};
-
-const EXISTS: &str = "SELECT pg_catalog.to_regclass('untorn.role_ledger')";
-const CREATE: &str =
-    "CREATE TABLE untorn.role_ledger (fact text PRIMARY KEY, revoked_at timestamptz)";
+use untorn_pg_client::{Failure, Sql, own_schema};
 
 const LOAD: &str = "SELECT fact, revoked_at > pg_catalog.now() - interval '1 hour' AS is_recent
     FROM untorn.role_ledger";
@@ -40,10 +36,10 @@ enum Entry {
 }
 
 impl RoleLedger {
-    /// Reads the ledger, which is empty if its table does not exist yet.
+    /// Reads the ledger, which a primary that has never been the replica lacks.
     pub(super) async fn load(sql: &mut Sql) -> Result<Self, Failure> {
         let mut ledger = Self::default();
-        if sql.text(EXISTS).await?.is_none() {
+        if !own_schema::has_table(sql, "role_ledger").await? {
             return Ok(ledger);
         }
 
@@ -70,10 +66,6 @@ impl RoleLedger {
     }
 
     pub(super) async fn save(&self, sql: &mut Sql) -> Result<(), Failure> {
-        if sql.text(EXISTS).await?.is_none() {
-            sql.text(CREATE).await?;
-        }
-
         let expected = self.expected.iter().cloned().map(|expected| Entry::Expected { expected });
         let current = texts(self.followed.iter().cloned().map(Entry::Fact).chain(expected))?;
         let revoked = texts(self.revoked.iter().cloned().map(Entry::Fact))?;

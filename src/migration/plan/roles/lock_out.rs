@@ -9,7 +9,7 @@
 use super::plan::Planner;
 use super::{Change, Fact, PUBLIC, Roles};
 use std::collections::BTreeSet;
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql, own_schema};
 
 /// The logins and CONNECT privileges to give back.
 #[derive(Default)]
@@ -22,7 +22,7 @@ impl LockOut {
 
     async fn read_where(sql: &mut Sql, condition: &str) -> Result<Self, Failure> {
         let mut facts = BTreeSet::new();
-        if sql.text("SELECT pg_catalog.to_regclass('untorn.locked_out')").await?.is_some() {
+        if own_schema::has_table(sql, "locked_out").await? {
             let query = format!("SELECT fact FROM untorn.locked_out WHERE {condition}");
             for row in sql.query(&query, &[]).await? {
                 let json = row.try_get("fact")?;

@@ -5,7 +5,7 @@
 //! which the server sends to anybody who tries to log in.
 
 use std::collections::BTreeMap;
-use untorn_pg_client::{Failure, Sql, literal};
+use untorn_pg_client::{Failure, Sql, literal, own_schema};
 
 /// The fingerprints by unquoted role name. That of a role without a password is empty.
 pub type Fingerprints = BTreeMap<String, String>;
@@ -16,26 +16,29 @@ const ACTUAL: &str = "SELECT rolname, coalesce(pg_catalog.left(pg_catalog.encode
         pg_catalog.textsend(pg_catalog.split_part(rolpassword, '$', 2))), 'hex'), 8), '')
     FROM pg_catalog.pg_authid WHERE rolcanlogin";
 
-async fn read_if(sql: &Sql, guard: &str, query: &str) -> Result<Option<Fingerprints>, Failure> {
-    if sql.shared_text(guard).await?.is_none() {
-        return Ok(None);
-    }
+async fn read(sql: &Sql, query: &str) -> Result<Fingerprints, Failure> {
     let pair = |row: Vec<Option<String>>| match <[_; 2]>::try_from(row) {
         Ok([role, fingerprint]) => role.zip(fingerprint),
         Err(_) => None,
     };
-    Ok(Some(sql.rows(query).await?.into_iter().filter_map(pair).collect()))
+    Ok(sql.rows(query).await?.into_iter().filter_map(pair).collect())
 }
 
 /// Returns a server's own fingerprints, or `None` if this role may not read them.
 pub async fn actual(sql: &Sql) -> Result<Option<Fingerprints>, Failure> {
-    read_if(sql, MAY_READ, ACTUAL).await
+    if sql.shared_text(MAY_READ).await?.is_none() {
+        return Ok(None);
+    }
+    read(sql, ACTUAL).await.map(Some)
 }
 
 /// Returns what `untorn init` has recorded at a replica, or `None` if the replica was set up by
 /// hand or before version 0.4.0.
 pub async fn recorded(sql: &Sql) -> Result<Option<Fingerprints>, Failure> {
-    read_if(sql, "SELECT pg_catalog.to_regclass('untorn.logins')", "TABLE untorn.logins").await
+    if !own_schema::has_table(sql, "logins").await? {
+        return Ok(None);
+    }
+    read(sql, "TABLE untorn.logins").await.map(Some)
 }
 
 /// `writer` must need no quotes.

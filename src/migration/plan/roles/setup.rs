@@ -293,12 +293,9 @@ impl Setup {
         self.planner.ledger.save(sql).await?;
         // A promotion undoes the revocations of the last hour. Those of this transaction are not
         // part of a lock-out, so they are backdated.
-        let finish = format!(
-            "UPDATE untorn.role_ledger SET revoked_at = '-infinity' WHERE revoked_at = pg_catalog.now();
-             ALTER TABLE untorn.role_ledger OWNER TO {}",
-            self.planner.writer
-        );
-        sql.text(&finish).await?;
+        let backdate = "UPDATE untorn.role_ledger SET revoked_at = '-infinity'
+            WHERE revoked_at = pg_catalog.now()";
+        sql.text(backdate).await?;
         Ok(())
     }
 }

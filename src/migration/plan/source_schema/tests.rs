@@ -4,7 +4,7 @@
 
 use super::notes::NotedObjects;
 use super::*;
-use crate::object::{Id, Kind, Object};
+use crate::object::{Aspect, Id, Kind, Object};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, VecDeque};
@@ -174,7 +174,8 @@ fn only_changes_of_logged_tables_and_of_types_affect_rows() {
     let catalog_of = |extra: &[(&str, Kind, &str)]| {
         let mut catalog = Catalog::default();
         let object = |&(parent, kind, name): &(&str, Kind, &str)| {
-            (1, crate::released::id(parent, kind, name), Object::default())
+            let aspect = if kind == Kind::Property { Aspect::Unlogged } else { Aspect::Itself };
+            (1, Id::about(parent, kind, aspect, name), Object::default())
         };
         catalog.update(None, extra.iter().map(object));
         catalog
@@ -183,7 +184,7 @@ fn only_changes_of_logged_tables_and_of_types_affect_rows() {
     // An object is written as its parent, kind and name.
     let table = ("", Kind::Table, "t");
     let column = ("t", Kind::Column, "c");
-    let unlogged = ("t", Kind::Property, "UNLOGGED");
+    let unlogged = ("t", Kind::Property, "");
 
     for (before, after, expected) in [
         (&[][..], &[table][..], true),

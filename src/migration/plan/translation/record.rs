@@ -5,32 +5,32 @@
 
 use crate::selection::Selection;
 use std::collections::BTreeMap;
-use untorn_pg_client::{Failure, Sql, literal};
-
-/// Unlike `to_regclass`, this needs no privilege on the schema.
-const TABLES: &str = "SELECT tablename::text FROM pg_catalog.pg_tables
-    WHERE schemaname = 'untorn' AND tablename IN ('source_schemas', 'schema_ledger', 'progress')";
+use untorn_pg_client::{Failure, Sql, literal, own_schema};
 
 /// What the replica's record and a configuration have to do with each other.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Verdict {
     Recorded,
-    /// These statements add the new sources. Untorn's role must run them, or own the table.
+    /// This statement adds the new sources. It needs the latest form of the schema `untorn`.
     Incomplete(String),
     /// The configuration must be corrected, as the message says.
     Mismatch(String),
 }
 
-/// Compares the schemas of a configuration's sources with the replica's record.
+/// Compares the schemas of a configuration's sources with the replica's record. The replica need not
+/// have been migrated.
 pub async fn compare(sql: &mut Sql, selection: &Selection) -> Result<Verdict, Failure> {
-    let tables = sql.query(TABLES, &[]).await?;
     let mut recorded = BTreeMap::new();
-    if tables.iter().any(|row| row.get::<_, &str>("tablename") == "source_schemas") {
+    if own_schema::has_table(sql, "source_schemas").await? {
         for row in sql.query("SELECT server, schema FROM untorn.source_schemas", &[]).await? {
             recorded.insert(row.try_get("server")?, row.try_get("schema")?);
         }
     }
-    Ok(judge(&selection.schemas_by_server().collect(), &recorded, !tables.is_empty()))
+    let configured: BTreeMap<_, _> = selection.schemas_by_server().collect();
+    let is_in_use = !configured.is_empty()
+        && (own_schema::has_rows(sql, "progress").await?
+            || own_schema::has_rows(sql, "schema_ledger").await?);
+    Ok(judge(&configured, &recorded, is_in_use))
 }
 
 /// `is_in_use` is whether the replica has been given any schema.
@@ -77,14 +77,10 @@ fn judge(
         return Verdict::Recorded;
     }
 
-    let mut sql = String::new();
-    if recorded.is_empty() {
-        sql += "CREATE TABLE IF NOT EXISTS untorn.source_schemas (server text PRIMARY KEY, schema \
-                text NOT NULL);\nGRANT SELECT ON untorn.source_schemas TO PUBLIC;\n";
-    }
     let rows = rows.join(", ");
-    sql += &format!("INSERT INTO untorn.source_schemas VALUES {rows} ON CONFLICT DO NOTHING;");
-    Verdict::Incomplete(sql)
+    Verdict::Incomplete(format!(
+        "INSERT INTO untorn.source_schemas VALUES {rows} ON CONFLICT DO NOTHING;"
+    ))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 use super::*;
-use crate::object::{Facts, Kind, Object};
+use crate::object::{Aspect, Facts, Id, Kind, Object, Part};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use untorn_capture::excluded_columns::{ColumnPolicy, Registry};
@@ -32,7 +32,13 @@ fn catalog(rows: &[Row<'_>]) -> Arc<Catalog> {
         let owner = r#""app""#.to_owned();
         let object =
             Object { definition: definition.into(), facts, owner, rank, ..Object::default() };
-        (unit, crate::released::id(parent, kind, name), object)
+        // The rows have only one aspect of each of these kinds.
+        let aspect = match kind {
+            Kind::Restriction => Aspect::NotNull,
+            Kind::Property => Aspect::CommentOn(Part::Index),
+            _ => Aspect::Itself,
+        };
+        (unit, Id::about(parent, kind, aspect, name), object)
     };
     let mut catalog = Catalog::default();
     catalog.update(None, (1..).zip(BASE.iter().chain(rows)).map(object));
@@ -111,9 +117,9 @@ fn whatever_needs_an_excluded_column_is_left_out() {
     let revoke = r#"REVOKE ALL ON TABLE "public"."users" FROM "r" CASCADE"#;
     let grants = format!(r#"{revoke}; GRANT SELECT ("email") ON x; GRANT SELECT ("secret") ON x"#);
     let found = translated(&[
-        (10, USERS, Kind::Restriction, r#"NOT NULL of "secret""#, "SET NOT NULL"),
+        (10, USERS, Kind::Restriction, r#""secret""#, "SET NOT NULL"),
         (10, USERS, Kind::Index, r#""i""#, r#"USING "btree" ("lower"("secret"))"#),
-        (10, USERS, Kind::Property, r#"COMMENT on INDEX "i""#, "COMMENT"),
+        (10, USERS, Kind::Property, r#""i""#, "COMMENT"),
         (10, USERS, Kind::Generated, r#""g""#, r#""text" GENERATED ALWAYS AS ("secret") STORED"#),
         (20, "", Kind::View, r#""public"."a""#, r#"SELECT "u"."g" FROM "public"."users" "u""#),
         (21, "", Kind::View, r#""public"."b""#, r#"SELECT 1 FROM "public"."a""#),
@@ -126,7 +132,7 @@ fn whatever_needs_an_excluded_column_is_left_out() {
             r#"SELECT "l"."secret" FROM "public"."users" "u", "l""#,
         ),
         (10, USERS, Kind::Policy, r#""p""#, policy),
-        (10, USERS, Kind::Privileges, r#"for "r""#, &grants),
+        (10, USERS, Kind::Privileges, r#""r""#, &grants),
     ]);
     assert_eq!(found[..7], ["-"; 7]);
     assert_eq!(found[7], r#"SELECT "l"."secret" FROM "billing"."users" "u", "l""#);

@@ -4,13 +4,15 @@ use super::context::Context;
 use super::logins::Logins;
 use super::servers::Servers;
 use super::survey::Survey;
+use crate::administrator::Administrator;
 use crate::error::SetupError;
+use untorn_pg_client::own_schema;
 use untorn_schema::Watch;
 
-/// Whether the database is a promoted replica. Unlike `to_regclass`, this condition needs no
-/// privilege on the schema.
-pub(super) const IS_PROMOTED: &str =
-    "EXISTS (SELECT FROM pg_tables WHERE (schemaname, tablename) = ('untorn', 'promotion'))";
+/// Whether the database is a promoted replica.
+pub(super) async fn is_promoted(server: &mut Administrator) -> Result<bool, SetupError> {
+    server.holds(&own_schema::has_table_sql("promotion")).await
+}
 
 /// Everything that `untorn init` reads from the primary in order to set up a replica.
 pub(super) struct Model {
@@ -62,7 +64,7 @@ impl Model {
             let given =
                 servers.sources.iter_mut().find(|source| source.target.name() == target.name());
             let Some(source) = given else { continue };
-            if source.holds(IS_PROMOTED).await? {
+            if is_promoted(source).await? {
                 model.is_way_back = true;
             }
             let read = model.logins.read(&mut source.sql).await;

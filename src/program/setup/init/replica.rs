@@ -8,12 +8,13 @@
 use super::citus_replica::prepare_workers;
 use super::context::Context;
 use super::imitation::{State, imitate_sources, prepare_following};
-use super::model::{IS_PROMOTED, Model};
+use super::model::{Model, is_promoted};
 use super::report::Report;
 use super::script::{Mode, Script};
 use crate::administrator::Administrator;
 use crate::error::SetupError;
-use untorn_pg_client::{Failure, Sql, quote};
+use untorn_pg_client::own_schema::{self, Version};
+use untorn_pg_client::{Failure, Sql, literal, quote};
 use untorn_replica::{Interleaving, locks, side};
 use untorn_schema::roles::{SetupStep, passwords};
 use untorn_schema::translation::record::{self, Verdict};
@@ -56,7 +57,7 @@ async fn read_state(server: &mut Administrator, role: &str) -> Result<State, Set
              yet"
         )));
     }
-    if server.holds(IS_PROMOTED).await? { Ok(State::Promoted) } else { Ok(State::Replica) }
+    if is_promoted(server).await? { Ok(State::Promoted) } else { Ok(State::Replica) }
 }
 
 /// Sets a database up as a replica, or rehearses that.
@@ -195,6 +196,10 @@ impl ReplicaSetup<'_> {
         }
 
         create_own_objects(script, state, receiving).await?;
+        // At a primary, tables that its owners cannot read would only make their dumps fail.
+        if receiving.follows && state != State::Promoted {
+            migrate_own_schema(script).await?;
+        }
         record_schemas(script, context).await?;
         if let Some(statements) = &self.way_back_sql {
             script.require(statements.clone()).await?;
@@ -218,15 +223,33 @@ async fn record_schemas(script: &mut Script<'_>, context: &Context<'_>) -> Resul
     match record::compare(script.sql, &context.schemas).await? {
         Verdict::Recorded => {}
         Verdict::Mismatch(cause) => script.report.obstacles.push(cause),
-        Verdict::Incomplete(statements) => {
-            let role = script.role;
-            script
-                .require(format!(
-                    "{statements}\nALTER TABLE untorn.source_schemas OWNER TO {role};"
-                ))
-                .await?;
-        }
+        Verdict::Incomplete(statement) => script.require(statement).await?,
     }
+    Ok(())
+}
+
+/// Applies the missing migrations of the schema `untorn`. They run as untorn's role, so that it owns
+/// the tables, and the administrator's default privileges do not apply to them.
+async fn migrate_own_schema(script: &mut Script<'_>) -> Result<(), Failure> {
+    if Version::read(script.sql).await? == Version::LATEST {
+        return Ok(());
+    }
+    let role = script.role;
+    let former_role = script.sql.text("SHOW role").await?.unwrap_or_default();
+    // SET ROLE considers only the role that has logged in, and not a superuser that it has assumed.
+    let needs_grant = !script.holds("pg_has_role(session_user, oid, 'MEMBER')").await?
+        && script.holds("current_setting('is_superuser')::boolean").await?;
+    if needs_grant {
+        script.sql.text(&format!("GRANT {role} TO SESSION_USER")).await?;
+    }
+    script.sql.text(&format!("SET LOCAL ROLE {role}")).await?;
+    own_schema::migrate_in_transaction(script.sql).await?;
+    script.sql.text(&format!("SET LOCAL ROLE {}", literal(&former_role))).await?;
+    if needs_grant {
+        script.sql.text(&format!("REVOKE {role} FROM SESSION_USER")).await?;
+    }
+    let summary = format!("-- Here, {role} creates or upgrades its tables in the schema untorn.");
+    script.report.statements.push(summary);
     Ok(())
 }
 

@@ -6,7 +6,8 @@ use super::log;
 use super::plan::{Plan, Step, abbreviate};
 use super::role::Role;
 use super::server::Server;
-use untorn_pg_client::Failure;
+use untorn_pg_client::own_schema::{has_rows, has_table};
+use untorn_pg_client::{Failure, Sql};
 
 /// Lists the tables that untorn has closed to readers (rule "fail closed").
 const CLOSED_TABLES: &str = "
@@ -80,39 +81,44 @@ async fn examine_schema(server: &Server, plan: &mut Plan) -> Result<bool, Failur
         )));
     }
 
-    let tables: Vec<&str> = row.try_get("tables")?;
-    note_consequences(server, &tables, plan).await?;
+    note_consequences(server, plan).await?;
     Ok(true)
 }
 
-/// Notes what is lost with the schema `untorn`, which has these `tables`, and what stays behind.
-async fn note_consequences(
-    server: &Server,
-    tables: &[&str],
-    plan: &mut Plan,
-) -> Result<(), Failure> {
-    if tables.contains(&"promotion") {
+/// Whether replication has started, other than into a schema for each source. An administrator who
+/// has not joined untorn's role cannot see that.
+async fn may_need_promotion(sql: &Sql) -> Result<bool, Failure> {
+    let may_read = "SELECT true FROM pg_namespace
+        WHERE nspname = 'untorn' AND pg_has_role(nspowner, 'USAGE')";
+    if sql.shared_text(may_read).await?.is_none() {
+        return has_table(sql, "progress").await;
+    }
+    Ok(has_rows(sql, "progress").await? && !has_rows(sql, "source_schemas").await?)
+}
+
+/// Notes what is lost with the schema `untorn`, and what stays behind.
+async fn note_consequences(server: &Server, plan: &mut Plan) -> Result<(), Failure> {
+    let sql = &server.sql;
+    if has_table(sql, "promotion").await? {
         plan.notes.push(
             "the promotion's report and its list of missing transactions, untorn.missing, are \
              dropped"
                 .to_owned(),
         );
-    } else if tables.contains(&"progress") && !tables.contains(&"source_schemas") {
+    } else if may_need_promotion(sql).await? {
         plan.notes.push(
             "this replica is not promoted, so its sequences may be behind its rows. If \
              applications will write here, run `untorn promote` first"
                 .to_owned(),
         );
     }
-    if tables.contains(&"locked_out")
-        && server.sql.shared_text("TABLE untorn.locked_out").await?.is_some()
-    {
+    if has_rows(sql, "locked_out").await? {
         plan.notes.push(
             "the application stays locked out; to end that, run `untorn switchover --unlock` first"
                 .to_owned(),
         );
     }
-    if tables.contains(&"cron_job") {
+    if has_table(sql, "cron_job").await? {
         plan.notes.push("the sources' pg_cron jobs in untorn.cron_job are dropped".to_owned());
     }
 

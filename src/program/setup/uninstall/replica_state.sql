@@ -1,7 +1,6 @@
 -- Describes the schema untorn, or returns no row if it does not exist.
 SELECT pg_get_userbyid(nspowner)::text AS owner,
     pg_has_role(nspowner, 'USAGE') AS may_drop,
-    ARRAY(SELECT relname::text FROM pg_class WHERE relnamespace = n.oid) AS tables,
     -- DROP SCHEMA would take these objects with it. untorn's own triggers are not listed.
     ARRAY(
         SELECT DISTINCT pg_describe_object(d.classid, d.objid, d.objsubid)

@@ -5,7 +5,7 @@
 //! were scheduled on the replica itself are not affected.
 
 use crate::tables::names::quoted;
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql, own_schema};
 use untorn_schema::roles::Obstacle;
 
 /// The table's name in the transaction log.
@@ -16,10 +16,6 @@ pub(crate) const EXTENSION: &str = "\"pg_cron\"";
 
 /// The jobs that would connect to their own server, and not find their role or database there.
 const BROKEN: &str = include_str!("broken_jobs.sql");
-
-/// Returns a row if the sources' jobs are stored in `untorn.cron_job`.
-const IS_SUSPENDED: &str =
-    "SELECT true FROM pg_catalog.pg_tables WHERE (schemaname, tablename) = ('untorn', 'cron_job')";
 
 const MOVE_OUT: &str =
     "WITH moved AS (DELETE FROM cron.job RETURNING *) INSERT INTO untorn.cron_job TABLE moved";
@@ -39,20 +35,22 @@ const RELOAD: &str = "
 /// One whose ID is taken gets a new one, and one whose name is taken replaces the replica's.
 const MOVE_BACK: &str = include_str!("resume_jobs.sql");
 
+/// Whether the sources' jobs are stored in `untorn.cron_job`.
+async fn is_suspended(sql: &Sql) -> Result<bool, Failure> {
+    own_schema::has_table(sql, "cron_job").await
+}
+
 /// Returns the quoted name of the table that stores a source table's rows.
 pub(crate) async fn stored_in(sql: &mut Sql, table: &str) -> Result<String, Failure> {
-    let is_suspended = table == TABLE && sql.text(IS_SUSPENDED).await?.is_some();
+    let is_suspended = table == TABLE && is_suspended(sql).await?;
     Ok(quoted(if is_suspended { "untorn.cron_job" } else { table }))
 }
 
 /// Creates `untorn.cron_job` if the server has pg_cron. `has_rows` is whether `cron.job` contains
 /// the sources' jobs.
 pub(crate) async fn suspend(sql: &mut Sql, has_rows: bool) -> Result<(), Failure> {
-    let is_needed = format!(
-        "SELECT true FROM pg_catalog.pg_extension WHERE extname = 'pg_cron' AND NOT EXISTS \
-         ({IS_SUSPENDED})"
-    );
-    if sql.text(&is_needed).await?.is_some() {
+    let has_extension = "SELECT true FROM pg_catalog.pg_extension WHERE extname = 'pg_cron'";
+    if sql.text(has_extension).await?.is_some() && !is_suspended(sql).await? {
         let fill = if has_rows { format!("{MOVE_OUT}; {RELOAD}") } else { String::new() };
         sql.text(&format!(
             "CREATE TABLE untorn.cron_job (LIKE cron.job INCLUDING INDEXES); {fill}"
@@ -62,20 +60,10 @@ pub(crate) async fn suspend(sql: &mut Sql, has_rows: bool) -> Result<(), Failure
     Ok(())
 }
 
-/// Suspends the jobs that were replicated directly into `cron.job`, as older versions of untorn
-/// did.
-pub(crate) async fn suspend_replicated(sql: &mut Sql) -> Result<(), Failure> {
-    let is_replicated = "SELECT FROM untorn.relations WHERE name = $1";
-    if sql.query(is_replicated, &[&quoted(TABLE)]).await?.is_empty() {
-        return Ok(());
-    }
-    suspend(sql, true).await
-}
-
 /// Lets the jobs run once the open transaction commits. A failure must not prevent a promotion, so
 /// it is returned as a warning.
 pub(super) async fn resume(sql: &mut Sql) -> Result<Option<String>, Failure> {
-    if sql.text(IS_SUSPENDED).await?.is_none() {
+    if !is_suspended(sql).await? {
         return Ok(None);
     }
     let Err(failure) = sql.attempt(&format!("{MOVE_BACK}; {RELOAD}")).await? else {
@@ -89,7 +77,7 @@ pub(super) async fn resume(sql: &mut Sql) -> Result<Option<String>, Failure> {
 
 /// Returns why suspended jobs would fail after a promotion.
 pub(crate) async fn obstacles(sql: &mut Sql) -> Result<Vec<Obstacle>, Failure> {
-    if sql.text(IS_SUSPENDED).await?.is_none() {
+    if !is_suspended(sql).await? {
         return Ok(Vec::new());
     }
     let remedy = "create that, or change the job with cron.alter_job after the promotion";

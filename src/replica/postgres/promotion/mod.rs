@@ -29,7 +29,7 @@ use crate::follow::{Follower, Occasion};
 use crate::options::ReplicaOptions;
 use crate::servers::Servers;
 use crate::sessions::take_over::{
-    FORMAT, LOCK_TIMEOUT, OWNER_BACKEND, PROMOTED_FORMAT, create_tables, from_bigint,
+    FORMAT, LOCK_TIMEOUT, OWNER_BACKEND, PROMOTED_FORMAT, from_bigint,
 };
 use crate::shared::Shared;
 use crate::state::ServerState;
@@ -51,6 +51,7 @@ use untorn_api::promotion::{
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
+use untorn_pg_client::own_schema::{self, Version};
 use untorn_pg_client::{Failure, Sql, Target};
 use untorn_schema::roles::{lock_out, undo_lock_out};
 use untorn_store::staging::Staging;
@@ -129,7 +130,7 @@ impl<'a> Session<'a> {
 
     /// Returns the report of an earlier promotion, if there was one.
     async fn stored_report(&mut self) -> Result<Option<Report>, Problem> {
-        if self.text("SELECT pg_catalog.to_regclass('untorn.promotion')").await?.is_none() {
+        if !self.check(own_schema::has_table(&self.sql, "promotion").await)? {
             return Ok(None);
         }
         let rows = self.sql.query("SELECT report FROM untorn.promotion", &[]).await;
@@ -143,9 +144,24 @@ impl<'a> Session<'a> {
     }
 }
 
+/// Migrates the schema `untorn` of a database that is or was the primary. No daemon watches such a
+/// database, so its owners' privileges on the new tables are updated here.
+async fn migrate_primary(sql: &mut Sql) -> Result<(), Failure> {
+    if Version::read(sql).await? == Version::LATEST {
+        return Ok(());
+    }
+    own_schema::migrate(sql).await?;
+    sql.text("BEGIN").await?;
+    dump_roles::hide_values(sql, false).await?;
+    if let Some(warning) = dump_roles::update(sql).await? {
+        tracing::warn!("{warning}");
+    }
+    sql.text("COMMIT").await.map(drop)
+}
+
 /// Starts a transaction and locks the progress row, so that nothing is applied until it ends.
 async fn lock_progress(sql: &mut Sql) -> Result<Progress, ReplicaError> {
-    create_tables(sql).await?;
+    own_schema::migrate(sql).await?;
     sql.text("BEGIN").await?;
     let query = "SELECT log_id, started, position, streams::text AS streams
         FROM untorn.progress FOR UPDATE";
@@ -176,7 +192,7 @@ async fn open_for_writes(sql: &mut Sql) -> Result<Vec<String>, Failure> {
     }
     let mut warnings = Vec::from_iter(jobs::resume(sql).await?);
     warnings.extend(lock_out::lift(sql, true).await?);
-    sql.text(pause::END).await?;
+    pause::end(sql).await?;
     Ok(warnings)
 }
 

@@ -6,16 +6,20 @@
 
 use super::side::Side;
 use untorn_core::problem::Problem;
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql, own_schema};
 
 /// Held by the command that is responsible for the pause. The first key is "unto" in ASCII.
 const ATTENDED: &str = "1970173039, 4";
 /// Held by the command that a daemon has started.
 const BY_DAEMON: &str = "1970173039, 5";
 
-pub(super) const END: &str = "DO $$ BEGIN
-    IF pg_catalog.to_regclass('untorn.pause') IS NOT NULL THEN DELETE FROM untorn.pause; END IF;
-END $$";
+/// Ends the pause, if there is one. A database that has never been the replica lacks the table.
+pub(super) async fn end(sql: &mut Sql) -> Result<(), Failure> {
+    if own_schema::has_table(sql, "pause").await? {
+        sql.text("DELETE FROM untorn.pause").await?;
+    }
+    Ok(())
+}
 
 #[derive(Clone, Copy, PartialEq)]
 pub struct Pause {
@@ -42,9 +46,8 @@ impl Pause {
 impl Side {
     pub async fn begin_pause(&mut self, unlocks: bool) -> Result<(), Problem> {
         let begin = format!(
-            "SELECT pg_advisory_lock({ATTENDED}); {END};
-             DO $$ BEGIN IF to_regclass('untorn.pause') IS NOT NULL THEN
-                 INSERT INTO untorn.pause VALUES ({unlocks}); END IF; END $$"
+            "SELECT pg_advisory_lock({ATTENDED}); DELETE FROM untorn.pause;
+             INSERT INTO untorn.pause VALUES ({unlocks})"
         );
         self.text(&begin).await.map(drop)
     }
@@ -55,7 +58,8 @@ impl Side {
 
     /// Records that the application can use the old primary again.
     pub async fn cancel_pause(&mut self) -> Result<(), Problem> {
-        self.text(END).await.map(drop)
+        let ended = end(&mut self.sql).await;
+        self.check(ended)
     }
 
     /// Waits while a daemon is finishing a switchover. With `is_daemon`, others then wait for this

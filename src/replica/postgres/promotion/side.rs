@@ -7,8 +7,8 @@
 //! untorn's writing role. Those that need more privileges call the functions that an administrator
 //! has installed from `side.sql`.
 
-use super::way_back::forget_sql;
-use super::{guard, jobs, open_for_writes, problem_at, steps};
+use super::way_back::forget;
+use super::{guard, jobs, migrate_primary, open_for_writes, problem_at, steps};
 use crate::limits::WRITERS_WAIT_MAX;
 use crate::sessions::take_over::{LOCK_TIMEOUT, PROMOTED_FORMAT};
 use crate::tables::names::quoted;
@@ -21,7 +21,7 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::table_name;
 use untorn_pg_client::catalog_changes::Fingerprints;
 use untorn_pg_client::settings::{ACT_AS_REPLICA, SWITCHOVER_NAME};
-use untorn_pg_client::{Failure, Sql, Target, literal};
+use untorn_pg_client::{Failure, Sql, Target, literal, own_schema};
 use untorn_schema::failover::Step;
 use untorn_schema::roles::Roles;
 use untorn_schema::roles::lock_out::{self, LockOut};
@@ -137,7 +137,7 @@ impl Direction {
 /// A session of untorn's writing role.
 pub struct Side {
     pub target: Target,
-    sql: Sql,
+    pub(super) sql: Sql,
     describer: Describer,
     /// The catalog's fingerprints at the last call of `has_catalog_changed`.
     fingerprints: Fingerprints,
@@ -164,7 +164,7 @@ impl Side {
         Ok(side)
     }
 
-    fn check<T>(&self, result: Result<T, Failure>) -> Result<T, Problem> {
+    pub(super) fn check<T>(&self, result: Result<T, Failure>) -> Result<T, Problem> {
         result.map_err(|failure| self.target.label().problem(Kind::Other, failure.message))
     }
 
@@ -270,13 +270,16 @@ impl Side {
         former: &Catalog,
         schemas: &Selection,
     ) -> Result<Vec<String>, Problem> {
+        // An older version may have promoted this database.
+        let migrated = migrate_primary(&mut self.sql).await;
+        self.check(migrated)?;
         let own = self.describe().await?;
         let tables = untorn_schema::never_arrived(&mut self.sql, former, &own, schemas).await;
         self.check(tables)
     }
 
     pub async fn is_promoted(&mut self) -> Result<bool, Problem> {
-        Ok(self.text("SELECT to_regclass('untorn.promotion')").await?.is_some())
+        self.check(own_schema::has_table(&self.sql, "promotion").await)
     }
 
     /// Whether a promotion has ended replication to this server. It waits for one that is under
@@ -462,13 +465,11 @@ impl Side {
     /// Removes the state from this database's earlier time as the replica. If `untorn.missing` has
     /// rows, it is renamed to `missing_<number>`, because the next promotion would overwrite it.
     pub async fn reset(&mut self, number: u32) -> Result<(), Problem> {
-        let keep = format!(
-            "DO $$ BEGIN IF to_regclass('untorn.missing') IS NOT NULL THEN
-                 IF EXISTS (TABLE untorn.missing) THEN
-                     ALTER TABLE untorn.missing RENAME TO missing_{number}; END IF;
-             END IF; END $$"
-        );
-        self.text(&format!("{}; {keep}", forget_sql("true"))).await?;
+        let forgotten = forget(&mut self.sql, "true").await;
+        self.check(forgotten)?;
+        if self.check(own_schema::has_rows(&self.sql, "missing").await)? {
+            self.text(&format!("ALTER TABLE untorn.missing RENAME TO missing_{number}")).await?;
+        }
         Ok(())
     }
 }

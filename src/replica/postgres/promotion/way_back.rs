@@ -6,11 +6,11 @@
 //! [`Standstill`] proves that no row changes between the last applied commit and the first cut of
 //! the opposite direction.
 
-use super::Session;
+use super::{Session, migrate_primary};
 use crate::error::sql_state;
 use crate::limits::PLACEMENT_SAMPLE_ROWS;
 use crate::servers::Servers;
-use crate::sessions::take_over::{PROMOTED_FORMAT, create_tables, from_bigint};
+use crate::sessions::take_over::{PROMOTED_FORMAT, from_bigint};
 use crate::tables::at_all_servers::checksum_sql;
 use crate::tables::names::quoted;
 use futures::future::try_join_all;
@@ -20,7 +20,7 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::LogPosition;
 use untorn_core::record::TableSchema;
 use untorn_pg_client::settings::ACT_AS_REPLICA;
-use untorn_pg_client::{Target, literal, quote};
+use untorn_pg_client::{Failure, Sql, Target, literal, own_schema, quote};
 use untorn_schema::failover::triggers_that_fire_twice;
 use untorn_schema::{History, SourceCatalogs, Watch};
 
@@ -39,7 +39,7 @@ pub async fn database_id(target: &Target) -> Result<String, Problem> {
 /// applied.
 pub async fn progress(target: &Target) -> Result<Option<(String, LogPosition)>, Problem> {
     let mut session = Session::open(target).await?;
-    if session.text("SELECT pg_catalog.to_regclass('untorn.progress')").await?.is_none() {
+    if !session.check(own_schema::has_table(&session.sql, "progress").await)? {
         return Ok(None);
     }
     let rows = session.sql.query("SELECT log_id, position FROM untorn.progress", &[]).await;
@@ -236,17 +236,22 @@ pub async fn find_unequal_shared<'a>(
     Ok(unequal)
 }
 
-/// Returns the statement that removes a server's state as a replica, if its row in
-/// `untorn.progress` satisfies the SQL `condition`.
-pub(super) fn forget_sql(condition: &str) -> String {
-    include_str!("forget.sql").replace(":condition", condition)
+/// Removes a server's state as a replica, if it has a row in `untorn.progress` that satisfies the
+/// SQL `condition`.
+pub(super) async fn forget(sql: &mut Sql, condition: &str) -> Result<(), Failure> {
+    if own_schema::has_table(sql, "progress").await? {
+        migrate_primary(sql).await?;
+        sql.text(&include_str!("forget.sql").replace(":condition", condition)).await?;
+    }
+    Ok(())
 }
 
 /// Lets a server that was once promoted become a replica again. `untorn.missing` stays.
 pub async fn forget_promotion(target: &Target) -> Result<(), Problem> {
-    let forget = forget_sql(&format!("format = {PROMOTED_FORMAT}"));
-    Session::open(target).await?.text(&format!("{ACT_AS_REPLICA}; {forget}")).await?;
-    Ok(())
+    let mut session = Session::open(target).await?;
+    session.text(ACT_AS_REPLICA).await?;
+    let forgotten = forget(&mut session.sql, &format!("format = {PROMOTED_FORMAT}")).await;
+    session.check(forgotten)
 }
 
 /// Refuses a server on which a trigger or a rule would repeat what it has done at the source.
@@ -284,8 +289,11 @@ pub async fn adopt_schema(
     let mut session = Session::open(target).await?;
 
     session.text(ACT_AS_REPLICA).await?;
-    let created = create_tables(&mut session.sql).await;
-    session.check(created)?;
+    let migrated = migrate_primary(&mut session.sql).await;
+    session.check(migrated)?;
+    // An older version may have promoted the successor.
+    let migrated = migrate_primary(&mut successor.sql).await;
+    successor.check(migrated)?;
     session.text("BEGIN; SET LOCAL search_path = ''").await?;
     let adopted =
         untorn_schema::adopt(&mut session.sql, catalogs, &mut successor.sql, history).await;

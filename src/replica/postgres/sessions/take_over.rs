@@ -9,7 +9,6 @@ use super::joint_commit;
 use super::joint_commit::PreparedOutcome;
 use crate::dump_roles;
 use crate::error::ReplicaError;
-use crate::statements::shared_keys;
 use std::time::{Duration, SystemTime};
 use tokio_postgres::Row;
 use untorn_api::tablet::TabletError;
@@ -17,132 +16,8 @@ use untorn_core::coordinator::JointCommitId;
 use untorn_core::problem::REBUILD;
 use untorn_core::problem::{Kind, Problem, Server};
 use untorn_core::record::{Epoch, LogPosition, ReplicaTabletId};
+use untorn_pg_client::own_schema::{self, Version};
 use untorn_pg_client::{Failure, Sql, literal};
-
-/// The SQL that creates the function with which readers wait for their own writes, and its table.
-const WAIT_FOR: &str = include_str!("wait_for.sql");
-
-/// The tables that untorn maintains on the server. They are all created at once, because a table
-/// that appears later makes an owner's `pg_dump` fail until `dump_roles` has noticed it.
-const SETUP: &str = "CREATE TABLE IF NOT EXISTS untorn.progress (
-    one boolean PRIMARY KEY DEFAULT true CHECK (one),
-    format integer NOT NULL,
-    log_id text NOT NULL,
-    tablet bigint NOT NULL,
-    epoch bigint NOT NULL,
-    started boolean NOT NULL,
-    position bigint NOT NULL,
-    backend integer,
-    backend_start timestamptz,
-    streams jsonb NOT NULL DEFAULT '{}'
-);
-CREATE TABLE IF NOT EXISTS untorn.writers (
-    table_id bigint NOT NULL,
-    stream bigint NOT NULL,
-    PRIMARY KEY (table_id, stream)
-);
-CREATE TABLE IF NOT EXISTS untorn.sharded (
-    table_id bigint PRIMARY KEY,
-    name text NOT NULL,
-    rule text NOT NULL
-);
-CREATE TABLE IF NOT EXISTS untorn.relations (
-    table_id bigint PRIMARY KEY,
-    name text NOT NULL,
-    relation oid NOT NULL,
-    made text NOT NULL
-);
-CREATE TABLE IF NOT EXISTS untorn.layouts (
-    name text PRIMARY KEY,
-    layout text NOT NULL
-);
-CREATE TABLE IF NOT EXISTS untorn.key_holders (
-    table_id bigint,
-    key_hash bytea,
-    stream bigint,
-    server bigint NOT NULL,
-    PRIMARY KEY (table_id, key_hash, stream)
-);
-CREATE TABLE IF NOT EXISTS untorn.former_sequences (
-    former_name text PRIMARY KEY,
-    former_step bigint NOT NULL,
-    former_last bigint NOT NULL
-);
-CREATE TABLE IF NOT EXISTS untorn.acknowledged_gaps (
-    id text PRIMARY KEY,
-    description text NOT NULL,
-    acknowledged_at timestamptz NOT NULL DEFAULT pg_catalog.now()
-);
-CREATE TABLE IF NOT EXISTS untorn.pause (unlocks boolean PRIMARY KEY);
-CREATE TABLE IF NOT EXISTS untorn.key_overlaps (
-    table_id bigint PRIMARY KEY,
-    name text NOT NULL,
-    key text NOT NULL
-);
-CREATE TABLE IF NOT EXISTS untorn.missing_rows (
-    table_id bigint,
-    stream bigint,
-    name text NOT NULL,
-    key text NOT NULL,
-    PRIMARY KEY (table_id, stream)
-);
-CREATE TABLE IF NOT EXISTS untorn.comparisons (
-    table_id bigint PRIMARY KEY,
-    name text NOT NULL,
-    compared_at timestamptz,
-    differing bigint NOT NULL DEFAULT 0,
-    examples text[] NOT NULL DEFAULT '{}',
-    is_accepted boolean NOT NULL DEFAULT false,
-    needs_repair boolean NOT NULL DEFAULT false,
-    note text,
-    changed_at bigint NOT NULL DEFAULT 0,
-    generation bigint NOT NULL DEFAULT 1,
-    resume text
-);
-CREATE TABLE IF NOT EXISTS untorn.backfills (
-    table_id bigint,
-    stream bigint,
-    name text NOT NULL,
-    columns text[] NOT NULL,
-    note text,
-    position bigint NOT NULL,
-    resume text,
-    PRIMARY KEY (table_id, stream)
-);
-CREATE TABLE IF NOT EXISTS untorn.displaced_rows (
-    table_name text,
-    key_hash bytea,
-    source text,
-    key text NOT NULL,
-    columns jsonb NOT NULL,
-    PRIMARY KEY (table_name, source, key_hash)
-);
-CREATE TABLE IF NOT EXISTS untorn.sequences (
-    name text,
-    source text,
-    last_value bigint,
-    is_readable boolean NOT NULL,
-    highest_rate float8 NOT NULL DEFAULT 0,
-    changed_at timestamptz NOT NULL DEFAULT now(),
-    PRIMARY KEY (name, source)
-);
-CREATE UNLOGGED TABLE IF NOT EXISTS untorn.unlogged (
-    table_id bigint PRIMARY KEY
-);
-CREATE TABLE IF NOT EXISTS untorn.refreshed_views (
-    relation oid PRIMARY KEY,
-    version bigint[] NOT NULL
-);
-CREATE TABLE IF NOT EXISTS untorn.role_ledger (
-    fact text PRIMARY KEY,
-    revoked_at timestamptz
-);
-CREATE TABLE IF NOT EXISTS untorn.skipped (
-    position bigint NOT NULL,
-    transaction text NOT NULL,
-    cause text NOT NULL,
-    at timestamptz NOT NULL DEFAULT now()
-);";
 
 /// The format version of `untorn.progress`.
 pub const FORMAT: i32 = 1;
@@ -204,7 +79,15 @@ pub(crate) async fn take_over(
     // The takeover commits synchronously. That also flushes the previous owner's asynchronous
     // commits, so the position that is returned is durable.
     sql.text(&settings(LOCK_TIMEOUT, true)).await?;
-    create_tables(sql).await?;
+    let version = Version::read(sql).await?;
+    if let Some(refusal) = version.refusal() {
+        return Err(TabletError::Refused(label.problem(Kind::Other, refusal)).into());
+    }
+    let is_outdated = version != Version::LATEST;
+    // A server without the progress table has no previous owner to wait for.
+    if is_outdated && !own_schema::has_table(sql, "progress").await? {
+        own_schema::migrate(sql).await?;
+    }
     let Some(row) = progress_row(sql, owner).await? else {
         let empty = format!("{label}: untorn.progress is empty although a row was just inserted");
         return Err(TabletError::Refused(empty.into()).into());
@@ -234,7 +117,14 @@ pub(crate) async fn take_over(
     }
 
     if owner.resets {
-        reset(sql, owner, &row).await?;
+        roll_back_other_log(sql, owner, &row).await?;
+    }
+    // Only now is the previous owner gone, with the locks of its prepared transactions.
+    if is_outdated {
+        own_schema::migrate(sql).await?;
+    }
+    if owner.resets {
+        reset(sql, owner).await?;
     }
 
     // Raise the epoch, and record this backend so that the next owner can terminate it. The
@@ -245,45 +135,11 @@ pub(crate) async fn take_over(
         WHERE log_id = $2 AND epoch <= $1 RETURNING started, position";
     let taken = sql.query(taken, &[&to_bigint(owner.epoch.0), &owner.log_id]).await?;
     let row = taken.first().ok_or(ReplicaError::ProgressMoved)?;
-    sql.text(include_str!("index_progress.sql")).await?;
-    crate::promotion::jobs::suspend_replicated(sql).await?;
-    match create_wait_for(sql).await {
-        // Replication works without the function. A lost connection, which has no SQLSTATE, is
-        // still an error.
-        Err(Failure { code, message, .. }) if !code.is_empty() => {
-            tracing::warn!(
-                server = %label,
-                cause = message,
-                "could not create untorn.wait_for; fix the cause and restart untorn"
-            );
-        }
-        created => created?,
-    }
-    Ok(ProgressRow {
-        started: row.get("started"),
-        position: LogPosition(from_bigint(row.get("position"))),
-    })
-}
-
-/// Creates the schema `untorn` and those of its tables that are missing.
-pub(crate) async fn create_tables(sql: &mut Sql) -> Result<(), Failure> {
-    // Even with IF NOT EXISTS, CREATE SCHEMA requires the privilege to create a schema.
-    let no_schema = "SELECT pg_catalog.to_regnamespace('untorn') IS NULL";
-    if sql.text(no_schema).await?.as_deref() == Some("t") {
-        sql.text("CREATE SCHEMA untorn").await?;
-    }
-
-    let no_tables = "SELECT pg_catalog.bool_or(pg_catalog.to_regclass('untorn.' || name) IS NULL)
-        FROM pg_catalog.unnest('{progress, writers, sharded, relations, layouts, key_overlaps,
-            missing_rows, displaced_rows, shared_keys, sequences, unlogged, refreshed_views,
-            role_ledger, skipped, key_holders, former_sequences, acknowledged_gaps, pause,
-            comparisons, backfills}'::text[]
-        ) AS name";
-    if sql.text(no_tables).await?.as_deref() == Some("t") {
-        sql.text(&format!("{SETUP}\n{}", shared_keys::CREATE_TABLE)).await?;
+    let started: bool = row.get("started");
+    if is_outdated || !started {
         dump_roles::hide_values(sql, false).await?;
     }
-    Ok(())
+    Ok(ProgressRow { started, position: LogPosition(from_bigint(row.get("position"))) })
 }
 
 /// Reads the progress row, inserting it first if there is none.
@@ -376,10 +232,9 @@ pub(crate) fn no_prepared_transactions(server: &Server) -> Problem {
         .with_sql("ALTER SYSTEM SET max_prepared_transactions = 10;")
 }
 
-/// Binds the server to this owner's log, as it is before the first cut. The replicated rows stay.
-async fn reset(sql: &mut Sql, owner: &Owner, progress: &Row) -> Result<(), Failure> {
-    // A prepared transaction keeps the progress row locked, so those of another log are rolled
-    // back. This log's own have already been resolved by `resolve_prepared`.
+/// Rolls back the prepared transactions of another log, which keep the progress row locked. Those
+/// of this owner's log are left to `resolve_prepared`.
+async fn roll_back_other_log(sql: &mut Sql, owner: &Owner, progress: &Row) -> Result<(), Failure> {
     let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts
                     WHERE database = current_database() AND gid LIKE 'untorn %'";
     let previous_log: &str = progress.get("log_id");
@@ -388,7 +243,11 @@ async fn reset(sql: &mut Sql, owner: &Owner, progress: &Row) -> Result<(), Failu
             sql.text(&format!("ROLLBACK PREPARED {}", literal(row.get("gid")))).await?;
         }
     }
+    Ok(())
+}
 
+/// Binds the server to this owner's log, as it is before the first cut. The replicated rows stay.
+async fn reset(sql: &mut Sql, owner: &Owner) -> Result<(), Failure> {
     let log_id = literal(&owner.log_id);
     let tablet = owner.tablet.0;
     let epoch = to_bigint(owner.epoch.0);
@@ -502,16 +361,4 @@ pub(crate) fn to_bigint(number: u64) -> i64 {
 
 pub(crate) fn from_bigint(number: i64) -> u64 {
     u64::try_from(number).unwrap_or_default()
-}
-
-/// Creates `untorn.wait_for`, unless this version's definition already exists.
-async fn create_wait_for(sql: &mut Sql) -> Result<(), Failure> {
-    let is_current = "SELECT FROM pg_catalog.pg_proc
-        WHERE proname = 'wait_for' AND pronamespace = 'untorn'::pg_catalog.regnamespace
-          AND pg_catalog.strpos($1, prosrc) > 0
-          AND pg_catalog.to_regclass('untorn.positions') IS NOT NULL";
-    if sql.query(is_current, &[&WAIT_FOR]).await?.is_empty() {
-        sql.text(WAIT_FOR).await?;
-    }
-    Ok(())
 }

@@ -45,7 +45,10 @@ const FIND_TABLES: &str = "
     SELECT has_schema_privilege(n.oid, 'USAGE') AS may_use_schema,
            (SELECT count(*) FROM pg_class
             WHERE relnamespace = n.oid
-              AND relname IN ('head', 'entry', 'part', 'heartbeat')) AS table_count
+              AND relname IN ('head', 'entry', 'part', 'heartbeat')) AS table_count,
+           EXISTS (SELECT FROM pg_class
+                   WHERE relnamespace = n.oid AND relname IN ('entry', 'part')
+                     AND NOT relrowsecurity) AS lacks_row_security
     FROM pg_namespace n WHERE nspname = $1";
 
 /// Reads the manifest and the last position in one statement, and therefore from one snapshot.
@@ -82,6 +85,8 @@ pub(super) struct PostgresStore {
     survives_failover: bool,
     /// Whether the tables are known to exist. After a failed request they are looked up again.
     has_tables: bool,
+    /// Whether the tables were found without row security, as version 0.2.0 created them.
+    lacks_row_security: bool,
     /// Whether the last conditional write was not confirmed. One of its attempts may then be
     /// visible on the primary before the synchronous standby has it.
     is_in_doubt: bool,
@@ -102,6 +107,7 @@ impl PostgresStore {
             has_several_hosts,
             survives_failover: config.observed.survives_failover(),
             has_tables: false,
+            lacks_row_security: false,
             is_in_doubt: false,
         })
     }
@@ -173,11 +179,12 @@ impl PostgresStore {
             4 => true,
             _ => return Err(not_a_log()),
         };
+        self.lacks_row_security = column(row, "lacks_row_security")?;
         Ok(self.has_tables)
     }
 
-    /// Enables row security on tables that version 0.2.0 created without it. A backup's lock must
-    /// not delay a takeover, so locked tables are left to the next takeover.
+    /// Enables row security. A backup's lock must not delay a takeover, so locked tables are left to
+    /// the next takeover.
     async fn hide_rows(&mut self) -> Result<(), LogError> {
         let block =
             format!("BEGIN {}; EXCEPTION WHEN lock_not_available THEN NULL; END", hide_rows_sql());
@@ -239,7 +246,7 @@ impl LogStore for PostgresStore {
                 "INSERT INTO head VALUES (1, $1, $2, $3) ON CONFLICT DO NOTHING RETURNING true";
             self.write(insert, &[&epoch, &new.owner, &&after[..]]).await
         } else {
-            if new.epoch != old.epoch {
+            if new.epoch != old.epoch && self.lacks_row_security {
                 self.hide_rows().await?;
             }
             let update = "UPDATE head SET epoch = $1, owner = $2, manifest = $3 \

@@ -62,7 +62,8 @@ async fn scheduled_jobs_wait_for_the_promotion() {
     replica
         .execute(
             r#"UPDATE untorn.relations SET name = '"cron"."job"' WHERE name ~ 'cron_job';
-           INSERT INTO cron.job TABLE untorn.cron_job; DROP TABLE untorn.cron_job"#,
+           INSERT INTO cron.job TABLE untorn.cron_job; DROP TABLE untorn.cron_job;
+           DROP FUNCTION untorn.schema_version"#,
         )
         .await;
     daemon.start();

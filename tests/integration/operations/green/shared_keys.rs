@@ -407,7 +407,7 @@ async fn an_overlap_that_an_older_version_recorded_is_reported_until_a_recopy() 
 
     // Recreate the older version's state: a recorded overlap, but no versions.
     site.at_replica(
-        "DROP TABLE untorn.shared_keys;
+        "DROP TABLE untorn.shared_keys; DROP FUNCTION untorn.schema_version;
          INSERT INTO untorn.key_overlaps SELECT table_id, 'public.customers', '(0)' FROM untorn.relations
          WHERE relation = 'customers'::regclass",
     )

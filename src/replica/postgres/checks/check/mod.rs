@@ -13,6 +13,7 @@ use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
 use untorn_core::problem::{Problem, Server, Severity};
 use untorn_core::record::TableSchema;
+use untorn_pg_client::own_schema::{self, Version};
 use untorn_pg_client::settings::ACT_AS_REPLICA;
 use untorn_pg_client::{Failure, Sql, Target, quote};
 
@@ -218,9 +219,11 @@ impl ServerCheck<'_> {
             return Ok(None);
         }
 
-        if sql.text("SELECT pg_catalog.to_regclass('untorn.progress') IS NULL").await?.as_deref()
-            == Some("t")
-        {
+        if let Some(refusal) = Version::read(sql).await?.refusal() {
+            self.add_error(refusal, "");
+            return Ok(None);
+        }
+        if !own_schema::has_table(sql, "progress").await? {
             return Ok(None);
         }
 

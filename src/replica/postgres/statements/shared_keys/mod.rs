@@ -16,7 +16,7 @@ mod records;
 mod resolve;
 pub(crate) mod rules;
 
-pub(crate) use records::{CREATE_TABLE, rename_column};
+pub(crate) use records::rename_column;
 pub(crate) use resolve::output;
 
 use super::sql::{delete, existing_keys, key_hash, key_of, parameters, select_by_key};

@@ -16,8 +16,6 @@ use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{SourceTabletId, TableId};
 use untorn_pg_client::{Failure, Sql};
 
-pub(crate) const CREATE_TABLE: &str = include_str!("create.sql");
-
 impl ReplicaSession {
     /// Returns the tables that have shared keys.
     pub(crate) async fn shared_tables(&mut self) -> Result<&BTreeSet<i64>, Failure> {
