@@ -34,6 +34,18 @@ fn the_tables_of_keys_and_metrics_are_those_of_the_code() {
 }
 
 #[test]
+fn the_sample_configuration_is_that_of_the_code() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/untorn.sample.toml");
+    if std::env::var_os("UNTORN_BLESS").is_some() {
+        std::fs::write(path, keys::sample()).unwrap();
+    }
+    assert!(
+        std::fs::read_to_string(path).unwrap() == keys::sample(),
+        "{path} is out of date: regenerate it with UNTORN_BLESS=1 tests/quick docs"
+    );
+}
+
+#[test]
 fn the_runbook_has_every_kind_of_problem() {
     assert_up_to_date("docs/guides/runbook.md", "problems", &Kind::markdown());
 }

@@ -113,7 +113,7 @@ fn the_sample_configuration_is_good() {
     assert_eq!((code(&output), text(&output.stderr)), (0, ""));
     assert_eq!(
         text(&output.stdout),
-        "no faults: 2 streams (2 pulled by this process) into 3 embedded tablets; this process is \
+        "no faults: 1 stream (1 pulled by this process) into 3 embedded tablets; this process is \
          the transaction leader\n"
     );
 }

@@ -124,13 +124,9 @@ fn config(daemon: &Daemon) -> Vec<Values> {
     for (path, value) in &daemon.keys {
         rows.push(vec![cell(path), cell(value), flag(false)]);
     }
-    for key in untorn_control::config::keys::KEYS.iter() {
-        // A key inside an array has no single value, and `tablet.*` configures tablet servers.
-        let is_daemon_key = !key.path.contains("[]") && !key.path.starts_with("tablet.");
-        let has_default = !key.default.starts_with("required");
-        let is_set = daemon.keys.iter().any(|(path, _)| path == key.path);
-        if is_daemon_key && has_default && !is_set {
-            rows.push(vec![cell(key.path), cell(key.default), flag(true)]);
+    for (key, default) in untorn_control::config::keys::defaults() {
+        if !daemon.keys.iter().any(|(path, _)| *path == key) {
+            rows.push(vec![cell(&key), cell(&default), flag(true)]);
         }
     }
     rows

@@ -14,17 +14,23 @@ pub struct ConfigError {
     pub mend: String,
     /// The SQL that fixes it on a server, one statement per line. Empty if there is none.
     pub sql: String,
+    /// Where the key is set: the file and its line, or the variable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin: Option<String>,
 }
 
 impl fmt::Display for ConfigError {
     /// Writes one line, followed by the SQL on separate lines so that it can be copied and run.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}; {}", self.key, self.what, self.mend)?;
+        if let Some(origin) = &self.origin {
+            write!(f, " ({origin})")?;
+        }
         if self.sql.is_empty() { Ok(()) } else { write!(f, "\n{}", self.sql) }
     }
 }
 
-/// All errors of one configuration, in the order in which they were found.
+/// All errors of one configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, thiserror::Error)]
 #[serde(transparent)]
 pub struct ConfigErrors(Vec<ConfigError>);
@@ -45,6 +51,7 @@ impl ConfigErrors {
             what: message.into(),
             mend: remedy.into(),
             sql: String::new(),
+            origin: None,
         });
     }
 
@@ -57,8 +64,7 @@ impl ConfigErrors {
         self.0.extend(others.0);
     }
 
-    /// Whether this key already has an error. Used to avoid also reporting an invalid key as
-    /// missing.
+    /// Whether this key has an error.
     #[must_use]
     pub fn has(&self, key: &str) -> bool {
         self.0.iter().any(|error| error.key == key)
@@ -75,6 +81,12 @@ impl ConfigErrors {
     /// Returns this list if it is not empty.
     pub fn or<T>(self, value: T) -> Result<T, Self> {
         if self.0.is_empty() { Ok(value) } else { Err(self) }
+    }
+}
+
+impl FromIterator<ConfigError> for ConfigErrors {
+    fn from_iter<I: IntoIterator<Item = ConfigError>>(errors: I) -> Self {
+        Self(Vec::from_iter(errors))
     }
 }
 

@@ -1,11 +1,13 @@
-//! Loads a configuration in three steps: `text` decodes the file, `tree` checks its keys and
-//! applies the environment, and `build` turns the tree into typed values.
+//! Loads a configuration in three steps: `text` decodes the file, `settings` reads its keys and the
+//! environment into the structs of `file`, and `resolve` turns those into what the program uses.
 
 use super::error::ConfigErrors;
+use super::file::ConfigFile;
 use super::location::PathResolver;
 use super::process::{Configuration, DaemonConfig, TabletServerConfig};
+use super::settings::{self, Parsed};
 use super::value::Vars;
-use super::{build, text, tree};
+use super::{resolve, text};
 use std::path::{Path, PathBuf};
 
 impl Configuration {
@@ -15,7 +17,7 @@ impl Configuration {
     /// Returns all errors in the file, the environment and the password files together.
     pub fn load(path: &Path, vars: &Vars) -> Result<Self, ConfigErrors> {
         let text = Self::file_text(path)?;
-        let mut configuration = Self::read(&text, vars, &PathResolver::new(Some(path), vars))?;
+        let mut configuration = resolve::configuration(parse(Some(path), &text, vars)?, vars)?;
         if let Self::Daemon(config) = &mut configuration {
             config.file = Some(path.to_owned());
         }
@@ -35,10 +37,9 @@ impl Configuration {
         vars: &Vars,
     ) -> Result<(DaemonConfig, bool), ConfigErrors> {
         let text = path.map(Self::file_text).transpose()?.unwrap_or_default();
-        let mut errors = ConfigErrors::default();
-        let tree = tree::read(&text, vars, &PathResolver::new(path, vars), &mut errors)?;
-        let has_tls = tree.get("admin").is_some_and(|admin| admin.get("tls").is_some());
-        let config = build::for_client(&tree, vars, errors)?;
+        let parsed = parse(path, &text, vars)?;
+        let has_tls = parsed.file.admin.tls.is_some();
+        let config = resolve::for_client(parsed, vars)?;
         Ok((DaemonConfig { file: path.map(Path::to_owned), ..config }, has_tls))
     }
 
@@ -48,9 +49,8 @@ impl Configuration {
     /// The file cannot be parsed, or lacks that key.
     pub fn data_dir(path: &Path, vars: &Vars) -> Result<PathBuf, ConfigErrors> {
         let text = Self::file_text(path)?;
-        let paths = PathResolver::new(Some(path), vars);
-        let tree = tree::read(&text, vars, &paths, &mut ConfigErrors::default())?;
-        let data_dir = tree.get("data_dir").and_then(toml::Value::as_str).map(PathBuf::from);
+        let Parsed { file, settings, .. } = parse(Some(path), &text, vars)?;
+        let data_dir = settings.has("data_dir").then_some(file.data_dir);
         data_dir.ok_or_else(|| ConfigErrors::one("data_dir", "is missing", "specify a directory"))
     }
 
@@ -73,13 +73,7 @@ impl Configuration {
     /// # Errors
     /// The same as for [`Configuration::load`].
     pub fn parse(text: &str, vars: &Vars) -> Result<Self, ConfigErrors> {
-        Self::read(text, vars, &PathResolver::new(None, vars))
-    }
-
-    fn read(text: &str, vars: &Vars, paths: &PathResolver) -> Result<Self, ConfigErrors> {
-        let mut errors = ConfigErrors::default();
-        let tree = tree::read(text, vars, paths, &mut errors)?;
-        build::configuration(&tree, vars, errors)
+        resolve::configuration(parse(None, text, vars)?, vars)
     }
 
     /// Returns the daemon's configuration.
@@ -111,6 +105,29 @@ impl Configuration {
             )),
         }
     }
+}
+
+impl ConfigFile {
+    /// Parses the text of the file at `path` as it is written: without the environment, with
+    /// relative paths, and without the rules that involve several keys or other files.
+    ///
+    /// # Errors
+    /// The text is not TOML, or a key under one of the top-level `names` is unknown or invalid.
+    pub fn parse(path: &Path, text: &str, names: &[&str]) -> Result<Self, ConfigErrors> {
+        let Parsed { file, report, .. } = settings::parse(Some(path), text, &Vars::new(), None)?;
+        let is_relevant = |key: &str| key.split('.').next().is_some_and(|top| names.contains(&top));
+        let errors = report.into_errors();
+        let relevant = errors.list().iter().filter(|error| is_relevant(&error.key));
+        ConfigErrors::from_iter(relevant.cloned()).or(file)
+    }
+}
+
+fn parse<'a>(
+    path: Option<&'a Path>,
+    text: &'a str,
+    vars: &Vars,
+) -> Result<Parsed<'a>, ConfigErrors> {
+    settings::parse(path, text, vars, Some(&PathResolver::new(path, vars)))
 }
 
 /// Returns the process's environment. Non-Unicode variables are skipped, since they cannot be a

@@ -1,13 +1,13 @@
 //! The configuration: a TOML file, in which every key can also be set in the environment as
 //! `UNTORN__SECTION__KEY`.
 //!
-//! Types in files are strict and unknown keys are errors. All errors are reported together, each
-//! with its dotted key and a remedy ([`ConfigErrors`]). [`keys::KEYS`] is the single list of keys.
-//! [`Configuration::load`] builds the typed configuration from a file; its result needs no
-//! further structural validation.
+//! A configuration has two forms. The structs in [`mod@file`] are what users write, and the only
+//! place that declares a key. [`Configuration`] is what the program uses, and needs no further
+//! validation. Types in files are strict and unknown keys are errors. All errors are reported
+//! together, each with its key, its line or variable, and a remedy ([`ConfigErrors`]).
 
-mod build;
 mod error;
+pub mod file;
 pub mod inventory;
 pub mod keys;
 mod listen;
@@ -16,9 +16,10 @@ mod location;
 pub mod pgdog;
 mod process;
 mod replica;
+mod resolve;
+mod settings;
 mod source;
 mod text;
-mod tree;
 pub mod value;
 mod way_back;
 

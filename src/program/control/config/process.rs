@@ -1,6 +1,5 @@
 //! The validated configuration of a whole process: a daemon or a tablet server.
 
-use super::keys;
 use super::listen::{ConsoleConfig, Listen};
 use super::replica::{CommitOrderConfig, ReplicaConfig};
 use super::source::SourceConfig;
@@ -122,12 +121,6 @@ pub struct TracingConfig {
     pub json: bool,
     /// Directives in the syntax of tracing-subscriber's `EnvFilter`.
     pub filter: String,
-}
-
-impl Default for TracingConfig {
-    fn default() -> Self {
-        Self { json: false, filter: keys::DEFAULT_FILTER.into() }
-    }
 }
 
 /// What is needed to replicate in the opposite direction after a switchover.

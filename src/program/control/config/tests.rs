@@ -10,12 +10,12 @@ fn vars(pairs: &[(&str, &str)]) -> Vars {
     pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// Returns the errors of a file in an empty environment. A valid file has none.
+/// Returns the errors of a file in an empty environment, without their lines. A valid file has
+/// none.
 fn errors_of(text: &str) -> Vec<String> {
-    match Configuration::parse(text, &Vars::new()) {
-        Ok(_) => Vec::new(),
-        Err(errors) => errors.list().iter().map(ToString::to_string).collect(),
-    }
+    let errors = Configuration::parse(text, &Vars::new()).err().unwrap_or_default();
+    let without_origin = |error: &ConfigError| ConfigError { origin: None, ..error.clone() };
+    errors.list().iter().map(|error| without_origin(error).to_string()).collect()
 }
 
 /// Parses a daemon's file with these environment variables. Panics if it is invalid.
@@ -23,28 +23,93 @@ fn daemon(text: &str, pairs: &[(&str, &str)]) -> DaemonConfig {
     Configuration::parse(text, &vars(pairs)).unwrap().daemon().unwrap()
 }
 
-const SAMPLE: &str = include_str!("../../../../docs/untorn.sample.toml");
-
 #[test]
 fn the_sample_is_valid_and_has_every_key() {
-    let config = daemon(SAMPLE, &[]);
-    assert_eq!(config.source.names(), ["shard-a", "shard-b"]);
-    assert_eq!(config.poll, ["shard-a", "shard-b"]);
+    let sample = keys::sample();
+    let config = daemon(&sample, &[]);
+    assert_eq!(config.source.names(), ["shard-a"]);
+    assert_eq!(config.poll, ["shard-a"]);
     assert_eq!(config.commit_order(), CommitOrder::Ordered);
     assert!(
-        !SAMPLE.contains("\ngid_pattern"),
+        !sample.contains("\ngid_pattern"),
         "a pattern disables the known coordinators' patterns"
     );
 
-    // A key counts even if the sample has it only in a comment.
-    for key in keys::KEYS {
-        let name = key.path.rsplit('.').next().unwrap();
-        let is_listed = SAMPLE.lines().any(|line| {
-            let line = line.trim_start_matches("# ");
-            line.starts_with(&format!("{name} = "))
-        });
-        assert!(is_listed, "{} is not in the sample", key.path);
+    // Each line that is commented out sets its key to a valid value.
+    let lines = sample.lines().filter(|line| !line.starts_with("# "));
+    let text = Vec::from_iter(lines.map(|line| line.trim_start_matches('#'))).join("\n");
+    let parsed = settings::parse(None, &text, &Vars::new(), None).unwrap();
+    for (path, _) in keys::all() {
+        let label = path.replace("[]", "[0]");
+        assert!(parsed.settings.has(&label) && !parsed.settings.is_blank(&label), "{label}");
     }
+    assert_eq!(parsed.report.into_errors().to_string(), "");
+}
+
+#[test]
+fn the_documented_defaults_are_the_real_ones() {
+    // Leaving out a key means the same as setting it to its default.
+    let base = format!(
+        "data_dir='d'\nsource.kind='postgres'\nreplica.kind='postgres'\n\
+         {SOURCE_A}{REPLICA_P}{POSTGRES_LOG}"
+    );
+    let expected = daemon(&base, &[]);
+    let mut compared = 0;
+    for (path, default) in keys::defaults() {
+        let name = format!("UNTORN__{}", path.replace('.', "__").to_uppercase());
+        let is_constant = keys::all().iter().any(|(it, key)| *it == path && key.default.is_some());
+        if (is_constant || path == "local.memory")
+            && !path.ends_with(".kind")
+            && let Ok(config) = Configuration::parse(&base, &vars(&[(&name, &default)]))
+        {
+            assert_eq!(config.daemon().unwrap(), expected, "{path} = {default}");
+            compared += 1;
+        }
+    }
+    assert!(compared > 30, "only {compared} keys apply to this file");
+}
+
+#[test]
+fn errors_name_the_file_and_the_line_in_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("untorn.toml");
+    let text = "memory_budget = '1MiB'\n[source]\nkind = 'cdc'\n\n[[source.servers]]\nname = 'a'\n\n\
+                [[source.servers]]\nname = 'b'\nurl = 3\n[tracing]\nformat = 'xml'\n";
+    std::fs::write(&file, text).unwrap();
+    let pairs = [("UNTORN__LOCAL__MEMORY", "much")];
+    let errors = Configuration::load(&file, &vars(&pairs)).unwrap_err();
+    let origins = errors.list().iter().map(|error| (&*error.key, error.origin.clone().unwrap()));
+    let file = file.display();
+    assert_eq!(
+        Vec::from_iter(origins),
+        [
+            ("memory_budget", format!("{file}, line 1")),
+            // A missing key has the line of its entry.
+            ("source.servers[0].url", format!("{file}, line 5")),
+            ("source.servers[1].url", format!("{file}, line 10")),
+            ("tracing.format", format!("{file}, line 12")),
+            ("local.memory", "from UNTORN__LOCAL__MEMORY".to_owned()),
+            ("data_dir", file.to_string()),
+        ]
+    );
+}
+
+#[test]
+fn a_client_uses_what_is_valid() {
+    let pairs = [("UNTORN__ADMIN__LISTEN", "0.0.0.0:7000"), ("UNTORN__MEMORY_BUDGET", "much")];
+    let (config, has_tls) = Configuration::for_client(None, &vars(&pairs)).unwrap();
+    assert_eq!((config.admin.to_string(), has_tls), ("0.0.0.0:7000".to_owned(), false));
+    assert!(Configuration::for_client(None, &vars(&[("UNTORN__ADMIN__LISTEN", "7000")])).is_err());
+}
+
+#[test]
+fn a_file_can_be_read_as_it_is_written() {
+    let parse = |text: &str| file::ConfigFile::parse("/etc/u.toml".as_ref(), text, &["source"]);
+    let text = format!("admin.listen='later'\n{SOURCE_A}password_file='missing'");
+    let server = &parse(&text).unwrap().source.servers[0];
+    assert_eq!(server.password_file, Some("missing".into()));
+    let errors = parse("source.copy_rate=1").err().unwrap().to_string();
+    assert!(errors.ends_with("(/etc/u.toml, line 1)"), "{errors}");
 }
 
 #[test]
@@ -116,7 +181,7 @@ fn all_errors_are_reported_together() {
         "colour: is not a known key; remove it, or use one of: data_dir, memory_budget, source, \
          replica, local, way_back, log, leader, admin, metrics, console, tablet, tracing",
         "admin.insecure: must be true or false, not a string; write true or false without quotes",
-        "metrics.port: is not a known key; remove it, or use one of: listen, tls, access, insecure",
+        "metrics.port: is not a known key; remove it, or use one of: listen, insecure, tls, access",
         if cfg!(feature = "console") {
             "console.listen: is a non-loopback address without TLS and credentials; listen on \
              127.0.0.1, add [console.tls] and [[console.access]], or set console.insecure = true"
@@ -136,10 +201,8 @@ fn all_errors_are_reported_together() {
         "source.tablets[0].url: is a non-loopback address without credentials; set password_file \
          (or PGPASSFILE), or set source.tablets[0].insecure = true",
         "source.tablets[1].tablet: requires source.kind = \"cdc\"; set that, or remove the key",
-        "source.tablets[1].slot: is missing; specify the replication slot, which is created if it \
-         does not exist",
-        "source.tablets[1].publication: is empty; specify a publication created with CREATE \
-         PUBLICATION",
+        "source.tablets[1].slot: is missing; set it, as in slot = \"untorn_a\"",
+        "source.tablets[1].publication: is empty; set it, as in publication = \"untorn\"",
         "source.tablets[1].password_file: could not read /nonexistent/password: No such file or \
          directory (os error 2); specify a file that this user can read",
         "source.tablets[1].url: does not begin with postgres://, or with a keyword such as host=; \
@@ -156,7 +219,7 @@ fn all_errors_are_reported_together() {
         "replica.release: \"sometimes\" is not a valid value; use \"ordered\" or \"atomic\"",
         "leader.listen: \"nowhere\" is not a valid listen address; use an IP address and a port, \
          such as \"127.0.0.1:7200\" or \"[::1]:7200\"",
-        "log.url: is missing; use the form postgres://user@host:5432/database",
+        "log.url: is missing; set it, as in url = \"postgres://untorn@127.0.0.1:5434/log\"",
         "memory_budget: \"512 pages\" is not a size; use a number with B, KiB, MiB, GiB or TiB, \
          such as \"512MiB\"",
         "admin.listen: is a non-loopback address without TLS and credentials; listen on \
@@ -267,7 +330,7 @@ fn each_mistake_gives_one_error() {
         (
             "grpc without entries",
             "data_dir='d'\n[replica]\nkind='grpc'".into(),
-            "replica.tablets: has no entries",
+            "replica.servers: has no entries",
         ),
         (
             "a postgres replica without a server",
@@ -458,6 +521,10 @@ fn mistakes_get_a_specific_remedy() {
         ("data_dir='d'\n[admin]\ntablet_count=3", "tablet_count belongs in [replica]"),
         ("data_dir='d'\n[tracing]\nfilter='debgu'", "the levels are off, error, warn"),
         ("data_dir='d'\nmetrics.listen='127.0.0.1:7100'", "is also the address of admin.listen"),
+        ("data_dir='d'\nmemory_budgte='1GiB'", "did you mean memory_budget?"),
+        ("data_dir='d'\n[Replica]", "did you mean replica?"),
+        ("data_dir='d'\n[replica]\nfollow-schema=true", "did you mean follow_schema?"),
+        ("data_dir='d'\n[replica]\ntablet_count=2.5", "must be an integer, not a float"),
         ("data_dir='$HOME/untorn'", "begins with a variable"),
     ];
     for (text, remedy) in cases {
@@ -479,7 +546,7 @@ fn mistakes_get_a_specific_remedy() {
 #[test]
 fn the_environment_overrides_the_file() {
     let config = daemon(
-        "data_dir = 'd'\n[replica]\ntablet_count = 3\n",
+        "data_dir = 'd'\nadmin.listen = 'a placeholder'\n[replica]\ntablet_count = 3\n",
         &[
             ("UNTORN__DATA_DIR", "/e"),
             ("UNTORN__REPLICA__TABLET_COUNT", "5"),
@@ -555,16 +622,17 @@ fn servers_may_be_called_tablets() {
 fn errors_in_the_environment_name_the_variable() {
     let pairs = [
         ("UNTORN__REPLICA__TABLET_COUNT", "three"),
-        ("UNTORN__REPLICA__COLOUR", "red"),
+        ("UNTORN__TRACING__FILTRE", "info"),
         ("UNTORN__SOURCE__TABLETS__1__NAME", "b"),
     ];
     let errors = Configuration::parse("data_dir = 'd'", &vars(&pairs)).unwrap_err().to_string();
     assert_eq!(
         errors,
-        "replica.colour: is not a known key (from UNTORN__REPLICA__COLOUR); unset the variable\n\
-         replica.tablet_count: must be an integer (from UNTORN__REPLICA__TABLET_COUNT); correct \
-         the variable\nsource.tablets[1].name: refers to entry 1, but there are only 0 entries; \
-         number the entries from 0 without gaps"
+        "replica.tablet_count: must be an integer; correct the variable (from \
+         UNTORN__REPLICA__TABLET_COUNT)\n\
+         source.tablets[1]: refers to entry 1, but there are only 0 entries; number the entries \
+         from 0 without gaps (from UNTORN__SOURCE__TABLETS__1__NAME)\n\
+         tracing.filtre: is not a known key; did you mean filter? (from UNTORN__TRACING__FILTRE)"
     );
 }
 

@@ -49,6 +49,7 @@ impl ConnectReport {
                 what,
                 mend: remedy.to_owned(),
                 sql: problem.sql.clone().unwrap_or_default(),
+                origin: None,
             });
         }
     }

@@ -282,5 +282,14 @@ fn load(
     }
     let file = dir.path().join("untorn.toml");
     create_file(&file, 0o600, &text)?;
-    Ok(Configuration::load(&file, vars).and_then(Configuration::daemon).map(drop))
+    let Err(found) = Configuration::load(&file, vars).and_then(Configuration::daemon) else {
+        return Ok(Ok(()));
+    };
+
+    // The user has never seen this file, so its lines would not help.
+    let mut errors = found.list().to_vec();
+    for error in &mut errors {
+        error.origin.take_if(|origin| origin.starts_with(&*file.to_string_lossy()));
+    }
+    Ok(Err(ConfigErrors::from_iter(errors)))
 }

@@ -1,8 +1,8 @@
 //! Reads the configuration file of an earlier `untorn init`, and matches its servers with those on
 //! the command line.
 //!
-//! The file is parsed without the daemon's validation, because it may name password files that this
-//! run has yet to create.
+//! The file is parsed without the daemon's other checks, because it may name password files that
+//! this run has yet to create.
 
 use super::context::Context;
 use super::databases::ReplicaDatabase;
@@ -13,74 +13,21 @@ use crate::address::address_of;
 use crate::administrator::{Administrator, Identity};
 use crate::error::SetupError;
 use crate::names::slot_name;
-use serde::Deserialize;
 use std::path::{Path, PathBuf};
-use untorn_capture::excluded_columns::ColumnPolicy;
+use untorn_control::config::file::{
+    ConfigFile, LogKind, ReplicaKind, ReplicaServer, SourceServer, Staging,
+};
 use untorn_control::config::inventory::{FormerSource, Remains};
+use untorn_control::config::keys::{TablePattern, Word};
 use untorn_control::slots::without_password;
-use untorn_core::naming::columns::ColumnPattern;
-use untorn_core::naming::parse_move;
 use untorn_pg_client::Target;
 use untorn_schema::Selection;
-use untorn_schema::placement::{Declaration, DistributionColumns};
 
 /// The parts of the file that `untorn init` needs.
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Sections {
-    data_dir: String,
-    source: Section,
-    replica: Section,
-    log: Log,
-    way_back: Option<toml::Table>,
-}
+const SECTIONS: [&str; 5] = ["data_dir", "source", "replica", "log", "way_back"];
 
-/// The keys of either `[source]` or `[replica]`.
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Section {
-    kind: String,
-    servers: Vec<Entry>,
-    /// Another name for `servers`.
-    tablets: Vec<Entry>,
-    password_file: Option<PathBuf>,
-    include: Vec<String>,
-    exclude: Vec<String>,
-    include_schemas: Vec<String>,
-    exclude_schemas: Vec<String>,
-    shared: Vec<SharedRule>,
-    staging: String,
-    distribution_column: Option<String>,
-    distribution_hash: Option<String>,
-    placement: Vec<Declaration>,
-    exclude_columns: Vec<String>,
-    withhold_new_columns: bool,
-    admit_columns: Vec<String>,
-    extension_schemas: Vec<String>,
-    union_schema: Option<String>,
-    source_column: bool,
-}
-
-impl Section {
-    fn entries(&self) -> impl Iterator<Item = &Entry> {
-        self.servers.iter().chain(&self.tablets)
-    }
-
-    fn password_file<'a>(&'a self, entry: &'a Entry) -> Option<&'a PathBuf> {
-        entry.password_file.as_ref().or(self.password_file.as_ref())
-    }
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Log {
-    kind: String,
-    url: String,
-}
-
-/// A server's entry.
-#[derive(Deserialize, Default)]
-#[serde(default)]
+/// A server of either the source or the replica. The last three fields are only for a source.
+#[derive(Default)]
 pub(super) struct Entry {
     pub(super) name: String,
     /// It is empty in a configuration from a backup.
@@ -89,14 +36,28 @@ pub(super) struct Entry {
     pub(super) publication: String,
     pub(super) slot: String,
     pub(super) schema: Option<String>,
-    search_path: Vec<String>,
 }
 
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct SharedRule {
-    tables: Vec<String>,
-    server: String,
+impl Entry {
+    fn of_source(server: &SourceServer) -> Self {
+        Self {
+            name: server.name.clone(),
+            url: server.url.clone(),
+            password_file: server.password_file.clone(),
+            publication: server.publication.clone(),
+            slot: server.slot.clone(),
+            schema: server.schema.clone(),
+        }
+    }
+
+    fn of_replica(server: &ReplicaServer) -> Self {
+        Self {
+            name: server.name.clone(),
+            url: server.url.clone(),
+            password_file: server.password_file.clone(),
+            ..Self::default()
+        }
+    }
 }
 
 /// A source server of the configuration.
@@ -111,7 +72,10 @@ pub(super) struct ConfiguredSource {
 pub(crate) struct Installed {
     file: PathBuf,
     pub(super) text: String,
-    sections: Sections,
+    sections: ConfigFile,
+    sources: Vec<Entry>,
+    /// The built-in store has none.
+    postgres_replicas: Vec<Entry>,
 }
 
 /// Whether two URLs have the same hosts and database.
@@ -131,29 +95,28 @@ impl Installed {
 
     /// Parses the text that `file` has, or is about to have.
     pub(crate) fn parse(file: &Path, text: String) -> Result<Self, SetupError> {
-        let refused = |cause: &str| {
-            let file = file.display();
-            SetupError::other(format!(
-                "{file} exists, and {cause}; fix it, or choose another file with --config"
-            ))
-        };
-        // The whole error would quote a line, which may contain a password.
-        let sections: Sections = toml::from_str(&text)
-            .map_err(|error| refused(&format!("is not valid: {}", error.message())))?;
-        if sections.source.servers.is_empty() && sections.source.tablets.is_empty() {
-            return Err(refused("has no source server"));
+        let sections = ConfigFile::parse(file, &text, &SECTIONS)?;
+        if sections.source.servers.is_empty() {
+            return Err(SetupError::other(format!(
+                "{} exists, and has no source server; fix it, or choose another file with --config",
+                file.display()
+            )));
         }
-        Ok(Self { file: file.to_owned(), text, sections })
+        let sources = sections.source.servers.iter().map(Entry::of_source).collect();
+        let mut postgres_replicas = Vec::new();
+        if sections.replica.kind == ReplicaKind::Postgres {
+            postgres_replicas.extend(sections.replica.servers.iter().map(Entry::of_replica));
+        }
+        Ok(Self { file: file.to_owned(), text, sections, sources, postgres_replicas })
     }
 
     pub(super) fn sources(&self) -> impl Iterator<Item = &Entry> {
-        self.sections.source.entries()
+        self.sources.iter()
     }
 
     /// Returns the replica's servers. The built-in store has none.
     pub(super) fn postgres_replica_entries(&self) -> impl Iterator<Item = &Entry> {
-        let replica = &self.sections.replica;
-        (replica.kind == "postgres").then(|| replica.entries()).into_iter().flatten()
+        self.postgres_replicas.iter()
     }
 
     /// Describes a source as the inventory would, if it were removed now.
@@ -162,7 +125,7 @@ impl Installed {
             name: entry.name.clone(),
             slot: entry.slot.clone(),
             url: (!entry.url.is_empty()).then(|| without_password(&entry.url)),
-            password_file: self.sections.source.password_file(entry).cloned(),
+            password_file: entry.password_file.clone(),
             remains: Remains::Slot,
             rows: None,
         }
@@ -175,14 +138,14 @@ impl Installed {
     /// Returns the URL of the transaction log, if it is on a PostgreSQL server.
     pub(super) fn postgres_log_url(&self) -> Option<&str> {
         let log = &self.sections.log;
-        (log.kind == "postgres").then_some(&log.url)
+        (log.kind == LogKind::Postgres).then_some(&log.url)
     }
 
     /// Names the options that only a new configuration can follow, each with what this one has.
     pub(super) fn ignored_options(&self, options: &InitOptions) -> Vec<String> {
         let mut ignored = Vec::new();
-        let data_dir = &self.sections.data_dir;
-        if options.data_dir.as_ref().is_some_and(|wanted| wanted != data_dir) {
+        let data_dir = self.sections.data_dir.to_string_lossy();
+        if options.data_dir.as_ref().is_some_and(|wanted| *wanted != data_dir) {
             ignored.push(format!("--data-dir: the directory is {data_dir}"));
         }
         let hash = self.distribution_hash().unwrap_or_else(|| "sha256".to_owned());
@@ -200,45 +163,25 @@ impl Installed {
 
     /// The name of the list of source servers.
     pub(super) fn list_key(&self) -> &'static str {
-        if self.sections.source.tablets.is_empty() { "servers" } else { "tablets" }
+        let table = self.text.parse::<toml::Table>().unwrap_or_default();
+        let has_tablets = table.get("source").is_some_and(|source| source.get("tablets").is_some());
+        if has_tablets { "tablets" } else { "servers" }
     }
 
     pub(super) fn schemas(&self) -> Selection {
-        let Section { include_schemas, exclude_schemas, distribution_column, placement, .. } =
-            &self.sections.replica;
-        Selection {
-            include: include_schemas.clone(),
-            exclude: exclude_schemas.clone(),
-            distribution: distribution_column
-                .clone()
-                .map(|default| DistributionColumns { default, declared: placement.clone() }),
-            is_for_citus: distribution_column.is_some() && self.replica_count() == 1,
-            ..Selection::default()
-        }
+        self.sections.replica.selection()
     }
 
-    /// Returns the file's naming. An invalid rule is skipped, because the daemon reports it.
     pub(super) fn naming(&self) -> Naming {
-        let Sections { source, replica, .. } = &self.sections;
-        let patterns =
-            |texts: &[String]| texts.iter().flat_map(|it| ColumnPattern::parse(it)).collect();
+        let ConfigFile { source, replica, .. } = &self.sections;
         let mut naming = Naming {
-            columns: ColumnPolicy {
-                excluded: patterns(&source.exclude_columns),
-                withholds_new: source.withhold_new_columns,
-                admitted: patterns(&source.admit_columns),
-            },
-            extension_schemas: source
-                .extension_schemas
-                .iter()
-                .filter_map(|text| parse_move(text).ok())
-                .collect(),
+            columns: source.column_policy(),
+            extension_schemas: source.extension_schemas.iter().cloned().collect(),
             union: replica.union_schema.clone(),
             has_source_column: replica.source_column,
             ..Naming::default()
         };
-        for Entry { name, schema, search_path, .. } in source.servers.iter().chain(&source.tablets)
-        {
+        for SourceServer { name, schema, search_path, .. } in &source.servers {
             if let Some(schema) = schema {
                 naming.is_per_source = true;
                 naming.schemas.insert(name.clone(), schema.clone());
@@ -249,35 +192,36 @@ impl Installed {
     }
 
     pub(super) fn replica_count(&self) -> usize {
-        self.sections.replica.servers.len() + self.sections.replica.tablets.len()
+        self.sections.replica.servers.len()
     }
 
     pub(super) fn distribution_hash(&self) -> Option<String> {
-        self.sections.replica.distribution_hash.clone()
+        self.sections.replica.distribution_hash.map(|hash| hash.word().to_owned())
     }
 
     /// Whether the way back has rules for single tables.
     pub(super) fn has_sharded_way_back(&self) -> bool {
-        self.sections.way_back.as_ref().is_some_and(|section| section.contains_key("sharded"))
+        self.sections.way_back.as_ref().is_some_and(|section| section.sharded.is_some())
     }
 
     pub(super) fn table_patterns(&self) -> TablePatterns {
         let source = &self.sections.source;
-        TablePatterns { include: source.include.clone(), exclude: source.exclude.clone() }
+        let texts = |tables: &[TablePattern]| tables.iter().map(|it| it.text.clone()).collect();
+        TablePatterns { include: texts(&source.include), exclude: texts(&source.exclude) }
     }
 
     /// Returns the patterns of the shared tables, each with the server whose rows count.
     pub(super) fn shared_patterns(&self) -> impl Iterator<Item = (&String, &String)> {
         let rules = self.sections.source.shared.iter();
-        rules.flat_map(|rule| rule.tables.iter().map(|pattern| (pattern, &rule.server)))
+        rules.flat_map(|rule| rule.tables.iter().map(|pattern| (&pattern.text, &rule.server)))
     }
 
     pub(super) fn has_way_back(&self) -> bool {
-        self.sections.way_back.as_ref().is_some_and(|section| section.contains_key("name"))
+        self.sections.way_back.as_ref().is_some_and(|section| !section.name.is_empty())
     }
 
     pub(super) fn stages_in_log(&self) -> bool {
-        self.sections.replica.staging == "log"
+        self.sections.replica.staging == Staging::Log
     }
 
     /// Whether the transaction log is in the database of this URL, however the file spells it.
@@ -290,24 +234,13 @@ impl Installed {
 
     /// Returns the daemon's logins at the replica's servers. The built-in store has none.
     pub(super) fn postgres_replicas(&self) -> Result<Vec<Target>, SetupError> {
-        let replica = &self.sections.replica;
-        if replica.kind == "postgres" { self.targets(replica) } else { Ok(Vec::new()) }
+        self.postgres_replicas.iter().map(|entry| self.login(entry)).collect()
     }
 
-    /// Returns the daemon's logins at a section's servers.
-    fn targets(&self, section: &Section) -> Result<Vec<Target>, SetupError> {
-        section.entries().map(|entry| self.target(section, entry)).collect()
-    }
-
-    /// Returns the daemon's login at an entry of the section `source` or `replica`.
-    pub(super) fn login(&self, section: &str, entry: &Entry) -> Result<Target, SetupError> {
-        let Sections { source, replica, .. } = &self.sections;
-        self.target(if section == "source" { source } else { replica }, entry)
-    }
-
-    fn target(&self, section: &Section, entry: &Entry) -> Result<Target, SetupError> {
+    /// Returns the daemon's login at a server.
+    pub(super) fn login(&self, entry: &Entry) -> Result<Target, SetupError> {
         let directory = self.file.parent().unwrap_or(Path::new(""));
-        let file = section.password_file(entry).map(|file| directory.join(file));
+        let file = entry.password_file.as_ref().map(|file| directory.join(file));
         Target::parse(&entry.name, &entry.url, file).map_err(|error| {
             SetupError::other(format!("{}: server {}: {error}", self.file.display(), entry.name))
         })
@@ -354,7 +287,8 @@ impl Installed {
     ) -> Result<Vec<ConfiguredSource>, SetupError> {
         let asked: Vec<Target> = sources.iter().map(|source| source.target.clone()).collect();
         let mut entries = Vec::new();
-        for entry in self.targets(&self.sections.source)? {
+        for entry in &self.sources {
+            let entry = self.login(entry)?;
             let index = Self::find(&entry, &Vec::from_iter(&*sources), &asked).await;
             if let Some(index) = index {
                 self.check_role(&entry, &context.reader)?;
@@ -421,7 +355,7 @@ impl Installed {
         let asked = &replica.target;
         // Until the database exists, the connection is to another one.
         let servers = if replica.exists { vec![&replica.server] } else { Vec::new() };
-        for (index, entry) in self.targets(&self.sections.replica)?.into_iter().enumerate() {
+        for (index, entry) in self.postgres_replicas()?.into_iter().enumerate() {
             if Self::find(&entry, &servers, std::slice::from_ref(asked)).await.is_some() {
                 self.check_role(&entry, &context.writer)?;
                 return Ok((index, entry));

@@ -87,15 +87,11 @@ impl Traces {
 }
 
 impl<'a> Revision<'a> {
-    fn configured(
-        &self,
-        section: &str,
-        entries: impl Iterator<Item = &'a Entry>,
-    ) -> Vec<Configured<'a>> {
+    fn configured(&self, entries: impl Iterator<Item = &'a Entry>) -> Vec<Configured<'a>> {
         let configured = |entry: &'a Entry| Configured {
             entry,
             address: address_of(&entry.url),
-            login: self.installed.login(section, entry).ok(),
+            login: self.installed.login(entry).ok(),
             given_at: None,
         };
         entries.map(configured).collect()
@@ -106,7 +102,7 @@ impl<'a> Revision<'a> {
         &mut self,
         sources: &[Administrator],
     ) -> Result<Vec<&'a Entry>, SetupError> {
-        let mut configured = self.configured("source", self.installed.sources());
+        let mut configured = self.configured(self.installed.sources());
         let given = Vec::from_iter(sources.iter().map(|it| (&it.target, &it.identity)));
         let elsewhere = pair_by_address(&mut configured, &given).await;
         let has_moved = Vec::from_iter(configured.iter().map(|it| it.given_at.is_none()));
@@ -189,7 +185,7 @@ impl<'a> Revision<'a> {
         &mut self,
         replicas: &[ReplicaDatabase],
     ) -> Result<(), SetupError> {
-        let mut configured = self.configured("replica", self.installed.postgres_replica_entries());
+        let mut configured = self.configured(self.installed.postgres_replica_entries());
         let given = Vec::from_iter(replicas.iter().map(|it| (&it.target, &it.server.identity)));
         let elsewhere = pair_by_address(&mut configured, &given).await;
         let has_moved = Vec::from_iter(configured.iter().map(|it| it.given_at.is_none()));
