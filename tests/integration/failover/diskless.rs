@@ -40,7 +40,6 @@ async fn stage_row(source: &Postgres, id: i32) {
 }
 
 #[test]
-#[ignore = "expensive: tests/prove long"]
 fn the_standby_takes_over_from_a_killed_frozen_or_disconnected_leader() {
     let arguments = "bench takeover --postgres-replica --kills 1 --freezes 1 --cuts 1 \
                      --rest-ms 300 --steady-seconds 0 --format json";
@@ -175,7 +174,6 @@ async fn a_restored_log_database_is_refused_and_a_rebuild_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_blocked_group_causes_no_takeover_and_a_standby_outlasts_a_server_crash() {
     let (sources, mut replica) = tokio::join!(bank(2, 10), Postgres::start_replica());
     let first = init(&sources, &replica);

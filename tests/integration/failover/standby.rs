@@ -30,7 +30,6 @@ async fn the_standby_takes_over(kind: LogKind) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn on_postgresql_the_standby_takes_over() {
     the_standby_takes_over(LogKind::Postgres).await;
 }
@@ -182,7 +181,6 @@ async fn assert_refused(daemon: &mut Daemon, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_log_moves_from_sled_to_etcd_and_under_its_leader_to_postgresql() {
     let (bank, mut etcd, postgres) = tokio::join!(
         Bank::open(),

@@ -63,7 +63,6 @@ fn switch(from: &Daemon, to: &Daemon, option: &str, code: i32, phrase: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_direction_is_reversed_twice_without_a_copy() {
     let (shards, primary, mut forward, sections) = site().await;
     let mut back = Daemon::new(&sections.replace("hash = \"postgres\"", ""));

@@ -65,7 +65,6 @@ const DESCRIBED: [&str; 18] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn each_transaction_is_visible_with_all_of_its_definitions() {
     let site = Site::start(1, TABLES).await;
     let late = site.late_migrations();
@@ -87,7 +86,6 @@ async fn each_transaction_is_visible_with_all_of_its_definitions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_backlog_of_fifty_migrations_is_applied_after_its_source_has_died() {
     let mut site = Site::start(1, TABLES).await;
     site.sources[0].execute(LOG).await;
@@ -140,7 +138,6 @@ async fn each_of_several_servers_migrates_at_its_own_place() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn doubtful_definitions_are_read_from_the_catalog() {
     let site = Site::start(1, TABLES).await;
     let source = &site.sources[0];
@@ -272,7 +269,6 @@ async fn a_revoke_precedes_later_rows_although_a_reader_blocks_the_migration() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn older_definitions_undo_nothing_that_rows_have_needed() {
     let tables =
         "CREATE TYPE mood AS ENUM ('a'); CREATE TABLE moods (id serial PRIMARY KEY, m mood)";

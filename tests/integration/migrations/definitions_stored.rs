@@ -50,7 +50,6 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn migrations_during_a_stop_or_a_disconnection_come_from_the_stream() {
     let mut site = Site::start(1, TABLES).await;
     let late = site.late_migrations();
@@ -86,7 +85,6 @@ async fn migrations_during_a_stop_or_a_disconnection_come_from_the_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_promotion_finds_the_migrations_that_a_lost_daemon_had_received() {
     let mut site = Site::start(1, TABLES).await;
     let blocker = site.replica.connect().await;
@@ -114,7 +112,6 @@ async fn a_promotion_finds_the_migrations_that_a_lost_daemon_had_received() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_directory_keeps_the_definitions_for_a_replica_that_is_down() {
     let mut site = Site::start_with(1, TABLES, &["--local-log"]).await;
     site.replica.execute("CREATE ROLE boss SUPERUSER").await;
@@ -173,7 +170,6 @@ async fn definitions_are_discarded_after_the_stream_has_run_without_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_kill_at_any_step_keeps_each_definition_with_its_row() {
     let define =
         |n| format!("CREATE OR REPLACE FUNCTION f() RETURNS int LANGUAGE sql AS 'SELECT {n}'");

@@ -95,7 +95,6 @@ fn migrations() -> impl Iterator<Item = &'static str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn each_migration_arrives_by_event_triggers() {
     each_migration_arrives(&[]).await;
 }
@@ -205,7 +204,6 @@ async fn one_server_truncates_a_shared_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn an_owner_must_be_trusted_and_the_replicas_own_objects_are_kept() {
     let site = Site::start(
         1,
@@ -266,7 +264,6 @@ async fn an_owner_must_be_trusted_and_the_replicas_own_objects_are_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_column_that_the_replica_does_not_generate_is_a_problem() {
     let site = Site::start(2, "CREATE TABLE t (id int PRIMARY KEY, body text)").await;
     let until_problem = async |phrase: &str| {
@@ -382,7 +379,6 @@ async fn event_triggers_make_definitions_visible_with_their_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn servers_change_a_key_at_different_times() {
     let site = Site::start(2, "CREATE TABLE t (a int PRIMARY KEY, b int NOT NULL, pad text); CREATE TABLE late (x int); ALTER TABLE late REPLICA IDENTITY FULL").await;
     let both = async |first: &str, second: &str| {
@@ -458,7 +454,6 @@ async fn a_table_is_truncated_after_the_other_server_has_dropped_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_delete_is_applied_after_the_next_key_is_known() {
     let tables = "CREATE TABLE t (url text PRIMARY KEY); CREATE TABLE gate (id int PRIMARY KEY)";
     let mut site = Site::start_with(2, tables, POLLING).await;
@@ -519,7 +514,6 @@ const NARROW_KEY: &str = "CREATE TABLE t (id int PRIMARY KEY, tenant int NOT NUL
 const WIDER_KEY: &str = "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id, tenant)";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_row_that_violates_another_servers_key_has_a_remedy() {
     let mut site = Site::start(2, NARROW_KEY).await;
     site.sources[1].execute("INSERT INTO t VALUES (2, 1)").await;

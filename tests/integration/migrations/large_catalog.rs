@@ -11,7 +11,6 @@ const TABLES: u32 = 60;
 const STATISTICS: &[&str] = &["shared_preload_libraries=pg_stat_statements"];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn only_changed_objects_are_described() {
     changed_objects_are_described(&[]).await;
 }

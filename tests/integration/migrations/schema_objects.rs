@@ -116,7 +116,6 @@ async fn a_replaced_function_recomputes_only_what_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn extensions_are_moved_updated_and_dropped() {
     let site = Site::start(
         "CREATE EXTENSION citext; CREATE EXTENSION hstore; CREATE EXTENSION pg_trgm VERSION '1.4';
@@ -151,7 +150,6 @@ async fn extensions_are_moved_updated_and_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn text_search_operators_casts_and_aggregates_follow() {
     let site = Site::start(
         "CREATE ROLE app; CREATE SCHEMA app AUTHORIZATION app; CREATE EXTENSION unaccent;
@@ -357,7 +355,6 @@ async fn children_inherit_and_domains_keep_their_constraints() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_table_is_replaced_by_one_that_it_cannot_be_altered_into() {
     let partitioned = |key: &str| {
         format!(
@@ -407,7 +404,6 @@ async fn an_old_snapshot_at_the_replica_delays_only_a_concurrent_build() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_view_that_lacks_one_servers_values_is_reported() {
     let sources = vec![Postgres::start().await, Postgres::start().await];
     let schema = "CREATE TABLE t (id int PRIMARY KEY, price int, new_price bigint);
@@ -437,7 +433,6 @@ async fn a_view_that_lacks_one_servers_values_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_tables_of_an_extension_wait_for_it() {
     let site = Site::start("CREATE TABLE first (id int PRIMARY KEY)").await;
     site.replica.require_extension("postgis").await;
@@ -492,7 +487,6 @@ async fn a_partition_keeps_no_default_that_only_its_parent_has() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn columns_and_checks_are_inherited_or_local_as_at_the_source() {
     // After the same statements, only the dump of version 18 shows that a child has its own NOT
     // NULL.
@@ -522,7 +516,6 @@ async fn columns_and_checks_are_inherited_or_local_as_at_the_source() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn statistics_and_the_names_of_not_null_constraints_follow() {
     let site = Site::start(
         "CREATE ROLE app; CREATE TABLE t (a int NOT NULL, b int); ALTER TABLE t OWNER TO app;
@@ -542,7 +535,6 @@ async fn statistics_and_the_names_of_not_null_constraints_follow() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn what_does_not_follow_is_listed() {
     let site = Site::start(
         "CREATE TABLE p (id int NOT NULL, v int) PARTITION BY LIST (id);
@@ -597,7 +589,6 @@ async fn what_does_not_follow_is_listed() {
 
 /// `pg_upgrade` keeps the OIDs of tables, also those of TOAST tables, and numbers functions anew.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn objects_may_share_their_oids() {
     let mut source = Postgres::start().await;
     let mut schema = String::from(

@@ -433,7 +433,6 @@ async fn every_panel_moves_under_the_fault_that_it_is_there_for() {
 /// Two streams never exhaust the budget, and a tablet that hangs soon loses its connections. This
 /// therefore uses many streams and a tablet that is merely too slow.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn many_streams_into_a_cpu_starved_tablet_exhaust_the_budget() {
     const STREAMS: u32 = 20;
     let server = Postgres::start_with(&[

@@ -60,7 +60,6 @@ fn load(servers: &Arc<[Postgres; 2]>, stop: &Arc<AtomicBool>) -> JoinSet<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn under_load_a_daemon_ends_within_its_grace_and_loses_nothing() {
     let servers = Arc::new(servers().await);
     let mut daemon = Daemon::new(&source_of(&*servers));

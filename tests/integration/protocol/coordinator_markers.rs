@@ -198,7 +198,6 @@ fn a_transaction_waits_for_what_it_needs_and_for_nothing_else() {
 
 /// Traversing the whole chain for each transaction would take minutes.
 #[test]
-#[ignore = "expensive: tests/prove long"]
 fn a_long_chain_waiting_for_one_part_is_decided_when_it_arrives() {
     const CHAIN: usize = 30_000;
     let mut leader = Leader::open(None);

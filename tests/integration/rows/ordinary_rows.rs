@@ -47,7 +47,6 @@ async fn until_stopped(daemon: &Daemon, phrases: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-#[ignore = "expensive: tests/prove long"]
 async fn a_replica_equals_its_source_in_common_setups() {
     let servers = [Postgres::start().await];
     let [source] = &servers;

@@ -34,7 +34,6 @@ async fn change(source: &Postgres, step: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_lone_writer_gets_help_only_on_a_slow_disk() {
     let sources = [Postgres::start().await];
     let [source] = &sources;

@@ -81,7 +81,6 @@ async fn a_large_transaction_is_written_before_it_ends_and_seen_after() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "expensive: tests/prove long"]
 async fn what_was_rolled_back_of_it_is_not_there() {
     let (source, replica, daemon) = pair().await;
     let large = source[0].connect().await;
@@ -105,7 +104,6 @@ async fn what_was_rolled_back_of_it_is_not_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "expensive: tests/prove long"]
 async fn nobody_waits_for_it() {
     let (source, replica, daemon) = pair().await;
     let large = source[0].connect().await;
@@ -185,7 +183,6 @@ async fn a_server_that_came_with_it_is_known_to_write_to_the_table() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "expensive: tests/prove long"]
 async fn one_that_ended_before_the_first_cut_is_in_no_other_s_way() {
     let source = [Postgres::start_with(&["logical_decoding_work_mem=64kB"]).await];
     let replica = Postgres::start().await;

@@ -102,7 +102,6 @@ async fn an_unreachable_replica_costs_disk_and_nothing_else() {
 /// has its own data directory or shares one, and the first daemon continues. The first also
 /// survives the replica server being temporarily read-only.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-#[ignore = "expensive: tests/prove long"]
 async fn a_second_daemon_is_refused_and_the_first_goes_on() {
     let bank = bank(2, 1_000).await;
     let replica = empty_bank(&[]).await;
@@ -161,7 +160,6 @@ async fn a_second_daemon_is_refused_and_the_first_goes_on() {
 /// In a table without a primary key, each update and delete affects exactly one row. If that row is
 /// missing, the stream stops with an explicit error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "expensive: tests/prove long"]
 async fn rows_without_a_key_are_changed_one_by_one() {
     let source = [Postgres::start().await];
     let replica = Postgres::start().await;

@@ -118,7 +118,6 @@ const SHOP: &str = "CREATE TABLE items (id int8 PRIMARY KEY, name text UNIQUE, p
     CREATE TABLE parted_2 PARTITION OF parted FOR VALUES IN (2);";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-#[ignore = "expensive: tests/prove long"]
 async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
     let source = Postgres::start().await;
     source.execute(SHOP).await;

@@ -68,7 +68,6 @@ impl Statements {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn tables_share_the_sessions_that_copy_them() {
     let mut schema = "CREATE TYPE mood AS ENUM ('ok');
         CREATE TABLE keyless (mood mood, body text); INSERT INTO keyless VALUES ('ok', E'a\\tb\\n'), (NULL, ''), (NULL, '');
@@ -209,7 +208,6 @@ async fn a_restart_opens_three_sessions_at_a_source() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_backlog_and_a_paced_load_arrive_over_one_connection_although_it_is_lost() {
     let mut site = Site::new(1, &format!("{ITEMS}; CREATE TABLE wide (pad char(1000))")).await;
     site.daemon.add_keys("replica", "batch_interval = '1s'");

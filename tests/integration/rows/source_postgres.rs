@@ -498,7 +498,6 @@ const HISTORY: &str = "CREATE PROCEDURE history(rounds int) LANGUAGE plpgsql AS 
       END LOOP; END $$";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn what_lies_far_behind_comes_in_blocks_as_it_would_in_a_stream() {
     let postgres = Postgres::start_with(&["shared_preload_libraries=pg_stat_statements"]).await;
     postgres.execute(ACCOUNTS).await;

@@ -53,7 +53,6 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn every_path_writes_under_the_sources_settings() {
     let sources = vec![Postgres::start_with(SERVER_WIDE).await];
     let replica = Postgres::start_replica().await;

@@ -199,7 +199,6 @@ async fn etcd_conforms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn s3_conforms() {
     conforms(LogKind::S3).await;
 }
@@ -216,7 +215,6 @@ async fn kafka_conforms() {
 
 /// Covers what librdkafka's mock cluster cannot: large values, and trimming.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn kafka_conforms_on_a_broker_that_deletes_records() {
     let broker = &mut LogServer::start_broker();
     for (name, case) in CASES {

@@ -311,7 +311,6 @@ async fn post(server: &LogServer, path: &str, body: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_hazards_of_etcd_are_named() {
     let server = LogServer::start_with(LogKind::Etcd, &["--bcrypt-cost=4"]).await;
     let section = server.section("log");

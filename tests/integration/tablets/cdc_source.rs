@@ -224,7 +224,6 @@ async fn the_example_is_replicated_and_another_one_at_its_address_is_noticed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn splits_merges_and_moves_need_no_operator() {
     for (flaws, entries) in [("", "a"), ("released", "a b c")] {
         let mut world = World::running(flaws, entries).await;
@@ -472,7 +471,6 @@ async fn a_tablet_that_the_copy_missed_stops_its_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn check_names_the_usual_mistakes() {
     let mut correct = World::new("", "a");
     let (passes, output) = correct.check();

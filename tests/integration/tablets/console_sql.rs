@@ -237,7 +237,6 @@ async fn prepared_statements_follow_their_parameters_tables_and_times() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn statements_that_are_too_complex_fail_and_the_session_goes_on() {
     let (_daemon, port) = console("", "").await;
     let ours = connect(port).await;

@@ -95,7 +95,6 @@ async fn run_transfers(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn sums_and_lists_outlive_kills_of_the_leader_and_the_tablets() {
     let (mut tablets, port) = Daemon::tablets(&["r0", "r1"]);
     let (mut daemon, client) =

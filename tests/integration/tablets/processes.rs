@@ -261,7 +261,6 @@ async fn a_silent_source_does_not_hide_who_pulls_it_and_lets_everything_be_forgo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "expensive: tests/prove long"]
 async fn a_leader_that_slept_through_a_takeover_changes_nothing_and_ends() {
     let mut world = Deployment::start();
     world.all_run(&world.at.admin_url()).await;
@@ -302,7 +301,6 @@ async fn a_leader_that_slept_through_a_takeover_changes_nothing_and_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "expensive: tests/prove long"]
 async fn a_process_that_hangs_is_named_and_what_does_not_need_it_goes_on() {
     let world = Deployment::start();
     let url = world.at.admin_url();

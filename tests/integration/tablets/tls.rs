@@ -398,7 +398,6 @@ async fn until_all_progress(load: &mut JoinSet<()>, calls: &[Arc<AtomicU64>; 2])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "expensive: tests/prove long"]
 async fn certificates_and_cas_are_rotated_and_no_call_is_dropped() {
     rotate(20).await;
 }

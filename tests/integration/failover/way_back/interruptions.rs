@@ -59,7 +59,6 @@ async fn survive(kills: impl IntoIterator<Item = (&'static str, u64, bool)>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_repeated_switchover_finishes() {
     survive([(PARTS[0], 0, false), (PARTS[1], 0, true), (PARTS[2], 700, false)]).await;
 }
@@ -107,7 +106,6 @@ fn chosen_ports(site: &Site) -> [Option<u16>; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_daemon_finishes_an_abandoned_switchover_and_clients_find_the_primary() {
     let mut site = Site::start("").await;
     assert_eq!(chosen_ports(&site), [Some(site.sources[0].port()); 2]);
@@ -136,7 +134,6 @@ async fn the_daemon_finishes_an_abandoned_switchover_and_clients_find_the_primar
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rejoin_removes_all_of_a_lost_migration() {
     let mut site = Site::start("").await;
     site.daemon.kill();

@@ -72,7 +72,6 @@ async fn the_gaps_are_known_without_the_source_and_their_remedies_work() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn other_consumers_and_changed_passwords_are_gaps_until_acknowledged() {
     let mut site = Site::start("ALTER ROLE app PASSWORD 'first'").await;
     site.run("switchover --check", 0, "can take over");

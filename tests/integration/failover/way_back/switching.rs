@@ -91,7 +91,6 @@ async fn the_application_migrates_on_each_side_and_nothing_is_copied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
     let mut site =
         Site::prepare(&["RESET ROLE; CREATE TABLE rates (id int PRIMARY KEY)"], &[]).await;
@@ -154,7 +153,6 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rejoin_rewrites_only_what_differs_after_both_sides_have_migrated() {
     let mut site = Site::start(
         "INSERT INTO orders (item) SELECT 'pen' FROM generate_series(1, 2000);

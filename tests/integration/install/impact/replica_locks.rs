@@ -79,7 +79,6 @@ async fn readers_are_canceled_only_on_request_and_writers_never() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn untorn_loses_a_deadlock_whoever_closes_it() {
     let site = replicating(Setup::default(), TABLES).await;
 

@@ -106,19 +106,16 @@ const DURING_COPY: [&str; 3] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_first_copy_resumes() {
     resumes("id int PRIMARY KEY", true, &DURING_COPY).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_later_copy_resumes() {
     resumes("id int PRIMARY KEY", false, &DURING_COPY).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_copy_of_a_table_without_a_key_resumes() {
     resumes("id int", true, &[DURING_COPY[0], "ALTER TABLE t ALTER n SET DEFAULT 1"]).await;
 }

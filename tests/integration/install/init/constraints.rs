@@ -46,7 +46,6 @@ fn users_created_as(name: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn constraints_are_matched_by_their_definitions() {
     let (first, second, replica) = start_shards().await;
     first.execute(&users_created_as("people")).await;
@@ -107,7 +106,6 @@ fn condition(random: &mut SmallRng, depth: u32) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_shard_that_was_restored_from_a_dump_is_equal_to_its_original() {
     let (first, second, replica) = start_shards().await;
     let mut random = SmallRng::seed_from_u64(1);
@@ -165,7 +163,6 @@ async fn collisions_do_not_repeat_the_first_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_violated_constraint_keeps_its_strongest_form_and_returns() {
     // The table `large` gets its indexes and constraints in the background.
     let site = Site::start(

@@ -26,7 +26,6 @@ async fn assert_same(source: &Postgres, replica: &Postgres) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_missing_database_is_created_like_the_sources() {
     let (source, replica) = start_pair().await;
     source

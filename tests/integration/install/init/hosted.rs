@@ -148,7 +148,6 @@ async fn imitated_cloud_sql() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn imitated_azure() {
     replicates_between_two_servers_of(Service {
         roles: "CREATE ROLE azure_pg_admin ROLE admin; GRANT SET ON PARAMETER session_replication_role TO admin",
@@ -161,7 +160,6 @@ async fn imitated_azure() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn imitated_supabase() {
     replicates_between_two_servers_of(Service {
         roles: "CREATE ROLE supabase_admin SUPERUSER; CREATE ROLE supabase_auth_admin;
@@ -194,7 +192,6 @@ async fn the_services_own_setting_and_role_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn an_administrator_who_owns_tables_switches_over_and_back() {
     let (source, replica) = start_pair().await;
     let sides = [(&source, "untorn"), (&replica, "untorn_reverse")];

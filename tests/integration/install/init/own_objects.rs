@@ -103,7 +103,6 @@ async fn no_view_shows_rounded_values_or_those_of_another_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn only_the_step_waits_that_a_view_or_a_reader_blocks() {
     let mut site = Site::start(1, TABLES).await;
     site.replica.execute(MARTS).await;
@@ -184,7 +183,6 @@ async fn without_the_functions_of_init_a_trigger_keeps_its_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn no_own_column_or_trigger_hides_the_sources_values() {
     let site = Site::start(2, TABLES).await;
     let migrate = async |migration: &str| {

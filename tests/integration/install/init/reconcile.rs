@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use untorn_support::postgres::Postgres;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_command_line_is_the_whole_installation() {
     let (a, b, replica) =
         tokio::join!(Postgres::start(), Postgres::start(), Postgres::start_replica());

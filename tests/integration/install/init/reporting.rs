@@ -45,7 +45,6 @@ const SERVICE: &str = r#"CREATE EXTENSION pg_trgm; CREATE SCHEMA "Audit";
     INSERT INTO users VALUES (1, current_database(), 'new', 0, 'users')"#;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn each_source_keeps_its_settings_and_its_tables() {
     let (server, replica) = start_pair().await;
     let script = |database: &str, zone: &str| {
@@ -77,7 +76,6 @@ async fn each_source_keeps_its_settings_and_its_tables() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn each_source_gets_its_own_schemas() {
     let (server, replica) = start_pair().await;
     let support = format!(
@@ -226,7 +224,6 @@ async fn a_table_is_verified_although_its_index_needs_a_search_path() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_transaction_over_shards_and_schemas_is_atomic() {
     // The parts of a transaction have the same name, which a server allows only once.
     let ((server, replica), other) = tokio::join!(start_pair(), Postgres::start());
@@ -318,7 +315,6 @@ async fn it_suggests_options_and_refuses_what_cannot_work() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_renamed_schema_includes_or_excludes_its_tables() {
     let (server, replica) = start_pair().await;
     let staging = "CREATE SCHEMA staging CREATE TABLE t (id int PRIMARY KEY)";
@@ -350,7 +346,6 @@ async fn a_renamed_schema_includes_or_excludes_its_tables() {
 /// Two schemas move among two replicated and two excluded names, while the daemon runs or is down.
 /// `UNTORN_TEST_SEEDS=FROM..TO` selects other seeds.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn drawn_renames_of_schemas_lose_no_rows() {
     let seeds = std::env::var("UNTORN_TEST_SEEDS").unwrap_or_else(|_| "0..1".into());
     let (from, to) = seeds.split_once("..").unwrap();
@@ -395,7 +390,6 @@ async fn drawn_renames_of_schemas_lose_no_rows() {
 const SECRET: &str = "DoNotLeak";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn an_excluded_column_stays_away_under_any_name() {
     let (server, replica) = start_pair().await;
     let application = format!(
@@ -537,19 +531,16 @@ async fn drawn_renames_never_leak(options: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn drawn_renames_never_leak_with_event_triggers() {
     drawn_renames_never_leak(&[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn drawn_renames_never_leak_with_polling() {
     drawn_renames_never_leak(&["--no-event-triggers"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn with_a_source_column_a_shard_drops_and_truncates_alone() {
     let ((server, replica), mut other) = tokio::join!(start_pair(), Postgres::start());
     let shard = |first: u32| {

@@ -28,7 +28,6 @@ const PRIVILEGED: &str = "CREATE ROLE app; CREATE EXTENSION file_fdw; CREATE EXT
     CREATE TABLE coded (id int PRIMARY KEY, c code); INSERT INTO coded VALUES (1)";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_administrator_creates_what_untorns_role_may_not() {
     let (source, replica) = start_pair().await;
     source.execute(PRIVILEGED).await;
@@ -143,7 +142,6 @@ async fn tables_that_the_replica_has_already_are_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_schema_is_created_in_several_transactions() {
     let count = 200;
     let (source, replica) = start_pair().await;

@@ -29,7 +29,6 @@ fn migration((column, sql_type, value): (&str, &str, &str)) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn more_digits_are_rolled_over_servers() {
     more_digits_need_no_copy(Site::start(2, TABLES).await).await;
 }
@@ -62,7 +61,6 @@ async fn more_digits_need_no_copy(site: Site) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_backlog_is_copied_only_if_values_may_have_been_rounded() {
     let mut site = Site::start(1, TABLES).await;
     let before = site.copies();
@@ -91,7 +89,6 @@ async fn a_backlog_is_copied_only_if_values_may_have_been_rounded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn servers_with_different_scales_keep_their_digits() {
     // The parts are large enough for direct copies.
     let tables = "CREATE TABLE t (id int PRIMARY KEY, amount numeric(6, 2), at timestamp(3), filler text);

@@ -53,7 +53,6 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn migrations_arrive_while_their_source_answers_no_query() {
     let site = Site::start(1, TABLES).await;
     let source = &site.sources[0];
@@ -84,7 +83,6 @@ async fn migrations_arrive_while_their_source_answers_no_query() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_backlog_is_followed_one_migration_at_a_time() {
     let mut site = Site::start(1, TABLES).await;
     let copies = site.copies();

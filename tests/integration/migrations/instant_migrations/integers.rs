@@ -23,7 +23,6 @@ const MIGRATIONS: [&str; 3] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn no_server_is_copied_and_each_table_is_rewritten_once() {
     let mut site = Site::start(2, TABLES).await;
 

@@ -65,19 +65,16 @@ async fn none_is_copied(is_backlog: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_new_key_needs_no_copy() {
     none_is_copied(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_new_key_in_a_backlog_needs_no_copy() {
     none_is_copied(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rows_whose_key_is_in_doubt_are_copied() {
     let site = Site::start(1, &for_all_tables(TABLE)).await;
     let key = |column| format!("ALTER TABLE # DROP CONSTRAINT #_pkey, ADD PRIMARY KEY ({column});");
@@ -102,7 +99,6 @@ async fn rows_whose_key_is_in_doubt_are_copied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_skipped_transaction_leaves_no_rows_under_the_earlier_key() {
     let site = Site::start(1, &for_all_tables(TABLE)).await;
 

@@ -55,7 +55,6 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rows_with_the_old_name_are_translated() {
     let mut site = Site::start(1, TABLES).await;
     let before = site.copies();
@@ -90,7 +89,6 @@ async fn rows_with_the_old_name_are_translated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_name_that_could_mean_another_label_causes_a_copy() {
     let mut site = Site::start(1, TABLES).await;
     let swap = |one, other| [rename(one, "tmp"), rename(other, one), rename("tmp", other)].concat();
@@ -143,7 +141,6 @@ async fn a_copy_with_the_old_name_is_repeated() {
 
 /// `UNTORN_TEST_SEEDS=FROM..TO` selects other seeds.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn every_history_of_labels_ends_with_the_sources_rows() {
     let seeds = std::env::var("UNTORN_TEST_SEEDS").unwrap_or_else(|_| "0..1".into());
     let (from, to) = seeds.split_once("..").unwrap();
@@ -178,7 +175,6 @@ async fn every_history_of_labels_ends_with_the_sources_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rename_that_a_copy_overtakes_is_left_out() {
     let site = Site::start(1, TABLES).await;
 

@@ -68,7 +68,6 @@ async fn a_new_table_gets_its_columns_in_the_order_of_the_source() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rows_of_a_new_table_may_violate_its_later_bounds_and_checks() {
     let site = Site::start(1, MARKS).await;
     // The changes of a row are merged unless a table is created between them.
@@ -94,7 +93,6 @@ async fn rows_of_a_new_table_may_violate_its_later_bounds_and_checks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_partition_is_detached_only_by_the_transaction_of_its_rows() {
     let tables = "CREATE TABLE t (n int) PARTITION BY RANGE (n); CREATE TABLE t_rest PARTITION OF t DEFAULT;
         CREATE TABLE t_low PARTITION OF t FOR VALUES FROM (0) TO (10); INSERT INTO t VALUES (1), (99)";
@@ -210,7 +208,6 @@ async fn a_table_that_the_replica_lacks_displaces_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_new_table_is_copied_if_its_type_changes_after_its_rows() {
     tokio::join!(change_types_of_new_tables(&[]), change_types_of_new_tables(POLLING));
 }

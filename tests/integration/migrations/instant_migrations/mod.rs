@@ -88,7 +88,6 @@ const MIGRATIONS: [&str; 14] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn none_is_copied_with_event_triggers() {
     let site = none_is_copied(&[]).await;
 
@@ -194,7 +193,6 @@ async fn a_default_appears_with_its_transaction_and_in_older_snapshots() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_later_default_stays_out_of_the_first_rows_of_a_new_table() {
     let tables =
         "CREATE DOMAIN seven AS int DEFAULT 7; CREATE TABLE replaced (id int, c int DEFAULT 5)";
@@ -245,7 +243,6 @@ async fn a_later_default_stays_out_of_the_first_rows_of_a_new_table() {
 /// A reading of the publication can show a table before the stream has sent its rows. With notes,
 /// it is held back.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_later_default_stays_out_of_rows_that_the_stream_sends_late() {
     for options in [&[], POLLING] {
         let tables = "CREATE DOMAIN seven AS int DEFAULT 7; CREATE TABLE t (id int PRIMARY KEY)";
@@ -277,7 +274,6 @@ async fn a_later_default_stays_out_of_rows_that_the_stream_sends_late() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn no_type_or_key_is_rewritten_unless_the_source_has() {
     let tables = "CREATE EXTENSION citext; ALTER DATABASE postgres SET timezone = 'UTC';
         CREATE TABLE t (id int PRIMARY KEY, at timestamp, mail varchar(30), net cidr, page xml, bits bit(2));
@@ -322,7 +318,6 @@ async fn no_type_or_key_is_rewritten_unless_the_source_has() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rows_without_a_key_are_found_after_a_change_of_type_without_a_rewrite() {
     let tables = "ALTER DATABASE postgres SET timezone = 'UTC'; CREATE TABLE t (server int, at timestamp, net cidr);
         INSERT INTO t SELECT inet_server_port(), '2020-06-01'::date + i % 6, '10.0.0.1/32' FROM generate_series(0, 11) i";
@@ -349,7 +344,6 @@ async fn rows_without_a_key_are_found_after_a_change_of_type_without_a_rewrite()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_table_takes_the_place_of_another() {
     let tables = "CREATE TABLE t (id int PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'old');
         CREATE TABLE t_new (id bigint PRIMARY KEY, v text); INSERT INTO t_new VALUES (2, 'new');

@@ -58,7 +58,6 @@ async fn drop_while_reading(site: &Site, table: &str, remaining: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn dropped_rows_leave_with_the_progress_without_triggers_or_holds() {
     for keys in ["source_column = true", "source_column = true\nhold = false"] {
         let site = start_with_keys(OLD_ORDERS, POLLING, keys).await;
@@ -133,7 +132,6 @@ async fn rows_that_leave_the_default_partition_stay_visible() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_transaction_is_not_torn_because_one_of_its_tables_is_dropped_later() {
     let tables =
         "CREATE TABLE dropped (id int PRIMARY KEY); CREATE TABLE kept (LIKE dropped INCLUDING ALL)";
@@ -217,7 +215,6 @@ const DETACH: &str = "ALTER TABLE events DETACH PARTITION first; INSERT INTO arc
 const ARCHIVED: &str = "SELECT count(*) FROM events HAVING EXISTS (TABLE archive)";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rows_wait_for_a_reader_if_their_migration_moves_rows_or_values() {
     let tables = format!(
         "{EVENTS}; CREATE TABLE t (id int PRIMARY KEY, price int); CREATE TABLE prices (LIKE t INCLUDING ALL);
@@ -259,7 +256,6 @@ async fn rows_wait_for_a_reader_if_their_migration_moves_rows_or_values() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_hold_outlasts_an_unreachable_server_only_if_the_migration_moves_rows() {
     let mut site = Site::start(2, "CREATE TABLE log (id int PRIMARY KEY)").await;
     site.sources[0].execute(EVENTS).await;

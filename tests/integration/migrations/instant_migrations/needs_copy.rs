@@ -25,7 +25,6 @@ const CASES: [&str; 14] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn no_value_ends_up_in_another_column() {
     let table = "CREATE TABLE # (id int PRIMARY KEY, a int, b int); INSERT INTO # VALUES (1, 10, 100), (2, 20, 200);";
     let named = |sql: &str, number: usize| sql.replace('#', &format!("t{number}"));
@@ -58,7 +57,6 @@ async fn no_value_ends_up_in_another_column() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rewrite_is_not_mistaken_for_vacuum_full() {
     let site =
         Site::start(1, "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)").await;
@@ -96,7 +94,6 @@ async fn a_rewrite_is_not_mistaken_for_vacuum_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_new_table_does_not_get_the_default_of_its_namesake() {
     let site = Site::start(2, "CREATE TABLE kept (id int PRIMARY KEY)").await;
     let create = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (inet_server_port())";
@@ -149,7 +146,6 @@ async fn a_new_column_does_not_get_the_values_of_one_that_no_reading_has_shown()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_table_that_is_renamed_while_its_type_changes_is_copied() {
     let tables = "CREATE SCHEMA archive; CREATE TYPE pair AS (a int, b text);
         CREATE TABLE t (id int PRIMARY KEY, p pair, c int); INSERT INTO t VALUES (1, (1, 'x'), 1), (2, (2, 'y'), 2)";
@@ -188,7 +184,6 @@ async fn a_replaced_column_moves_to_the_end_as_at_the_source() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_series_of_columns_with_new_types_needs_no_copy() {
     let site =
         Site::start(1, "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;

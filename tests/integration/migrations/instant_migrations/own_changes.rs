@@ -61,7 +61,6 @@ async fn a_reordered_enum_causes_no_further_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_name_of_a_dropped_table_causes_no_further_copy() {
     let remove = ["INSERT INTO u VALUES ($shard)", "DROP TABLE u"];
     let create = ["CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES ($shard)"];

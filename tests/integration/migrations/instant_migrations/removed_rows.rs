@@ -59,7 +59,6 @@ async fn a_view_at_the_replica_does_not_keep_the_rows_of_a_dropped_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rolled_drop_copies_no_rows() {
     let mut site = Site::start(3, TABLES).await;
     let before = site.copies();
@@ -151,7 +150,6 @@ async fn a_shared_key_loses_only_the_version_of_the_server_that_drops_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rows_are_copied_if_keys_are_not_enough() {
     let site = Site::start(3, TABLES).await;
     site.sources[0].execute("DROP TABLE lines").await;

@@ -33,7 +33,6 @@ const MIGRATIONS: [&str; 10] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn none_is_copied() {
     let site = Site::start(1, TABLES).await;
     let before = site.copies();

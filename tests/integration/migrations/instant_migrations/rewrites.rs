@@ -52,7 +52,6 @@ async fn a_parent_and_its_child_are_copied_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rolled_rewrite_copies_each_row_once() {
     // The parts are large enough for direct copies.
     let site = start(3, 2000, &[]).await;
@@ -95,7 +94,6 @@ async fn a_rolled_rewrite_copies_each_row_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn changes_during_the_copy_are_kept_and_survive_a_kill() {
     let mut site = start(2, 20, &[]).await;
     site.sources[0].execute("UPDATE t SET code = id").await;
@@ -148,7 +146,6 @@ async fn changes_during_the_copy_are_kept_and_survive_a_kill() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rewrite_that_may_change_keys_reads_only_the_keys_of_other_servers() {
     let site = start(2, 5, &[]).await;
     let changes_keys = "because the statement may have changed the keys";
@@ -214,7 +211,6 @@ async fn the_replica_asks_for_all_servers_if_it_lacks_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn without_a_key_or_triggers_the_other_servers_are_read_too() {
     let site = start(2, 5, POLLING).await;
     let migration = "ALTER TABLE t ALTER id TYPE int USING id + 300";
@@ -228,7 +224,6 @@ async fn without_a_key_or_triggers_the_other_servers_are_read_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rewrite_may_come_with_other_changes() {
     let site = start(2, 5, &[]).await;
     let prepare = "CREATE TYPE size AS ENUM ('s'); ALTER TABLE t ADD size size, ADD CHECK (n < 10)";
@@ -276,7 +271,6 @@ async fn partitions_and_referencing_tables_are_copied_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rewrites_under_load_keep_every_row() {
     let site = start(2, 2000, &[]).await;
     let is_done = AtomicBool::new(false);
@@ -316,7 +310,6 @@ async fn rewrites_under_load_keep_every_row() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn an_altered_table_is_not_locked_while_another_ones_copy_is_written() {
     let site = start(1, 2000, &[]).await;
     let source = &site.sources[0];
@@ -361,7 +354,6 @@ async fn an_altered_table_is_not_locked_while_another_ones_copy_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rolled_rewrite_of_keys_or_names_copies_each_row_once() {
     let site = start(3, 10, &[]).await;
     for source in &site.sources {

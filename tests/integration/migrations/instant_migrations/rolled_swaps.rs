@@ -45,7 +45,6 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rolled_swap_or_replacement_copies_nothing() {
     let mut site = Site::start(3, TABLES).await;
     site.write_everywhere().await;

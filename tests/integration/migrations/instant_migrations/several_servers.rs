@@ -11,7 +11,6 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rename_is_a_rename_while_only_some_servers_have_made_it() {
     let tables = "CREATE SCHEMA app; CREATE TYPE app.size AS ENUM ('s', 'l');
         CREATE TABLE app.t (id int PRIMARY KEY, note text NOT NULL CHECK (note <> ''), size app.size);
@@ -69,7 +68,6 @@ async fn a_rename_is_a_rename_while_only_some_servers_have_made_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_type_that_only_some_servers_have_renamed_rewrites_no_table() {
     let tables = "CREATE TYPE mood AS ENUM ('calm'); CREATE DOMAIN temper AS mood;
         CREATE TYPE pair AS (a int, m mood);
@@ -116,7 +114,6 @@ async fn a_type_that_only_some_servers_have_renamed_rewrites_no_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_server_that_lags_may_use_the_former_name_of_a_type() {
     let tables = "CREATE TYPE mood AS ENUM ('calm');
         CREATE TABLE t (id int PRIMARY KEY, m mood) PARTITION BY RANGE (id);
@@ -153,7 +150,6 @@ async fn a_server_that_lags_may_use_the_former_name_of_a_type() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_server_that_lags_is_copied_under_the_new_names() {
     // The table is large enough for a direct copy.
     let tables = "CREATE TABLE t (id int PRIMARY KEY, note text); CREATE TABLE small (LIKE t INCLUDING ALL);
@@ -190,7 +186,6 @@ async fn a_server_that_lags_is_copied_under_the_new_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn servers_with_different_defaults_or_partitions_get_the_right_values() {
     let tables = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (inet_server_port());
         CREATE TABLE p (id int PRIMARY KEY, a int) PARTITION BY LIST (id)";
@@ -272,7 +267,6 @@ async fn a_server_keeps_its_tables_while_another_swaps_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rows_without_a_key_are_found_while_only_some_servers_have_dropped_a_column() {
     let site = Site::start(2, "CREATE TABLE t (id int, n int, plain int)").await;
     let before = site.copies();

@@ -14,7 +14,6 @@ async fn start_with_source_column(tables: &str) -> Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn copied_partitions_stay_with_their_parent() {
     let mut site = start_with_source_column(EVENTS).await;
     let plain = "UPDATE events SET note = 'c'; ALTER TABLE events DROP size, ADD size text;
@@ -33,7 +32,6 @@ async fn copied_partitions_stay_with_their_parent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_new_partition_does_not_make_a_rename_cost_a_copy() {
     let site = Site::streaming(EVENTS, &[]).await;
     site.play("ALTER TABLE events ADD former text, ADD latest text").await;
@@ -51,7 +49,6 @@ async fn a_new_partition_does_not_make_a_rename_cost_a_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_copy_brings_a_key_that_the_old_rows_violate() {
     let names = "CREATE TABLE names (name text NOT NULL, number int);
         ALTER TABLE names REPLICA IDENTITY FULL; INSERT INTO names VALUES ('a', 1), ('a', 2)";
@@ -85,7 +82,6 @@ async fn neither_a_rollback_nor_a_generated_column_makes_a_rename_cost_a_copy() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_filtered_table_keeps_the_values_of_a_column_that_is_renamed_before_its_first_reading() {
     let mut site = Site::streaming("CREATE TABLE things (id int PRIMARY KEY)", &[]).await;
     let publication = site.sources[0].execute("SELECT pubname FROM pg_publication").await.remove(0);

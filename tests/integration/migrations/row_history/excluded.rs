@@ -58,7 +58,6 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn every_kind_of_transaction_tells_its_columns_names() {
     let mut site = Site::streaming(TABLES, &["--exclude-column=*.password"]).await;
     for (script, query) in [
@@ -141,7 +140,6 @@ async fn every_kind_of_transaction_tells_its_columns_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_table_that_was_renamed_without_its_excluded_column_keeps_the_exclusion() {
     let tables = format!("{TABLES}; ALTER TABLE users ADD password text");
     let pattern = "--exclude-column=users.pass*";
@@ -158,7 +156,6 @@ async fn a_table_that_was_renamed_without_its_excluded_column_keeps_the_exclusio
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_column_that_was_replicated_before_its_exclusion_takes_no_values() {
     let mut site = Site::streaming(TABLES, &["--exclude-column=*.password"]).await;
     site.play("ALTER TABLE users ADD hint text, ADD city text").await;
@@ -176,7 +173,6 @@ async fn a_column_that_was_replicated_before_its_exclusion_takes_no_values() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn without_notes_an_option_withholds_every_new_column() {
     let options = [POLLING, &["--withhold-new-columns"]].concat();
     let mut site = Site::streaming(TABLES, &options).await;
@@ -243,7 +239,6 @@ async fn a_column_that_is_dropped_before_its_note_arrives_is_withheld() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn an_admitted_column_may_have_the_name_of_a_dropped_one_that_was_withheld() {
     let options = [POLLING, &["--withhold-new-columns"]].concat();
     let mut site = Site::streaming(TABLES, &options).await;
@@ -257,7 +252,6 @@ async fn an_admitted_column_may_have_the_name_of_a_dropped_one_that_was_withheld
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_column_of_a_column_list_may_take_the_name_of_a_dropped_one_that_was_withheld() {
     let options = [POLLING, &["--withhold-new-columns"]].concat();
     let mut site = Site::streaming(TABLES, &options).await;

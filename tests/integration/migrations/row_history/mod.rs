@@ -96,7 +96,6 @@ async fn a_gap_in_the_history_costs_a_copy_and_no_value() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_description_rolls_back_with_its_transaction() {
     let staging = "CREATE SCHEMA staging CREATE TABLE t (id int PRIMARY KEY)";
     let site = Site::streaming(staging, &["--exclude=staging.*"]).await;

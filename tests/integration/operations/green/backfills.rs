@@ -47,7 +47,6 @@ async fn until_beat(site: &Site, id: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rolled_column_holds_no_readers_and_needs_no_copy() {
     let mut site = site_with_orders(2, "PRIMARY KEY (tenant, id)").await;
     let add = as_large(
@@ -95,7 +94,6 @@ async fn a_rolled_column_holds_no_readers_and_needs_no_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_volatile_default_is_backfilled_and_its_constraints_wait() {
     let site = site_with_orders(2, "PRIMARY KEY (tenant, id)").await;
     let blocker = block_backfills(&site, 0).await;
@@ -124,7 +122,6 @@ async fn a_volatile_default_is_backfilled_and_its_constraints_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn what_hides_or_stores_rows_by_the_column_waits_for_its_values() {
     let site = site_with_orders(2, "PRIMARY KEY (tenant, id)").await;
     let migrate = |is_hidden: bool| {
@@ -192,7 +189,6 @@ async fn a_key_on_a_column_without_its_values_needs_a_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_backfill_that_is_impossible_copies_only_its_server() {
     let site = site_with_orders(2, "PRIMARY KEY (tenant, id)").await;
     site.at_replica(
@@ -209,7 +205,6 @@ async fn a_backfill_that_is_impossible_copies_only_its_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rewrite_that_also_changes_older_values_is_copied() {
     let site = site_with_orders(1, "PRIMARY KEY (id)").await;
     let migrations = [

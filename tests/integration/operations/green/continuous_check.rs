@@ -88,7 +88,6 @@ async fn rows_that_were_changed_by_hand_make_their_table_different() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn neither_load_nor_shards_that_differ_raise_an_alarm() {
     let mut site = Site::new(Setup { sources: 2, ..Setup::default() }).await;
     site.at_sources(

@@ -74,7 +74,6 @@ async fn open_gate(site: &Site) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn changes_are_merged_and_a_kill_repeats_no_finished_table() {
     let mut site = site("copy_rate = '1MB'").await;
     site.start();
@@ -107,7 +106,6 @@ async fn changes_are_merged_and_a_kill_repeats_no_finished_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn copies_that_a_crash_discards_are_repeated() {
     let mut site = site("").await;
     // At first there is only one source. The replica crashes before its copy is visible.
@@ -137,7 +135,6 @@ async fn copies_that_a_crash_discards_are_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rejected_rows_and_overlapping_keys_are_reported() {
     let mut site = site("").await;
     site.configure();
@@ -170,7 +167,6 @@ async fn a_large_table_is_read_in_ranges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_second_attempt_wins_over_older_staged_changes() {
     let mut site = site("").await;
     use_copy_tables(&site).await;

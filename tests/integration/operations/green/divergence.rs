@@ -100,7 +100,6 @@ async fn readers_are_held_while_a_row_without_a_key_has_other_values() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rules_settle_the_versions_of_seed_rows() {
     let tables =
         "CREATE TABLE models (id int PRIMARY KEY, name text, created timestamptz DEFAULT now(),

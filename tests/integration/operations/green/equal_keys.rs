@@ -103,13 +103,11 @@ async fn each_shard_keeps_its_spelling(replica_keys: &'static str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn each_version_of_a_shared_key_has_its_own_spelling() {
     each_shard_keeps_its_spelling("").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn each_displaced_row_has_its_own_spelling() {
     each_shard_keeps_its_spelling("source_column = true").await;
 }

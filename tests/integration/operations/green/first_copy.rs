@@ -75,7 +75,6 @@ async fn assert_green_with(site: &Site, message: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_loaded_table_takes_the_place_of_the_empty_one_with_all_that_depends_on_it() {
     let mut site = site(
         r#"CREATE ROLE app; CREATE TYPE mood AS ENUM ('ok');
@@ -157,7 +156,6 @@ async fn a_snapshot_from_before_the_first_cut_sees_all_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_snapshot_that_lasts_sees_none_of_it() {
     let mut site = site("").await;
     load(&mut site).await;
@@ -171,7 +169,6 @@ async fn a_snapshot_that_lasts_sees_none_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_kill_and_a_crash_after_the_changes_were_applied_repeat_no_copy() {
     let mut site = site("").await;
     load(&mut site).await;
@@ -200,7 +197,6 @@ async fn a_kill_and_a_crash_after_the_changes_were_applied_repeat_no_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_type_that_has_changed_since_init_rounds_nothing() {
     let mut site = site("").await;
     site.at_sources("ALTER TABLE accounts ALTER amount TYPE numeric(11, 4) USING amount + 0.0001")
@@ -212,7 +208,6 @@ async fn a_type_that_has_changed_since_init_rounds_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn what_untorn_cannot_create_again_is_not_dropped() {
     let mut site = site("").await;
     load(&mut site).await;
@@ -228,7 +223,6 @@ async fn what_untorn_cannot_create_again_is_not_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_large_table_without_a_key_is_not_staged() {
     let mut site = site(
         r#"CREATE TABLE visits (n int, "Ü" bool, page text, tags inet[], body json);
@@ -271,7 +265,6 @@ async fn a_large_table_without_a_key_is_not_staged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_copy_that_lacks_a_removed_row_is_repeated() {
     let mut site = site("CREATE TABLE visits AS SELECT id, pad FROM accounts").await;
     load(&mut site).await;
@@ -291,7 +284,6 @@ async fn a_copy_that_lacks_a_removed_row_is_repeated() {
 /// A table is not locked while it waits for another table's copy, and a query finds columns by their
 /// present names.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn columns_that_exchange_names_after_the_snapshot_are_not_mixed_up() {
     let source_keys = "copy_parallel = 1\ncopy_rate = \"1MiB\"";
     let mut site = Site::uncached(Setup { source_keys, ..Setup::default() }).await;

@@ -188,7 +188,6 @@ async fn a_table_that_was_filled_under_an_excluded_name_is_copied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rebuild_is_refused_while_another_untorn_runs() {
     let mut bank = Bank::new(Variant::Manual).await;
     let sources = untorn_support::daemon::source_of(&bank.site.sources);
@@ -217,7 +216,6 @@ async fn a_rebuild_is_refused_while_another_untorn_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn an_added_table_appears_from_all_servers_at_once() {
     let bank = Bank::with(Setup::default(), "TABLE legs").await;
     let site = &bank.site;
@@ -262,7 +260,6 @@ async fn readers_are_held_while_a_server_joins(variant: Variant) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn without_holds_the_status_says_that_reads_may_be_incomplete() {
     let setup = Setup { replica_keys: "hold = false", ..Setup::default() };
     let mut bank = Bank::with(setup, "ALL TABLES").await;
@@ -319,7 +316,6 @@ async fn a_rebuild_survives_a_kill(variant: Variant) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rebuild_recovers_from_a_lost_data_directory_and_writes_only_differences() {
     let mut bank = Bank::new(Variant::LocalLog).await;
     bank.site.at_source("INSERT INTO gate SELECT generate_series(1, 5000)").await;
@@ -348,7 +344,6 @@ async fn a_rebuild_recovers_from_a_lost_data_directory_and_writes_only_differenc
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn removing_a_dead_server_tears_nothing_and_deletes_nothing() {
     let mut bank = Bank::new(Variant::Init).await;
     bank.site.sources[1].execute("INSERT INTO gate VALUES (2)").await;
@@ -468,7 +463,6 @@ async fn a_table_appears_with_the_transaction_that_creates_and_fills_it(variant:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_renamed_server_does_not_duplicate_rows() {
     for keys in ["", "source_column = true"] {
         let mut site = Site::new(Setup {

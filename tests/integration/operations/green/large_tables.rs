@@ -54,7 +54,6 @@ async fn site_with_orders() -> Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn verify_reads_each_side_once_and_names_the_rows_that_differ() {
     let mut site = site_with_orders().await;
     site.at_replica(
@@ -98,7 +97,6 @@ async fn verify_reads_each_side_once_and_names_the_rows_that_differ() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn verify_continues_after_a_migration_between_two_ranges() {
     let mut site = site_with_orders().await;
     reset_statistics(&mut site).await;
@@ -123,7 +121,6 @@ async fn verify_continues_after_a_migration_between_two_ranges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn verify_starts_again_if_a_migration_commits_while_it_describes_the_table() {
     let mut site = Site::new(Setup::default()).await;
     site.at_source(
@@ -217,7 +214,6 @@ const DAMAGE: &str = "SET session_replication_role = replica;
     UPDATE accounts SET mail = 'm50000' WHERE id = 10";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn recopy_writes_only_the_rows_that_differ_and_continues_after_a_kill() {
     let mut site = site_with_accounts("source_column = true").await;
     site.at_replica(DAMAGE).await;
@@ -249,7 +245,6 @@ async fn recopy_writes_only_the_rows_that_differ_and_continues_after_a_kill() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_repair_beside_transfers_tears_none() {
     let site = site_with_accounts("").await;
     // Every seventh account is wrong, so the transfers keep meeting rows that are being repaired.
@@ -281,7 +276,6 @@ async fn a_repair_beside_transfers_tears_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_row_that_is_always_busy_is_no_difference_and_ends_no_repair() {
     let site = site_with_accounts("").await;
     let writer = site.sources[0].connect().await;
@@ -302,7 +296,6 @@ async fn a_row_that_is_always_busy_is_no_difference_and_ends_no_repair() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_table_that_cannot_be_repaired_online_is_copied() {
     let site = site_with_accounts("").await;
     // The replica loses each source's row at once, so it never learns that they share the key.
@@ -325,7 +318,6 @@ async fn a_table_that_cannot_be_repaired_online_is_copied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn one_shards_rewrite_reads_only_its_own_rows() {
     let mut site = Site::new(Setup { sources: 2, ..Setup::default() }).await;
     site.at_sources(
@@ -357,7 +349,6 @@ async fn one_shards_rewrite_reads_only_its_own_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_end_of_a_hold_writes_a_hot_row_a_few_times() {
     let mut site = Site::new(Setup::default()).await;
     site.at_source(
@@ -397,7 +388,6 @@ async fn the_end_of_a_hold_writes_a_hot_row_a_few_times() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rejected_rows_do_not_repeat_the_end_of_a_hold() {
     const TENANTS: u64 = 8;
     const EVENTS: u64 = 2_000;

@@ -185,7 +185,6 @@ async fn an_enum_label_in_a_key_is_renamed(variant: Variant) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_key_that_another_shards_rows_violate_has_a_remedy() {
     let mut site = Site::new(Setup { sources: 2, ..Setup::default() }).await;
     site.at_sources("CREATE TABLE names (name text NOT NULL, n int)").await;

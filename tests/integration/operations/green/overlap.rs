@@ -80,7 +80,6 @@ async fn read_until(site: &Site, last: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn groups_commit_in_order_despite_rejections_and_kills() {
     let mut site = Site::new(Setup::default()).await;
     site.at_source(

@@ -64,7 +64,6 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_parent_shows_all_rows_while_the_bounds_differ() {
     let mut site = Site::uncached(Setup { sources: 2, ..Setup::default() }).await;
     site.at_sources(TABLES).await;
@@ -170,7 +169,6 @@ async fn verify_compares_parents_and_generated_columns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_source_column_shows_through_two_levels_of_mirrors() {
     let setup = Setup { sources: 2, replica_keys: "source_column = true", ..Setup::default() };
     let mut site = Site::uncached(setup).await;

@@ -300,7 +300,6 @@ async fn with_one_source_dead_the_others_later_commits_are_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_promotion_during_a_rebuild_keeps_the_old_rows_and_drops_the_copies() {
     let mut site = site(Variant::Init).await;
     site.setup.replica_keys = "direct_copy_from = '0'";

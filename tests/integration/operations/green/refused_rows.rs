@@ -124,7 +124,6 @@ async fn one_of_two_sources_truncates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_skipped_transaction_leaves_its_tables_incomplete() {
     let mut site = Site::new(Setup::default()).await;
     site.everywhere(

@@ -70,7 +70,6 @@ async fn a_crash_after_any_transaction_is_no_alarm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_restart_of_both_after_any_transaction_is_no_alarm() {
     let mut site = running_site(Variant::Init).await;
     for statements in last_transactions() {

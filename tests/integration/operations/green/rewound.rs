@@ -189,7 +189,6 @@ async fn two_promotions_choose_the_same_timeline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rewound_server_proves_nothing_about_a_two_phase_commit() {
     let mut site = Site::new(Setup { sources: 2, ..Setup::default() }).await;
     site.everywhere("CREATE TABLE entries (id int PRIMARY KEY)").await;

@@ -90,7 +90,6 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn equal_rows_are_one_row_that_stays_while_any_server_has_it() {
     let site = start(3).await;
     site.at_sources("INSERT INTO customers SELECT i, i FROM generate_series(1, 200) i").await;
@@ -106,7 +105,6 @@ async fn equal_rows_are_one_row_that_stays_while_any_server_has_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_last_write_is_visible_and_reported_until_the_servers_agree() {
     let mut site = start(3).await;
     site.at_source("ALTER TABLE marks ENABLE ROW LEVEL SECURITY").await;
@@ -235,7 +233,6 @@ async fn random_writes(seed: u64, at_replica: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn random_writes_leave_each_server_its_version() {
     Box::pin(random_writes(1, "SELECT")).await;
 }
@@ -247,7 +244,6 @@ async fn random_writes_in_a_table_with_a_trigger() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn versions_follow_migrations_that_are_rolled_over_the_servers() {
     let site = start(3).await;
     site.at_sources(
@@ -300,7 +296,6 @@ async fn versions_follow_migrations_that_are_rolled_over_the_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_server_that_empties_or_drops_its_table_takes_only_its_own_versions() {
     let site = start(3).await;
     site.at_sources("UPDATE customers SET n = inet_server_port() WHERE id = 0").await;
@@ -323,7 +318,6 @@ async fn a_server_that_empties_or_drops_its_table_takes_only_its_own_versions() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn direct_copies_share_keys_and_a_recopy_writes_only_what_differs() {
     let setup = Setup { sources: 3, replica_keys: "direct_copy_from = '32kB'", ..Setup::default() };
     let mut site = site(setup, 2000).await;
@@ -349,7 +343,6 @@ async fn direct_copies_share_keys_and_a_recopy_writes_only_what_differs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_key_becomes_shared_while_a_large_transaction_is_written_early() {
     let mut site = site(Setup { sources: 2, ..Setup::default() }, 3).await;
     site.at_source("ALTER SYSTEM SET logical_decoding_work_mem = '64kB'").await;
@@ -382,7 +375,6 @@ async fn a_key_becomes_shared_while_a_large_transaction_is_written_early() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn equal_keys_with_different_texts_are_one_key() {
     let site = start(2).await;
     site.at_sources("CREATE TABLE prices (id numeric PRIMARY KEY, n int)").await;
@@ -418,7 +410,6 @@ async fn an_overlap_that_an_older_version_recorded_is_reported_until_a_recopy() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_rule_names_the_server_whose_rows_count() {
     let mut site = Site::new(Setup { sources: 2, ..Setup::default() }).await;
     site.at_sources(

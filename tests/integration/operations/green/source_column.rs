@@ -39,7 +39,6 @@ async fn site(setup: Setup) -> Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_copy_a_truncation_a_lost_slot_and_a_removal_spare_the_other_server() {
     let mut site = site(setup()).await;
     site.start();
@@ -131,7 +130,6 @@ async fn contested_keys(at_replica: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rows_survive_moving_between_servers() {
     Box::pin(contested_keys("SELECT")).await;
 }

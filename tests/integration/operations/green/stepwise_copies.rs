@@ -74,13 +74,11 @@ async fn a_killed_copy_continues(uses_copy_table: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_killed_copy_continues_in_its_replacement() {
     a_killed_copy_continues(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_killed_copy_continues_in_its_copy_table() {
     a_killed_copy_continues(true).await;
 }
@@ -113,7 +111,6 @@ async fn a_copy_outlives_its_snapshots_and_its_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_copy_starts_again_if_its_rows_may_be_wrong() {
     let mut site = half_copied_site(true).await;
     site.daemon.kill();
@@ -138,7 +135,6 @@ async fn a_copy_starts_again_if_its_rows_may_be_wrong() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn column_privileges_make_a_copy_use_one_snapshot() {
     let mut site = half_copied_site(false).await;
     site.daemon.kill();
@@ -158,7 +154,6 @@ async fn column_privileges_make_a_copy_use_one_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_end_of_a_copy_can_be_repeated() {
     let mut site = half_copied_site(false).await;
     site.daemon.kill();

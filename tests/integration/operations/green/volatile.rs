@@ -51,7 +51,6 @@ async fn lose(site: &mut Site, number: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn it_is_journaled_only_if_it_cannot_be_applied() {
     let mut site = start(1).await;
     let wal = async |site: &Site| -> f64 {
@@ -81,7 +80,6 @@ async fn it_is_journaled_only_if_it_cannot_be_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn after_a_crash_it_is_read_again_in_its_place() {
     let mut site = start(2).await;
     site.at_replica(GATE).await;
@@ -103,7 +101,6 @@ async fn after_a_crash_it_is_read_again_in_its_place() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_lost_one_is_given_up_with_its_slot_or_its_server() {
     let mut site = start(2).await;
     site.at_replica(GATE).await;

@@ -11,7 +11,6 @@ const LISTED_TABLES: &str = "SELECT coalesce(sum(rows), 0) FROM pg_stat_statemen
     WHERE query ~ 'pg_(get_)?publication' AND rows > calls";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn verify_reuses_its_sessions_and_accepts_a_half_committed_row() {
     let mut site = Site::prepare(2, "CREATE TABLE accounts (id int PRIMARY KEY, sum int)").await;
     for server in site.sources.iter().chain([&site.replica]) {

@@ -86,7 +86,6 @@ async fn watch_status(port: u16, step: watch::Receiver<String>) -> BTreeSet<Stri
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn from_init_through_migrations_to_a_switchover() {
     let (first, second, replica) =
         tokio::join!(shard(100_000), shard(200_000), Postgres::start_replica_with(SETTINGS));

@@ -38,7 +38,6 @@ async fn read(session: Client, seed: u64, stop: watch::Receiver<bool>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_migration_of_many_tables_arrives_under_joins_in_any_order() {
     let table = "CREATE TABLE :table (id int PRIMARY KEY, version int, note text);
         INSERT INTO :table VALUES (1, 0)";
@@ -101,7 +100,6 @@ fn assert_no_ddl(status: &str) {
 
 /// The migration reaches tables through their type, and no sample catches so brief a query.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_backlog_that_replaces_a_type_arrives_under_brief_queries() {
     let schema = "CREATE TYPE state AS ENUM ('old');
         CREATE TABLE a (id int PRIMARY KEY, s state); INSERT INTO a VALUES (inet_server_port(), 'old');

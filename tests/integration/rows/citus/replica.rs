@@ -58,7 +58,6 @@ async fn replicating() -> (Postgres, Cluster, Daemon) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
     let (source, cluster, mut daemon) = replicating().await;
     let writer = source.connect().await;

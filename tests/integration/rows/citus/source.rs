@@ -123,7 +123,6 @@ async fn transfers_from_every_node_are_atomic_while_shards_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_postgresql_replica_follows_moves_and_truncations() {
     let (cluster, replica) = tokio::join!(bank("ALL TABLES"), Postgres::start());
     let mut daemon =
@@ -186,7 +185,6 @@ async fn shards_are_followed_once_their_schema_is_no_longer_excluded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_node_that_is_missing_or_named_twice_never_shows_part_of_a_table() {
     let cluster = bank("ALL TABLES").await;
     let mut daemon = Daemon::new(&source(&cluster, &[0, 1], ""));

@@ -151,7 +151,6 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rows_go_to_the_server_of_their_tenant() {
     let (mut cluster, plan) = Cluster::start(2, 3).await;
 
@@ -200,7 +199,6 @@ async fn rows_go_to_the_server_of_their_tenant() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn migrations_reach_every_server() {
     let (mut cluster, _) = Cluster::start(2, 2).await;
 
@@ -242,7 +240,6 @@ async fn migrations_reach_every_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn all_servers_wait_for_one_that_is_down_or_rejects_a_migration() {
     let (mut cluster, _) = Cluster::start(1, 2).await;
     let state = "SELECT max(balance), to_regclass('rich') IS NOT NULL FROM accounts";
@@ -274,7 +271,6 @@ async fn all_servers_wait_for_one_that_is_down_or_rejects_a_migration() {
 
 /// The replica alters the table into its successor, whose rows are not published.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn the_third_table_of_a_name_does_not_inherit_rows() {
     let (cluster, _) = Cluster::start(1, 2).await;
     for migration in [
@@ -292,7 +288,6 @@ async fn the_third_table_of_a_name_does_not_inherit_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn rows_move_when_the_column_is_replaced_or_lost() {
     let (cluster, _) = Cluster::start(1, 2).await;
     for migration in [

@@ -30,7 +30,6 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn placements_are_proposed_and_checked_and_hold_on_the_way_back() {
     let mut cluster = Cluster::new(2, 2).await;
     cluster.execute("CREATE ROLE shop; GRANT CREATE ON SCHEMA public TO shop; SET ROLE shop;
@@ -87,7 +86,6 @@ async fn placements_are_proposed_and_checked_and_hold_on_the_way_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn keys_that_collide_are_reported_and_lose_no_row() {
     let mut cluster = Cluster::new(3, 3).await;
     cluster.execute("CREATE TABLE marks (id int PRIMARY KEY);
@@ -133,7 +131,6 @@ async fn keys_that_collide_are_reported_and_lose_no_row() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn a_child_table_gets_its_foreign_key_once_it_is_spread() {
     let mut cluster = Cluster::new(1, 2).await;
     let tables = "CREATE TABLE orders (id int PRIMARY KEY, tenant_id int);

@@ -145,7 +145,6 @@ async fn from_one_server_to_three_and_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn from_two_servers_to_four_and_back() {
     reshard(2, 4).await;
 }

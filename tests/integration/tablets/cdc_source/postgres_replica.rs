@@ -87,7 +87,6 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn no_sum_is_wrong_through_splits_and_kills() {
     for (flaws, entries) in [("", "a"), ("released", "a b c")] {
         let mut site = Site::start(flaws, entries, "").await;
@@ -135,7 +134,6 @@ async fn a_complete_transaction_waits_for_an_earlier_one_in_a_silent_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn copies_replace_the_rows_while_tablets_split() {
     for flaws in ["", "whole-rows"] {
         let mut site = Site::start(flaws, "a", "").await;

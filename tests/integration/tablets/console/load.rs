@@ -122,7 +122,6 @@ impl Load {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "expensive: tests/prove long"]
 async fn queries_and_subscribers_see_atomic_transactions_across_kills() {
     let servers = [Postgres::start().await, Postgres::start().await];
     let filled = |table: &str, first: u64, step: u64| {
