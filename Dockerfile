@@ -54,7 +54,6 @@ ENV RUSTFLAGS="-C target-feature=+crt-static"
 COPY --from=manifests /build .
 RUN cargo build --release --locked --features full --bin untorn
 COPY proto proto
-COPY docs/untorn.sample.toml docs/
 COPY src src
 ARG REVISION=unknown
 # Cargo compares modification times, and the copied files are older than the empty ones.

@@ -23,7 +23,7 @@ pub fn file(data: &[u8]) {
     }
 }
 
-/// Seed inputs: the sample configuration, and the variants in its comments.
+/// Seed inputs: the sample configuration, a CDC source and a tablet server.
 pub fn files() -> Vec<Vec<u8>> {
     let sample = include_str!("../../docs/untorn.sample.toml");
     let cdc = "[source]\nkind = \"cdc\"\n[[source.tablets]]\nname = \"a\"\nurl = \

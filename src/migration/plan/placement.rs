@@ -1,12 +1,11 @@
 //! The declared placement of each table in a replica of several servers: spread by a column, or
 //! the same on every server (rule "one placement").
 
-use serde::Deserialize;
 use untorn_core::naming::matches_name;
 use untorn_core::record::{TableSchema, split_table_name};
 
 /// An entry of `[[replica.placement]]`.
-#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Declaration {
     /// Patterns for [`matches_pattern`].
     pub tables: Vec<String>,

@@ -379,5 +379,6 @@ fn summary(config: &DaemonConfig) -> String {
     let pulled = config.poll.len();
     let console = config.console.iter().flat_map(ConsoleConfig::addresses);
     let console: String = console.map(|(key, address)| format!("; {key} is {address}")).collect();
-    format!("{streams} streams ({pulled} pulled by this process) into {replica}; {leader}{console}")
+    let noun = if streams == 1 { "stream" } else { "streams" };
+    format!("{streams} {noun} ({pulled} pulled by this process) into {replica}; {leader}{console}")
 }

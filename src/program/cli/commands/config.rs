@@ -4,9 +4,7 @@ use crate::error::CommandError;
 use clap::Args;
 use std::io::Write;
 use std::path::PathBuf;
-use untorn_control::config::pgdog;
-
-const SAMPLE: &str = include_str!("../../../../docs/untorn.sample.toml");
+use untorn_control::config::{keys, pgdog};
 
 /// `untorn config`.
 #[derive(Args, Debug)]
@@ -23,7 +21,7 @@ pub struct ImportArgs {
 }
 
 pub fn config(args: &ImportArgs, out: &mut impl Write) -> Result<(), CommandError> {
-    let Some(from) = &args.from else { return Ok(out.write_all(SAMPLE.as_bytes())?) };
+    let Some(from) = &args.from else { return Ok(out.write_all(keys::sample().as_bytes())?) };
     let imported = pgdog::import(from, args.users.as_deref(), args.database.as_deref())?;
     for warning in &imported.warnings {
         eprintln!("warning: {}", warning.replace('\n', "\n  "));

@@ -126,7 +126,7 @@ fn config(daemon: &Daemon) -> Vec<Values> {
     }
     for (key, default) in untorn_control::config::keys::defaults() {
         if !daemon.keys.iter().any(|(path, _)| *path == key) {
-            rows.push(vec![cell(&key), cell(&default), flag(true)]);
+            rows.push(vec![cell(key), cell(default), flag(true)]);
         }
     }
     rows

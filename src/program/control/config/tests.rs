@@ -73,8 +73,9 @@ fn the_documented_defaults_are_the_real_ones() {
 fn errors_name_the_file_and_the_line_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("untorn.toml");
-    let text = "memory_budget = '1MiB'\n[source]\nkind = 'cdc'\n\n[[source.servers]]\nname = 'a'\n\n\
-                [[source.servers]]\nname = 'b'\nurl = 3\n[tracing]\nformat = 'xml'\n";
+    let text = "memory_budget = '1MiB'\n[source]\nkind = 'cdc'\n\n[[source.servers]]\n\
+                name = 'a'\n\n[[source.servers]]\nname = 'b'\nurl = 3\n\
+                [tracing]\nformat = 'xml'\n";
     std::fs::write(&file, text).unwrap();
     let pairs = [("UNTORN__LOCAL__MEMORY", "much")];
     let errors = Configuration::load(&file, &vars(&pairs)).unwrap_err();
