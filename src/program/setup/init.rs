@@ -406,7 +406,7 @@ impl<'a> Run<'a> {
         let Some(model) = &mut self.model else { return Ok(warnings) };
         for following in self.servers.following(&self.context)? {
             // A promoted database no longer follows its former sources.
-            if is_promoted(&mut following.server).await? {
+            if is_promoted(following.server).await? {
                 continue;
             }
             let mut at_server = schema::build(following, &mut model.survey, &self.context).await?;

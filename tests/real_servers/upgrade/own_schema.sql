@@ -1,7 +1,7 @@
 -- Describes the objects that the migrations create. It leaves out what only `init` or a running copy creates.
 WITH tables AS (
     SELECT c.*, relowner = nspowner AS has_schemas_owner FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-    WHERE nspname = 'untorn' AND relkind = 'r' AND relname !~ '^(logins$|copy_|changed_keys$|listed_rows$|kept_keys$)')
+    WHERE nspname = 'untorn' AND relkind = 'r' AND relname !~ '^(logins|cop(y|ied)_.*|listed_rows|(changed|kept|outdated|written)_keys)$')
 SELECT concat_ws(' ', relname, relpersistence, relreplident, has_schemas_owner, has_table_privilege('public', oid, 'SELECT'))
 FROM tables
 UNION ALL

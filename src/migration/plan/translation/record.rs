@@ -27,7 +27,9 @@ pub async fn compare(sql: &mut Sql, selection: &Selection) -> Result<Verdict, Fa
         }
     }
     let configured: BTreeMap<_, _> = selection.schemas_by_server().collect();
+    // This matters only for the first record.
     let is_in_use = !configured.is_empty()
+        && recorded.is_empty()
         && (own_schema::has_rows(sql, "progress").await?
             || own_schema::has_rows(sql, "schema_ledger").await?);
     Ok(judge(&configured, &recorded, is_in_use))

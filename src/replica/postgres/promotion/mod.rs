@@ -130,7 +130,8 @@ impl<'a> Session<'a> {
 
     /// Returns the report of an earlier promotion, if there was one.
     async fn stored_report(&mut self) -> Result<Option<Report>, Problem> {
-        if !self.check(own_schema::has_table(&self.sql, "promotion").await)? {
+        let is_promoted = own_schema::has_table(&self.sql, "promotion").await;
+        if !self.check(is_promoted)? {
             return Ok(None);
         }
         let rows = self.sql.query("SELECT report FROM untorn.promotion", &[]).await;

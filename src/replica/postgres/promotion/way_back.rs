@@ -39,7 +39,8 @@ pub async fn database_id(target: &Target) -> Result<String, Problem> {
 /// applied.
 pub async fn progress(target: &Target) -> Result<Option<(String, LogPosition)>, Problem> {
     let mut session = Session::open(target).await?;
-    if !session.check(own_schema::has_table(&session.sql, "progress").await)? {
+    let has_progress = own_schema::has_table(&session.sql, "progress").await;
+    if !session.check(has_progress)? {
         return Ok(None);
     }
     let rows = session.sql.query("SELECT log_id, position FROM untorn.progress", &[]).await;
