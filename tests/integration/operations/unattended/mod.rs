@@ -3,6 +3,7 @@
 
 mod causes;
 mod dumps;
+mod idle;
 mod init;
 mod life;
 mod long_report;
