@@ -1,16 +1,5 @@
 -- Creates the tables. Versions 0.2.0 to 0.5.0 stored no number, and may have created any of them already.
 
--- A daemon of 0.5.0 can go on working with the result of the first five migrations, but an earlier one cannot.
-DO $$ BEGIN
-    IF pg_catalog.to_regclass('untorn.progress') IS NOT NULL AND pg_catalog.to_regclass('untorn.comparisons') IS NULL THEN
-        IF EXISTS (SELECT FROM pg_catalog.pg_stat_activity a, untorn.progress p
-                   WHERE a.pid = p.backend AND a.backend_start = p.backend_start) THEN
-            RAISE object_in_use USING MESSAGE =
-                'a daemon older than 0.5.0 is using the schema untorn; first stop that daemon, or upgrade it';
-        END IF;
-    END IF;
-END $$;
-
 CREATE TABLE IF NOT EXISTS untorn.progress (
     one boolean NOT NULL DEFAULT true CHECK (one),
     format integer NOT NULL,

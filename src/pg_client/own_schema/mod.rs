@@ -93,6 +93,14 @@ pub async fn migrate_in_transaction(sql: &mut Sql) -> Result<(), Failure> {
         return Ok(());
     }
 
+    if version == Version(0) && is_used_by_older_daemon(sql).await? {
+        return Err(Failure::new(
+            SqlState::OBJECT_IN_USE.code(),
+            "a daemon older than 0.5.0 is using the schema untorn; first stop that daemon, or \
+             upgrade it",
+        ));
+    }
+
     let migrations = MIGRATIONS[version.0..].concat();
     let latest = Version::LATEST.0;
     let script = format!(
@@ -108,6 +116,18 @@ pub async fn migrate_in_transaction(sql: &mut Sql) -> Result<(), Failure> {
         failure.message = format!("could not set up the schema untorn: {}", failure.message);
         failure
     })
+}
+
+/// Whether a daemon older than 0.5.0 owns the replica. It could not go on with the migrated schema,
+/// as one of 0.5.0 can.
+async fn is_used_by_older_daemon(sql: &Sql) -> Result<bool, Failure> {
+    // Version 0.5.0 has added `comparisons`.
+    if !has_table(sql, "progress").await? || has_table(sql, "comparisons").await? {
+        return Ok(false);
+    }
+    let owner = "SELECT true FROM pg_catalog.pg_stat_activity a JOIN untorn.progress p
+        ON a.pid = p.backend AND a.backend_start = p.backend_start";
+    Ok(sql.shared_text(owner).await?.is_some())
 }
 
 /// Citus would create the functions at its workers too, which may not know untorn's role yet.
