@@ -3,6 +3,19 @@
 {{- with $installed := include "untorn.installed" . | fromJson -}}
 {{- $old := get ($installed.data | default dict) "untorn.toml" -}}
 {{- $new := include "untorn.applier.config" $ -}}
+{{- $entry := "(?m)^\\[\\[source[.](?:servers|tablets)\\]\\]\n(?:.+\n)*?name = \"(.+)\"$" -}}
+{{- $oldSources := regexFindAll $entry $old -1 -}}
+{{- /* The daemon of an earlier chart has not noted its servers, so it could not drop their slots. */ -}}
+{{- if and (not (dig "metadata" "annotations" "untorn/sources" "" $installed)) (regexMatch "(?m)^slot = " $old) -}}
+{{- $names := list -}}
+{{- range include "untorn.servers" $.Values.config.source | fromJsonArray -}}{{- $names = append $names .name -}}{{- end -}}
+{{- range $oldSources -}}
+{{- $name := regexReplaceAll $entry . "${1}" -}}
+{{- if not (has $name $names) -}}
+{{- fail (printf "config.source: removing %s now would leave its slot behind; upgrade to this chart first, then remove it" $name) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
 {{- $claim := printf "%sdata-%s-0" (ternary "untorn-" "" (eq $.Values.shape "sidecar")) (include "untorn.statefulSet" $) -}}
 {{- if or (contains "staging = \"log\"" $old) (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim) -}}
 {{- $was := include "untorn.fixed" (dict "root" $ "toml" $old) | fromJson -}}
