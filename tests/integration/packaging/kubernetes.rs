@@ -44,14 +44,14 @@ async fn the_applier_starts_after_its_tablet_servers_are_upgraded() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let is_upgraded = Arc::new(AtomicBool::new(false));
-    let has_summary = Arc::clone(&is_upgraded);
+    let is_current = Arc::clone(&is_upgraded);
     std::thread::spawn(move || {
-        let version = env!("CARGO_PKG_VERSION");
-        let summary = format!(r#"{{"version":"{version}","headline":"ready","problems":[]}}"#);
         for mut connection in listener.incoming().flatten() {
             BufReader::new(&connection).lines().map_while(Result::ok).find(String::is_empty);
-            let code = if has_summary.load(Ordering::SeqCst) { 200 } else { 404 };
-            write!(connection, "HTTP/1.0 {code} -\r\n\r\n{summary}").ok();
+            let version =
+                if is_current.load(Ordering::SeqCst) { env!("CARGO_PKG_VERSION") } else { "0.5.0" };
+            let summary = format!(r#"{{"version":"{version}","headline":"ready","problems":[]}}"#);
+            write!(connection, "HTTP/1.0 200 OK\r\n\r\n{summary}").ok();
         }
     });
     let mut daemon = Daemon::new("");

@@ -231,7 +231,8 @@ async fn a_write_whose_wait_for_the_standby_is_cancelled_is_not_confirmed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_its_standby_a_write_keeps_waiting_but_its_confirmations_do_not_pile_up() {
     let primary = Postgres::start().await;
-    let section = format!("[log]\nkind = 'postgres'\nurl = '{}'", primary.url("postgres"));
+    let url = primary.url("postgres");
+    let section = format!("[log]\nkind = 'postgres'\nname = 'log'\nurl = '{url}'");
     let (mut log, epoch) = opened(&section).await;
     primary.execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'").await;
     primary.execute("SELECT pg_reload_conf()").await;
