@@ -218,12 +218,13 @@ fn the_paths_that_contributors_are_given_exist() {
     assert!(found > 100, "{found}");
 }
 
-/// A renamed test would otherwise leave the main path unnoticed.
+/// A renamed test would otherwise leave the main path or the gate unnoticed.
 #[test]
-fn every_line_of_the_main_path_selects_a_test() {
+fn every_line_of_the_main_path_and_of_the_gate_selects_a_test() {
     let mut list = std::process::Command::new(std::env::current_exe().unwrap());
     let names = untorn_harness::process::run(list.arg("--list")).unwrap();
-    for filter in include_str!("../main-path").lines().filter(|line| !line.starts_with('#')) {
+    let filters = concat!(include_str!("../main-path"), include_str!("../gate"));
+    for filter in filters.lines().filter(|line| !line.starts_with('#')) {
         assert!(names.contains(filter), "no test matches {filter}");
     }
 }
