@@ -36,6 +36,7 @@ fn catalog(rows: &[Row<'_>]) -> Arc<Catalog> {
         let aspect = match kind {
             Kind::Restriction => Aspect::NotNull,
             Kind::Property => Aspect::CommentOn(Part::Index),
+            Kind::Detail => Aspect::OverloadsExtension,
             _ => Aspect::Itself,
         };
         (unit, Id::about(parent, kind, aspect, name), object)
@@ -145,7 +146,7 @@ fn the_users_of_an_overloaded_name_are_left_out() {
     let own = r#""public"."strpos"(integer)"#;
     let found = translated(&[
         (20, "", Kind::Function, own, r#"CREATE AGGREGATE "public"."strpos"(integer)"#),
-        (20, own, Kind::Detail, "the overloading of an extension's name", ""),
+        (20, own, Kind::Detail, "", ""),
         (21, "", Kind::View, r#""public"."v""#, r#"SELECT "public"."strpos"('a', 'b')"#),
     ]);
     assert_eq!(found, [r#"CREATE AGGREGATE "billing"."strpos"(integer)"#, "-", "-"]);
