@@ -6,6 +6,8 @@ BEGIN
     IF NOT EXISTS (SELECT FROM untorn.relations WHERE name = '"cron"."job"')
         OR NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'pg_cron')
         OR pg_catalog.to_regclass('untorn.cron_job') IS NOT NULL
+        -- A promoted server has another format, and its jobs are the application's.
+        OR NOT EXISTS (SELECT FROM untorn.progress WHERE format = 1)
     THEN
         RETURN;
     END IF;

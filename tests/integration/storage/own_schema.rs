@@ -7,9 +7,10 @@ use untorn_pg_client::own_schema::{self, Version};
 use untorn_pg_client::{Sql, Target, literal};
 use untorn_schema::{SourceCatalogs, vanished_tables};
 use untorn_support::installation::{init, init_of};
-use untorn_support::postgres::{Postgres, execute};
+use untorn_support::postgres::{Postgres, default_programs, execute};
 
 const TABLE: &str = r#""s"."t""#;
+const PROMOTED_FORMAT: i32 = 2;
 
 async fn session(server: &Postgres) -> Sql {
     Target::parse("replica", &server.url("postgres"), None).unwrap().sql().await.unwrap()
@@ -51,6 +52,44 @@ async fn numbering_the_schema_waits_for_no_writer() {
     execute(&leader, &format!("BEGIN; LOCK {tables} IN ROW EXCLUSIVE MODE")).await;
     sql.text("SET lock_timeout = '1ms'").await.unwrap();
     own_schema::migrate(&mut sql).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_that_delays_a_migration_is_named() {
+    let server = Postgres::start_replica().await;
+    let mut sql = session(&server).await;
+    own_schema::migrate(&mut sql).await.unwrap();
+    let before_0_4 = "DROP FUNCTION untorn.schema_version;
+        DROP INDEX untorn.progress_position, untorn.progress_first";
+    server.execute(before_0_4).await;
+
+    let reader = server.connect().await;
+    let pid = execute(&reader, "BEGIN; TABLE untorn.progress; SELECT pg_backend_pid()").await;
+    let failure = own_schema::migrate(&mut sql).await.unwrap_err();
+    assert!(failure.message.contains(&format!("in use by process {};", pid[0])), "{failure:?}");
+    execute(&reader, "COMMIT").await;
+    own_schema::migrate(&mut sql).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_jobs_of_a_replica_are_moved_but_not_those_of_a_promoted_server() {
+    let settings = ["shared_preload_libraries=pg_cron"];
+    let server = Postgres::start_from(default_programs(), &settings).await;
+    let mut sql = session(&server).await;
+    own_schema::migrate(&mut sql).await.unwrap();
+    let left_by_0_2 = r#"CREATE EXTENSION pg_cron; SELECT cron.schedule('0 0 1 1 *', 'SELECT 1');
+        INSERT INTO untorn.relations (id, name) VALUES (1, '"cron"."job"');
+        INSERT INTO untorn.progress (format, log_id, tablet, epoch, started, position)
+        VALUES (1, '', 1, 1, true, 1)"#;
+    server.execute(left_by_0_2).await;
+
+    for (format, jobs) in [(PROMOTED_FORMAT, "1"), (1, "0")] {
+        let unnumbered = "DROP FUNCTION untorn.schema_version";
+        server.execute(&format!("{unnumbered}; UPDATE untorn.progress SET format = {format}")).await;
+        own_schema::migrate(&mut sql).await.unwrap();
+        assert_eq!(server.execute("SELECT count(*) FROM cron.job").await, [jobs]);
+    }
+    assert_eq!(server.execute("SELECT command FROM untorn.cron_job").await, ["SELECT 1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
