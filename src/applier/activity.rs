@@ -22,11 +22,13 @@ impl Activity {
 
     /// Records that there is work now, and ends the long pauses.
     pub(crate) fn record(&self) {
-        let now = Instant::now();
-        let previous = std::mem::replace(&mut *self.active_at.lock(), now);
-        if now.saturating_duration_since(previous) >= IDLE_AFTER {
+        // The clock is read under the lock. Otherwise a pause could find the applier idle at a later
+        // time than this call finds it active, and would not be woken.
+        let mut active_at = self.active_at.lock();
+        if active_at.elapsed() >= IDLE_AFTER {
             self.resumed.notify_waiters();
         }
+        *active_at = Instant::now();
     }
 
     pub(crate) fn is_idle(&self) -> bool {

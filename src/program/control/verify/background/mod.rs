@@ -215,8 +215,8 @@ impl BackgroundComparisons {
     ) -> Result<(), VerifyError> {
         let rest = self.time_of(CHECK_REST_ROWS);
         let Some(mut record) = self.schedule.next_check(SystemTime::now(), rest) else {
-            // All tables are resting. Looking again this soon hardly prolongs that.
-            self.check_at = Instant::now() + rest / 20;
+            // All tables are resting, but one may be added or copied at any time.
+            self.check_at = Instant::now() + CHECK_IDLE_INTERVAL.min(rest / 20);
             return Ok(());
         };
         let known = record.differing;
