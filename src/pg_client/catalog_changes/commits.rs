@@ -1,4 +1,4 @@
-//! Tells whether any transaction has ended on a server, apart from this process's heartbeats.
+//! Tells whether any transaction has ended on a server, apart from this process's writes to its log.
 //!
 //! The transaction log is usually on the replica's server, where its heartbeats commit several
 //! times a second. If they counted, the catalog of an idle replica would be read at every poll.
@@ -16,7 +16,8 @@ pub const TRANSACTION: &str = "pg_catalog.pg_current_xact_id()::xid::text::int8 
 const ENDED: &str = "SELECT pg_catalog.pg_current_snapshot()::text AS snapshot,
     pg_catalog.pg_postmaster_start_time() AS server";
 
-/// More than the heartbeats between two polls of a catalog, even at the shortest interval.
+/// More than an idle process's commits between two polls of a catalog, even at the shortest
+/// heartbeat interval.
 const IGNORED_MAX: usize = 512;
 
 /// A server, identified by its start time.

@@ -455,6 +455,10 @@ impl LogWatch for SharedLog {
         self.store.put_heartbeat(daemon, heartbeat).await.map_err(|error| self.with_location(error))
     }
 
+    async fn beat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<WatchState, LogError> {
+        self.store.beat(daemon, heartbeat).await.map_err(|error| self.with_location(error))
+    }
+
     async fn remove_heartbeat(&mut self, daemon: &str) -> Result<(), LogError> {
         self.store.remove_heartbeat(daemon).await.map_err(|error| self.with_location(error))
     }

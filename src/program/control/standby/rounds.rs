@@ -66,13 +66,13 @@ async fn run_rounds(
         let RoundPlan { heartbeat, round_timeout, expired } =
             RoundPlan::of(&election.borrow(), started.elapsed());
         let round = async {
-            log.put_heartbeat(&heartbeat.profile.name, heartbeat.encode()).await?;
+            let watched = log.beat(&heartbeat.profile.name, heartbeat.encode()).await?;
             if let Some(expired) = expired {
                 // A failed removal is reported as a warning, and does not fail the round.
                 let removed = log.remove_heartbeat(&expired).await;
                 config.observed.record("delete a dead daemon's heartbeat", removed);
             }
-            log.poll().await
+            Ok(watched)
         };
         let result = match timeout(round_timeout.unwrap_or(Duration::MAX), round).await {
             Ok(result) => result,

@@ -31,5 +31,11 @@ pub trait LogWatch: Send {
     /// need not exist yet.
     async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError>;
 
+    /// Stores a heartbeat and polls. An engine may do both in one request.
+    async fn beat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<WatchState, LogError> {
+        self.put_heartbeat(daemon, heartbeat).await?;
+        self.poll().await
+    }
+
     async fn remove_heartbeat(&mut self, daemon: &str) -> Result<(), LogError>;
 }

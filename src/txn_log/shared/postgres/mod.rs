@@ -58,16 +58,26 @@ const LOAD: &str = "
 
 /// Stores the value `$2` at position `$1`, if `$3` is the current manifest. The preceding entry
 /// must exist or be the last trimmed one (`$4`), because the server may have lost it in a failover.
-const APPEND: &str = "
-    INSERT INTO entry SELECT $1::bigint, $2
-    FROM (SELECT FROM head WHERE id = 1 AND manifest = $3 FOR SHARE) AS owned
-    WHERE $1 - 1 = $4::bigint OR EXISTS (SELECT FROM entry WHERE position = $1 - 1)
-    ON CONFLICT DO NOTHING RETURNING true";
-
-static PUT_HEARTBEAT: LazyLock<String> = LazyLock::new(|| {
+static APPEND: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "INSERT INTO heartbeat VALUES ($1, $2) ON CONFLICT (daemon) DO UPDATE SET value = $2
-         RETURNING {TRANSACTION}"
+        "INSERT INTO entry SELECT $1::bigint, $2
+         FROM (SELECT FROM head WHERE id = 1 AND manifest = $3 FOR SHARE) AS owned
+         WHERE $1 - 1 = $4::bigint OR EXISTS (SELECT FROM entry WHERE position = $1 - 1)
+         ON CONFLICT DO NOTHING RETURNING {TRANSACTION}"
+    )
+});
+
+/// Returns the heartbeats, and the manifest in a row without a daemon.
+const WATCH: &str = "SELECT value, daemon FROM heartbeat UNION ALL SELECT manifest, NULL FROM head";
+
+/// Stores the heartbeat `$2` of the daemon `$1`. Returns it, and the other rows of [`WATCH`].
+static BEAT: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "WITH own AS (INSERT INTO heartbeat VALUES ($1, $2)
+             ON CONFLICT (daemon) DO UPDATE SET value = $2 RETURNING value, daemon)
+         SELECT value, daemon, {TRANSACTION} FROM (
+             TABLE own UNION ALL SELECT * FROM ({WATCH}) AS stored WHERE daemon IS DISTINCT FROM $1
+         ) AS watched"
     )
 });
 
@@ -143,7 +153,11 @@ impl PostgresStore {
         if result.is_err() {
             self.has_tables = false;
         }
-        let took_effect = !result?.is_empty();
+        let rows = result?;
+        if let Some(row) = rows.first() {
+            ignore_commit(row);
+        }
+        let took_effect = !rows.is_empty();
 
         // A rejected write stays in doubt, because its own earlier attempt may have caused the
         // rejection.
@@ -264,7 +278,7 @@ impl LogStore for PostgresStore {
         let position = position.0.cast_signed();
         let trimmed = manifest.trimmed.0.cast_signed();
         let owned = encode(manifest)?;
-        self.write(APPEND, &[&position, &&value[..], &&owned[..], &trimmed]).await
+        self.write(&APPEND, &[&position, &&value[..], &&owned[..], &trimmed]).await
     }
 
     async fn entries(&mut self, positions: RangeInclusive<u64>) -> Result<Vec<Bytes>, LogError> {
@@ -319,28 +333,23 @@ impl LogStore for PostgresStore {
 #[async_trait]
 impl LogWatch for PostgresStore {
     async fn poll(&mut self) -> Result<WatchState, LogError> {
-        let mut state = WatchState::default();
-        if self.has_tables().await? {
-            let both =
-                "SELECT value, daemon FROM heartbeat UNION ALL SELECT manifest, NULL FROM head";
-            for row in self.query(both, &[]).await? {
-                // The row without a daemon is the manifest.
-                match column(&row, "daemon")? {
-                    Some(daemon) => {
-                        state.heartbeats.insert(daemon, value(&row)?);
-                    }
-                    None => state.owner = Some(decode::<Manifest>(&value(&row)?)?.into_owner()),
-                }
-            }
+        if !self.has_tables().await? {
+            return Ok(WatchState::default());
         }
-        Ok(state)
+        watch_state(&self.query(WATCH, &[]).await?)
     }
 
     async fn put_heartbeat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<(), LogError> {
+        self.beat(daemon, heartbeat).await.map(drop)
+    }
+
+    async fn beat(&mut self, daemon: &str, heartbeat: Bytes) -> Result<WatchState, LogError> {
         self.create_tables().await?;
-        let stored = self.query_row(&PUT_HEARTBEAT, &[&daemon, &&heartbeat[..]]).await?;
-        ignore_commit(&stored);
-        Ok(())
+        let rows = self.query(&BEAT, &[&daemon, &&heartbeat[..]]).await?;
+        if let Some(row) = rows.first() {
+            ignore_commit(row);
+        }
+        watch_state(&rows)
     }
 
     async fn remove_heartbeat(&mut self, daemon: &str) -> Result<(), LogError> {
@@ -349,6 +358,20 @@ impl LogWatch for PostgresStore {
         }
         Ok(())
     }
+}
+
+/// Reads the rows of [`WATCH`].
+fn watch_state(rows: &[Row]) -> Result<WatchState, LogError> {
+    let mut state = WatchState::default();
+    for row in rows {
+        match column(row, "daemon")? {
+            Some(daemon) => {
+                state.heartbeats.insert(daemon, value(row)?);
+            }
+            None => state.owner = Some(decode::<Manifest>(&value(row)?)?.into_owner()),
+        }
+    }
+    Ok(state)
 }
 
 /// Reads a column. An unexpected type means that the tables belong to something other than a log.

@@ -64,6 +64,8 @@ impl Connector for Hosts {
             ("statement_timeout", &statement),
             // A plan created for a freshly trimmed table must also suit a full one.
             ("enable_seqscan", "off"),
+            // The server would otherwise plan every append again, for its particular position.
+            ("plan_cache_mode", "force_generic_plan"),
             // With `enable_seqscan` off, an unavoidable sequential scan gets a huge cost estimate,
             // which would make the planner start parallel workers.
             ("max_parallel_workers_per_gather", "0"),
