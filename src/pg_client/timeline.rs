@@ -6,7 +6,7 @@
 
 use crate::{Failure, Sql};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use tokio::sync::SetOnce;
 
 /// A query for the server's WAL timeline, which every promotion increases. The result has eight
 /// hexadecimal digits, so timelines can be compared as strings.
@@ -21,8 +21,8 @@ pub struct PinnedTimeline(Arc<Timelines>);
 #[derive(Debug, Default)]
 struct Timelines {
     first: std::sync::OnceLock<u32>,
-    /// The highest timeline that any session has found, including rejected sessions.
-    highest: AtomicU32,
+    /// Set once a session has found a later one.
+    failed_over: SetOnce<()>,
 }
 
 impl PartialEq for PinnedTimeline {
@@ -46,7 +46,9 @@ impl PinnedTimeline {
         };
         let timeline = u32::from_str_radix(&text, 16).map_err(Failure::connection)?;
         let first = *self.0.first.get_or_init(|| timeline);
-        self.0.highest.fetch_max(timeline, Ordering::SeqCst);
+        if timeline > first {
+            self.0.failed_over.set(()).ok();
+        }
         if timeline == first {
             return Ok(());
         }
@@ -56,6 +58,11 @@ impl PinnedTimeline {
     /// Whether a session has been rejected because of a later timeline.
     #[must_use]
     pub fn has_failed_over(&self) -> bool {
-        self.0.first.get().is_some_and(|first| self.0.highest.load(Ordering::SeqCst) > *first)
+        self.0.failed_over.initialized()
+    }
+
+    /// Waits until [`Self::has_failed_over`].
+    pub async fn until_failed_over(&self) {
+        self.0.failed_over.wait().await;
     }
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use tokio::time::Instant;
+use tokio::sync::SetOnce;
 use untorn_api::txn_log::LogError;
 
 /// How a warning about the log's server begins, in the daemon's log and in `untorn status`.
@@ -28,7 +29,7 @@ struct State {
     timeline: AtomicU32,
     is_pinned: AtomicBool,
     survives_failover: AtomicBool,
-    has_failed_over: AtomicBool,
+    failed_over: SetOnce<()>,
     /// The last failure of each background task.
     failures: Mutex<BTreeMap<String, Failure>>,
 }
@@ -81,7 +82,7 @@ impl Observed {
             Err(earlier) => earlier,
         };
         if timeline > pinned {
-            self.0.has_failed_over.store(true, Ordering::SeqCst);
+            self.0.failed_over.set(()).ok();
         }
         pinned
     }
@@ -114,7 +115,12 @@ impl Observed {
     /// Whether a server has had a later timeline than the pinned one.
     #[must_use]
     pub fn has_failed_over(&self) -> bool {
-        self.0.has_failed_over.load(Ordering::SeqCst)
+        self.0.failed_over.initialized()
+    }
+
+    /// Waits until [`Self::has_failed_over`].
+    pub async fn until_failed_over(&self) {
+        self.0.failed_over.wait().await;
     }
 
     /// Records the result of a background request. A success clears the task's earlier failure.

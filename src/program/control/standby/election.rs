@@ -114,11 +114,11 @@ impl Election {
         self.term.is_some() && self.peers.values().any(|peer| peer.may_be_alive(&self.timing))
     }
 
-    /// Whether this daemon leads without any peer or trouble. A round that leaves this so has no
+    /// Whether this daemon leads without a live peer or trouble. A round that leaves this so has no
     /// news for anybody.
     pub(super) fn leads_alone(&self) -> bool {
         self.term.as_ref().is_some_and(|term| term.is_confirmed && term.end.is_none())
-            && self.peers.is_empty()
+            && !self.leads_with_standby()
             && self.round_error.is_none()
     }
 

@@ -9,6 +9,8 @@ use crate::error::ServiceError;
 use crate::limits::{DIRECTION_POLL_INTERVAL, DIRECTION_READ_TIMEOUT};
 use crate::signals::Signals;
 use crate::{crashes, direction};
+use futures::FutureExt;
+use futures::future::select_all;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use tokio::time::{sleep, timeout};
@@ -49,16 +51,11 @@ impl<'a> Restart<'a> {
     /// Restarts the daemon as soon as `current` is outdated, unless a signal has asked it to stop.
     /// Returns only if the restart fails.
     pub(super) async fn when_outdated(&mut self, current: &DaemonConfig) -> ServiceError {
-        let failed_over = async {
-            while !has_failed_over(current) {
-                sleep(DIRECTION_POLL_INTERVAL).await;
-            }
-        };
         if let Some(signals) = &mut self.signals {
             tokio::select! {
                 biased;
                 () = signals.terminated() => self.signals = None,
-                () = failed_over => return restart(FAILED_OVER),
+                () = until_failed_over(current) => return restart(FAILED_OVER),
                 () = until_reversed(self.configured, current) => return restart(REVERSED),
                 () = until_reconfigured(self.values.as_ref()) => return restart(RECONFIGURED),
             }
@@ -72,7 +69,7 @@ impl<'a> Restart<'a> {
     /// is due, and the error if the restart fails.
     pub(super) fn after_failure(&self, current: &DaemonConfig) -> Option<ServiceError> {
         let is_stopping = self.signals.is_none();
-        if is_stopping || !has_failed_over(current) {
+        if is_stopping || until_failed_over(current).now_or_never().is_none() {
             return None;
         }
         Some(restart(FAILED_OVER))
@@ -86,14 +83,17 @@ async fn until_reconfigured(values: Option<&ValuesWatch>) {
     }
 }
 
-/// Whether a standby has replaced a server of the replica, or the server of its staged rows.
-fn has_failed_over(config: &DaemonConfig) -> bool {
-    let ReplicaConfig::Postgres(replica) = &config.replica else { return false };
-    let mut timelines = replica.servers.iter().flat_map(|server| &server.timeline);
-    if timelines.any(|timeline| timeline.has_failed_over()) {
-        return true;
+/// Waits until a standby has replaced a server of the replica, or the server of its staged rows.
+async fn until_failed_over(config: &DaemonConfig) {
+    let mut failovers = vec![std::future::pending().boxed()];
+    if let ReplicaConfig::Postgres(replica) = &config.replica {
+        let timelines = replica.servers.iter().flat_map(|server| &server.timeline);
+        failovers.extend(timelines.map(|timeline| timeline.until_failed_over().boxed()));
+        if let Some(EngineConfig::Shared(log)) = &config.staging {
+            failovers.push(log.observed.until_failed_over().boxed());
+        }
     }
-    matches!(&config.staging, Some(EngineConfig::Shared(log)) if log.observed.has_failed_over())
+    select_all(failovers).await;
 }
 
 /// Waits until a server records a later direction than `current`. It polls the replica, and asks
