@@ -5,7 +5,9 @@
 
 use super::parameters::{ConnectionString, HostAddress, Parameters, UrlError};
 use super::tls::{Tls, TlsError};
+use crate::Sql;
 use crate::catalog_changes::Watcher;
+use crate::idle::IdleSession;
 use crate::source_settings::SourceSettings;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,8 +17,8 @@ use tokio_postgres::config::Host;
 use untorn_core::limits::CONNECT_TIMEOUT;
 use untorn_core::problem::Server;
 
-/// A server and its database. Clones share the last working host, the text mode, the watcher and
-/// the sources' settings.
+/// A server and its database. Clones share the last working host, the text mode, the watcher, the
+/// sources' settings and the spare session.
 #[derive(Clone)]
 pub struct Target {
     /// The server's name in the configuration.
@@ -39,6 +41,8 @@ pub struct Target {
     pub(super) timeline: Option<crate::timeline::PinnedTimeline>,
     watcher: Watcher,
     source_settings: SourceSettings,
+    /// See [`Self::borrow_sql`].
+    pub(super) spare: IdleSession<Sql>,
     /// Equal for all targets with the same hosts, database and user.
     pub(super) login_key: Arc<str>,
     /// Whether a failed login says nothing about the server, as at one of several hosts.
@@ -109,6 +113,7 @@ impl Target {
             timeline: None,
             watcher: Watcher::default(),
             source_settings: SourceSettings::default(),
+            spare: IdleSession::default(),
         })
     }
 

@@ -26,6 +26,23 @@ impl Target {
         Ok(sql)
     }
 
+    /// Like [`Self::sql_with`], for a short job. It reuses the session of a recent job if that has
+    /// called [`Self::give_back`], because a new backend needs longer to fill its caches than such
+    /// a job takes.
+    pub async fn borrow_sql(&self, overrides: &[(&str, &str)]) -> Result<Sql, Failure> {
+        if let Some(mut sql) = self.spare.take().and_then(Sql::if_alive)
+            && sql.text(&format!("RESET ALL; {}", settings::statement(overrides))).await.is_ok()
+        {
+            return Ok(sql);
+        }
+        self.sql_with(overrides).await
+    }
+
+    /// Keeps a borrowed session for a few seconds. It must not be in a transaction.
+    pub fn give_back(&self, sql: Sql) {
+        self.spare.keep(sql);
+    }
+
     /// Like [`Self::sql`], with additional settings.
     pub fn sql_with<'a>(
         &'a self,

@@ -303,8 +303,9 @@ impl Watch {
         let observation = self.target.watcher().begin(sql).await?;
         // The roles come first, because describing the schema may fail on a lock.
         self.roles.update(sql, &observation).await?;
-        let is_changed = !self.describer.is_current(&observation);
-        if is_changed {
+        let is_current = self.describer.is_current(&observation);
+        let is_changed = !is_current && !self.describer.has_offer_for(&observation);
+        if !is_current {
             self.views = None;
             self.describer.catch_up(sql, &self.target, &observation).await?;
         }

@@ -184,6 +184,12 @@ impl Describer {
         self.fingerprints.total() == observation.fingerprints.total()
     }
 
+    /// Whether the [offered](Self::offer) description is valid for this observation.
+    #[must_use]
+    pub fn has_offer_for(&self, observation: &Observation) -> bool {
+        self.offered_total.is_some() && self.offered_total == observation.fingerprints.total()
+    }
+
     /// Describes what has changed, in the observation's transaction at `target`.
     pub async fn catch_up(
         &mut self,

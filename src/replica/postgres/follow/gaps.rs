@@ -113,7 +113,7 @@ impl FollowedServer {
     }
 
     pub(super) async fn session(&self) -> Result<Sql, Failure> {
-        self.target.sql_with(&[("lock_timeout", "5s")]).await
+        self.target.borrow_sql(&[("lock_timeout", "5s")]).await
     }
 }
 
@@ -145,14 +145,17 @@ impl Follower {
             .ok_or_else(|| Failure::connection("its roles are unknown"))?;
         let mut found = obstacles(&sources, roles, &LockOut::default(), writer);
         if !found.is_empty() {
-            // A lock-out may explain the obstacles. Reading it needs a new session, so it is read
-            // only if there are any.
-            let lock_out = LockOut::read(&mut server.session().await?).await?;
+            // A lock-out may explain the obstacles.
+            let mut sql = server.session().await?;
+            let lock_out = LockOut::read(&mut sql).await?;
+            server.target.give_back(sql);
             found = obstacles(&sources, roles, &lock_out, writer);
         }
 
         if inputs.replica.has_extension(jobs::EXTENSION) {
-            found.extend(jobs::obstacles(&mut server.session().await?).await?);
+            let mut sql = server.session().await?;
+            found.extend(jobs::obstacles(&mut sql).await?);
+            server.target.give_back(sql);
         }
 
         let mut gaps: Vec<Problem> = found.into_iter().map(gap_for_obstacle).collect();

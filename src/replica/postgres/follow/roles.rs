@@ -133,12 +133,13 @@ impl FollowedServer {
         &self,
         sources: &[Option<Arc<Roles>>],
     ) -> Result<Option<RoleState>, Failure> {
-        let mut sql = self.target.sql_with(&[("search_path", ""), ("lock_timeout", "2s")]).await?;
+        let mut sql = self.target.borrow_sql(&[("search_path", ""), ("lock_timeout", "2s")]).await?;
         if !begin_before_promotion(&mut sql).await? {
             return Ok(None);
         }
         let roles = roles::follow(&mut sql, sources, self.target.user()).await?;
         sql.text("COMMIT").await?;
+        self.target.give_back(sql);
         Ok(Some(roles))
     }
 }

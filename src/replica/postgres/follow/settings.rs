@@ -213,7 +213,9 @@ impl FollowedServer {
     ) -> Result<Option<String>, Failure> {
         let tried = by_base.clone();
         let pairs = tried.values().flatten().map(|(name, value)| (&**name, &**value));
-        let reasons = rejected(&self.target.sql().await?, pairs.collect()).await?;
+        let sql = self.target.borrow_sql(&[]).await?;
+        let reasons = rejected(&sql, pairs.collect()).await?;
+        self.target.give_back(sql);
         for values in by_base.values_mut() {
             values.retain(|name, value| !reasons.contains_key(&(&**name, &**value)));
         }
