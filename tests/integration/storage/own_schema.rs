@@ -78,7 +78,7 @@ async fn the_jobs_of_a_replica_are_moved_but_not_those_of_a_promoted_server() {
     let mut sql = session(&server).await;
     own_schema::migrate(&mut sql).await.unwrap();
     let left_by_0_2 = r#"CREATE EXTENSION pg_cron; SELECT cron.schedule('0 0 1 1 *', 'SELECT 1');
-        INSERT INTO untorn.relations (id, name) VALUES (1, '"cron"."job"');
+        INSERT INTO untorn.relations VALUES (1, '"cron"."job"', 0, '');
         INSERT INTO untorn.progress (format, log_id, tablet, epoch, started, position)
         VALUES (1, '', 1, 1, true, 1)"#;
     server.execute(left_by_0_2).await;
