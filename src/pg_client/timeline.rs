@@ -55,13 +55,7 @@ impl PinnedTimeline {
         Err(Failure::connection(format!("the server is on timeline {timeline} instead of {first}")))
     }
 
-    /// Whether a session has been rejected because of a later timeline.
-    #[must_use]
-    pub fn has_failed_over(&self) -> bool {
-        self.0.failed_over.initialized()
-    }
-
-    /// Waits until [`Self::has_failed_over`].
+    /// Waits until a session has been rejected because of a later timeline.
     pub async fn until_failed_over(&self) {
         self.0.failed_over.wait().await;
     }

@@ -112,13 +112,7 @@ impl Observed {
         self.0.survives_failover.load(Ordering::SeqCst)
     }
 
-    /// Whether a server has had a later timeline than the pinned one.
-    #[must_use]
-    pub fn has_failed_over(&self) -> bool {
-        self.0.failed_over.initialized()
-    }
-
-    /// Waits until [`Self::has_failed_over`].
+    /// Waits until a server has had a later timeline than the pinned one.
     pub async fn until_failed_over(&self) {
         self.0.failed_over.wait().await;
     }
