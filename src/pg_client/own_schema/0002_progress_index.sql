@@ -17,12 +17,6 @@ BEGIN
         CREATE UNIQUE INDEX progress_first ON untorn.progress (one) WHERE NOT started;
         PERFORM pg_catalog.set_config('lock_timeout', former_timeout, true);
     END IF;
-EXCEPTION
-    WHEN insufficient_privilege THEN
-        NULL;  -- An administrator owns the table, which also works with its primary key.
-    WHEN lock_not_available THEN
-        RAISE lock_not_available USING MESSAGE = pg_catalog.format(
-            'untorn.progress is in use by process %s; wait for that transaction, or end it',
-            (SELECT pg_catalog.string_agg(DISTINCT pid::text, ', ') FROM pg_catalog.pg_locks
-             WHERE relation = 'untorn.progress'::regclass AND pid <> pg_catalog.pg_backend_pid()));
+EXCEPTION WHEN insufficient_privilege THEN
+    NULL;  -- An administrator owns the table, which also works with its primary key.
 END $$;

@@ -114,6 +114,10 @@ pub async fn migrate_in_transaction(sql: &mut Sql) -> Result<(), Failure> {
     );
     sql.text(&script).await.map(drop).map_err(|mut failure| {
         failure.message = format!("could not set up the schema untorn: {}", failure.message);
+        if failure.code == SqlState::LOCK_NOT_AVAILABLE.code() {
+            failure.message += "; a transaction, such as a dump, uses its tables (see pg_locks): \
+                                wait for that transaction, or end it";
+        }
         failure
     })
 }

@@ -55,7 +55,7 @@ async fn numbering_the_schema_waits_for_no_writer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_delays_a_migration_is_named() {
+async fn a_migration_that_a_reader_delays_says_so() {
     let server = Postgres::start_replica().await;
     let mut sql = session(&server).await;
     own_schema::migrate(&mut sql).await.unwrap();
@@ -64,9 +64,9 @@ async fn a_reader_that_delays_a_migration_is_named() {
     server.execute(before_0_4).await;
 
     let reader = server.connect().await;
-    let pid = execute(&reader, "BEGIN; TABLE untorn.progress; SELECT pg_backend_pid()").await;
+    execute(&reader, "BEGIN; TABLE untorn.progress").await;
     let failure = own_schema::migrate(&mut sql).await.unwrap_err();
-    assert!(failure.message.contains(&format!("in use by process {};", pid[0])), "{failure:?}");
+    assert!(failure.message.ends_with("wait for that transaction, or end it"), "{failure:?}");
     execute(&reader, "COMMIT").await;
     own_schema::migrate(&mut sql).await.unwrap();
 }
