@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
-use tokio::time::Instant;
 use tokio::sync::SetOnce;
+use tokio::time::Instant;
 use untorn_api::txn_log::LogError;
 
 /// How a warning about the log's server begins, in the daemon's log and in `untorn status`.

@@ -85,7 +85,9 @@ async fn the_jobs_of_a_replica_are_moved_but_not_those_of_a_promoted_server() {
 
     for (format, jobs) in [(PROMOTED_FORMAT, "1"), (1, "0")] {
         let unnumbered = "DROP FUNCTION untorn.schema_version";
-        server.execute(&format!("{unnumbered}; UPDATE untorn.progress SET format = {format}")).await;
+        server
+            .execute(&format!("{unnumbered}; UPDATE untorn.progress SET format = {format}"))
+            .await;
         own_schema::migrate(&mut sql).await.unwrap();
         assert_eq!(server.execute("SELECT count(*) FROM cron.job").await, [jobs]);
     }

@@ -133,7 +133,8 @@ impl FollowedServer {
         &self,
         sources: &[Option<Arc<Roles>>],
     ) -> Result<Option<RoleState>, Failure> {
-        let mut sql = self.target.borrow_sql(&[("search_path", ""), ("lock_timeout", "2s")]).await?;
+        let mut sql =
+            self.target.borrow_sql(&[("search_path", ""), ("lock_timeout", "2s")]).await?;
         if !begin_before_promotion(&mut sql).await? {
             return Ok(None);
         }
