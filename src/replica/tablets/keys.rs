@@ -89,6 +89,8 @@ pub enum KeyKind {
     Version = 32,
     /// The mark of a branch whose chunks are not durable, by stream.
     Volatile = 33,
+    /// The mark of a key under which several streams have a row, by table and key.
+    Duplicate = 34,
     /// What a PostgreSQL replica knows about a source server's schema, by server name, kind and ID.
     SchemaRecord = 40,
     /// A record of the tablet's WAL, by index.
@@ -450,6 +452,25 @@ pub fn double_write(table: TableId, row: &[u8]) -> Vec<u8> {
     out.extend(table.0.to_be_bytes());
     out.extend(row);
     out
+}
+
+/// See [`KeyKind::Duplicate`].
+#[must_use]
+pub fn duplicate(table: TableId, row: &[u8]) -> Vec<u8> {
+    let mut out = key(KeyKind::Duplicate, 4 + row.len());
+    out.extend(table.0.to_be_bytes());
+    out.extend(row);
+    out
+}
+
+/// Returns the bounds of a table's [`duplicate`] keys. The first is their common prefix.
+#[must_use]
+pub fn duplicate_bounds(table: TableId) -> (Vec<u8>, Vec<u8>) {
+    let below = match table.0.checked_add(1) {
+        Some(next) => duplicate(TableId(next), &[]),
+        None => KeyKind::Duplicate.bounds().1,
+    };
+    (duplicate(table, &[]), below)
 }
 
 /// See [`KeyKind::Provisional`].

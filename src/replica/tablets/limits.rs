@@ -63,6 +63,9 @@ pub const CONFLICT_KEYS_MAX: usize = 1 << 16;
 /// Maximum keys written by two streams that a tablet tracks. One is enough to stop a stream; the
 /// others keep it stopped when only the first is fixed.
 pub const TWICE_WRITTEN_KEYS: usize = 1_024;
+/// Maximum keys of one table that a batch remembers as possible duplicates. With more, all of the
+/// table's marks are checked.
+pub const UNCHECKED_KEYS_MAX: usize = 1 << 16;
 /// Maximum keys of one staged transaction that are tracked (about 40 bytes each) while it looks up
 /// rows to fill in unchanged values. With more keys, every lookup scans its chunks.
 pub const STAGED_KEYS_MAX: usize = 1 << 18;

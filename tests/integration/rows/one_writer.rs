@@ -62,3 +62,33 @@ async fn the_second_of_two_servers_that_write_one_key_stops_with_an_error() {
     until_equal(&daemon, &servers, "public.t").await;
     assert!(daemon.terminate().success(), "{}", daemon.log());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_fail_while_two_copies_have_different_rows_with_one_key() {
+    let servers = [Postgres::start().await, Postgres::start().await];
+    for server in &servers {
+        server
+            .execute(
+                "CREATE TABLE t (id int PRIMARY KEY, port int); CREATE PUBLICATION untorn FOR ALL TABLES;
+                 INSERT INTO t VALUES (1, inet_server_port()), (2, inet_server_port());
+                 CREATE TABLE equal (id int PRIMARY KEY); INSERT INTO equal VALUES (1)",
+            )
+            .await;
+    }
+    let mut daemon = Daemon::new(&source_of(&servers));
+
+    // Each server gives up one key, so that one of the deletes hits the row that hides the other.
+    for (key, server) in (1..).zip(&servers) {
+        daemon.start();
+        let cause = format!("different rows with key ({key}) in table public.t");
+        let status = daemon.until_status(&cause, |it| it.to_string().contains(&cause)).await;
+        assert_eq!(status["replication"]["state"], "degraded", "{status:#}");
+        daemon.until("the equal rows", || daemon.scan("public.equal", "safe", "csv").ok()).await;
+        assert!(daemon.scan("public.t", "safe", "csv").is_err());
+        assert!(daemon.terminate().success());
+        server.execute(&format!("DELETE FROM t WHERE id = {key}")).await;
+    }
+    daemon.start();
+    until_equal(&daemon, &servers, "public.t").await;
+    daemon.until_green();
+}

@@ -61,8 +61,9 @@ pub enum TabletError {
         key: String,
     },
     /// Determinate: this stream put a row under a key where another stream had one, and their order
-    /// is unknown. Nothing more is accepted from this stream while the other row exists.
-    #[error("key {key} of {table} was also written by stream {first}")]
+    /// is unknown. Nothing more is accepted from this stream while the other row exists. A
+    /// read gets this error while two streams have different rows with one key in its table.
+    #[error("several sources have a row with key {key} in table {table}; see untorn status")]
     WrittenTwice {
         table: String,
         /// The key, in human-readable form.

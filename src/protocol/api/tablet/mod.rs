@@ -181,8 +181,10 @@ pub struct ReadPage {
 }
 
 /// A tablet's storage statistics, for status and metrics.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TabletStats {
+    /// The tables in which several streams have different rows with one key, each with such a key.
+    pub differing_keys: Vec<(String, String)>,
     /// Branches with provisional records.
     pub provisional_branches: u64,
     /// Provisional writes, including those in staged chunks.

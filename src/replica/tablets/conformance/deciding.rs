@@ -243,8 +243,8 @@ pub async fn lets_a_key_have_one_writer(rig: Rig) {
     rig.store(batch(S2, After(1), vec![(2, vec![put(2, "n", "2"), put(3, "own", "2")])])).await;
     rig.commit(LogPosition(4), vec![branch(S2, 2)]).await;
 
-    // `S2` writes a key that `S1` still has. The commit is applied, but `S2` is then rejected, also
-    // after a restart.
+    // `S2` writes a key that `S1` still has. The commit is applied, but `S2` and readers are then
+    // rejected, also after a restart.
     rig.store(batch(S2, After(3), vec![(4, vec![put(4, "a", "second")])])).await;
     rig.commit(LogPosition(5), vec![branch(S2, 4)]).await;
     assert_eq!(
@@ -254,11 +254,8 @@ pub async fn lets_a_key_have_one_writer(rig: Rig) {
     rig.resume().await;
     assert_eq!(rig.tablet().announce_puller(S2, OWNER, PULLER).await.map(drop), refused("a", S1));
     let visible = pairs(&[("a", "second"), ("m", "2"), ("n", "2"), ("own", "2")]);
-    assert_eq!(
-        rig.rows(LogPosition(5), LATEST).await,
-        visible,
-        "decided transactions are completely visible"
-    );
+    let read = rig.tablet().read(request(LogPosition(5), LATEST)).await;
+    assert_eq!(read.map(drop), refused("a", S1), "a reader does not get one of the two rows");
 
     // Deleting the first stream's row does not delete the second stream's row.
     rig.store(batch(S1, After(5), vec![(6, vec![delete(6, "a")])])).await;

@@ -162,12 +162,14 @@ impl<S: Store> TabletLeader for Engine<S> {
 
     async fn read(&self, request: ReadRequest) -> Result<ReadPage> {
         self.wait_until_received(request.at.position).await?;
+        self.shared.check_readable(request.table)?;
         let is_scan = request.key.is_none();
         self.read_on_reader(is_scan, move |shared| read::page(shared, &request, None)).await
     }
 
     async fn read_packed(&self, request: ReadRequest) -> Result<PackedRows> {
         self.wait_until_received(request.at.position).await?;
+        self.shared.check_readable(request.table)?;
         if let Some(page) = read::cached(&self.shared, &request) {
             // A cache hit bypasses the workers, which normally check for a failed storage.
             self.queue.check()?;

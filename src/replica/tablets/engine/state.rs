@@ -10,6 +10,7 @@ use super::parts::branches::Branches;
 use super::parts::chunks::StagedChunks;
 use super::parts::conflicts::Conflicts;
 use super::parts::copies::Copies;
+use super::parts::duplicates::Duplicates;
 use super::parts::fencing::Fencing;
 use super::parts::gc::{GarbageCollector, GcState};
 use super::parts::histories::Histories;
@@ -97,6 +98,7 @@ pub(super) struct TabletState<S> {
     pub(super) conflicts: Conflicts,
     pub(super) gc: GcState,
     pub(super) writers: Writers,
+    pub(super) duplicates: Duplicates,
     pub(super) removals: Removals,
     pub(super) wal: TabletWal,
     pub(super) local_gc: LocalGcState,
@@ -176,6 +178,7 @@ impl<S: Store> TabletState<S> {
             conflicts: Conflicts::default(),
             gc: GcState::recover(options.keep_versions, swept, horizon.time, received.safe_time),
             writers: Writers::recover(&store)?,
+            duplicates: Duplicates::recover(&store)?,
             removals: Removals::recover(&store)?,
             wal,
             local_gc,
@@ -185,6 +188,7 @@ impl<S: Store> TabletState<S> {
             store,
         };
         state.remove_unused_marks()?;
+        state.check_duplicates(&mut Step::default())?;
         Ok(state)
     }
 
@@ -321,7 +325,10 @@ impl<S: Store> TabletState<S> {
     pub(super) fn stats(&self) -> TabletStats {
         let branches = self.branches.totals();
         let chunks = self.chunks.totals();
+        let differences = self.shared.differences.read();
+        let differing = differences.values().map(|it| (it.table.clone(), it.key.clone()));
         TabletStats {
+            differing_keys: differing.collect(),
             provisional_branches: self.branches.len() as u64,
             provisional_records: branches.writes + chunks.writes,
             provisional_bytes: branches.bytes + chunks.bytes,

@@ -345,9 +345,10 @@ proptest! {
 
         let [provisional_branches, provisional_records, provisional_bytes, disk_bytes] = stats;
         let stats = TabletStats {
-            provisional_branches, provisional_records, provisional_bytes, disk_bytes
+            provisional_branches, provisional_records, provisional_bytes, disk_bytes,
+            differing_keys: vec![("public.t".to_owned(), "(1)".to_owned())],
         };
-        prop_assert_eq!(round_trip::<_, pb::StatsResponse>(stats), stats);
+        prop_assert_eq!(round_trip::<_, pb::StatsResponse>(stats.clone()), stats);
 
         // An error travels as a gRPC status instead of a message.
         prop_assert_eq!(from_status(&to_status(error.clone())), error);

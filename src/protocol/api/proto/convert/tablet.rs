@@ -317,8 +317,17 @@ impl From<TabletStats> for pb::StatsResponse {
             provisional_records,
             provisional_bytes,
             disk_bytes,
+            differing_keys,
         } = stats;
-        Self { provisional_branches, provisional_records, provisional_bytes, disk_bytes }
+        let keys = differing_keys.into_iter().map(|(table, key)| pb::DifferingKey { table, key });
+        let differing_keys = keys.collect();
+        Self {
+            provisional_branches,
+            provisional_records,
+            provisional_bytes,
+            disk_bytes,
+            differing_keys,
+        }
     }
 }
 
@@ -329,7 +338,15 @@ impl From<pb::StatsResponse> for TabletStats {
             provisional_records,
             provisional_bytes,
             disk_bytes,
+            differing_keys,
         } = stats;
-        Self { provisional_branches, provisional_records, provisional_bytes, disk_bytes }
+        let differing_keys = differing_keys.into_iter().map(|it| (it.table, it.key)).collect();
+        Self {
+            provisional_branches,
+            provisional_records,
+            provisional_bytes,
+            disk_bytes,
+            differing_keys,
+        }
     }
 }

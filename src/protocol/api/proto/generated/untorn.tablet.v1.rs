@@ -469,7 +469,7 @@ pub struct StatsRequest {
     #[prost(string, tag = "1")]
     pub tablet: ::prost::alloc::string::String,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatsResponse {
     #[prost(uint64, tag = "1")]
     pub provisional_branches: u64,
@@ -479,6 +479,16 @@ pub struct StatsResponse {
     pub provisional_bytes: u64,
     #[prost(uint64, tag = "4")]
     pub disk_bytes: u64,
+    /// One key of each table in which several streams have different rows with one key.
+    #[prost(message, repeated, tag = "5")]
+    pub differing_keys: ::prost::alloc::vec::Vec<DifferingKey>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DifferingKey {
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub key: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LocalTransactionId {

@@ -80,6 +80,7 @@ impl<S: Store> TabletState<S> {
             self.apply_decision(&mut step, decided, batch)?;
             self.write_step_if_full(&mut step)?;
         }
+        self.check_duplicates(&mut step)?;
         self.finish_batch(step, batch, wal_before)
     }
 
@@ -98,6 +99,9 @@ impl<S: Store> TabletState<S> {
                     self.wal.recopy(step)?;
                 }
                 self.switch(step, position, part, *switch)?;
+                if batch.one_writer && !matches!(switch, TableSwitch::Started { .. }) {
+                    self.note_switched_rows(*table);
+                }
                 // Later decisions must see the switch.
                 self.write_step(step)
             }
@@ -116,6 +120,17 @@ impl<S: Store> TabletState<S> {
             // Only a PostgreSQL replica acts on these, through the staging interface.
             Work::Hold(_) | Work::Alter(_) => Ok(()),
             Work::Left { stream, retained } => self.remove_stream(step, *stream, retained),
+        }
+    }
+
+    /// Has a table checked for duplicates after a switch. The whole table is read only once its last
+    /// copy has ended.
+    fn note_switched_rows(&mut self, table: TableId) {
+        let is_last = self.copies.of_table(table).next().is_none();
+        if is_last && self.writers.are_several(table) && !self.copies.is_staging() {
+            self.duplicates.check_table(table);
+        } else {
+            self.duplicates.check_marks(table);
         }
     }
 

@@ -136,6 +136,7 @@ impl<S: Store> TabletState<S> {
         // This stream's rows disappear, so other streams that collided with them may continue.
         self.writers
             .clear_keys(&mut applying.step.batch, stream, |(table, _)| *table == write.table);
+        self.duplicates.check_marks(write.table);
         if self.is_in_wal((write.table, stream)) {
             self.wal_truncate(applying, write, truncation)?;
         }
@@ -163,7 +164,8 @@ impl<S: Store> TabletState<S> {
         let several_writers = self.register_writer(applying, write.table)?;
         let effect = if several_writers {
             let lookup = Lookup::new(&self.shared, &self.copies, &self.schemas);
-            self.writers.evaluate(&lookup, applying, write, row.is_none())?
+            let effect = self.writers.evaluate(&lookup, applying, write, row.is_none())?;
+            self.note_duplicate(applying, write, row.is_none(), effect)?
         } else {
             WriteEffect::Normal
         };
@@ -200,6 +202,32 @@ impl<S: Store> TabletState<S> {
             self.append_version_to_wal(applying, write, row)?;
         }
         Ok(())
+    }
+
+    /// Marks a key that another stream may have too, and returns the write's effect on that row.
+    fn note_duplicate(
+        &mut self,
+        applying: &mut ApplyContext<'_>,
+        write: &StoredWrite<'_>,
+        deletes: bool,
+        effect: WriteEffect,
+    ) -> Result<WriteEffect> {
+        let key = write.key.0;
+        if effect != WriteEffect::MeetsOther
+            && !self.duplicates.is_marked(&self.store, write.table, key)?
+        {
+            return Ok(effect);
+        }
+        self.duplicates.mark(&mut applying.step.batch, write.table, key);
+        if !deletes || effect != WriteEffect::Normal {
+            return Ok(effect);
+        }
+
+        // The deleted row may have hidden another stream's, as after two copies.
+        self.write_step(applying.step)?;
+        let mut streams = self.rows_by_stream(write.table, key)?.into_keys();
+        let other = streams.find(|other| *other != applying.branch.stream);
+        Ok(other.map_or(effect, WriteEffect::KeepsOther))
     }
 
     /// Records that the current branch's stream writes to a table. Returns whether its writes must

@@ -26,6 +26,7 @@ impl<S: Store> TabletState<S> {
     ) -> Result {
         self.fencing.fence_removed(&self.store, stream)?;
         self.forget_lost(stream)?;
+        self.duplicates.check_all_marks();
         let discarded = self
             .branches
             .iter()

@@ -8,6 +8,7 @@
 //! | applying decisions; applying one write | `apply`; `apply_write` |
 //! | truncations; rows without a key | `truncate`; `removal` |
 //! | rows that move between servers; cells that wait for a copy | `reinsert`; `unfilled` |
+//! | comparing several streams' rows with one key | `duplicates` |
 //! | receiving a copy; removing a stream | `copy`; `leaving` |
 //! | local tables; periodic cleanup | `local`; `upkeep` |
 //! | serving a copy to a downstream replica | `served_rows` |
@@ -15,6 +16,7 @@
 mod apply;
 mod apply_write;
 mod copy;
+mod duplicates;
 mod leaving;
 pub(super) mod local;
 mod moved_rows;

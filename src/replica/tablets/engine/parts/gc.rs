@@ -211,7 +211,8 @@ impl GcState {
                 let (key, value) = entry?;
                 let parsed = version_key(key.as_ref())?;
                 if parsed.table != versions.table || parsed.row != versions.row {
-                    self.drop_versions(batch, &versions, horizon, &truncations, copies);
+                    let is_kept = must_keep(shared, copies, &versions)?;
+                    self.drop_versions(batch, &versions, horizon, &truncations, is_kept);
                     // A step ends only between keys, because a key's versions are judged together.
                     if scanned >= limit || bytes >= STEP_BYTES {
                         self.cursor = key.as_ref().to_vec();
@@ -240,7 +241,8 @@ impl GcState {
                     continue 'search;
                 }
             }
-            self.drop_versions(batch, &versions, horizon, &truncations, copies);
+            let is_kept = must_keep(shared, copies, &versions)?;
+            self.drop_versions(batch, &versions, horizon, &truncations, is_kept);
             return Ok(true);
         }
     }
@@ -252,11 +254,9 @@ impl GcState {
         versions: &KeyVersions,
         horizon: ReadPoint,
         truncations: &Truncations,
-        copies: &Copies,
+        is_kept: bool,
     ) {
-        // Collect nothing during a copy: a delete after its base hides a row that may still arrive,
-        // and cells are filled from its rows until it becomes visible.
-        let dropped = if copies.of_table(versions.table).next().is_some() {
+        let dropped = if is_kept {
             Vec::new()
         } else {
             collectable(versions.table, &versions.stamps, horizon, self.keep_versions, truncations)
@@ -281,6 +281,25 @@ impl GcState {
             }
         }
     }
+}
+
+/// Whether none of a key's versions may be collected yet.
+fn must_keep<S: Store>(
+    shared: &Shared<S>,
+    copies: &Copies,
+    versions: &KeyVersions,
+) -> Result<bool> {
+    // Collect nothing during a copy: a delete after its base hides a row that may still arrive, and
+    // cells are filled from its rows until it becomes visible.
+    if copies.of_table(versions.table).next().is_some() {
+        return Ok(true);
+    }
+    // An older version may be another stream's current row.
+    if versions.stamps.windows(2).all(|pair| pair[0].stream == pair[1].stream) {
+        return Ok(false);
+    }
+    let mark = keys::duplicate(versions.table, &versions.row);
+    Ok(shared.store.get(Space::Undecided, &mark)?.is_some())
 }
 
 /// One pass of the sweep over all keys.

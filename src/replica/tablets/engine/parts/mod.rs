@@ -7,6 +7,7 @@
 //! | undecided branches and their conflicts | `branch`, `branches`, `conflicts` |
 //! | their records | `runs`, `chunks` |
 //! | table schemas, and which streams write to each table | `schemas`, `writers` |
+//! | keys under which several streams have a row | `duplicates` |
 //! | copies in progress | `copies`, `load`, `abandoned_copies` |
 //! | looking up earlier rows, filling cells from them | `lookup`, `fill` |
 //! | rows without a key | `removals` |
@@ -23,6 +24,7 @@ pub(super) mod branches;
 pub(super) mod chunks;
 pub(super) mod conflicts;
 pub(super) mod copies;
+pub(super) mod duplicates;
 pub(super) mod fencing;
 pub(super) mod fill;
 pub(super) mod gc;

@@ -7,6 +7,7 @@
 use super::alterations::Alterations;
 use super::chunks::each_in_chunk;
 use super::copies::parse_part;
+use super::duplicates::Difference;
 use super::histories::Histories;
 use super::keyspace::{damaged, scan};
 use super::local_read::LocalReadLimits;
@@ -19,12 +20,13 @@ use crate::format::{ProvisionalRecord, StoredSwitch, StoredWrite, decode};
 use crate::keys::{self, KeyKind};
 use crate::store::{Read, Space, Store};
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
-use untorn_api::tablet::Result;
+use untorn_api::tablet::{Result, TabletError};
 use untorn_core::coordinator::ReadPoint;
 use untorn_core::mvcc::{SwitchAt, Truncation, Truncations};
-use untorn_core::record::{BranchId, HybridTime, LogPosition, ReplicaTabletId};
+use untorn_core::record::{BranchId, HybridTime, LogPosition, ReplicaTabletId, TableId};
 
 /// The state that readers share with the write worker.
 pub(crate) struct Shared<S> {
@@ -41,6 +43,9 @@ pub(crate) struct Shared<S> {
     /// The truncations and table switches, which determine the versions that are valid. The worker
     /// adds each of them *before* `received` passes its position.
     truncations: RwLock<Arc<Truncations>>,
+    /// The tables in which several streams have different rows with one key. The worker adds each
+    /// *before* `received` passes the decision that causes that.
+    pub(crate) differences: RwLock<BTreeMap<TableId, Difference>>,
     /// The oldest retained read point. The worker advances it *before* it deletes older versions.
     horizon: RwLock<ReadPoint>,
     /// The counterpart of `horizon` for local tables.
@@ -56,6 +61,16 @@ impl<S> Shared<S> {
     /// Returns a snapshot of the truncations and switches, which later changes do not affect.
     pub(crate) fn truncations(&self) -> Arc<Truncations> {
         Arc::clone(&self.truncations.read())
+    }
+
+    /// Fails if a read of this table would have to choose between two rows (rule "no choice").
+    pub(crate) fn check_readable(&self, table: TableId) -> Result {
+        match self.differences.read().get(&table).cloned() {
+            Some(Difference { table, key, stream }) => {
+                Err(TabletError::WrittenTwice { table, key, first: stream })
+            }
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn runs(&self) -> MutexGuard<'_, Runs> {
@@ -112,6 +127,7 @@ impl<S: Store> Shared<S> {
             id: OnceLock::new(),
             truncations: RwLock::new(Arc::new(recover_truncations(store)?)),
             horizon: RwLock::new(ReadPoint { position, time }),
+            differences: RwLock::default(),
             local_limits: RwLock::default(),
             volatile: Mutex::default(),
             runs: Mutex::new(runs),

@@ -69,6 +69,8 @@ pub(crate) struct Writers {
 pub(crate) enum WriteEffect {
     /// The write needs no special treatment.
     Normal,
+    /// The write is a put, and another stream has a row too.
+    MeetsOther,
     /// The write is a delete, and this other stream's row stays visible.
     KeepsOther(SourceTabletId),
 }
@@ -104,6 +106,11 @@ impl Writers {
             key,
             first: double_write.first,
         })
+    }
+
+    /// Whether more than one stream has written to a table.
+    pub(crate) fn are_several(&self, table: TableId) -> bool {
+        self.by_table.get(&table).is_some_and(|writers| writers.len() > 1)
     }
 
     /// Records that a stream writes to a table.
@@ -188,7 +195,7 @@ impl Writers {
         if is_visible {
             applying.step.unwritten.insert(id, Some((stream, applying.time)));
         }
-        Ok(WriteEffect::Normal)
+        Ok(if others.is_some() { WriteEffect::MeetsOther } else { WriteEffect::Normal })
     }
 
     /// Clears the double writes of these keys, whose rows from `first` have been deleted. Streams
