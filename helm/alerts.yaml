@@ -125,8 +125,8 @@ groups:
         annotations:
           summary: Tables from {{ $labels.stream }} may differ from their source
           description: >-
-            Other tables are still replicated. `untorn status` lists the tables, the cause and the
-            fix.
+            Other tables are still replicated, unless the sources' keys conflict. `untorn status`
+            lists the tables, the cause and the fix.
 
       - alert: UntornTransactionIncomplete
         expr: untorn_problems{kind=~"transaction-incomplete|transaction-skipped"} > 0

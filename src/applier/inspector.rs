@@ -29,10 +29,10 @@ use untorn_api::metrics::{
 use untorn_api::source::Source;
 use untorn_api::tablet::TabletStats;
 use untorn_api::tablet::schema::ReplicaSchema;
-use untorn_api::tablet::schema::RowFindings;
+use untorn_api::tablet::schema::{RowFindings, TableProblems};
 use untorn_core::coordinator::{Coordinator, ReadPoint};
 use untorn_core::local::{LocalError, Reason};
-use untorn_core::problem::Problem;
+use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
 
 /// How long a request for a tablet's statistics may take.
@@ -246,6 +246,28 @@ impl Inspector {
     #[must_use]
     pub fn is_read_directly(&self) -> bool {
         self.replica_schema().is_some()
+    }
+
+    /// Returns the tables in which several sources have different rows with one key
+    /// (rule "no choice"). It may take as long as [`Self::tablet_stats`].
+    pub async fn conflicts(&self) -> TableProblems {
+        if let Some(replica) = self.replica_schema() {
+            return replica.conflicts();
+        }
+        let mut conflicts = TableProblems::new();
+        let stats = self.tablet_stats().await.into_iter().filter_map(|(_, stats)| stats);
+        for (table, key) in stats.flat_map(|stats| stats.differing_keys) {
+            let message = format!(
+                "several sources have different rows with key {key} in table {table}, so reads of \
+                 that table fail"
+            );
+            let remedy = "at the sources, delete all but one or give them other keys; or name \
+                          the server whose rows count in [[source.shared]], restart, and copy the \
+                          table again";
+            let problem = Problem::new(Kind::KeyOverlap, message).with_remedy(remedy);
+            conflicts.insert(table.clone(), problem.with_table(table));
+        }
+        conflicts
     }
 
     /// See [`ReplicaSchema::row_findings`].

@@ -269,6 +269,7 @@ impl Inspector {
                 backfill.name
             ));
         }
+        risks.extend(self.conflicts().await.values().map(Problem::to_string));
         for failure in self.apply_failures() {
             if failure.cause.kind != Kind::ReplicaPromoted {
                 risks.push(failure.cause.to_string());
@@ -457,8 +458,10 @@ impl Inspector {
         let target = self.query(|coordinator, _| last_consistent_position(coordinator));
         let Some(target) = target.await.map_err(leader_problem)? else { return Ok(()) };
 
-        let is_stuck =
-            || self.apply_failures().iter().any(|failure| is_lasting(failure, action, deadline));
+        let is_stuck = || {
+            self.apply_failures().iter().any(|failure| is_lasting(failure, action, deadline))
+                || view.reader.replica_schema().is_some_and(|it| !it.conflicts().is_empty())
+        };
 
         // Do not wait for a copy that the replica has lost, because its source may be gone. The
         // report names the table.

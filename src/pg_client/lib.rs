@@ -19,6 +19,7 @@ mod citus;
 pub mod column_types;
 pub mod connect;
 pub mod copy_text;
+pub mod default_times;
 pub mod error;
 pub mod growing_timeout;
 pub mod health;

@@ -18,6 +18,7 @@ const MIGRATIONS: &[&str] = &[
     include_str!("0003_ledger_rows.sql"),
     include_str!("0004_ledger_aspects.sql"),
     include_str!("0005_cron_jobs.sql"),
+    include_str!("0006_merged_tables.sql"),
 ];
 
 const READ_VERSION: &str = "SELECT prosrc FROM pg_catalog.pg_proc

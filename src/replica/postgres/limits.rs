@@ -308,3 +308,9 @@ pub(crate) const ONLINE_REPAIR_BYTES_MIN: u64 = 16 << 20;
 
 /// How often a copy checks whether its stream has read a lost volatile transaction again.
 pub const LOST_TRANSACTION_POLL: Duration = Duration::from_millis(200);
+
+/// While sources have different rows with one key, the pause between two attempts to apply the
+/// waiting rows is this many times as long as an attempt. That limits the load on the replica.
+pub(crate) const CONFLICT_PAUSE_FACTOR: u32 = 3;
+/// How often a batch is resent during that pause.
+pub(crate) const CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -78,6 +78,10 @@ pub trait ReplicaSchema: Send + Sync {
     /// What the replica has found out about its rows while it wrote them.
     fn row_findings(&self) -> Arc<RowFindings>;
 
+    /// Returns the tables for which readers are held, because several sources have different rows
+    /// with one key.
+    fn conflicts(&self) -> TableProblems;
+
     /// Forgets that rows of these tables are missing or differ, at an operator's request.
     async fn accept_differing_rows(&self, tables: &[String]) -> Result<(), TabletError>;
 

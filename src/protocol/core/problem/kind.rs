@@ -183,10 +183,9 @@ kinds! {
     /// The continuous check has found rows that differ from the sources'.
     RowsDiffer = "rows-differ" =>
         "Find what changed the replica, and run `untorn recopy --table NAME`.",
-    /// Several sources have the same key, and the replica shows only one row.
+    /// Several sources have different rows with one key, so readers are held or get errors.
     KeyOverlap = "key-overlap" =>
-        "Correct the rows at the sources, or name the server that counts, and recopy if \
-            asked.",
+        "[Correct the rows](#conflicting-rows) at the sources, or name the server that counts.",
     /// One source truncated a table whose rows the replica cannot tell apart by source.
     SharedTruncate = "shared-truncate" =>
         "Run `untorn skip TXN`, and then `untorn recopy --table NAME`.",

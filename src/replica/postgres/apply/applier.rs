@@ -4,7 +4,7 @@
 //! The *owner* is the process that currently leads the transaction log, identified by its epoch. It
 //! announces itself before it sends decisions, which fences out earlier owners.
 
-use super::batch::BatchApplier;
+use super::batch::{BatchApplier, resend};
 use super::volatile::Intake;
 use crate::checks::skip::mark_to_skip;
 use crate::copies::direct::LostCopyCheck;
@@ -251,11 +251,7 @@ impl ServerApplier {
         if let Err(error) = &applied
             && Box::pin(self.find_remedy(server, error)).await?
         {
-            // The caller resends the batch at once, without stopping a stream.
-            return Err(TabletError::ApplyOutOfOrder {
-                received: server.received,
-                follows: through,
-            });
+            return Err(resend(server, through));
         }
 
         if let Err(error) = &mut applied
@@ -273,6 +269,9 @@ impl ServerApplier {
         error: &TabletError,
     ) -> Result<bool, TabletError> {
         let Some(follower) = &self.follower else { return Ok(false) };
+        if matches!(error, TabletError::ApplyOutOfOrder { .. }) {
+            return Ok(false);
+        }
         // A source may have accepted the row under a setting that it has just changed.
         let is_refused = matches!(error, TabletError::Refused(_) | TabletError::RefusedWrite(_));
         if is_refused && follower.follow_settings(&*self.staging, Ask::All).await? {

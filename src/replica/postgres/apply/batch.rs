@@ -16,12 +16,14 @@ use crate::copies::direct::shows_direct_copy;
 use crate::copies::swap_in::apply_to_copies;
 use crate::error::ReplicaError;
 use crate::follow::UnalteredTables;
-use crate::limits::CLEANUP_DECISIONS_MIN;
+use crate::limits::{CLEANUP_DECISIONS_MIN, CONFLICT_POLL_INTERVAL};
 use crate::options::ReplicaOptions;
 use crate::sessions::all_servers::Sessions;
 use crate::shared::Shared;
 use crate::state::applied::DurableProgress;
+use crate::state::conflicts::is_conflict;
 use crate::state::connection::Connection;
+use crate::state::incomplete::IncompleteTables;
 use crate::state::sources::KnownSources;
 use crate::state::table_parts::{PartSwitch, part_switches};
 use crate::state::tables::ReplicaTables;
@@ -33,12 +35,18 @@ use untorn_core::coordinator::{Decided, Work};
 use untorn_core::record::LogPosition;
 use untorn_store::staging::Staging;
 
+/// Returns the error after which the caller resends a batch at once, without stopping a stream.
+pub(super) fn resend(server: &ServerState, through: LogPosition) -> TabletError {
+    TabletError::ApplyOutOfOrder { received: server.received, follows: through }
+}
+
 /// Chooses how a batch of decisions is applied: in the staging store, through the queue of a hold,
 /// or directly.
 pub(crate) struct BatchApplier {
     staging: Arc<dyn Staging>,
     options: ReplicaOptions,
     sources: Arc<KnownSources>,
+    incomplete: Arc<IncompleteTables>,
     tables: Arc<ReplicaTables>,
     unaltered: Arc<UnalteredTables>,
     connection: Arc<Connection>,
@@ -64,6 +72,7 @@ impl BatchApplier {
             staging: Arc::clone(&shared.staging),
             options: shared.options.clone(),
             sources: Arc::clone(&shared.sources),
+            incomplete: Arc::clone(&shared.incomplete),
             tables: Arc::clone(&shared.tables),
             unaltered: Arc::clone(&shared.unaltered),
             connection: Arc::clone(connection),
@@ -83,6 +92,15 @@ impl BatchApplier {
         batch: ApplyBatch,
     ) -> Result<(), TabletError> {
         let has_alterations = self.staging.record_alterations(&batch.work).await?;
+        if !batch.work.is_empty() {
+            self.incomplete.conflicts.note_decision();
+        }
+        // Only a batch causes an attempt, and idle sources may send no other. So the one that ends
+        // the log, which is the one with a safe point, is resent until the attempt is due.
+        if batch.safe.is_some() && self.incomplete.conflicts.is_attempt_postponed() {
+            tokio::time::sleep(CONFLICT_POLL_INTERVAL).await;
+            return Err(resend(server, batch.through));
+        }
         if !server.progress.started && server.session.is_none() {
             // Opening a session reveals whether a first cut committed although its response was
             // lost.
@@ -100,6 +118,7 @@ impl BatchApplier {
         // A direct copy may turn out to be lost, and then what follows it must be queued.
         let must_queue = server.is_held()
             || server.progress.position < server.inconsistent_until
+            || self.incomplete.conflicts.exist()
             || has_alterations
             || !self.unaltered.is_empty()
             || work.iter().any(|decided| matches!(decided.work, Work::Hold(_)))
@@ -108,7 +127,11 @@ impl BatchApplier {
             self.intake.journal_all().await?;
             return Box::pin(self.held.apply_held(server, work, through)).await;
         }
-        self.apply_directly(server, work, through).await
+        match self.apply_directly(server, work, through).await {
+            // The resent batch is queued.
+            Err(error) if is_conflict(&error) => Err(resend(server, through)),
+            applied => applied,
+        }
     }
 
     /// Applies decisions to the server without queuing them, and advances it to `through`.

@@ -15,12 +15,14 @@ use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::ProgressRow;
 use crate::shared::Shared;
 use crate::state::ServerState;
+use crate::state::conflicts::is_conflict;
 use crate::state::connection::Connection;
 use crate::state::incomplete::IncompleteTables;
 use crate::state::large_transactions::LargeTransactions;
 use crate::state::sources::KnownSources;
 use crate::state::tables::ReplicaTables;
 use std::sync::Arc;
+use std::time::Instant;
 use untorn_api::tablet::{ApplyBatch, TabletError};
 use untorn_core::coordinator::{Decided, ReadPoint, Work};
 use untorn_core::record::LogPosition;
@@ -118,6 +120,7 @@ impl InitialApplier {
         let to = self.staging.received();
         if server.hold.is_held
             || to < server.hold.changed_at
+            || !self.incomplete.conflicts.allow_attempt()
             || self.staging.is_replacing_visible().await?
         {
             return Ok(());
@@ -146,13 +149,19 @@ impl InitialApplier {
             Vec::new()
         };
         self.staging.mark_transferred(ReadPoint { position: to, time }, uncopied).await?;
+        let began_at = Instant::now();
         if let Err(error) = self.first_cut(server, &mut session, to, source_progress).await {
-            return Err(match self.failures.handle(server, session, &[].into(), error).await {
+            return match self.failures.handle(server, session, &[].into(), error).await {
+                // The staging store has the batch, and only later ones can settle the conflict.
+                error if is_conflict(&error) => {
+                    self.incomplete.conflicts.pause(began_at);
+                    Ok(())
+                }
                 // None of the log entries is the cause, and under load a search for the refused one
                 // would never end.
-                TabletError::Refused(problem) => TabletError::RefusedCopies(problem),
-                error => error,
-            });
+                TabletError::Refused(problem) => Err(TabletError::RefusedCopies(problem)),
+                error => Err(error),
+            };
         }
 
         // The cut has committed. From now on, decisions are applied on the server.

@@ -10,6 +10,7 @@ use crate::runs::RunReader;
 use crate::sessions::all_servers::Sessions;
 use crate::shared::Shared;
 use crate::state::ServerState;
+use crate::state::conflicts::is_conflict;
 use crate::tables::types::is_missing_label;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
@@ -109,6 +110,8 @@ impl FailureHandler {
             (_, Some(failure), _) if !is_refusal(&failure) => {
                 self.describe_server_error(session, &failure).await
             }
+            // Neither of the two transactions is at fault.
+            (error, ..) if is_conflict(&error) => error,
             // Copied rows belong to no transaction, so there is nothing to search for or skip.
             (TabletError::Refused(problem), Some(failure), Some((info, values))) => {
                 let message = format!(

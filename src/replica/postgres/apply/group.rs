@@ -213,6 +213,10 @@ impl GroupWriter {
             Box::pin(follower.guard_copies(session)).await?;
         }
         record_skips(session, skipped).await?;
+        // Within the transaction that ends a hold, a later group may still settle a conflict.
+        if !session.first().is_nested() && !session.are_findings_known() {
+            self.incomplete.refuse_conflicts(session, &self.sources.current()).await?;
+        }
         session.commit(owner, to).await?;
         if std::mem::take(&mut session.first().records.has_shared_new_keys) {
             // An early transaction may have written such a key as if no other server had it.

@@ -13,13 +13,16 @@ use crate::follow::{Follower, log_alterations};
 use crate::options::ReplicaOptions;
 use crate::shared::Shared;
 use crate::state::ServerState;
+use crate::state::conflicts::is_conflict;
 use crate::state::connection::Connection;
 use crate::state::group_size::GroupSize;
 use crate::state::history::{Span, TableHistory};
+use crate::state::incomplete::IncompleteTables;
 use crate::state::large_transactions::LargeTransactions;
 use crate::state::tables::ReplicaTables;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 use untorn_api::tablet::{Decided, HoldChange, TabletError, Work};
 use untorn_core::record::{LogPosition, TableId};
 use untorn_store::staging::Staging;
@@ -31,6 +34,7 @@ pub(crate) struct HeldApplier {
     follower: Option<Arc<Follower>>,
     large_transactions: Arc<LargeTransactions>,
     history: Arc<TableHistory>,
+    incomplete: Arc<IncompleteTables>,
     tables: Arc<ReplicaTables>,
     connection: Arc<Connection>,
     cleaner: Arc<Cleaner>,
@@ -54,6 +58,7 @@ impl HeldApplier {
             follower: shared.follower.clone(),
             large_transactions: Arc::clone(&shared.large_transactions),
             history: Arc::clone(&shared.history),
+            incomplete: Arc::clone(&shared.incomplete),
             tables: Arc::clone(&shared.tables),
             connection: Arc::clone(connection),
             cleaner: Arc::clone(cleaner),
@@ -81,20 +86,27 @@ impl HeldApplier {
         server.hold =
             self.staging.queue_held(Arc::clone(&work), through, server.progress.position).await?;
         let to = server.hold.consistent_through(server.hold.queued_through);
-        if to > server.progress.position && to >= server.inconsistent_until {
+        let conflicts = &self.incomplete.conflicts;
+        if to > server.progress.position
+            && to >= server.inconsistent_until
+            && conflicts.allow_attempt()
+        {
             let from = server.progress.position;
-
+            let began_at = Instant::now();
             let released = self.release(server, to, may_end_hold).await;
-
             self.tables.refresh_hidden_parts(server);
-            released?;
-
-            if let Some(follower) = &self.follower {
-                follower.end_migration(server.progress.position);
+            if released.as_ref().is_err_and(is_conflict) {
+                // The batch is safe in the queue, and only later ones can settle the conflict.
+                conflicts.pause(began_at);
+            } else {
+                released?;
+                if let Some(follower) = &self.follower {
+                    follower.end_migration(server.progress.position);
+                }
+                log_alterations(&self.history, (from, server.progress.position));
+                server.copies_applied_at = Some(server.progress.position);
+                self.connection.sync_server(server).await?;
             }
-            log_alterations(&self.history, (from, server.progress.position));
-            server.copies_applied_at = Some(server.progress.position);
-            self.connection.sync_server(server).await?;
         }
 
         self.cleaner.note_applied(server, &work);

@@ -257,6 +257,7 @@ impl ReleaseWriter {
         for server in 0..session.count() {
             Box::pin(dropped.empty_remaining(&mut session.at(server).sql)).await?;
         }
+        self.incomplete.refuse_conflicts(session, &self.sources.current()).await?;
         self.incomplete.refresh_findings(session, &self.sources.current()).await?;
         Ok(())
     }

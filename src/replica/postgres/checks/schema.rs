@@ -33,8 +33,8 @@ use std::slice;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
-use untorn_api::tablet::schema::RowFindings;
 use untorn_api::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison, SchemaFollower};
+use untorn_api::tablet::schema::{RowFindings, TableProblems};
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::{Kind, Problem, command};
 use untorn_core::record::TableSchema;
@@ -398,6 +398,10 @@ impl ReplicaSchema for SchemaCheck {
 
     fn row_findings(&self) -> Arc<RowFindings> {
         self.incomplete.findings()
+    }
+
+    fn conflicts(&self) -> TableProblems {
+        self.incomplete.conflicts.problems()
     }
 
     async fn accept_differing_rows(&self, tables: &[String]) -> Result<(), TabletError> {

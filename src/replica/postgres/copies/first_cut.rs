@@ -22,6 +22,7 @@ use crate::sessions::all_servers::Sessions;
 use crate::sessions::take_over::Owner;
 use crate::shared::Shared;
 use crate::state::ServerState;
+use crate::state::incomplete::IncompleteTables;
 use crate::state::sources::KnownSources;
 use crate::state::table_parts::visible_tables;
 use crate::state::tables::ReplicaTables;
@@ -99,6 +100,7 @@ pub(crate) struct CutWriter {
     copy_writer: Arc<CopyWriter>,
     reconciler: Arc<Reconciler>,
     shared_keys: Arc<SharedKeyRules>,
+    incomplete: Arc<IncompleteTables>,
 }
 
 impl CutWriter {
@@ -119,6 +121,7 @@ impl CutWriter {
             copy_writer: Arc::clone(copy_writer),
             reconciler: Arc::clone(reconciler),
             shared_keys: Arc::clone(&shared.options.shared_keys),
+            incomplete: Arc::clone(&shared.incomplete),
         }
     }
 
@@ -220,12 +223,13 @@ impl CutWriter {
         Ok(LoadedCopy::close_all(session).await?)
     }
 
-    /// Restricts access to that of the sources, and commits.
+    /// Restricts access to that of the sources, and commits unless the sources' rows conflict.
     pub(super) async fn commit_cut(
         &self,
         session: &mut Sessions,
         cut: &FirstCut,
     ) -> Result<(), ReplicaError> {
+        self.incomplete.refuse_conflicts(session, &self.sources.current()).await?;
         if let Some(follower) = &self.follower {
             Box::pin(follower.guard_rows(session)).await?;
         }

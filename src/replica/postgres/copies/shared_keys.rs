@@ -40,6 +40,21 @@ pub(super) fn texts(values: impl Iterator<Item = String>) -> String {
     format!("ARRAY[{}]", Vec::from_iter(values.map(|value| output(&value))).join(", "))
 }
 
+/// Converts copied rows to a stream's inserts.
+pub(super) fn as_inserts<'a>(
+    info: &Arc<TableInfo>,
+    stream: SourceTabletId,
+    rows: impl Iterator<Item = &'a Row>,
+) -> Result<ColumnarRows, StatementError> {
+    let cell = |cell: &'a Cell| match cell {
+        Cell::Text(text) => CellRef::Text(text),
+        Cell::Null | Cell::Unchanged => CellRef::Null,
+    };
+    let origin = Some(Origin::insert_by(stream));
+    let rows = rows.map(|row| (row.cells.iter().map(cell).collect(), origin));
+    ColumnarRows::from_cells(info, rows).ok_or_else(too_long)
+}
+
 impl ReplicaSession {
     /// Writes copied rows whose keys the table already has.
     pub(super) async fn add_versions<'a>(
@@ -48,14 +63,7 @@ impl ReplicaSession {
         stream: SourceTabletId,
         rows: impl Iterator<Item = &'a Row>,
     ) -> Result<(), StatementError> {
-        let cell = |cell: &'a Cell| match cell {
-            Cell::Text(text) => CellRef::Text(text),
-            Cell::Null | Cell::Unchanged => CellRef::Null,
-        };
-        let origin = Some(Origin::insert_by(stream));
-        let rows = rows.map(|row| (row.cells.iter().map(cell).collect(), origin));
-        let rows = ColumnarRows::from_cells(info, rows).ok_or_else(too_long)?;
-        self.write_versions(Action::Put, rows).await
+        self.write_versions(Action::Put, as_inserts(info, stream, rows)?).await
     }
 
     /// Takes rows out of [`COPY`], for [`Self::write_set_aside`].

@@ -19,8 +19,8 @@
 //! leader makes the copies of all its parts visible at one position, unless
 //! [`super::reconcile`] can tell the servers' rows apart by their keys.
 //!
-//! The rows of a part that becomes visible for the first time are added to the table. If the schema
-//! follows, a row whose key already exists becomes another version of that key
+//! The rows of a part that becomes visible for the first time are added to the table. With
+//! PostgreSQL sources, a row whose key already exists becomes another version of that key
 //! ([`super::shared_keys`]). Otherwise the row is refused, unless this transaction writes both
 //! parts. In that case the later row wins, and the overlap is recorded.
 
@@ -352,8 +352,8 @@ impl CopyInstaller {
         Ok(swapped)
     }
 
-    /// Whether a duplicate key in this part is kept as another version. That requires that the
-    /// schema follows, and that all rows in the table come from other source servers.
+    /// Whether a duplicate key in this part is kept as another version. That requires PostgreSQL
+    /// sources, and that all rows in the table come from other source servers.
     async fn may_share_keys(
         &self,
         session: &mut Sessions,
@@ -362,7 +362,7 @@ impl CopyInstaller {
         let names = &self.sources.current().names;
         let writers = session.first().all_writers_of(part.table).await?;
         let is_other = |writer| names.get(writer) != names.get(&part.stream);
-        Ok(self.follower.is_some() && writers.iter().all(is_other))
+        Ok(!self.sources.current().has_common_clock && writers.iter().all(is_other))
     }
 
     /// Deletes the versions of shared keys in the tables whose last parts these switches hide. The

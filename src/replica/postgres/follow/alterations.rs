@@ -52,6 +52,8 @@ const RENAME_TABLE: &str = "
         overlaps_ AS (UPDATE untorn.key_overlaps SET name = $3 WHERE table_id = $1),
         missing AS (UPDATE untorn.missing_rows SET name = $3 WHERE table_id = $1),
         compared AS (UPDATE untorn.comparisons SET name = $3, generation = generation + 1 WHERE table_id = $1),
+        merged AS (INSERT INTO untorn.merged_tables SELECT $3 FROM untorn.merged_tables
+                   WHERE table_name = $2 ON CONFLICT DO NOTHING),
         shared AS (UPDATE untorn.shared_keys SET table_name = $3 WHERE table_id = $1)
     UPDATE untorn.displaced_rows SET table_name = $3 WHERE table_name = $2";
 

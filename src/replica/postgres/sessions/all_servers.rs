@@ -328,6 +328,7 @@ impl Sessions {
         for session in &mut self.all {
             session.mode = TransactionMode::Nested;
             session.compared_tables = 0;
+            session.lost_rows.clear();
         }
         Ok(())
     }

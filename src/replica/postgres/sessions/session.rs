@@ -20,7 +20,7 @@ use super::take_over::{
 use crate::error::{ReplicaError, tablet_error};
 use crate::limits::{AHEAD_LOCK_TIMEOUT_MS, STATEMENTS_MIN, WRITE_LOCK_TIMEOUT_MS};
 use crate::statements::pipeline;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement};
@@ -70,6 +70,9 @@ pub struct ReplicaSession {
     pub(crate) freezes: bool,
     /// The number of tables that the open transaction has compared with their copies.
     pub(crate) compared_tables: usize,
+    /// The tables in which the open transaction has replaced one source's row with another's, each
+    /// with its name and such a key.
+    pub(crate) lost_rows: BTreeMap<TableId, (String, String)>,
     /// The tables that have received copied rows in this group, and so must not be emptied.
     pub(crate) filled: BTreeSet<TableId>,
     /// The number of savepoints that the early transaction has used.
@@ -138,6 +141,7 @@ impl ReplicaSession {
             has_pipelined: false,
             freezes: false,
             compared_tables: 0,
+            lost_rows: BTreeMap::new(),
             filled: BTreeSet::new(),
             savepoints: 0,
             citus: None,
@@ -246,6 +250,7 @@ impl ReplicaSession {
             TransactionMode::Nested => String::new(),
             TransactionMode::PerGroup => {
                 self.compared_tables = 0;
+                self.lost_rows.clear();
                 self.has_pipelined = false;
                 pipeline::BEGIN.to_owned()
             }
@@ -474,6 +479,7 @@ impl ReplicaSession {
         let forget_overlaps = "WITH holders AS (DELETE FROM untorn.key_holders WHERE table_id = $1)
             DELETE FROM untorn.key_overlaps WHERE table_id = $1";
         self.execute(forget_overlaps, &[&id]).await?;
+        self.lost_rows.remove(&table);
 
         self.records.are_findings_known = false;
         if let Some(writers) = &mut self.records.writers {

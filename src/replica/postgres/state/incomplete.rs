@@ -1,8 +1,10 @@
 //! Tracks the tables whose contents on the servers are incomplete compared with the source. A copy
 //! repairs each of them.
 
+use super::conflicts::Conflicts;
 use super::table_parts::{PartSwitch, TableParts, visible_tables};
 use crate::SharedKeyRules;
+use crate::error::ReplicaError;
 use crate::sessions::all_servers::Sessions;
 use crate::tables::cache::{Change, VersionedCache};
 use crate::tables::unlogged::EmptiedTables;
@@ -27,6 +29,7 @@ pub(crate) struct IncompleteTables {
     lacking_rows: Mutex<BTreeSet<TableId>>,
     /// As of the last group.
     findings: Mutex<Arc<RowFindings>>,
+    pub(crate) conflicts: Conflicts,
     pub(super) rules: Arc<SharedKeyRules>,
     /// Its entries depend on [`Self::awaits_rows`].
     pub(super) cache: Arc<VersionedCache>,
@@ -73,6 +76,7 @@ impl IncompleteTables {
 
     /// Forgets the missing rows, because a rebuild replaces every table.
     pub(crate) fn clear(&self) {
+        self.conflicts.clear();
         self.lacking_rows.lock().clear();
         self.emptied.send_replace(EmptiedTables::new());
     }
@@ -92,6 +96,15 @@ impl IncompleteTables {
             *self.findings.lock() = Arc::new(findings);
         }
         Ok(())
+    }
+
+    /// See [`Conflicts::refuse`].
+    pub(crate) async fn refuse_conflicts(
+        &self,
+        session: &mut Sessions,
+        sources: &Sources,
+    ) -> Result<(), ReplicaError> {
+        Box::pin(self.conflicts.refuse(session, sources, &self.rules)).await
     }
 
     /// Returns the tables that a crash has emptied and that are waiting for a copy.

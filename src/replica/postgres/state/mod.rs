@@ -5,6 +5,7 @@
 //! use them while decisions are being applied.
 
 pub mod applied;
+pub mod conflicts;
 pub mod connection;
 pub mod followed_schema;
 pub mod group_size;

@@ -325,7 +325,12 @@ impl ReplicaSession {
         // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to
         // their own shards with COPY.
         if info.has_citus {
-            return self.insert_rows(rows, OnConflict::Update).await;
+            let rest = Box::pin(self.insert_new_keys(rows)).await?;
+            let rest = rest.as_ref().unwrap_or(rows);
+            if rest.count == 0 {
+                return Ok(());
+            }
+            return self.insert_rows(rest, OnConflict::Update).await;
         }
 
         // A successful COPY proves that none of the keys existed.

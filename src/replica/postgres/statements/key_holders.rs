@@ -175,7 +175,7 @@ impl Sessions {
                 let unknown = Holder { stream: None, server };
                 if holders.insert(key.clone(), Holders(vec![unknown])).is_some() {
                     // The collision arose in another way, so nothing says whose rows these are.
-                    self.first().record_overlap(info, key).await?;
+                    self.first().note_overlap(info, key).await?;
                 }
             }
         }

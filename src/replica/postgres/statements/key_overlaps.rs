@@ -1,12 +1,14 @@
 //! Detects that two source servers had the same key.
 //!
-//! Unless each server's row is kept ([`super::shared_keys`], [`super::source_column`]), the last
-//! write wins, and a delete from either server removes the row. The evidence is an INSERT whose key
-//! already exists: it is recorded in `untorn.key_overlaps` by the same transaction, and stays there
-//! until a copy replaces the table.
+//! Unless each server's row is kept ([`super::shared_keys`], [`super::source_column`]), a write
+//! replaces the other server's row. The evidence is an INSERT whose key already exists. The
+//! transaction then commits only if a copy replaces the table ([`crate::state::conflicts`]).
+//!
+//! `untorn.key_overlaps` lists the tables in which a key has been on two of the replica's servers
+//! ([`super::key_holders`]). Such a record stays until a copy replaces the table.
 
 use super::change::not_locked;
-use super::sql::{delete, existing_keys, parameters};
+use super::sql::{delete, differing_rows, existing_keys, insert, parameters};
 use crate::SharedKeyRules;
 use crate::comparisons::backfills::load_backfills;
 use crate::error::StatementError;
@@ -15,7 +17,7 @@ use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::tables::info::TableInfo;
 use untorn_api::tablet::Sources;
-use untorn_api::tablet::schema::RowFindings;
+use untorn_api::tablet::schema::{RowFindings, TableProblems};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Key, SourceTabletId};
 use untorn_pg_client::Failure;
@@ -66,20 +68,62 @@ impl ReplicaSession {
         rows: &ColumnarRows,
     ) -> Result<(), StatementError> {
         let info = &rows.info;
-        // An overlap needs two writers, and loses nothing if each server's row is kept. With Citus
-        // the check is too expensive, because every key would be sent to every shard.
+        // An overlap needs two writers, and loses nothing if each server's row is kept.
         if self.writer_count(info.schema.table) < 2
-            || info.has_citus
             || info.sources.is_some()
             || info.keeps_versions()
         {
             return Ok(());
+        }
+        if info.has_citus {
+            return self.check_equal_rows(&rows.subset(&rows.inserted())).await;
         }
         let index = self.existing_inserts(rows).await?.iter().position(|exists| *exists);
         match index.and_then(|index| rows.keys().nth(index)) {
             Some(key) => self.note_overlap(info, &key).await,
             None => Ok(()),
         }
+    }
+
+    /// Records an overlap if a table on Citus has other values under the key of one of these rows.
+    /// The query sends all rows to every shard, so call it only if some key is likely to exist.
+    pub(crate) async fn check_equal_rows(
+        &mut self,
+        rows: &ColumnarRows,
+    ) -> Result<(), StatementError> {
+        let is_complete = rows.column_indexes().count() == rows.info.columns.len();
+        if rows.count == 0 || !is_complete || !rows.info.has_values() {
+            return Ok(());
+        }
+        let query = differing_rows(rows);
+        let found = self.query(&query, &parameters(rows, rows.column_indexes())).await;
+        let Some(row) = found.map_err(StatementError::at(&query))?.pop() else { return Ok(()) };
+        let index = usize::try_from(row.get::<_, i64>("number") - 1).unwrap_or_default();
+        match rows.keys().nth(index) {
+            Some(key) => self.note_overlap(&rows.info, &key).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Writes the rows that a source has inserted into a table on Citus, unless another source has
+    /// one of their keys. Returns the rows that remain to be written, or `None` if all do.
+    pub(super) async fn insert_new_keys(
+        &mut self,
+        rows: &ColumnarRows,
+    ) -> Result<Option<ColumnarRows>, StatementError> {
+        let info = &rows.info;
+        if self.writer_count(info.schema.table) < 2 || !info.has_values() || !rows.has_inserted() {
+            return Ok(None);
+        }
+        let is_inserted = rows.inserted();
+        let inserted = rows.subset(&is_inserted);
+        let statement = format!("{} ON CONFLICT DO NOTHING", insert(&inserted));
+        let values = parameters(&inserted, inserted.column_indexes());
+        if self.write(info, &statement, &values).await? == inserted.count {
+            return Ok(Some(rows.without(&is_inserted)));
+        }
+        self.check_equal_rows(&inserted).await?;
+        Ok(None)
     }
 
     /// Deletes the rows that another source server's copy has written under these keys, and records
@@ -105,7 +149,10 @@ impl ReplicaSession {
         if self.writer_count(info.schema.table) < 2 || info.sources.is_some() {
             return Ok(());
         }
-        self.record_overlap(info, key).await
+        self.record_overlap(info, key).await?;
+        let lost = || (info.schema.name.clone(), printable(key));
+        self.lost_rows.entry(info.schema.table).or_insert_with(lost);
+        Ok(())
     }
 
     pub(super) async fn record_overlap(
@@ -128,6 +175,33 @@ impl ReplicaSession {
 }
 
 impl Sessions {
+    /// Whether nothing that [`Self::changed_findings`] reads has changed since its last call.
+    pub(crate) fn are_findings_known(&mut self) -> bool {
+        self.iter_mut().all(|session| session.records.are_findings_known)
+    }
+
+    /// Returns a problem for each table that shows one of several different rows with one key.
+    pub(crate) async fn conflicts(
+        &mut self,
+        sources: &Sources,
+        configured: &SharedKeyRules,
+    ) -> Result<TableProblems, Failure> {
+        let problem = if self.has_distribution() { collision_problem } else { problem };
+        let mut conflicts = TableProblems::new();
+        for server in 0..self.count() {
+            let session = self.at(server);
+            if sources.has_column {
+                conflicts.extend(session.displaced_problems(sources).await?);
+            }
+            let rules = session.version_rules(configured).await?;
+            conflicts.extend(session.differing_versions(sources, &rules).await?);
+            for (table, key) in session.lost_rows.values() {
+                conflicts.insert(table.clone(), problem(table, key));
+            }
+        }
+        Ok(conflicts)
+    }
+
     /// Reads what untorn's tables say about the rows. Returns `None` if nothing has changed since
     /// the last call.
     pub(crate) async fn changed_findings(
@@ -135,7 +209,7 @@ impl Sessions {
         sources: &Sources,
         configured: &SharedKeyRules,
     ) -> Result<Option<RowFindings>, Failure> {
-        if self.iter_mut().all(|session| session.records.are_findings_known) {
+        if self.are_findings_known() {
             return Ok(None);
         }
         let problem = if self.has_distribution() { collision_problem } else { problem };
@@ -184,14 +258,13 @@ fn collision_problem(table: &str, key: &str) -> Problem {
 
 fn problem(table: &str, key: &str) -> Problem {
     let message = format!(
-        "a source server inserted key {key} into table {table} while another had it, so rows may \
-         be overwritten or missing"
+        "a source server inserted key {key} into table {table} while another had it, and the \
+         replica cannot keep both rows"
     );
     Problem::new(Kind::KeyOverlap, message)
         .with_remedy(
             "first make sure that each key is on only one server, or name the server whose rows \
-             count in [[source.shared]] (replica.follow_schema = true or replica.source_column = \
-             true lets servers share keys); then copy it again",
+             count in [[source.shared]] and restart; then copy the table again",
         )
         .with_recopy(table)
 }

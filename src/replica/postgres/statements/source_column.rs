@@ -519,12 +519,11 @@ impl ReplicaSession {
             let server: &str = row.get("source");
             let key: &str = row.get("key");
             let message = format!(
-                "table {table} lacks the row {key} of {server}, because another source server has \
-                 a different row with the same key"
+                "table {table} cannot have the row {key} of {server}, because another source \
+                 server has a different row with the same key"
             );
             let remedy = "at the sources, make the rows equal or delete one, or name the server \
-                          whose rows count in [[source.shared]]; until then, \
-                          untorn.displaced_rows keeps the row";
+                          whose rows count in [[source.shared]], restart, and copy the table again";
             let problem =
                 Problem::new(Kind::KeyOverlap, message).with_table(table).with_remedy(remedy);
             problems.insert(table.to_owned(), problem);

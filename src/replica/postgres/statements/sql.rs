@@ -180,6 +180,26 @@ pub(crate) fn existing_keys(rows: &ColumnarRows) -> String {
     )
 }
 
+/// Builds a query for the number of one complete row whose key exists with other values.
+pub(crate) fn differing_rows(rows: &ColumnarRows) -> String {
+    let info = &rows.info;
+    let mut stored = Vec::new();
+    let mut given = Vec::new();
+    for (index, value) in unnested(rows, rows.column_indexes()).columns {
+        stored.push(format!("t.{}", info.columns[index].name));
+        given.push(format!("{value}::{}", info.exact_types[index]));
+    }
+    // Not every type has an equality operator.
+    format!(
+        "SELECT u.number FROM {} AS t, {} WHERE {} AND ROW({})::text <> ROW({})::text LIMIT 1",
+        info.relation_expr,
+        numbered(rows, rows.column_indexes()),
+        key_join(rows).condition,
+        stored.join(", "),
+        given.join(", ")
+    )
+}
+
 /// Builds an INSERT of rows that have no columns.
 pub(crate) fn insert_empty(table: &str, count: u64) -> String {
     format!("INSERT INTO {table} SELECT FROM pg_catalog.generate_series(1, {count})")

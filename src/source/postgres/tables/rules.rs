@@ -166,7 +166,7 @@ pub struct TableRules {
 
 /// untorn's bookkeeping tables in a replica's `untorn` schema. They describe that replica's
 /// progress, and would be wrong on another replica.
-const INTERNAL_TABLES: [&str; 33] = [
+const INTERNAL_TABLES: [&str; 34] = [
     "progress",
     "layouts",
     "key_overlaps",
@@ -180,6 +180,7 @@ const INTERNAL_TABLES: [&str; 33] = [
     "skipped",
     "displaced_rows",
     "shared_keys",
+    "merged_tables",
     "sequences",
     "schema_ledger",
     "role_ledger",

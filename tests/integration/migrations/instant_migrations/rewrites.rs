@@ -192,12 +192,13 @@ async fn a_rewrite_that_may_change_keys_reads_only_the_keys_of_other_servers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_that_become_those_of_another_server_are_reported() {
     let site = start(2, 5, &[]).await;
+    let before = site.replica.execute("TABLE t ORDER BY id").await;
     site.sources[0]
         .execute("ALTER TABLE t ALTER id TYPE bigint USING id + 1, ALTER n TYPE int USING 8")
         .await;
     let is_reported = |status: &serde_json::Value| status.to_string().contains("key-overlap");
     site.daemon.until_status("the overlap", is_reported).await;
-    assert_eq!(site.replica.execute("SELECT count(*) FROM t WHERE id % 3 = 0").await, ["0"]);
+    assert_eq!(site.replica.execute("TABLE t ORDER BY id").await, before);
 }
 
 #[tokio::test(flavor = "multi_thread")]

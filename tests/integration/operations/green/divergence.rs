@@ -3,6 +3,7 @@
 use crate::migrations::follow_schema::{Site, until_followed};
 use serde_json::Value;
 use std::collections::BTreeSet;
+use untorn_support::prepared::Prepared;
 
 /// Waits until exactly these tables have a problem of this kind.
 async fn until_reported(site: &Site, kind: &str, tables: &[&str]) {
@@ -17,6 +18,12 @@ async fn until_reported(site: &Site, kind: &str, tables: &[&str]) {
         BTreeSet::from_iter(found) == tables.iter().copied().collect()
     };
     site.daemon.until_status(kind, is_reported).await;
+}
+
+async fn at_sources(site: &Site, sql: &str) {
+    for source in &site.sources {
+        source.execute(sql).await;
+    }
 }
 
 fn succeeds(site: &Site, arguments: &[&str]) -> bool {
@@ -105,19 +112,25 @@ async fn rules_settle_the_versions_of_seed_rows() {
         "CREATE TABLE models (id int PRIMARY KEY, name text, created timestamptz DEFAULT now(),
             updated timestamp(3) DEFAULT CURRENT_TIMESTAMP);
         INSERT INTO models VALUES (0, 'built-in'), (inet_server_port(), 'own')";
-    let mut site = Site::start(2, tables).await;
+    let Prepared { daemon, sources, replica } = Prepared::with_schema(2, tables, &[]).await;
+    let mut site = Site { daemon, sources, replica };
+    let restart_with = |site: &mut Site, rule: &str| {
+        site.daemon.kill();
+        site.daemon.reconfigure(&(site.daemon.sections() + rule));
+        site.daemon.start();
+    };
+
+    // Only the times differ, but the configuration does not name the table.
+    site.daemon.start();
+    until_reported(&site, "key-overlap", &["models"]).await;
+    restart_with(&mut site, "\n[[replica.seeded]]\ntables = ['public.models']\n");
+    until_followed(&site.daemon).await;
     assert!(succeeds(&site, &["verify"]), "only the times differ");
 
     site.sources[1].execute("UPDATE models SET name = 'second' WHERE id = 0").await;
     until_reported(&site, "key-overlap", &["models"]).await;
-    assert!(!succeeds(&site, &["verify"]), "the names differ");
-
-    site.daemon.kill();
     let rule = "\n[[replica.preferred]]\ntables = ['public.models']\nserver = 'shard-a'\n";
-    site.daemon.reconfigure(&(site.daemon.sections() + rule));
-    site.daemon.start();
-    until_reported(&site, "key-overlap", &["models"]).await;
-    assert!(succeeds(&site, &["recopy", "--table", "public.models"]));
+    restart_with(&mut site, rule);
 
     for (server, statement, visible) in [
         (1, "SELECT", "built-in"),
@@ -133,4 +146,32 @@ async fn rules_settle_the_versions_of_seed_rows() {
         );
         assert!(succeeds(&site, &["verify"]), "{statement}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_ignores_default_times_only_in_the_tables_that_are_merged() {
+    let tables = "CREATE TABLE roles (id int PRIMARY KEY, created timestamptz DEFAULT now());
+        CREATE TABLE sales (LIKE roles INCLUDING ALL)";
+    let mut site = Site::start(2, tables).await;
+    let sections = site.daemon.sections();
+
+    // Recreate what 0.5.0 leaves: merged rows, its key, and a schema without a version.
+    site.daemon.kill();
+    site.daemon.reconfigure(&format!("{sections}\n[[replica.seeded]]\ntables = ['*']\n"));
+    site.daemon.start();
+    at_sources(&site, "INSERT INTO roles VALUES (1)").await;
+    site.daemon.until_green();
+    site.daemon.kill();
+    site.replica
+        .execute("DROP TABLE untorn.merged_tables; DROP FUNCTION untorn.schema_version")
+        .await;
+    site.daemon.reconfigure(&sections);
+    site.daemon.add_keys("replica", "ignore_default_times = true");
+    site.daemon.start();
+
+    at_sources(&site, "INSERT INTO roles VALUES (2); ALTER TABLE roles RENAME TO kinds").await;
+    until_followed(&site.daemon).await;
+    assert!(succeeds(&site, &["verify"]), "the merged table keeps its rule");
+    at_sources(&site, "INSERT INTO sales VALUES (1)").await;
+    until_reported(&site, "key-overlap", &["sales"]).await;
 }

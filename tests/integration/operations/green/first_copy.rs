@@ -12,6 +12,7 @@ use untorn_support::schema::definitions;
 const TABLES: &str = "
     CREATE TABLE cash (id int PRIMARY KEY, amount int NOT NULL);
     CREATE TABLE accounts (id serial PRIMARY KEY, amount numeric(9, 2) NOT NULL, pad char(200));
+    ALTER SEQUENCE accounts_id_seq INCREMENT 65536; SELECT setval('accounts_id_seq', inet_server_port());
     CREATE INDEX ON accounts (amount);
     CREATE TABLE gate (id int PRIMARY KEY);
     INSERT INTO cash VALUES (inet_server_port(), 1000);
@@ -95,6 +96,7 @@ async fn the_loaded_table_takes_the_place_of_the_empty_one_with_all_that_depends
         CREATE TABLE events1 PARTITION OF events FOR VALUES WITH (MODULUS 2, REMAINDER 1);
         INSERT INTO events SELECT id, till, pad FROM accounts;
         CREATE TABLE tickets (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, pad char(200));
+        ALTER TABLE tickets ALTER id SET INCREMENT 65536; SELECT setval('tickets_id_seq', inet_server_port());
         INSERT INTO tickets OVERRIDING SYSTEM VALUE SELECT id, pad FROM accounts;
         CREATE TABLE seeds (id int PRIMARY KEY); INSERT INTO seeds VALUES (1);
         CREATE TABLE catalog (id int PRIMARY KEY, pad char(200)); INSERT INTO catalog SELECT generate_series(1, 500), '';

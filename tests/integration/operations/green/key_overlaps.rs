@@ -1,8 +1,8 @@
-//! Two source servers have a row with the same key, but a PostgreSQL replica whose schema does not
-//! follow can store only one.
+//! Two source servers have a row with the same key, and the PostgreSQL replica's schema does not
+//! follow. No row is lost, and readers are held while the rows differ.
 
 use super::setup::Setup;
-use super::site::{Site, until_true};
+use super::site::Site;
 use untorn_support::installation::Variant;
 
 /// Makes the replica write the table row by row.
@@ -29,37 +29,38 @@ async fn site(at_replica: &str) -> Site {
     site
 }
 
-/// Writes on the second server, deletes the rows matching `deleted` on the first, and fixes the
-/// resulting key overlap.
-async fn overlap(site: &mut Site, at_second: &str, deleted: &str) {
+/// Writes a conflicting row on the second server, and deletes the rows matching `deleted` on the
+/// first.
+async fn overlap(site: &Site, at_second: &str, deleted: &str) {
+    let rows = "SELECT count(*), string_agg(name, '' ORDER BY id) FROM customers";
+    let before = site.replica().execute(rows).await;
     site.sources[1].execute(at_second).await;
-    site.assert_wait_fails();
+    site.until_problem("key-overlap", Some("public.customers")).await;
+    assert_eq!(site.replica().execute(rows).await, before);
     site.at_source(&format!("DELETE FROM customers WHERE {deleted}")).await;
-    site.fix("key-overlap", "public.customers").await;
+    site.green("one row is left").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_move_by_insert_and_then_delete() {
-    let mut site = site("SELECT").await;
-    overlap(&mut site, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
+    let site = site("SELECT").await;
+    overlap(&site, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
 
     // Enough inserts to be applied with COPY, mixed with updates, and only one key conflicts.
     let many =
         "UPDATE customers SET name = 'c'; INSERT INTO customers SELECT generate_series(1000, 1500)";
-    overlap(&mut site, many, "id = 1000").await;
+    overlap(&site, many, "id = 1000").await;
 
     // A move that is abandoned.
-    overlap(
-        &mut site,
-        "INSERT INTO customers VALUES (2, 'b'); DELETE FROM customers WHERE id = 2",
-        "false",
-    )
-    .await;
+    site.sources[1]
+        .execute("INSERT INTO customers VALUES (2, 'b'); DELETE FROM customers WHERE id = 2")
+        .await;
+    site.green("the first server's row stays").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_moves_in_a_table_with_a_trigger() {
-    overlap(&mut site(TRIGGER).await, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
+    overlap(&site(TRIGGER).await, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -67,24 +68,23 @@ async fn an_overlap_is_still_known_after_a_restart() {
     let mut site = site("SELECT").await;
     site.sources[1].execute("INSERT INTO customers VALUES (1, 'b')").await;
     site.until_problem("key-overlap", Some("public.customers")).await;
-    site.stop();
-    site.at_source("DELETE FROM customers WHERE id = 1").await;
-    site.start();
-    site.assert_wait_fails();
-    site.fix("key-overlap", "public.customers").await;
+    site.restart();
+    overlap(&site, "SELECT", "id = 1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_while_both_have_the_key_stops_nothing() {
-    let mut site = site("SELECT").await;
+async fn a_copy_while_both_have_the_key_chooses_no_row() {
+    let site = site("SELECT").await;
     site.sources[1].execute("INSERT INTO customers VALUES (1, 'b')").await;
-    let problem = site.until_problem("key-overlap", Some("public.customers")).await;
+    site.until_problem("key-overlap", Some("public.customers")).await;
 
-    // The return of this row shows that the remedy's copy has finished.
+    // Only the copy can bring this row back.
     site.at_replica("DELETE FROM customers WHERE id = 2").await;
-    site.apply_remedy(&problem).await;
-    until_true(site.replica(), "SELECT count(*) = 1001 FROM customers").await;
-    overlap(&mut site, "SELECT", "id = 1").await;
+    site.run(&["recopy", "--table", "public.customers"]);
+    let copies = || site.daemon.log().matches("finished copying a table").count();
+    site.daemon.until("the copies", || (copies() >= 4).then_some(())).await;
+    site.assert_wait_fails();
+    overlap(&site, "SELECT", "id = 1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,9 +111,11 @@ async fn moves_that_lose_nothing_are_no_alarm() {
 async fn an_overlap_in_the_first_copy_is_reported() {
     let mut site = Site::new(setup()).await;
     site.everywhere("CREATE TABLE customers (id int PRIMARY KEY, name text)").await;
-    site.at_sources("INSERT INTO customers VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES")
-        .await;
+    site.at_sources(
+        "INSERT INTO customers VALUES (1, inet_server_port()), (2, 'equal');
+         CREATE PUBLICATION untorn FOR ALL TABLES",
+    )
+    .await;
     site.start();
-    site.until_problem("key-overlap", Some("public.customers")).await;
-    overlap(&mut site, "SELECT", "id = 1").await;
+    overlap(&site, "SELECT", "true").await;
 }

@@ -1,8 +1,8 @@
 //! Several source servers have rows with the same key, and the replica keeps each one's version.
 //!
-//! The table shows one of the versions, and `untorn.shared_keys` records how each differs from it
-//! (rule "shared keys"). The tests use `inet_server_port()` for a value that differs between
-//! servers.
+//! Equal versions are one row (rule "shared keys"). While they differ, readers are held, unless the
+//! configuration names the server that counts (rule "no choice"). The tests use
+//! `inet_server_port()` for a value that differs between servers.
 
 use super::key_overlaps::TRIGGER;
 use super::setup::Setup;
@@ -19,6 +19,9 @@ const TABLES: &str =
     ALTER TABLE customers ALTER big SET STORAGE EXTERNAL; CREATE TABLE marks (id uuid PRIMARY KEY)";
 const TABLE: Option<&str> = Some("public.customers");
 
+/// Lets the first server's version of every key count.
+const PREFERRED: &str = "preferred = [{ tables = ['public.*'], server = 'shard-a' }]";
+
 /// Each server has this many customers of its own, and all have the same customer 0.
 async fn site(setup: Setup, own: usize) -> Site {
     let site = Site::new(setup).await;
@@ -34,7 +37,11 @@ async fn site(setup: Setup, own: usize) -> Site {
 }
 
 async fn start(sources: usize) -> Site {
-    let mut site = site(Setup { sources, ..Setup::default() }, 3).await;
+    start_with(sources, "").await
+}
+
+async fn start_with(sources: usize, replica_keys: &'static str) -> Site {
+    let mut site = site(Setup { sources, replica_keys, ..Setup::default() }, 3).await;
     site.start();
     site.green("the first copy").await;
     site
@@ -49,20 +56,23 @@ impl Site {
         until_true(self.replica(), &format!("SELECT count(*) = {count} FROM marks")).await;
     }
 
-    /// Runs SQL at one source, and returns the replica's value of `n` in customer 0.
-    async fn shown_after(&self, source: usize, sql: &str) -> Vec<String> {
-        self.sources[source].execute(sql).await;
-        self.caught_up().await;
-        self.replica().execute("SELECT n FROM customers WHERE id = 0").await
-    }
-
-    /// Asserts that the replica's versions are exactly the sources' rows, and that the status is
-    /// green only if those of each key are equal.
+    /// Asserts that the replica's versions are exactly the sources' rows. If it would have to choose
+    /// among them, asserts that it is held at a state without such a choice instead.
     async fn assert_versions(&self, table: &str, case: &str) {
-        self.caught_up().await;
         let of_row = |row| format!("SELECT ({row}).id, md5(ROW({row}.*)::text)");
         let mut expected =
             query_rows(&self.sources, &format!("{} FROM {table} t", of_row("t"))).await;
+        expected.sort();
+        let key = |row: &String| row.split('|').next().map(str::to_owned);
+        let differ = expected.windows(2).any(|it| key(&it[0]) == key(&it[1]) && it[0] != it[1]);
+        if differ && !self.setup.replica_keys.contains(PREFERRED) {
+            self.until_problem("key-overlap", Some(&format!("public.{table}"))).await;
+            let chosen = "SELECT key FROM untorn.shared_keys WHERE differences IS NOT NULL";
+            assert_eq!(self.replica().execute(chosen).await, [""; 0], "{case}");
+            return;
+        }
+
+        self.caught_up().await;
         let versions = format!(
             "{} FROM {table} t
              LEFT JOIN untorn.shared_keys s ON s.table_name = 'public.{table}' AND s.key = ROW(t.id)::text,
@@ -70,17 +80,12 @@ impl Site {
             of_row("version")
         );
         let mut found = query_rows(std::slice::from_ref(self.replica()), &versions).await;
-        expected.sort();
         found.sort();
         assert_eq!(found, expected, "{case}\n{}", self.daemon.log());
-
-        // The servers agree if there are as many distinct rows as keys.
-        expected.dedup();
-        let keys = self.replica().execute(&format!("SELECT count(*) FROM {table}")).await;
-        if keys == [expected.len().to_string()] {
-            self.green(case).await;
+        if differ {
+            self.run(&["status", "--wait"]);
         } else {
-            self.until_problem("key-overlap", Some(&format!("public.{table}"))).await;
+            self.green(case).await;
         }
     }
 
@@ -105,35 +110,43 @@ async fn equal_rows_are_one_row_that_stays_while_any_server_has_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_write_is_visible_and_reported_until_the_servers_agree() {
+async fn readers_are_held_until_the_servers_agree() {
     let mut site = start(3).await;
     site.at_source("ALTER TABLE marks ENABLE ROW LEVEL SECURITY").await;
+    site.green("row security").await;
     let set = |n| format!("UPDATE customers SET n = {n} WHERE id = 0");
-    let delete = "DELETE FROM customers WHERE id = 0";
-    assert_eq!(site.shown_after(1, &set(1)).await, ["1"]);
-    assert_eq!(site.shown_after(0, &set(2)).await, ["2"]);
+    let shown = "SELECT n, (SELECT count(*) FROM marks) FROM customers WHERE id = 0";
+    site.sources[1].execute(&set(1)).await;
+    site.sources[1].execute("INSERT INTO marks VALUES (gen_random_uuid())").await;
+    site.until_problem("key-overlap", TABLE).await;
 
-    // The problem survives a restart, and names the key and the column that differs.
+    // The hold survives a restart, and its problem names the key and the column that differs.
     site.restart();
     let problem = site.until_problem("key-overlap", TABLE).await;
     let message = problem["message"].as_str().unwrap();
     assert!(message.contains("key (0)") && message.contains("columns: n;"), "{problem:#}");
     assert!(problem["remedy"].as_str().unwrap().contains("[[replica.preferred]]"), "{problem:#}");
-    assert!(!site.daemon.admin_command(&["verify"]).status.success());
+    site.assert_wait_fails();
+    assert_eq!(site.replica().execute(shown).await, ["0|0"]);
     // A source table has row security, so the recorded versions must be protected too.
     let is_hidden =
         "SELECT relrowsecurity FROM pg_class WHERE oid = 'untorn.shared_keys'::regclass";
     until_true(site.replica(), is_hidden).await;
 
-    // Deleting the visible version reveals another server's.
-    assert_eq!(site.shown_after(0, delete).await, ["1"]);
-    assert_eq!(site.shown_after(2, &set(1)).await, ["1"]);
+    // Nobody asks for the status, so the daemon has to notice the agreement by itself.
+    site.sources[0].execute("DELETE FROM customers WHERE id = 0").await;
+    site.sources[2].execute(&set(1)).await;
+    until_true(site.replica(), "SELECT n = 1 FROM customers WHERE id = 0").await;
     site.green("they agree").await;
-    assert_eq!(site.shown_after(1, &set(3)).await, ["3"]);
+
+    // A promotion counts the waiting transactions as a loss.
+    site.sources[1].execute(&set(3)).await;
     site.until_problem("key-overlap", TABLE).await;
-    assert_eq!(site.shown_after(2, delete).await, ["3"]);
-    site.green("one server is left").await;
-    assert_eq!(site.recorded_versions().await, "0");
+    let refused = site.daemon.admin_command(&["promote", "--yes"]);
+    assert!(!refused.status.success(), "{refused:?}");
+    site.run(&["promote", "--yes", "--accept-loss"]);
+    assert_eq!(site.replica().execute(shown).await, ["1|1"]);
+    assert_eq!(site.replica().execute("SELECT count(*) FROM untorn.missing").await, ["1"]);
 }
 
 /// Draws a write to one of a few keys. Some change a key, or pass a unique value to another row.
@@ -163,7 +176,7 @@ fn draw_write(rng: &mut SmallRng) -> String {
 }
 
 /// Three servers write the same few keys, through restarts and a recopy. After each round, the
-/// replica's versions must be the union of the sources' rows.
+/// replica must be held, or have the union of the sources' rows.
 async fn random_writes(seed: u64, at_replica: &str) {
     let mut site = site(Setup { sources: 3, source_role: "reader", ..Setup::default() }, 3).await;
     // The first round arrives before the first cut, which waits for the table `marks`.
@@ -221,6 +234,13 @@ async fn random_writes(seed: u64, at_replica: &str) {
             _ => {}
         }
         site.assert_versions("customers", &format!("seed {seed}, round {round}")).await;
+
+        // Whichever server keeps a key, the replica must have kept that server's row.
+        for (index, session) in sessions.iter().enumerate() {
+            let others = format!("id < 9 AND (id + {round}) % 3 <> {index}");
+            execute(session, &format!("DELETE FROM customers WHERE {others}")).await;
+        }
+        site.assert_versions("customers", &format!("seed {seed}, after round {round}")).await;
     }
 
     // Each version must also belong to the right server.
@@ -245,7 +265,7 @@ async fn random_writes_in_a_table_with_a_trigger() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn versions_follow_migrations_that_are_rolled_over_the_servers() {
-    let site = start(3).await;
+    let site = start_with(3, PREFERRED).await;
     site.at_sources(
         "INSERT INTO customers VALUES (1, '1', inet_server_port(), inet_server_port())",
     )
@@ -319,7 +339,8 @@ async fn a_server_that_empties_or_drops_its_table_takes_only_its_own_versions() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn direct_copies_share_keys_and_a_recopy_writes_only_what_differs() {
-    let setup = Setup { sources: 3, replica_keys: "direct_copy_from = '32kB'", ..Setup::default() };
+    let replica_keys = format!("direct_copy_from = '32kB'\n{PREFERRED}").leak();
+    let setup = Setup { sources: 3, replica_keys, ..Setup::default() };
     let mut site = site(setup, 2000).await;
     site.at_sources("INSERT INTO customers SELECT i, i, CASE i WHEN 7 THEN inet_server_port() END FROM generate_series(1, 1200) i").await;
     let third = site.sources.split_off(2);
@@ -367,16 +388,20 @@ async fn a_key_becomes_shared_while_a_large_transaction_is_written_early() {
     site.caught_up().await;
     execute(&large, "COMMIT").await;
     site.assert_versions("customers", "a key that it has updated").await;
+    site.sources[1].execute("DELETE FROM customers WHERE id = 100000").await;
+    site.assert_versions("customers", "the first server keeps that key").await;
 
     let shared =
         "INSERT INTO customers VALUES (200000, NULL, 2); DELETE FROM customers WHERE id = 0";
     execute(&large, &format!("BEGIN; {shared}; {}; COMMIT", rows(500_000))).await;
     site.assert_versions("customers", "keys that another server has").await;
+    site.sources[1].execute("UPDATE customers SET n = 2 WHERE id = 200000").await;
+    site.assert_versions("customers", "they agree").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_keys_with_different_texts_are_one_key() {
-    let site = start(2).await;
+    let site = start_with(2, "preferred = [{ tables = ['public.*'], server = 'shard-b' }]").await;
     site.at_sources("CREATE TABLE prices (id numeric PRIMARY KEY, n int)").await;
     for (source, sql, expected) in [
         (0, "INSERT INTO prices VALUES (1.0, 1)", "1.0|1"),
@@ -414,12 +439,17 @@ async fn a_rule_names_the_server_whose_rows_count() {
     let mut site = Site::new(Setup { sources: 2, ..Setup::default() }).await;
     site.at_sources(
         "CREATE TABLE history (version int PRIMARY KEY, port int DEFAULT inet_server_port() CHECK (port > 0));
-         CREATE TABLE later (LIKE history INCLUDING ALL); INSERT INTO history VALUES (1); INSERT INTO later VALUES (1);
-         CREATE TABLE uses (id int PRIMARY KEY, version int REFERENCES history);
-         INSERT INTO uses VALUES (inet_server_port(), 1)",
+         CREATE TABLE later (LIKE history INCLUDING ALL);
+         CREATE TABLE uses (id int PRIMARY KEY, version int REFERENCES history)",
     )
     .await;
     site.configure();
+    // `init` would have refused these rows.
+    site.at_sources(
+        "INSERT INTO history VALUES (1); INSERT INTO later VALUES (1);
+         INSERT INTO uses VALUES (inet_server_port(), 1)",
+    )
+    .await;
 
     let add_rule = |site: &Site, table: &str| {
         let rule =
@@ -430,7 +460,9 @@ async fn a_rule_names_the_server_whose_rows_count() {
     site.daemon.start();
     site.until_problem("key-overlap", Some("public.later")).await;
 
-    // Follow the remedy: add a rule for the table, and copy it again.
+    assert_eq!(site.replica().execute("TABLE later").await, [""; 0]);
+
+    // Add a rule for the table, and copy it again.
     site.stop();
     add_rule(&site, "later");
     site.daemon.start();

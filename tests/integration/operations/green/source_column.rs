@@ -110,7 +110,6 @@ async fn contested_keys(at_replica: &str) {
             2 => {
                 site.at_replica("DELETE FROM customers WHERE id = 2000").await;
                 site.run(&["recopy", "--server", "shard-b"]);
-                until_true(site.replica(), "SELECT true FROM customers WHERE id = 2000").await;
             }
             3 => site.at_source("TRUNCATE customers").await,
             _ => {}

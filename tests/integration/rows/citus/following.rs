@@ -53,7 +53,7 @@ async fn tables_are_distributed_and_follow_their_migrations() {
 
     let mut daemon = Daemon::new("");
     let init = Init {
-        options: &["--distribute-by", "tenant_id", "--with-logins"],
+        options: &["--distribute-by", "tenant_id", "--with-logins", "--shared", "public.plans"],
         ..init_of(&daemon, &sources, coordinator)
     };
     assert_eq!(run_init(&daemon, init).errors, None);

@@ -132,3 +132,27 @@ async fn nothing_is_written_while_a_worker_has_not_finished_its_branch() {
     worker.execute("COMMIT PREPARED 'citus_0_1_1_1'").await;
     until_verified(&daemon).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_two_sources_insert_holds_readers_unless_the_rows_are_equal() {
+    let (first, cluster, mut daemon) = replicating().await;
+    let second = Postgres::start().await;
+    let rows = "CREATE PUBLICATION untorn FOR ALL TABLES; INSERT INTO kinds VALUES (9, 'own')";
+    second.execute(&format!("{}; {rows}", TABLES[0])).await;
+    assert!(daemon.terminate().success());
+    let sources = [first, second];
+    daemon.reconfigure(&(source_of(&sources) + &replica_at(&cluster.url(0))));
+    daemon.start();
+    let replica = &cluster.nodes[0];
+    replica.until_rows("SELECT 1 FROM kinds WHERE id = 9").await;
+    sources[1].execute("INSERT INTO kinds VALUES (1, 'a'), (3, 'c')").await;
+    replica.until_rows("SELECT 1 FROM kinds WHERE id = 3").await;
+
+    sources[1].execute("INSERT INTO kinds VALUES (2, 'other')").await;
+    until_status_contains(&daemon, "key-overlap").await;
+    let name = "SELECT name FROM kinds WHERE id = 2";
+    assert_eq!(replica.execute(name).await, ["b"]);
+    sources[0].execute("DELETE FROM kinds WHERE id = 2").await;
+    assert!(daemon.admin_command(&["recopy", "--table", "public.kinds"]).status.success());
+    replica.until_rows(&format!("{name} AND name = 'other'")).await;
+}

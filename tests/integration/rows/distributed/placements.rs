@@ -88,9 +88,10 @@ async fn placements_are_proposed_and_checked_and_hold_on_the_way_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_that_collide_are_reported_and_lose_no_row() {
     let mut cluster = Cluster::new(3, 3).await;
-    cluster.execute("CREATE TABLE marks (id int PRIMARY KEY);
-        CREATE TABLE notes (id serial PRIMARY KEY, tenant_id int, body text, n int); ALTER TABLE notes ALTER body SET STORAGE EXTERNAL").await;
+    cluster.execute("CREATE TABLE marks (id int PRIMARY KEY); CREATE TABLE tenants (tenant_id int PRIMARY KEY)").await;
     cluster.install(&[]).await;
+    // `init` would have refused this table.
+    cluster.execute("CREATE TABLE notes (id serial PRIMARY KEY, tenant_id int, body text, n int); ALTER TABLE notes ALTER body SET STORAGE EXTERNAL").await;
     cluster
         .daemon
         .until_status("the sequence", |it| it["warnings"].to_string().contains("notes_id_seq"))
@@ -119,10 +120,9 @@ async fn keys_that_collide_are_reported_and_lose_no_row() {
         } else if round == 6 {
             cluster.untorn(&["recopy", "--table", "public.notes"]);
         }
-        // A server shows one row for each key. All rows appear once each source has its own server.
-        cluster.until_applied(2 * round).await;
+        // A server has one row for each key, so readers are held until each source has its own.
         cluster.execute("UPDATE notes SET tenant_id = @ / 1000").await;
-        cluster.until_applied(2 * round + 1).await;
+        cluster.until_applied(round).await;
         let rows = "SELECT id, tenant_id, left(body, 9), length(body), n FROM notes";
         let expected = sorted_rows(&cluster.sources, rows).await;
         assert_eq!(sorted_rows(&cluster.replicas, rows).await, expected, "round {round}");

@@ -57,9 +57,7 @@ pub(super) const MANUAL_SCHEMA: Condition =
     condition("`replica.follow_schema = false`", |file| !file.replica.follow_schema);
 
 pub(super) const SHARED_KEYS: Condition =
-    condition("`replica.follow_schema`, without a source column", |file| {
-        file.replica.follow_schema && !file.replica.source_column
-    });
+    condition("a replica without a source column", |file| !file.replica.source_column);
 
 pub(super) const STAGED_ON_ONE_SERVER: Condition =
     condition(r#"one replica server, and `replica.staging = "log"`"#, |file| {

@@ -100,8 +100,8 @@ sections! {
         /// them
         #[key(requires = POSTGRES_REPLICA)]
         pub refresh_views: bool = true,
-        /// With `follow_schema`: whether several sources' rows with one key may differ in date and
-        /// time columns that default to the current time; `init` turns it on
+        /// Whether the tables in `untorn.merged_tables` count as `seeded`. Only an upgrade from
+        /// 0.5.0 fills that list
         #[key(requires = POSTGRES_REPLICA)]
         pub ignore_default_times: bool,
         /// Slot or `application_name` of an asynchronous standby; the sources retain what it lacks
@@ -146,6 +146,10 @@ sections! {
         /// matching entry applies
         #[key(requires = POSTGRES_REPLICA, requires = POSTGRES_SOURCE, requires = SHARED_KEYS)]
         pub preferred: Vec<Preferred>,
+        /// Tables in which several sources' rows with one key may differ in the columns that
+        /// default to the current time
+        #[key(requires = POSTGRES_REPLICA, requires = POSTGRES_SOURCE)]
+        pub seeded: Vec<Seeded>,
         /// Tables that are sharded by their first key column
         #[key(requires = POSTGRES_REPLICA, requires = NOT_DISTRIBUTED)]
         pub sharded: Vec<ShardedTables>,
@@ -199,6 +203,13 @@ sections! {
         pub server: String,
     }
 
+    /// `[[replica.seeded]]`.
+    pub struct Seeded {
+        /// The tables; a name may end in `*`
+        #[key(required, example = "public.roles")]
+        pub tables: Vec<String>,
+    }
+
     /// `[[replica.sharded]]` or `[[way_back.sharded]]`.
     pub struct ShardedTables {
         /// The tables: `schema.table` or `schema.*`
@@ -249,6 +260,22 @@ sections! {
 }
 
 impl Replica {
+    /// Returns the rules by which several sources' rows with one key may differ.
+    #[must_use]
+    pub fn shared_key_rules(&self) -> untorn_replica::SharedKeyRules {
+        let mut rules = untorn_replica::SharedKeyRules {
+            keeps_merged_tables: self.ignore_default_times,
+            ..Default::default()
+        };
+        for Preferred { tables, server } in &self.preferred {
+            rules.preferred.extend(tables.iter().map(|table| (table.clone(), server.clone())));
+        }
+        for entry in &self.seeded {
+            rules.seeded.extend_from_slice(&entry.tables);
+        }
+        rules
+    }
+
     /// Whether untorn spreads rows by a column. A single server with a distribution column is a
     /// Citus coordinator, which places the rows itself.
     pub(in crate::config) fn is_distributed(&self) -> bool {

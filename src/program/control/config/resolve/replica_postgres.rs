@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use untorn_api::access::Secret;
 use untorn_core::record::split_table_name;
-use untorn_replica::SharedKeyRules;
 use untorn_replica::servers::sharding::HashKind;
 use untorn_replica::servers::{Distribution, ServerTables, Sharded};
 
@@ -59,7 +58,7 @@ impl Resolver<'_> {
             standby: section.standby.clone(),
             refresh_views: section.refresh_views,
             suspend_own_objects: section.suspend_own_objects,
-            shared_keys: Arc::new(self.shared_key_rules()),
+            shared_keys: Arc::new(section.shared_key_rules()),
             synchronous_commit: section.synchronous_commit,
             // Following the schema includes creating missing tables and columns.
             create_tables: section.follow_schema || section.missing_tables == MissingTables::Create,
@@ -98,20 +97,6 @@ impl Resolver<'_> {
                 let remedy = "set either column, or everywhere = true";
                 self.report.error(&label, "must have exactly one placement", remedy);
             }
-        }
-    }
-
-    fn shared_key_rules(&self) -> SharedKeyRules {
-        let section = &self.file.replica;
-        let mut preferred = Vec::new();
-        for entry in &section.preferred {
-            preferred
-                .extend(entry.tables.iter().map(|table| (table.clone(), entry.server.clone())));
-        }
-        SharedKeyRules {
-            preferred,
-            ignores_default_times: section.ignore_default_times,
-            ..SharedKeyRules::default()
         }
     }
 

@@ -12,6 +12,7 @@ use crate::status::model::{
     DaemonRole, FailoverStatus, HoldStatus, Status, StreamStatus, TransactionCounts,
 };
 use crate::status::servers::log_problem;
+use untorn_api::tablet::schema::TableProblems;
 use untorn_applier::StreamProgress;
 use untorn_core::coordinator::{CommitOrder, ReadPoint, TableCopy};
 use untorn_core::problem::{Kind, Problem, ServerState};
@@ -58,9 +59,17 @@ impl ApplierView {
 
         let mut problems = self.notices.all();
         problems.extend(self.inspector.log_stall().map(|(_, cause)| log_problem(cause)));
+        // The built-in store has to be asked, which is of no use with a single stream.
+        let mut conflicts = TableProblems::new();
+        if snapshot.streams.len() > 1 || self.inspector.is_read_directly() {
+            conflicts = self.inspector.conflicts().await;
+        }
+        problems.extend(conflicts.values().cloned());
         let mut streams = Vec::new();
         for view in &snapshot.streams {
-            streams.push(self.stream_status(&snapshot, view, read_position, &mut problems));
+            let stream =
+                self.stream_status(&snapshot, view, read_position, &conflicts, &mut problems);
+            streams.push(stream);
         }
         if self.inspector.is_reversing() {
             // The tables' problems only say that the old primary has stopped publishing.

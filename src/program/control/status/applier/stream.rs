@@ -13,6 +13,7 @@ use crate::status::model::{CopyPhase, CopyStatus, StreamHealth, StreamStatus};
 use crate::status::servers::log_problem;
 use std::collections::BTreeMap;
 use untorn_api::leader::StreamState;
+use untorn_api::tablet::schema::TableProblems;
 use untorn_applier::CopyProgress;
 use untorn_core::coordinator::{CopyState, StreamView, TableCopy};
 use untorn_core::problem::{Kind, Problem, Server};
@@ -26,6 +27,7 @@ impl ApplierView {
         snapshot: &CoordinatorSnapshot,
         view: &StreamView,
         read_position: Option<LogPosition>,
+        conflicts: &TableProblems,
         problems: &mut Vec<Problem>,
     ) -> StreamStatus {
         let progress = self.inspector.progress(&view.name).unwrap_or_default();
@@ -93,6 +95,7 @@ impl ApplierView {
             copies: &view.copies,
             copy_reasons: &view.copy_reasons,
             incidents,
+            conflicts,
             row_findings: &self.inspector.row_findings(),
             tables_with_losses: &snapshot.tables_with_losses,
             progress: &progress,

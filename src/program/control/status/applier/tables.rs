@@ -8,7 +8,7 @@
 use crate::status::model::{TableState, TableStatus};
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use untorn_api::tablet::schema::RowFindings;
+use untorn_api::tablet::schema::{RowFindings, TableProblems};
 use untorn_applier::{StreamCheck, StreamProgress, TableCheck};
 use untorn_core::coordinator::{CopyState, TableCopy, TableEvent};
 use untorn_core::problem::Kind;
@@ -23,6 +23,8 @@ pub(super) struct Evidence<'a> {
     pub(super) incidents: BTreeMap<&'a str, &'a TableEvent>,
     /// Why each table is being copied again, by table.
     pub(super) copy_reasons: &'a BTreeMap<String, String>,
+    /// Tables in which several sources have different rows with one key.
+    pub(super) conflicts: &'a TableProblems,
     /// Tables whose rows differ, or are being repaired.
     pub(super) row_findings: &'a RowFindings,
     /// Tables that are expected to lack rows.
@@ -57,6 +59,8 @@ impl Evidence<'_> {
             let unfinished = copy.filter(|copy| !is_visible(copy));
             let repair = copy.and(self.online_work(name));
             let ((state, problem), copy_reason) = match (unfinished, repair) {
+                // A copy with a conflict would otherwise seem to be still in progress.
+                _ if self.conflicts.contains_key(name) => ((TableState::Different, None), None),
                 (Some(copy), _) => {
                     ((self.state_during_copy(copy), None), self.copy_reasons.get(name).cloned())
                 }

@@ -156,9 +156,11 @@ impl ReplicaTables {
             }
         }
 
-        // A table that already has versions of shared keys keeps maintaining them, even if
-        // `replica.follow_schema` has since been turned off.
-        let wants_versions = self.follower.is_some() || session.has_shared_keys(table).await?;
+        // A table that already has versions of shared keys keeps maintaining them, even if only one
+        // source is left.
+        let wants_versions = self.follower.is_some()
+            || info.marks_inserts && info.has_several_sources
+            || session.has_shared_keys(table).await?;
         let can_locate_rows =
             !info.sharding.is_outside_key() || info.has_several_sources && !info.is_order_sensitive;
         let supports_versions =

@@ -3,6 +3,7 @@
 //! The table has one row for such a key: the version that was written last. `untorn.shared_keys`
 //! lists all [versions](crate::rows::versions), each with the values in which it differs from that
 //! row. Equal versions thus store no values, and a migration of the row applies to all of them.
+//! Differences commit only if the configuration accepts them ([`crate::state::conflicts`]).
 //!
 //! The writes to these keys are taken out of a run before it is applied. [`resolve`] applies them
 //! to the versions, and the resulting changes to the visible rows take their place in the run. So

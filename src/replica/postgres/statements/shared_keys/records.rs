@@ -106,13 +106,12 @@ fn problem(row: &Row, sources: &Sources) -> Problem {
     let streams = row.get::<_, Vec<Option<i64>>>("streams").into_iter();
     let servers = streams.map(|stream| name(stream).map_or("another server", String::as_str));
     let message = format!(
-        "the rows with key {key} in table {table} differ between {} in these columns: {columns}; \
-         the replica has the one that was written last",
+        "the rows with key {key} in table {table} differ between {} in these columns: {columns}",
         Vec::from_iter(servers).join(" and ")
     );
     Problem::new(Kind::KeyOverlap, message).with_table(table).with_remedy(
-        "at the sources, make the rows equal, or delete all but one or give them other keys; if \
-         one server's version of such rows counts, name that server in [[replica.preferred]], \
-         restart, and copy the table again",
+        "at the sources, make the rows equal, or delete all but one or give them other keys; or \
+         name the table in [[replica.seeded]] if only default times differ, or in \
+         [[replica.preferred]] if one server's version counts, and restart",
     )
 }

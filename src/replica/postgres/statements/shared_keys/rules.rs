@@ -5,24 +5,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::schema::VersionRule;
 use untorn_core::record::{TableId, matches_table};
 use untorn_pg_client::Failure;
+use untorn_pg_client::default_times::IS_DEFAULT_TIME;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SharedKeyRules {
     /// Tables, each with the server whose version of a key counts. The first match applies.
     pub preferred: Vec<(String, String)>,
-    /// Whether versions may differ in the columns that default to the current time.
-    pub ignores_default_times: bool,
+    /// The tables whose versions may differ in the columns that default to the current time.
+    pub seeded: Vec<String>,
+    /// Whether those in `untorn.merged_tables` may too.
+    pub keeps_merged_tables: bool,
     /// When rows are adopted without a copy: the tables of which every source has all rows.
     pub complete_at_sources: BTreeSet<String>,
 }
 
+fn matches(pattern: &str, table: &str) -> bool {
+    match pattern.strip_suffix('*') {
+        Some(prefix) => table.starts_with(prefix),
+        None => matches_table(pattern, table),
+    }
+}
+
 impl SharedKeyRules {
-    pub(crate) fn preferred_server(&self, table: &str) -> Option<&str> {
-        let matches = |pattern: &str| match pattern.strip_suffix('*') {
-            Some(prefix) => table.starts_with(prefix),
-            None => matches_table(pattern, table),
-        };
-        self.preferred.iter().find(|(pattern, _)| matches(pattern)).map(|(_, server)| &**server)
+    /// Returns the server whose version of a table's keys counts.
+    #[must_use]
+    pub fn preferred_server(&self, table: &str) -> Option<&str> {
+        let rule = self.preferred.iter().find(|(pattern, _)| matches(pattern, table));
+        rule.map(|(_, server)| &**server)
+    }
+
+    /// Whether the configuration lets a table's versions differ in their default times.
+    #[must_use]
+    pub fn is_seeded(&self, table: &str) -> bool {
+        self.seeded.iter().any(|pattern| matches(pattern, table))
     }
 }
 
@@ -37,11 +52,14 @@ impl ReplicaSession {
         if tables.is_empty() {
             return Ok(by_table);
         }
-        for row in self.query(include_str!("default_times.sql"), &[&tables]).await? {
+        let query = include_str!("default_times.sql").replace("{is_default_time}", IS_DEFAULT_TIME);
+        for row in self.query(&query, &[&tables]).await? {
             let Ok(table) = u32::try_from(row.get::<_, i64>("id")) else { continue };
-            let preferred_server = rules.preferred_server(row.get("table_name")).map(str::to_owned);
-            let ignored_columns =
-                if rules.ignores_default_times { row.get("columns") } else { Vec::new() };
+            let name: &str = row.get("table_name");
+            let was_merged: bool = row.get("was_merged");
+            let preferred_server = rules.preferred_server(name).map(str::to_owned);
+            let is_seeded = rules.is_seeded(name) || rules.keeps_merged_tables && was_merged;
+            let ignored_columns = if is_seeded { row.get("columns") } else { Vec::new() };
             by_table.insert(TableId(table), VersionRule { preferred_server, ignored_columns });
         }
         Ok(by_table)
