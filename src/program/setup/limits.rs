@@ -25,6 +25,13 @@ pub const INIT_STEPS_AT_ONCE: usize = 100;
 /// value.
 pub const INIT_SEQUENCE_GAP_MIN: i128 = 100_000;
 
+/// How many rows of each table `untorn init` compares between the shards. Seed rows, and keys from
+/// equal sequences, are among the lowest.
+pub const INIT_SAMPLED_ROWS: usize = 1_000;
+
+/// How many tables a refusal of `untorn init` names. The user has to decide about each.
+pub const INIT_REFUSED_TABLES_PRINTED: usize = 30;
+
 /// How long a command waits for migrations that keep it from reading a schema.
 pub const SCHEMA_READ_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -30,6 +30,8 @@ pub(super) struct Additions {
     /// The hash by which the sources' rows are divided, if it is not the replica's.
     pub(super) source_hash: Option<&'static str>,
     pub(super) shared: Vec<SharedTables>,
+    /// The tables in which every shard has seed rows.
+    pub(super) seeded: Vec<String>,
 }
 
 /// Tables that several shards have, and of which only one's rows are replicated.
@@ -87,6 +89,18 @@ impl Additions {
         self.shared.iter().map(rule).collect()
     }
 
+    fn seeded_text(&self) -> String {
+        if self.seeded.is_empty() {
+            return String::new();
+        }
+        format!(
+            "\n# Every shard has the same seed rows in these. Rows with one key are one row, \
+             even if they\n# differ in columns that default to the current time.\n\
+             [[replica.seeded]]\n{}",
+            list_key("tables", &self.seeded)
+        )
+    }
+
     fn way_back_text(&self, context: &Context<'_>) -> String {
         let hash = self.source_hash.map(|hash| format!("distribution_hash = \"{hash}\"\n"));
         match &context.way_back {
@@ -127,7 +141,6 @@ impl Additions {
     /// Returns the `[replica]` and `[log]` sections for a PostgreSQL replica.
     fn replica_text(&self, context: &Context<'_>) -> String {
         let mut text = "\n[replica]\nkind = \"postgres\"\nfollow_schema = true\n".to_owned();
-        text += "ignore_default_times = true\n";
         text += &format!("check_rate = {}\n", untorn_control::limits::CHECK_RATE);
         if context.naming.has_source_column {
             text += "source_column = true\n";
@@ -157,6 +170,7 @@ impl Additions {
         for replica in &self.replicas {
             text += &replica.text("replica.servers", &context.writer);
         }
+        text += &self.seeded_text();
         text += self.log.as_deref().unwrap_or_default();
         text
     }
@@ -181,6 +195,7 @@ impl Additions {
         }
         let text = self.sources_text(installed.list_key(), context)
             + &self.shared_text()
+            + &self.seeded_text()
             + &self.way_back_text(context);
 
         // TOML does not allow `[[source.servers]]` to extend an array that was written inline.
@@ -222,6 +237,13 @@ impl Additions {
             changes.push(format!(
                 "replicate only {server}'s rows of {} (see [[source.shared]] there)",
                 listed(tables)
+            ));
+        }
+        if !self.seeded.is_empty() {
+            changes.push(format!(
+                "merge the seed rows of {}, even if their default times differ (see \
+                 [[replica.seeded]] there)",
+                listed(&self.seeded)
             ));
         }
         if changes.is_empty() {

@@ -21,6 +21,7 @@ use untorn_control::config::inventory::{FormerSource, Remains};
 use untorn_control::config::keys::{TablePattern, Word};
 use untorn_control::slots::without_password;
 use untorn_pg_client::Target;
+use untorn_replica::SharedKeyRules;
 use untorn_schema::Selection;
 
 /// The parts of the file that `untorn init` needs.
@@ -214,6 +215,10 @@ impl Installed {
     pub(super) fn shared_patterns(&self) -> impl Iterator<Item = (&String, &String)> {
         let rules = self.sections.source.shared.iter();
         rules.flat_map(|rule| rule.tables.iter().map(|pattern| (&pattern.text, &rule.server)))
+    }
+
+    pub(super) fn shared_key_rules(&self) -> SharedKeyRules {
+        self.sections.replica.shared_key_rules()
     }
 
     pub(super) fn has_way_back(&self) -> bool {

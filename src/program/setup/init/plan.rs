@@ -10,9 +10,11 @@ use super::context::Context;
 use super::databases::LogDatabase;
 use super::destination;
 use super::installed::Installed;
+use super::keys::{Merging, Verdict};
 use super::model::Model;
 use super::placement::Placements;
-use super::report::{self, Report};
+use super::report::{self, Report, listed};
+use super::samples;
 use super::script::Mode;
 use super::selection::Choice;
 use super::servers::Servers;
@@ -24,11 +26,12 @@ use crate::error::SetupError;
 use crate::limits::INIT_OMISSIONS_PRINTED;
 use std::collections::BTreeSet;
 use std::io::{self, Write};
+use untorn_core::naming::SchemaMapping;
 use untorn_core::problem::Server;
 use untorn_core::record::split_table_name;
 use untorn_pg_client::Target;
 use untorn_schema::translation::omissions;
-use untorn_source::postgres::Pattern;
+use untorn_source::postgres::{Pattern, TableRules};
 
 #[derive(Default)]
 pub(super) struct Plan {
@@ -52,6 +55,8 @@ pub(super) struct Plan {
     file_changes: Vec<String>,
     /// The warnings that concern no single server.
     warnings: Vec<String>,
+    /// The obstacles that concern no single server.
+    obstacles: Vec<String>,
 }
 
 /// Whether any of the patterns matches a qualified table name.
@@ -76,6 +81,51 @@ fn new_shared_tables(
         }
     }
     added
+}
+
+/// Sources whose tables merge, and among which there is a new one.
+struct GroupKeys<'a> {
+    group: &'a [Target],
+    servers: &'a Servers,
+    installed: Option<&'a Installed>,
+    context: &'a Context<'a>,
+}
+
+impl GroupKeys<'_> {
+    /// Returns the replica's names of the tables with seed rows, and why the sources are refused,
+    /// if they are. `colliding` has the tables whose sequences overlap.
+    async fn judge(
+        &self,
+        mut colliding: Vec<&String>,
+        is_shared: impl Fn(&str) -> bool,
+    ) -> Result<(Vec<String>, Option<String>), SetupError> {
+        let &Self { group, servers, installed, context } = self;
+        let base = group.first().and_then(|first| context.naming.schemas.get(first.name()));
+        let schemas = SchemaMapping { base: base.cloned(), ..SchemaMapping::default() };
+        let renaming = TableRules { schemas, ..TableRules::default() };
+        let at_replica = |table: &str| {
+            let name = split_table_name(table);
+            name.and_then(|(schema, name)| renaming.name_of(&schema, name)).unwrap_or_default()
+        };
+        let merging = if context.schemas.is_for_citus {
+            Merging::Never
+        } else if servers.replicas.is_empty() || context.naming.has_source_column {
+            Merging::EqualRows
+        } else {
+            Merging::SeedRows
+        };
+
+        let rules = installed.map(Installed::shared_key_rules).unwrap_or_default();
+        let has_no_rule =
+            |table: &str| !is_shared(table) && rules.preferred_server(&at_replica(table)).is_none();
+        colliding.retain(|table| has_no_rule(table));
+        let is_new = |it: &Target| servers.new_sources.iter().any(|new| new.name == it.name());
+        let overlaps = samples::compare(group, is_new, has_no_rule, context).await?;
+        let is_seeded = |table: &str| rules.is_seeded(&at_replica(table));
+        let verdict = Verdict::new(&colliding, &overlaps, merging, is_seeded);
+        let seeded = verdict.seeded.iter().map(|table| at_replica(table)).collect();
+        Ok((seeded, verdict.refusal(merging, context)))
+    }
 }
 
 impl Plan {
@@ -221,6 +271,7 @@ impl Plan {
             has_way_back: adds_way_back,
             source_hash: None,
             shared: Vec::new(),
+            seeded: Vec::new(),
         };
         for group in context.naming.groups(&servers.shards()) {
             self.plan_shards(&group, servers, installed, placements, context, &mut additions)
@@ -248,7 +299,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Plans the shared tables of sources whose tables merge, and warns about their keys.
+    /// Plans the shared tables of sources whose tables merge, and checks their keys.
     async fn plan_shards(
         &mut self,
         group: &[Target],
@@ -294,16 +345,26 @@ impl Plan {
 
         let is_shared = |table: &str| is_among(table, &configured) || is_among(table, &shared);
         let is_everywhere = |table: &str| placements.is_some_and(|all| all.is_everywhere(table));
-        let collision = shards.collision_warning(|table| {
-            is_shared(table) || context.way_back.is_some() && is_everywhere(table)
-        });
-        if let Some(mut warning) = collision {
-            if installed.is_none() && !context.naming.is_per_source && !servers.replicas.is_empty()
-            {
-                warning +=
-                    ". If they are separate tenants or applications, use --schema-per-source";
-            }
-            self.warnings.push(warning);
+        let mut colliding = shards.colliding(|_| true);
+        let is_filled_in_step = |table: &str| context.way_back.is_some() && is_everywhere(table);
+        colliding.retain(|table| !is_shared(table) && !is_filled_in_step(table));
+        let mut is_refused = false;
+        if has_new_shards && group.len() > 1 {
+            let is_new = |server: &str| servers.new_sources.iter().any(|new| new.name == server);
+            let mut with_new = shards.colliding(is_new);
+            with_new.retain(|table| colliding.contains(table));
+            let keys = GroupKeys { group, servers, installed, context };
+            let (seeded, refusal) = Box::pin(keys.judge(with_new, is_shared)).await?;
+            additions.seeded.extend(seeded);
+            is_refused = refusal.is_some();
+            self.obstacles.extend(refusal);
+        }
+        if !colliding.is_empty() && !is_refused {
+            self.warnings.push(format!(
+                "the shards' sequences give out the same keys for {}. If two shards get different \
+                 rows with one key, the replica waits until you correct them",
+                listed(&colliding)
+            ));
         }
         self.warnings.extend(shards.keyless_warning(is_shared));
         if !shared.is_empty() {
@@ -380,7 +441,8 @@ impl Plan {
 
     /// Fails if any server cannot be set up.
     pub(super) fn check(&self) -> Result<(), SetupError> {
-        let obstacles = report::collect(&self.reports(), |report| &report.obstacles);
+        let mut obstacles = report::collect(&self.reports(), |report| &report.obstacles);
+        obstacles.extend_from_slice(&self.obstacles);
         if obstacles.is_empty() {
             return Ok(());
         }

@@ -2,6 +2,13 @@
 -- that sequence.
 SELECT DISTINCT nspname::text AS schema,
     relname::text AS name,
+    -- The query for its lowest key above $1, if this user can read all rows.
+    CASE WHEN has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+        AND NOT row_security_active(c.oid)
+    THEN (SELECT format('SELECT min(%1$I)::int8 AS key FROM %2$s WHERE %1$I > $1::int8', attname, c.oid::regclass)
+          FROM pg_attribute
+          WHERE (attrelid, attnum) = (c.oid, indkey[0]) AND atttypid = ANY ('{int2,int4,int8}'::regtype[]))
+    END AS next_key_query,
     -- After a RESTART, only the sequence itself has the value that it will give out next.
     CASE WHEN NOT has_sequence_privilege(seqrelid, 'SELECT') THEN seqstart
         WHEN pg_sequence_last_value(seqrelid) IS NOT NULL THEN seqstart

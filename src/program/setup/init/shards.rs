@@ -1,8 +1,8 @@
 //! Finds the tables whose rows would clash when several shards are merged into one replica.
 //!
 //! `untorn init` replicates a framework's migration history from the first shard only. It warns
-//! about tables without a usable key, and about sequences that give out the same keys on several
-//! shards.
+//! about tables without a usable key. `keys` judges the sequences that give out the same keys on
+//! several shards.
 
 use super::report::listed;
 use super::survey::open;
@@ -102,10 +102,22 @@ impl Series {
     }
 }
 
-fn any_two_collide(series: &[Series]) -> bool {
-    for (index, one) in series.iter().enumerate() {
-        if series[..index].iter().any(|other| one.collides_with(*other)) {
-            return true;
+/// One shard's sequence for a table's primary key.
+struct KeySequence {
+    server: String,
+    series: Series,
+    /// The query for the table's lowest key above `$1`, if that can be read.
+    next_key_query: Option<String>,
+}
+
+/// Whether two shards' sequences collide, of which `counts` accepts at least one by its server.
+fn any_two_collide(sequences: &[KeySequence], counts: impl Fn(&str) -> bool) -> bool {
+    for (index, one) in sequences.iter().enumerate() {
+        for other in &sequences[..index] {
+            let is_counted = counts(&one.server) || counts(&other.server);
+            if is_counted && one.series.collides_with(other.series) {
+                return true;
+            }
         }
     }
     false
@@ -115,9 +127,9 @@ fn greatest_common_divisor(one: i128, other: i128) -> i128 {
     if other == 0 { one.max(1) } else { greatest_common_divisor(other, one % other) }
 }
 
-/// Turns a lock conflict into an empty result. A query that only leads to a warning need not wait
-/// for a migration.
-fn unless_locked<T>(result: Result<Vec<T>, Failure>) -> Result<Vec<T>, Failure> {
+/// Turns a lock conflict into an empty result. These checks need not wait for a migration,
+/// because the daemon detects what they miss.
+pub(super) fn unless_locked<T>(result: Result<Vec<T>, Failure>) -> Result<Vec<T>, Failure> {
     match result {
         Err(failure) if failure.is_lock_conflict() => Ok(Vec::new()),
         result => result,
@@ -132,7 +144,7 @@ pub(super) struct Shards {
     /// How many shards have rows in each table without a usable key.
     keyless: BTreeMap<String, usize>,
     /// The shards' sequences for each table's primary key.
-    sequences: BTreeMap<String, Vec<Series>>,
+    sequences: BTreeMap<String, Vec<KeySequence>>,
 }
 
 impl Shards {
@@ -145,8 +157,39 @@ impl Shards {
                     .await
                     .map_err(|failure| SetupError::at(target, failure.message))?;
             }
+            for target in sources {
+                let narrowed = shards.skip_unused_values(target).await;
+                narrowed.map_err(|failure| SetupError::at(target, failure.message))?;
+            }
         }
         Ok(shards)
+    }
+
+    /// Lets each of a shard's colliding series begin at the first key that another shard could
+    /// still reach. A sequence does not show that `setval` has moved it to a range of its own.
+    async fn skip_unused_values(&mut self, target: &Target) -> Result<(), Failure> {
+        let mut sql = open(target).await?;
+        for sequences in self.sequences.values_mut() {
+            let lowest = sequences.iter().map(|sequence| sequence.series.last).min();
+            let Some(lowest) = lowest.and_then(|lowest| i64::try_from(lowest).ok()) else {
+                continue;
+            };
+            if !any_two_collide(sequences, |_| true) {
+                continue;
+            }
+            let own = sequences.iter_mut().find(|sequence| sequence.server == target.name());
+            let Some(KeySequence { series, next_key_query: Some(query), .. }) = own else {
+                continue;
+            };
+            if series.is_descending || series.last <= i128::from(lowest) + INIT_SEQUENCE_GAP_MIN {
+                continue;
+            }
+            if let Some(row) = unless_locked(sql.query(query, &[&lowest]).await)?.pop() {
+                let key: Option<i64> = row.try_get("key")?;
+                series.first = key.map_or(series.last, i128::from).min(series.last);
+            }
+        }
+        Ok(())
     }
 
     async fn add(&mut self, target: &Target, rules: &TableRules) -> Result<(), Failure> {
@@ -173,7 +216,13 @@ impl Shards {
                 bounds,
             );
             if let Some(table) = rules.name_of(row.try_get("schema")?, row.try_get("name")?) {
-                self.sequences.entry(table).or_default().push(series);
+                let server = target.name().to_owned();
+                let next_key_query = row.try_get("next_key_query")?;
+                self.sequences.entry(table).or_default().push(KeySequence {
+                    server,
+                    series,
+                    next_key_query,
+                });
             }
         }
         Ok(())
@@ -200,23 +249,11 @@ impl Shards {
         ))
     }
 
-    /// Returns the warning about tables whose sequences give out the same keys. `is_shared` says
-    /// whether only one server's rows of a table count.
-    pub(super) fn collision_warning(&self, is_shared: impl Fn(&str) -> bool) -> Option<String> {
-        let colliding = self
-            .sequences
-            .iter()
-            .filter(|(table, series)| !is_shared(table) && any_two_collide(series));
-        let tables: Vec<&String> = colliding.map(|(table, _)| table).collect();
-        if tables.is_empty() {
-            return None;
-        }
-        Some(format!(
-            "the shards' sequences give out the same keys for {}, and the replica can show only \
-             one row for each key. Give each shard other values, as with ALTER SEQUENCE … \
-             INCREMENT 16 RESTART n",
-            listed(&tables)
-        ))
+    /// Returns the tables whose sequences give out the same keys on two shards, of which `counts`
+    /// accepts at least one by its name.
+    pub(super) fn colliding(&self, counts: impl Fn(&str) -> bool) -> Vec<&String> {
+        let found = self.sequences.iter().filter(|(_, series)| any_two_collide(series, &counts));
+        found.map(|(table, _)| table).collect()
     }
 }
 

@@ -65,6 +65,7 @@ async fn start(args: &ChangesArgs, servers: u32, tables: u32) -> io::Result<Site
         format!(
             "DO $$ BEGIN FOR n IN 1..{tables} LOOP
                 EXECUTE format('CREATE TABLE t%s (id bigserial PRIMARY KEY, n int)', n);
+                EXECUTE format('ALTER SEQUENCE t%s_id_seq INCREMENT 1024 RESTART %s', n, {index} + 1);
                 EXECUTE format('INSERT INTO t%s VALUES ({index})', n);
                 COMMIT;
              END LOOP; END $$"

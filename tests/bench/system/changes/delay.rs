@@ -13,7 +13,8 @@ use tokio::time::{Instant, interval};
 use untorn_tools::bench::wait::percentile;
 
 const TABLES: &str =
-    "CREATE TABLE probe (id bigserial PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY)";
+    "CREATE TABLE probe (id bigserial PRIMARY KEY); CREATE TABLE kept (id int PRIMARY KEY);
+    ALTER SEQUENCE probe_id_seq INCREMENT 65536; SELECT setval('probe_id_seq', inet_server_port())";
 /// The DDL that runs during the measurement. It drops what it creates, so it can be repeated.
 const STATEMENTS: [&str; 4] = [
     "CREATE TABLE work (id int PRIMARY KEY)",

@@ -105,6 +105,9 @@ async fn it_sets_up_a_replica_with_the_schemas_of_all_sources() {
     let sources = [a, b];
     for (id, source) in (1..).zip(&sources) {
         source.execute(SCHEMA).await;
+        for sequence in ["orders_id_seq", r#""Sh op".users_id_seq"#] {
+            source.execute(&format!("ALTER SEQUENCE {sequence} INCREMENT 2 RESTART {id}")).await;
+        }
         source
             .execute(&format!(r#"INSERT INTO "Sh op".users VALUES ({id}, '{id}@example.com')"#))
             .await;

@@ -44,10 +44,12 @@ async fn another_url_adds_a_shard_and_keeps_the_users_edits() {
     trial.sources = vec![format!("Source_1={}", second.url("postgres"))];
     trial.init(&["--yes"], 1, &["has another database of this or a similar name"]);
     trial.sources = vec![second.url("postgres")];
+    let refusal = "give out the same keys for public.plans, public.users\n";
+    trial.init(&["--yes"], 1, &[refusal, "--shared", "--schema-per-source", "nothing was changed"]);
+    second.execute("SELECT setval('users_id_seq', 1000000)").await;
     let phrases = [
         "add source-2; restart untorn",
         "only source-1's rows of public.plans, public.schema_migrations",
-        "give out the same keys for public.users, and",
         "once for each in public.options,",
     ];
     trial.init(&["--yes", "--with-logins", "--shared", "public.plans"], 0, &phrases);
@@ -74,4 +76,58 @@ async fn another_url_adds_a_shard_and_keeps_the_users_edits() {
     assert_eq!(replica.execute(counts).await, ["2|2|1"]);
     let shared = "SELECT * FROM schema_migrations, plans ORDER BY 1";
     assert_eq!(replica.execute(shared).await, first.execute(shared).await);
+}
+
+/// The tables of Django and Rails, and one with seed rows. `@` is the shard's number.
+const FRAMEWORKS: &str = "
+    CREATE TABLE django_migrations (id serial PRIMARY KEY, name text, applied timestamptz);
+    CREATE TABLE django_content_type (id serial PRIMARY KEY, model text UNIQUE);
+    CREATE TABLE schema_migrations (version text PRIMARY KEY);
+    CREATE TABLE ar_internal_metadata (key text PRIMARY KEY, updated_at timestamp);
+    INSERT INTO ar_internal_metadata VALUES ('environment', now());
+    CREATE TABLE roles (name text PRIMARY KEY, created timestamptz DEFAULT now());
+    CREATE TABLE sales (id serial PRIMARY KEY, price int, sold timestamptz DEFAULT now());
+    CREATE TABLE notes (id int PRIMARY KEY, body text); INSERT INTO notes VALUES (7, '@')";
+
+/// A migration with the name `@`.
+const MIGRATION: &str = "
+    INSERT INTO django_migrations (name, applied) VALUES ('@', now());
+    INSERT INTO django_content_type (model) VALUES ('@');
+    INSERT INTO schema_migrations VALUES ('@'); UPDATE ar_internal_metadata SET updated_at = now();
+    INSERT INTO roles VALUES ('@'); ALTER TABLE sales ADD @ int";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn colliding_keys_are_refused_and_seed_rows_outlast_a_migration() {
+    let (first, second, replica) =
+        tokio::join!(Postgres::start(), Postgres::start(), Postgres::start_replica());
+    let sources = [&first, &second];
+    for (number, source) in ["1", "2"].into_iter().zip(sources) {
+        source.execute(&FRAMEWORKS.replace('@', number)).await;
+        source.execute(&MIGRATION.replace('@', "initial")).await;
+        source.execute("INSERT INTO sales (price) VALUES (40)").await;
+    }
+
+    // The two sales look like seed rows, but their sequences show that they are not.
+    let mut trial = Trial::new(sources.map(|it| it.url("postgres")), replica.url("postgres"));
+    let causes =
+        ["same keys for public.sales\n", "different rows with one key in public.notes (7)\n"];
+    trial.init(&["--yes"], 1, &causes);
+    assert!(!trial.config().exists());
+
+    second
+        .execute("UPDATE sales SET id = nextval('sales_id_seq') + 999999; DELETE FROM notes")
+        .await;
+    second.execute("SELECT setval('sales_id_seq', max(id)) FROM sales").await;
+    trial.init(&["--yes"], 0, &["merge the seed rows of public.roles, even"]);
+    trial.start();
+    until_followed(&trial.daemon).await;
+    for source in sources {
+        source.execute(&MIGRATION.replace('@', "later")).await;
+        trial.daemon.until_green();
+    }
+    until_followed(&trial.daemon).await;
+    let counts = "SELECT (SELECT count(*) FROM roles), (SELECT count(*) FROM django_content_type),
+        (SELECT count(*) FROM django_migrations), (SELECT sum(price) FROM sales)";
+    assert_eq!(replica.execute(counts).await, ["2|2|2|80"]);
+    assert!(trial.daemon.admin_command(&["verify"]).status.success());
 }
