@@ -251,7 +251,7 @@ impl Drawing {
         for view in views.iter().filter(|view| view.starts_with("materialized")) {
             self.writer.run(format!("REFRESH MATERIALIZED VIEW {view}"));
         }
-        if self.writer.environment.notes == Notes::Withholding {
+        if self.writer.environment.withholds_new_columns() {
             self.push(Step::Admit);
         }
         self.push(Step::Compare);

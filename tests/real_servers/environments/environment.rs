@@ -95,6 +95,15 @@ impl Environment {
         Self::of_row(row_of(seed))
     }
 
+    /// Whether an operator must admit every new column.
+    pub fn withholds_new_columns(&self) -> bool {
+        match self.notes {
+            Notes::EventTriggers => false,
+            Notes::Polling => self.excluded_columns != ExcludedColumns::No,
+            Notes::Withholding => true,
+        }
+    }
+
     fn is_feasible(&self) -> bool {
         let has_15 = self.source_version == SourceVersion::V15
             || self.replica_version == ReplicaVersion::V15;

@@ -90,12 +90,9 @@ impl Writer {
 
     /// Whether untorn must still keep the table's secret out after a change of names.
     pub fn can_follow_names(&self, table: &Table) -> bool {
-        let fails_closed = match self.environment.notes {
-            Notes::EventTriggers => true,
-            Notes::Polling => false,
-            // The columns with which a source is added are not new.
-            Notes::Withholding => !self.lacks_source,
-        };
+        // Without event triggers, new columns are withheld. Those with which a source is added are
+        // not new.
+        let fails_closed = self.environment.notes == Notes::EventTriggers || !self.lacks_source;
         !table.hides_secret || table.is_known || fails_closed
     }
 

@@ -114,7 +114,7 @@ impl Known {
                     || omitted.any(|(_, names)| names.contains(&column.name))
             });
         }
-        let is_explained = column.is_added && !self.rules.withholds_new;
+        let is_explained = column.is_added && !self.withholds_new();
         let is_unknown = !self.is_examined(table.oid, column.number) && !is_explained;
         (is_unknown || self.is_withheld(table.oid, column.number)) && !self.is_admitted(name)
     }

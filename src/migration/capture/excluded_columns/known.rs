@@ -95,8 +95,17 @@ pub(super) enum Fact {
     Admitted { relation: u32, number: i16 },
     /// A table's columns up to this attribute number have been examined.
     Examined { relation: u32, highest: i16 },
-    /// Whether new columns need to be examined from now on. Otherwise their names decide.
-    Examines(bool),
+    /// New columns need to be examined from now on. Until then, their names decide.
+    Examines(NewColumns),
+}
+
+/// What a server can tell about the names that its new columns have had.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum NewColumns {
+    /// Its event triggers note every name.
+    Noted,
+    /// Its catalog is only polled, which misses a name that comes and goes.
+    Polled,
 }
 
 /// A configured pattern, and what it matches at one server.
@@ -129,7 +138,7 @@ pub(super) struct History {
 #[derive(Clone, Default)]
 pub(super) struct Examined {
     /// See [`Fact::Examines`].
-    pub(super) is_required: bool,
+    pub(super) new_columns: Option<NewColumns>,
     /// The highest examined attribute number, by the table's OID.
     pub(super) highest: BTreeMap<u32, i16>,
 }
@@ -156,7 +165,12 @@ impl Known {
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.learned, &other.learned)
             && Arc::ptr_eq(&self.numbered.omitted, &other.numbered.omitted)
-            && (!self.rules.withholds_new || self.is_equally_examined(other))
+            && (!self.withholds_new() && !other.withholds_new() || self.is_equally_examined(other))
+    }
+
+    /// Whether every new column is withheld until it is admitted.
+    pub(super) fn withholds_new(&self) -> bool {
+        self.rules.withholds_new || self.numbered.examined.new_columns == Some(NewColumns::Polled)
     }
 
     /// Whether nothing at all has been found between the two.
@@ -207,7 +221,7 @@ impl Known {
         if let Some(history) = recorded.filter(|history| history.rule != WITHHELD) {
             return Some(&history.rule);
         }
-        let is_new = self.rules.withholds_new
+        let is_new = self.withholds_new()
             && !self.is_examined(relation, number)
             && !self.is_admitted(name);
         self.rule_in_table(relation, name).or((recorded.is_some() || is_new).then_some(WITHHELD))
@@ -216,15 +230,15 @@ impl Known {
     /// Whether the column's values may be read, unless [`Self::rule_for`] forbids that.
     #[must_use]
     pub fn is_examined(&self, relation: u32, number: i16) -> bool {
-        let Examined { is_required, highest } = &*self.numbered.examined;
-        !is_required || highest.get(&relation).is_some_and(|highest| number <= *highest)
+        let Examined { new_columns, highest } = &*self.numbered.examined;
+        new_columns.is_none() || highest.get(&relation).is_some_and(|highest| number <= *highest)
     }
 
     /// Whether a column that the stream cannot identify may be replicated, unless a rule matches its
     /// name.
     #[must_use]
     pub fn trusts_name(&self, name: &ColumnName) -> bool {
-        !self.numbered.examined.is_required || self.is_admitted(name)
+        self.numbered.examined.new_columns.is_none() || self.is_admitted(name)
     }
 
     pub(super) fn is_admitted(&self, name: &ColumnName) -> bool {
@@ -272,10 +286,10 @@ impl Known {
                 }
                 is_new
             }
-            Fact::Examines(is_required) => {
-                let is_new = self.numbered.examined.is_required != is_required;
+            Fact::Examines(new_columns) => {
+                let is_new = self.numbered.examined.new_columns != Some(new_columns);
                 if is_new {
-                    Arc::make_mut(&mut self.numbered.examined).is_required = is_required;
+                    Arc::make_mut(&mut self.numbered.examined).new_columns = Some(new_columns);
                 }
                 is_new
             }

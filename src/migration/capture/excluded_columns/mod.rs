@@ -27,7 +27,7 @@ pub use registry::{ColumnPolicy, Registry};
 
 use crate::triggers::Triggers;
 use examine::{Candidate, Unexamined};
-use known::{Fact, Rules};
+use known::{Fact, NewColumns, Rules};
 use registry::State;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -258,27 +258,19 @@ impl ExcludedColumns {
     async fn examine(&self, sql: &Sql) -> Result<(), Failure> {
         let role = self.registry.state.lock().server(&self.server).role.clone();
         let Some(role) = role else { return Ok(()) };
-        let is_examining = self.known().numbered.examined.is_required;
-        let withholds_new = self.rules.withholds_new;
-        let should_examine = withholds_new || Triggers::write_history(sql, &role).await?;
-        let has_withheld = self.known().numbered.omitted.values().any(|it| it.rule == WITHHELD);
-        if !should_examine {
-            self.record_fact(Fact::Examines(false));
-            if !has_withheld {
-                self.registry.state.lock().server(&self.server).withheld.clear();
-                return Ok(());
-            }
-        }
-
-        let unexamined = match (is_examining, withholds_new) {
-            (false, _) if should_examine => Unexamined::Original,
-            (true, true) => Unexamined::Unknown,
-            _ => Unexamined::Awaited,
+        let has_history = Triggers::write_history(sql, &role).await?;
+        let new_columns = if has_history { NewColumns::Noted } else { NewColumns::Polled };
+        let unexamined = if self.known().numbered.examined.new_columns.is_none() {
+            Unexamined::Original
+        } else if has_history && !self.rules.withholds_new {
+            Unexamined::Awaited
+        } else {
+            Unexamined::Unknown
         };
         let candidates = self.read_candidates(sql).await?;
         self.record(|known| {
             let mut facts = known.examine(&candidates, unexamined);
-            known.add_all([Fact::Examines(should_examine)], &mut facts);
+            known.add_all([Fact::Examines(new_columns)], &mut facts);
             facts
         });
 

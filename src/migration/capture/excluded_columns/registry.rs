@@ -19,7 +19,7 @@ use untorn_pg_client::{Failure, Target};
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct ColumnPolicy {
     pub excluded: Vec<ColumnPattern>,
-    /// Whether every new column is withheld until it is admitted.
+    /// Whether every new column is withheld until it is admitted, even if its history is known.
     pub withholds_new: bool,
     pub admitted: Vec<ColumnPattern>,
 }

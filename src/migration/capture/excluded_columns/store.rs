@@ -1,7 +1,7 @@
 //! Keeps what is known about the sources' columns in three of the replica's tables:
 //! `untorn.excluded_columns`, `untorn.examined_tables` and `untorn.prepared_columns`.
 
-use super::known::{Column, Fact};
+use super::known::{Column, Fact, NewColumns};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use untorn_core::timeline::columns::TableColumns;
@@ -24,9 +24,6 @@ const EXAMINE: &str = "INSERT INTO untorn.examined_tables
     FROM pg_catalog.json_populate_recordset(NULL::untorn.examined_tables, $1::text::json)
     GROUP BY 1, 2, 3
     ON CONFLICT (server, origin, table_oid) DO UPDATE SET highest_column = excluded.highest_column";
-const STOP_EXAMINING: &str = "DELETE FROM untorn.examined_tables
-    WHERE (server, origin, table_oid) IN (SELECT server, origin, table_oid
-        FROM pg_catalog.json_populate_recordset(NULL::untorn.examined_tables, $1::text::json))";
 const PREPARE: &str = "INSERT INTO untorn.prepared_columns
     SELECT * FROM pg_catalog.json_populate_recordset(NULL::untorn.prepared_columns, $1::text::json)
     ON CONFLICT DO NOTHING";
@@ -70,8 +67,7 @@ impl Record {
         match &self.change {
             Change::Fact(Fact::Omitted(_)) => OMIT,
             Change::Fact(Fact::Admitted { .. }) => ADMIT,
-            Change::Fact(Fact::Examined { .. } | Fact::Examines(true)) => EXAMINE,
-            Change::Fact(Fact::Examines(false)) => STOP_EXAMINING,
+            Change::Fact(Fact::Examined { .. } | Fact::Examines(_)) => EXAMINE,
             Change::Prepared { .. } => PREPARE,
             Change::Ended { .. } => END_PREPARED,
         }
@@ -96,7 +92,11 @@ impl Record {
             Change::Fact(Fact::Examined { relation, highest }) => {
                 json!({ "table_oid": relation, "highest_column": highest })
             }
-            Change::Fact(Fact::Examines(_)) => json!({ "table_oid": 0, "highest_column": 0 }),
+            // No table has the OID 0, so that row's number is free to say how columns are examined.
+            Change::Fact(Fact::Examines(new_columns)) => {
+                let is_polled = *new_columns == NewColumns::Polled;
+                json!({ "table_oid": 0, "highest_column": i16::from(is_polled) })
+            }
             Change::Prepared { xid, tables } => {
                 json!({ "xid": xid, "tables": json!(tables).to_string() })
             }
@@ -135,9 +135,10 @@ async fn read_records(replica: &Target) -> Result<Vec<Record>, Failure> {
     // A standby and `untorn check` read these tables before the schema has been migrated.
     if own_schema::has_table(&sql, "examined_tables").await? {
         for row in sql.query("TABLE untorn.examined_tables", &[]).await? {
-            let fact = match row.try_get("table_oid")? {
-                0 => Fact::Examines(true),
-                relation => Fact::Examined { relation, highest: row.try_get("highest_column")? },
+            let fact = match (row.try_get("table_oid")?, row.try_get("highest_column")?) {
+                (0, 0) => Fact::Examines(NewColumns::Noted),
+                (0, _) => Fact::Examines(NewColumns::Polled),
+                (relation, highest) => Fact::Examined { relation, highest },
             };
             add(&row, Change::Fact(fact))?;
         }

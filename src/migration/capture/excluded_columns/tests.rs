@@ -15,7 +15,7 @@ fn registry(excluded: &[&str]) -> Arc<Registry> {
 /// Returns a server whose new columns must be examined.
 fn examining(registry: &Arc<Registry>, base: Option<&str>) -> ExcludedColumns {
     let server = registry.of_server(base.unwrap_or("shard"), base);
-    server.record_fact(Fact::Examines(true));
+    server.record_fact(Fact::Examines(NewColumns::Noted));
     server
 }
 
@@ -177,7 +177,7 @@ fn new_columns_await_their_admission_and_partitions_follow_their_root() {
         server.record(|known| known.examine(&candidates, unexamined));
     };
     examine(candidates(&table(1, "public.events", "id"), None), Unexamined::Original);
-    server.record_fact(Fact::Examines(true));
+    server.record_fact(Fact::Examines(NewColumns::Noted));
 
     let root = table(1, "public.events", "id kind note password");
     let partition = table(2, "public.events_1", "id kind note password");

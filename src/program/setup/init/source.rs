@@ -79,7 +79,8 @@ pub(super) async fn set_up(
     Ok(report)
 }
 
-/// Warns if exclusions rely on polling, which can miss the name that a pattern matches.
+/// Warns if exclusions make this server withhold its new columns, because polling can miss the name
+/// that a pattern matches.
 async fn check_history(script: &mut Script<'_>, columns: &ColumnPolicy) -> Result<(), Failure> {
     if columns.excluded.is_empty() || columns.withholds_new {
         return Ok(());
@@ -93,8 +94,8 @@ async fn check_history(script: &mut Script<'_>, columns: &ColumnPolicy) -> Resul
     if script.sql.text(&can_sign).await?.is_none() {
         script.report.warnings.push(
             "without a superuser's event triggers, this server records no history of its columns. \
-             A new column is replicated if it loses an excluded name before untorn sees it; \
-             --withhold-new-columns prevents that"
+             A new column may have had an excluded name, so new columns and tables are withheld \
+             until you list them in source.admit_columns"
                 .to_owned(),
         );
     }

@@ -493,6 +493,10 @@ async fn drawn_renames_never_leak(options: &[&str]) {
     let table = "CREATE TABLE t (id int PRIMARY KEY, c0 text, secret text, c1 text)";
     let mut trial = trial_of(&server, &replica, &[("shop", table)]).await;
     trial.init(&[&["--yes", "--exclude-column=t.secret"], options].concat(), 0, &[]);
+    // Without event triggers, the new columns would otherwise be withheld.
+    if !options.is_empty() {
+        trial.daemon.add_keys("source", "admit_columns = ['t.*']");
+    }
     trial.start();
     trial.until_verified().await;
 

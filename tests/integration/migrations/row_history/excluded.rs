@@ -144,7 +144,8 @@ async fn a_table_that_was_renamed_without_its_excluded_column_keeps_the_exclusio
     let tables = format!("{TABLES}; ALTER TABLE users ADD password text");
     let pattern = "--exclude-column=users.pass*";
     for options in [&[pattern][..], &[pattern, "--no-event-triggers"]] {
-        let site = Site::streaming(&tables, options).await;
+        let mut site = Site::streaming(&tables, options).await;
+        site.admit(r#"["*.*"]"#).await;
         site.play("ALTER TABLE users DROP password; ALTER TABLE users RENAME TO people").await;
         site.play(
             "ALTER TABLE people ADD password text, ADD city text;
@@ -173,12 +174,13 @@ async fn a_column_that_was_replicated_before_its_exclusion_takes_no_values() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_notes_an_option_withholds_every_new_column() {
-    let options = [POLLING, &["--withhold-new-columns"]].concat();
+async fn without_notes_an_exclusion_withholds_every_new_column() {
+    let options = [POLLING, &["--exclude-column=*.password"]].concat();
     let mut site = Site::streaming(TABLES, &options).await;
     site.play(
         "ALTER TABLE users ADD hash text; INSERT INTO users VALUES (1, 'm', secret());
-         CREATE TABLE vault (id int PRIMARY KEY, hash text); INSERT INTO vault VALUES (1, secret());
+         CREATE TABLE vault (id int PRIMARY KEY, password text);
+         ALTER TABLE vault RENAME password TO hash; INSERT INTO vault VALUES (1, secret());
          ALTER TABLE events ADD weight int; CREATE TABLE events_2 PARTITION OF events DEFAULT;
          INSERT INTO events VALUES (1, 'k', 5), (11, 'k', 6)",
     )
@@ -281,7 +283,8 @@ async fn a_column_of_a_column_list_may_take_the_name_of_a_dropped_one_that_was_w
 async fn without_notes_a_new_column_may_be_generated_from_an_excluded_one() {
     let options = [POLLING, &["--exclude-column=*.password"]].concat();
     let tables = format!("{TABLES}; ALTER TABLE users ADD password text");
-    let site = Site::streaming(&tables, &options).await;
+    let mut site = Site::streaming(&tables, &options).await;
+    site.admit(r#"["users.*"]"#).await;
     site.prepare_and_commit(
         "ALTER TABLE users ADD hint text GENERATED ALWAYS AS (password || '!') STORED, ADD note text;
          INSERT INTO users (id, password, note) VALUES (1, secret(), 'public')",
