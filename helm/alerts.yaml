@@ -42,6 +42,15 @@ groups:
           description: >-
             Nothing becomes visible until it responds again. `untorn status` prints the cause.
 
+      - alert: UntornAccessExceeded
+        expr: untorn_problems{kind="access-exceeded"} > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: A role may have more access at the replica than at a source
+          description: >-
+            Rows that it could read wait. `untorn status` prints the cause and the fix.
+
       - alert: UntornLogUnavailable
         expr: >-
           untorn_server_problems{kind="log-unavailable"} > 0

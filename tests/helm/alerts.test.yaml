@@ -439,6 +439,22 @@ tests:
               description: >-
                 Nothing becomes visible until it responds again. `untorn status` prints the cause.
 
+  - name: a source's access rules cannot be read
+    interval: 1m
+    input_series:
+      - series: untorn_problems{kind="access-exceeded"}
+        values: 0 0 1x20
+    alert_rule_test:
+      - { eval_time: 3m, alertname: UntornAccessExceeded, exp_alerts: [] }
+      - eval_time: 5m
+        alertname: UntornAccessExceeded
+        exp_alerts:
+          - exp_labels: { severity: critical, kind: access-exceeded }
+            exp_annotations:
+              summary: A role may have more access at the replica than at a source
+              description: >-
+                Rows that it could read wait. `untorn status` prints the cause and the fix.
+
   - name: the log's server fails, at first together with the replica
     interval: 1m
     input_series:

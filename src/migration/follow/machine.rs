@@ -139,6 +139,11 @@ impl<M: SchemaModel> Machine<M> {
     /// keeps its previous reading.
     pub fn end_round(&mut self, round: &ReadingRound, readings: Catalogs<M>) -> u64 {
         self.read_generation = Some(round.generation);
+        self.add_readings(readings)
+    }
+
+    /// Takes readings of only some sources, and returns the version.
+    pub fn add_readings(&mut self, readings: Catalogs<M>) -> u64 {
         for (server, catalog) in readings {
             let before = self.readings.insert(server, Arc::clone(&catalog));
             if before.is_none_or(|before| !Arc::ptr_eq(&before, &catalog)) {

@@ -101,5 +101,5 @@ pub use selection::Selection;
 pub use source_schema::{Effect, Past, SourceSchema};
 pub use steps::Build;
 pub use swap::Swap;
-pub use watch::{Reading, ViewVersions, Watch};
+pub use watch::{Reading, RulesReading, ViewVersions, Watch};
 pub use weak_forms::{Probe, Probed, may_reject_first_copy};

@@ -5,6 +5,10 @@
 //! and its *observations* only show which objects have changed. A `Watch` reads those objects'
 //! definitions, and the server's roles and settings.
 
+mod rules;
+
+pub use rules::RulesReading;
+
 use crate::catalog::Catalog;
 use crate::describe::Describer;
 use crate::goal::UnpublishedColumns;
@@ -84,6 +88,7 @@ pub struct Watch {
     settings: Option<(Fingerprint, Instant)>,
     /// `None` until they have been read for the current description.
     views: Option<Arc<ViewVersions>>,
+    rules: rules::PolledRules,
 }
 
 impl Watch {
@@ -99,6 +104,7 @@ impl Watch {
             roles: PolledRoles::default(),
             settings: None,
             views: None,
+            rules: rules::PolledRules::default(),
         }
     }
 

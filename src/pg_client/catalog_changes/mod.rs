@@ -53,6 +53,9 @@ pub const HAS_RELIABLE_NOTES: &str = "(SELECT pg_catalog.count(*) = 3 FROM pg_ca
         WHERE r.rolcanlogin AND NOT r.rolsuper AND NOT r.rolreplication AND r.rolname <> session_user
             AND pg_catalog.pg_has_role(r.oid, reader, 'MEMBER'))";
 
+/// The query of [`Observation::roles`].
+pub const ROLES_FINGERPRINT: &str = include_str!("roles.sql");
+
 /// The query of [`Changes::affected`].
 pub const AFFECTED: &str = include_str!("affected.sql");
 

@@ -4,7 +4,7 @@
 //! So all readers of a server share one [`Watcher`]. Whoever polls makes an [`Observation`], and
 //! the others describe their objects again only if that differs from what they have.
 
-use super::{FINGERPRINTS, Fingerprints, HAS_RELIABLE_NOTES, WAL};
+use super::{FINGERPRINTS, Fingerprints, HAS_RELIABLE_NOTES, ROLES_FINGERPRINT, WAL};
 use crate::pipelined::try_join;
 use crate::{Failure, Sql, literal};
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use tokio_postgres::error::SqlState;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::record::XidSnapshot;
 
-static WITH_ROLES: LazyLock<String> = LazyLock::new(|| query(include_str!("roles.sql")));
+static WITH_ROLES: LazyLock<String> = LazyLock::new(|| query(ROLES_FINGERPRINT));
 static WITHOUT_ROLES: LazyLock<String> = LazyLock::new(|| query("NULL::text"));
 
 /// Builds the query for an observation. `roles` is the SQL that computes the roles' fingerprint.

@@ -75,6 +75,19 @@ pub const ROLES_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// restricted.
 pub const ACCESS_POLL_GRACE: Duration = Duration::from_secs(2);
 
+/// How many times as long as a source has worked on a reading of its catalog the next rows wait,
+/// before they cause another.
+pub const RULES_PAUSE_FACTOR: u32 = 3;
+
+/// The longest such pause. A reading that describes changed objects is much slower than the next.
+pub const RULES_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// Interval between readings of a source's rules, while a transaction there is changing roles.
+pub const RULES_REPEAT_AFTER: Duration = Duration::from_millis(20);
+
+/// How long such readings are repeated before the wait is reported.
+pub const RULES_REPEAT_MAX: Duration = Duration::from_secs(2);
+
 /// How long rows wait for a source to confirm its settings, before they are written under the last
 /// known ones.
 pub const SETTINGS_CHECK_TIMEOUT: Duration = Duration::from_secs(2);

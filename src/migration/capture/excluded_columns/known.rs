@@ -221,9 +221,8 @@ impl Known {
         if let Some(history) = recorded.filter(|history| history.rule != WITHHELD) {
             return Some(&history.rule);
         }
-        let is_new = self.withholds_new()
-            && !self.is_examined(relation, number)
-            && !self.is_admitted(name);
+        let is_new =
+            self.withholds_new() && !self.is_examined(relation, number) && !self.is_admitted(name);
         self.rule_in_table(relation, name).or((recorded.is_some() || is_new).then_some(WITHHELD))
     }
 

@@ -186,7 +186,25 @@ impl<'a> Planner<'a> {
         if self.backfill_readers.contains(&*id.name) && self.hides_rows(id, object) {
             return Some("it hides rows by a column that is being backfilled".to_owned());
         }
+        if let Some(name) = self.differing_setting(id, object) {
+            return Some(format!(
+                "it depends on the setting {name}, which differs from a source's"
+            ));
+        }
         self.holders(id).find_map(|holder| self.difference_from(&holder, id, object))
+    }
+
+    /// Returns a setting that differs from a source's, and may decide what an object shows.
+    fn differing_setting(&self, id: &Id, object: &Object) -> Option<&'a String> {
+        let roles = self.roles;
+        match id.kind {
+            Kind::View | Kind::Function => roles.differing_setting_in(&object.definition),
+            Kind::Table if has_property(self.replica, &id.name, &Aspect::RowSecurity) => {
+                let mut policies = self.replica.of_kind(&id.name, Kind::Policy);
+                policies.find_map(|(_, policy)| roles.differing_setting_in(&policy.definition))
+            }
+            _ => None,
+        }
     }
 
     /// Whether an object is meant to keep some rows from its readers.

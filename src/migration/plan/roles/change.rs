@@ -20,7 +20,7 @@ pub(crate) enum Change {
 }
 
 impl Change {
-    fn role(&self) -> &str {
+    pub(super) fn role(&self) -> &str {
         match self {
             Self::Create(role) | Self::Drop(role) => role,
             Self::Revoke(fact) | Self::Grant(fact) => fact.role(),

@@ -1,6 +1,11 @@
 DECLARE
     -- The sources' roles that existed before `untorn init`. Those that untorn has created have a comment.
     adopted constant text[] := :adopted;
+    -- The applications' own settings that the sources had then. Other names could configure an extension.
+    settings constant text[] := :settings;
+    -- A change of a setting or a password continues with its details.
+    action constant text := split_part(change, ' {', 1);
+    details constant jsonb := substring(change FROM '[{].*');
     here constant oid := (SELECT oid FROM pg_database WHERE datname = current_database());
     mark constant text := 'created by untorn for database ' || here;
     target constant regrole := to_regrole(role_name);
@@ -46,6 +51,23 @@ BEGIN
             CASE WHEN has_options THEN format('WITH INHERIT %s, SET %s', inherits::text, sets::text) END);
     ELSIF container IS NOT NULL OR reach.has_superuser THEN
         RAISE insufficient_privilege;
+    ELSIF action IN ('SET', 'RESET') AND details ->> 'name' = ANY (settings) THEN
+        -- The server would log the context of an error, which has the value.
+        BEGIN
+            EXECUTE format('ALTER %s DATABASE %I %s %I %s',
+                CASE WHEN role_name <> 'PUBLIC' THEN format('ROLE %s IN', target) END, current_database(),
+                action, details ->> 'name', CASE action WHEN 'SET' THEN format('= %L', details ->> 'value') END);
+        EXCEPTION WHEN OTHERS THEN
+            RAISE insufficient_privilege;
+        END;
+    ELSIF action = 'PASSWORD' AND is_followed AND NOT (reach.has_powers OR reach.has_other_database) THEN
+        -- A password that the replica's administrator has chosen has another fingerprint, and stays.
+        PERFORM FROM pg_authid WHERE oid = target AND rolpassword IS NOT NULL AND :fingerprint = details ->> 'replaces';
+        IF NOT FOUND THEN
+            RAISE insufficient_privilege;
+        END IF;
+        EXECUTE format('ALTER ROLE %s PASSWORD %L VALID UNTIL %L',
+            target, details ->> 'verifier', (details ->> 'expiry')::timestamp AT TIME ZONE 'UTC');
     ELSIF change = 'DROP' AND is_created THEN
         EXECUTE format('DROP ROLE %s', target);
     ELSIF change IN ('LOGIN', 'NOLOGIN', 'INHERIT', 'NOINHERIT', 'NOBYPASSRLS')

@@ -8,7 +8,7 @@ use super::ledger::RoleLedger;
 use super::lock_out::{self, LockOut};
 use super::plan::Planner;
 use super::settings::with_server_wide;
-use super::{Change, Fact, RoleState, Roles};
+use super::{Change, Fact, RoleState, Roles, passwords};
 use crate::migrate::is_transient;
 use crate::settings::Settings;
 use std::collections::BTreeMap;
@@ -73,7 +73,29 @@ async fn attempt(
         change.plain_sql(replica)
     };
 
-    match sql.attempt(&statement).await? {
+    judge(sql.attempt(&statement).await?)
+}
+
+/// Like [`attempt`], for a request to `untorn.change_role` that contains a secret. It is sent as a
+/// parameter, which the server does not log with an error.
+pub(super) async fn attempt_request(
+    sql: &mut Sql,
+    request: &str,
+    role: &str,
+) -> Result<Result<(), Refusal>, Failure> {
+    sql.text("SAVEPOINT request").await?;
+    let call = "SELECT untorn.change_role($1, $2, NULL, NULL, NULL)";
+    let result = sql.query(call, &[&request, &role]).await.map(drop);
+    if result.is_err() {
+        sql.text("ROLLBACK TO request").await?;
+    }
+    sql.text("RELEASE request").await?;
+    judge(result)
+}
+
+/// Tells a refusal from a transient error.
+fn judge(result: Result<(), Failure>) -> Result<Result<(), Refusal>, Failure> {
+    match result {
         Err(failure) if is_transient(&failure) => Err(failure),
         Err(failure) if failure.code == SqlState::INSUFFICIENT_PRIVILEGE.code() => {
             Ok(Err(Refusal::AdministratorsOnly))
@@ -95,9 +117,23 @@ pub async fn follow(
     let changes = planner.changes();
     let mut failures = BTreeMap::new();
     for change in &changes {
-        if let Err(reason) = attempt(sql, change, &planner.replica).await? {
+        let result = match planner.setting_request(change) {
+            Some(request) if planner.replica.function.is_some() => {
+                attempt_request(sql, &request, change.role()).await?
+            }
+            _ => attempt(sql, change, &planner.replica).await?,
+        };
+        if let Err(reason) = result {
             failures.insert(change.clone(), reason);
         }
+    }
+
+    // `untorn init` copies the first source's passwords.
+    if let Some(Some(first)) = sources.first()
+        && planner.replica.function.is_some()
+        && !planner.shares_roles()
+    {
+        passwords::follow(sql, &first.passwords).await?;
     }
 
     if !changes.is_empty() {

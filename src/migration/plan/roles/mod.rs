@@ -32,11 +32,13 @@ pub(crate) use stand_ins::named_roles;
 pub use state::RoleState;
 
 use crate::settings::Settings;
+use passwords::Passwords;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::{Arc, LazyLock};
 use untorn_pg_client::catalog_changes::Observation;
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql, quote};
 
 static READ: LazyLock<String> =
     LazyLock::new(|| include_str!("read.sql").replace(":settings", settings::QUERY));
@@ -107,8 +109,8 @@ impl Fact {
         }
     }
 
-    /// Whether only `untorn init` may change this fact. With the power to change it, the daemon's
-    /// role could become another role.
+    /// Whether only `untorn init` may change this fact, apart from an application's own setting.
+    /// With the power to change it, the daemon's role could become another role.
     fn is_left_to_init(&self) -> bool {
         matches!(self, Self::Setting { .. } | Self::OwnsDatabase(_))
     }
@@ -116,6 +118,16 @@ impl Fact {
     /// Whether this fact lets the role log in or connect.
     fn admits(&self) -> bool {
         matches!(self, Self::Connect(_) | Self::Login(_))
+    }
+}
+
+/// A text that is neither stored nor printed.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+struct Secret(String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Secret")
     }
 }
 
@@ -152,6 +164,12 @@ pub struct Roles {
     /// At a source: the settings that its expressions run under.
     #[serde(default)]
     settings: Settings,
+    /// The values of the applications' own settings, by their digests.
+    #[serde(default, skip_serializing)]
+    custom_values: BTreeMap<String, Secret>,
+    /// At a source: the logins' passwords, if they have been read.
+    #[serde(skip)]
+    passwords: Arc<Passwords>,
 }
 
 impl Roles {
@@ -164,6 +182,24 @@ impl Roles {
     #[must_use]
     pub fn has_ordinary(&self) -> bool {
         self.ordinary().next().is_some()
+    }
+
+    /// Whether somebody can log in at this replica as a role of the sources, or as its member.
+    /// Administrators and untorn's role, whose unquoted name is `writer`, read all rows anyway.
+    #[must_use]
+    pub fn admits_role_of(&self, sources: &[Arc<Self>], writer: &str) -> bool {
+        let mut exempt = self.privileged();
+        exempt.insert(quote(writer));
+        let logins =
+            self.ordinary().filter(|role| self.can_log_in(role) && !exempt.contains(*role));
+        self.with_groups(logins.cloned().collect()).iter().any(|role| {
+            self.is(role, Class::Created)
+                || self.is_ordinary(role) && sources.iter().any(|source| source.is_ordinary(role))
+        })
+    }
+
+    fn can_log_in(&self, role: &str) -> bool {
+        self.facts.contains(&Fact::Login(role.to_owned()))
     }
 
     #[must_use]
@@ -213,9 +249,7 @@ impl Roles {
 
     /// Returns the ordinary roles that can log in, apart from `except`, together with their groups.
     fn usable(&self, except: &str) -> BTreeSet<String> {
-        let logins = self
-            .ordinary()
-            .filter(|role| *role != except && self.facts.contains(&Fact::Login((*role).clone())));
+        let logins = self.ordinary().filter(|role| *role != except && self.can_log_in(role));
         self.with_groups(logins.cloned().collect())
     }
 
@@ -278,9 +312,20 @@ impl PolledRoles {
         self.settings = settings;
     }
 
+    /// The roles must have been read.
+    pub(crate) fn set_passwords(&mut self, passwords: Passwords) {
+        if let Some(roles) = self.roles.as_mut().filter(|roles| *roles.passwords != passwords) {
+            Arc::make_mut(roles).passwords = Arc::new(passwords);
+        }
+    }
+
     #[must_use]
     pub fn are_current(&self, observation: &Observation) -> bool {
-        self.fingerprint.is_some() && self.fingerprint == observation.roles
+        self.have_fingerprint(observation.roles.as_deref())
+    }
+
+    pub(crate) fn have_fingerprint(&self, fingerprint: Option<&str>) -> bool {
+        self.fingerprint.is_some() && self.fingerprint.as_deref() == fingerprint
     }
 
     /// Reads the roles if they have changed, in the observation's transaction.
@@ -292,6 +337,9 @@ impl PolledRoles {
         if !self.are_current(observation) {
             let mut roles = Roles::read(sql).await?;
             roles.settings.clone_from(&self.settings);
+            if let Some(earlier) = &self.roles {
+                roles.passwords = Arc::clone(&earlier.passwords);
+            }
             if self.are_unrelated {
                 roles.is_unrelated = true;
                 roles.facts.retain(|fact| !fact.is_left_to_init());

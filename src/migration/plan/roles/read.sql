@@ -45,6 +45,8 @@ SELECT pg_catalog.jsonb_build_object(
     'user_settings', ARRAY(
         SELECT name FROM settings LEFT JOIN pg_catalog.pg_settings USING (name)
         WHERE coalesce(context = 'user', pg_catalog.strpos(name, '.') > 0)),
+    'custom_values', (
+        SELECT coalesce(pg_catalog.jsonb_object_agg(digest, value), '{}') FROM settings WHERE pg_catalog.strpos(name, '.') > 0),
     'replicators', ARRAY(SELECT name FROM roles WHERE rolreplication),
     'unreplicated', ARRAY(
         SELECT ARRAY['publication', pubname] FROM pg_catalog.pg_publication

@@ -1,12 +1,15 @@
 //! Copies the settings of a database and of its roles (`ALTER … SET`). A value may be a secret, so
-//! the daemon only compares digests. Only `untorn init` reads the values.
+//! only its digest is stored. `untorn init` copies all settings. The daemon follows those that
+//! belong to an application, such as `app.tenant`, because policies read them.
 //!
 //! A view runs under its reader's settings. So a source's server-wide [`Settings`] count as its
 //! database's, where the replica's server has other values.
 
-use super::{Fact, PUBLIC, Roles};
-use crate::settings::Settings;
-use std::collections::BTreeMap;
+use super::plan::Planner;
+use super::{Change, Fact, PUBLIC, Roles};
+use crate::settings::{Settings, is_custom};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_pg_client::settings::digest;
 use untorn_pg_client::{Failure, Sql, literal, quote};
@@ -47,6 +50,63 @@ impl SettingValues {
              END"
         );
         Some(format!("DO {};", literal(&block)))
+    }
+}
+
+impl Planner {
+    /// Returns the names of the applications' own settings that the sources have.
+    pub(super) fn custom_settings(&self) -> BTreeSet<&String> {
+        let mut names = BTreeSet::new();
+        for source in &self.sources {
+            for fact in &source.facts {
+                if let Fact::Setting { role, name, .. } = fact
+                    && (role == PUBLIC || source.is_ordinary(role))
+                    && is_custom(name)
+                    && source.user_settings.contains(name)
+                {
+                    names.insert(name);
+                }
+            }
+        }
+        names
+    }
+
+    /// Returns the request with which `untorn.change_role` changes an application's own setting, or
+    /// `None` for any other change.
+    pub(super) fn setting_request(&self, change: &Change) -> Option<String> {
+        match change {
+            Change::Grant(Fact::Setting { name, digest, .. }) if is_custom(name) => {
+                let value = self.sources.iter().find_map(|it| it.custom_values.get(digest))?;
+                Some(format!("SET {}", json!({ "name": name, "value": value.0 })))
+            }
+            Change::Revoke(Fact::Setting { name, .. }) if is_custom(name) => {
+                Some(format!("RESET {}", json!({ "name": name })))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the lowercase names of the settings that a login gets with another value than at
+    /// some source, unless the replica's administrator has chosen that value. `usable` has the
+    /// logins and their groups.
+    pub(super) fn differing_settings(&self, usable: &BTreeSet<String>) -> BTreeSet<String> {
+        let mut names = BTreeSet::new();
+        for source in self.sources.iter().filter(|source| !source.is_unrelated) {
+            let has_users = usable.iter().any(|role| source.is_ordinary(role));
+            let missing = source.facts.difference(&self.replica.facts);
+            for fact in missing.chain(self.ledger.followed.difference(&source.facts)) {
+                let Fact::Setting { role, name, .. } = fact else { continue };
+                let is_used = if role == PUBLIC {
+                    has_users
+                } else {
+                    source.has(role) && self.replica.can_log_in(role)
+                };
+                if is_used && self.is_changeable(fact) && !self.is_overridden(fact) {
+                    names.insert(name.to_lowercase());
+                }
+            }
+        }
+        names
     }
 }
 

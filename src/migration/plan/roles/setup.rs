@@ -6,7 +6,7 @@
 
 use super::plan::Planner;
 use super::settings::{SettingValues, alter_sql};
-use super::{Change, Class, Fact, RoleState, Roles};
+use super::{Change, Class, Fact, RoleState, Roles, passwords};
 use crate::tokens::unquote;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -309,7 +309,11 @@ impl Planner {
         let mut adopted = self.relevant();
         adopted.retain(|role| replica.is(role, Class::Ordinary));
         let adopted: Vec<String> = adopted.iter().map(|role| literal(role)).collect();
+        let settings = Vec::from_iter(self.custom_settings().into_iter().map(|name| literal(name)));
+        // The roles come last, because their names may contain any text.
         let body = include_str!("change_role.sql")
+            .replace(":fingerprint", passwords::FINGERPRINT)
+            .replace(":settings", &format!("ARRAY[{}]::text[]", settings.join(", ")))
             .replace(":adopted", &format!("ARRAY[{}]::text[]", adopted.join(", ")));
         if replica.function.as_ref() == Some(&body) {
             return None;

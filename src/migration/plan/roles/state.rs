@@ -28,6 +28,9 @@ pub struct RoleState {
     pub(crate) excess: BTreeSet<String>,
     /// The groups that lack a member at the replica, who thus escapes their restrictive policies.
     pub(crate) lacking: BTreeSet<String>,
+    /// The lowercase names of the settings that a login has with another value than at a source.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    differing_settings: BTreeSet<String>,
     /// Whether a role has kept a BYPASSRLS that a source has revoked.
     pub(crate) has_excess_bypass: bool,
     /// Whether a source's role needs no privileges, so that only row security hides anything from
@@ -62,7 +65,23 @@ impl RoleState {
     /// Whether a role may read more than at a source, unless objects are closed.
     #[must_use]
     pub fn has_gaps(&self) -> bool {
-        self.has_excess_bypass || !self.excess.is_empty() || !self.lacking.is_empty()
+        self.has_excess_bypass
+            || !self.excess.is_empty()
+            || !self.lacking.is_empty()
+            || !self.differing_settings.is_empty()
+    }
+
+    /// Returns a setting that this SQL may read, and that differs from a source's.
+    pub(crate) fn differing_setting_in(&self, sql: &str) -> Option<&String> {
+        if self.differing_settings.is_empty() {
+            return None;
+        }
+        let sql = sql.to_lowercase();
+        // A name like `app.tenant` is distinctive, and may be passed to a function that reads it.
+        let reads_settings = sql.contains("current_setting");
+        self.differing_settings.iter().find(|name| {
+            (reads_settings || settings::is_custom(name)) && sql.contains(&format!("'{name}'"))
+        })
     }
 
     /// Whether another attempt could change anything.
@@ -159,6 +178,7 @@ impl Planner {
         // BYPASSRLS is not inherited, but a member can get it with SET ROLE.
         state.has_excess_bypass |= state.excess.iter().any(bypasses);
         self.add_lacking(&mut state, &usable);
+        state.differing_settings = self.differing_settings(&usable);
         self.add_notes(&mut state, &usable);
         state.differences.extend(self.setting_differences());
         for source in &self.sources {

@@ -97,7 +97,7 @@ impl Settings {
 }
 
 /// Whether a setting belongs to an application or an extension. Its value may be a secret.
-fn is_custom(name: &str) -> bool {
+pub(crate) fn is_custom(name: &str) -> bool {
     name.contains('.')
 }
 

@@ -22,6 +22,7 @@ use crate::state::ServerState;
 use crate::state::connection::Connection;
 use crate::state::incomplete::IncompleteTables;
 use crate::state::large_transactions::LargeTransactions;
+use crate::state::sources::KnownSources;
 use crate::state::tables::ReplicaTables;
 use std::pin::pin;
 use std::sync::Arc;
@@ -40,6 +41,7 @@ pub(crate) struct ServerApplier {
     staging: Arc<dyn Staging>,
     servers: Arc<Servers>,
     options: ReplicaOptions,
+    sources: Arc<KnownSources>,
     follower: Option<Arc<Follower>>,
     incomplete: Arc<IncompleteTables>,
     large_transactions: Arc<LargeTransactions>,
@@ -66,6 +68,7 @@ impl ServerApplier {
             staging: Arc::clone(&shared.staging),
             servers: Arc::clone(&shared.servers),
             options: shared.options.clone(),
+            sources: Arc::clone(&shared.sources),
             follower: shared.follower.clone(),
             incomplete: Arc::clone(&shared.incomplete),
             large_transactions: Arc::clone(&shared.large_transactions),
@@ -245,6 +248,13 @@ impl ServerApplier {
         batch: ApplyBatch,
     ) -> Result<(), TabletError> {
         self.follow_settings().await?;
+        if let Some(follower) = &self.follower {
+            follower.expect_rows(server, &batch, &self.sources.current());
+            // Decisions that are only queued need no reading yet.
+            if server.progress.started && !server.is_held() {
+                follower.repeat_failed_reading().await?;
+            }
+        }
         self.access.guard_if_due(server).await?;
         let through = batch.through;
         let mut applied = self.batches.apply_batch(server, batch).await;

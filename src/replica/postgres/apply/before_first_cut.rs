@@ -187,6 +187,7 @@ impl InitialApplier {
         source_progress: String,
     ) -> Result<(), ReplicaError> {
         let cut = FirstCut::new(server, to, source_progress, self.options.missing)?;
+        self.cut_writer.follow_rules(session).await?;
         // Prefer to put the loaded replacement tables in place, which avoids writing their rows
         // twice (rule "written once"). A rebuild writes into the existing tables.
         if !cut.is_rebuild() {

@@ -21,7 +21,7 @@ use super::large_transactions::EarlyWriter;
 use super::source_progress::source_progress;
 use crate::copies::swap_in::CopyInstaller;
 use crate::error::{ReplicaError, is_refusal, sql_state};
-use crate::follow::Follower;
+use crate::follow::{Follower, Precaution};
 use crate::limits::OVERLAP_ATTEMPTS_MAX;
 use crate::options::ReplicaOptions;
 use crate::prefetch::Prefetcher;
@@ -43,6 +43,7 @@ use crate::statements::change::PutMode;
 use crate::statements::run::Method;
 use crate::tables::cache::Change;
 use crate::tables::policy::LookupPolicy;
+use futures::future::OptionFuture;
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
@@ -158,6 +159,9 @@ impl GroupWriter {
         let GroupCommit { ref owner, from: progress, to, ref parts, ref skipped } = *commit;
         let source_progress = source_progress(&self.sources.current(), group.decisions());
         let advance = Advance::new(owner, progress, to, source_progress);
+        // The transaction that ends a hold restricts access after its last group.
+        let follower = self.follower.as_deref().filter(|_| !session.first().is_nested());
+        let precaution = follower.map_or(Precaution::None, Follower::precaution);
         let table_count = self.tables.cache().len();
         session.iter_mut().for_each(|session| session.reserve_statements(table_count));
 
@@ -170,6 +174,7 @@ impl GroupWriter {
 
         // A small group of ordinary rows takes a single round trip.
         if method == Method::Pipelines
+            && precaution != Precaution::EnforceRules
             && run.next.decision >= end
             && self.prefetcher.is_one_slice(&run.changes)
             && session.first().is_plain(&run.changes).await?
@@ -178,6 +183,11 @@ impl GroupWriter {
             let tables = run.changes.table_count();
             let stopwatch = self.prefetcher.prefetch(&run.changes);
             let backends = session.backends();
+            let logins = match precaution {
+                Precaution::CheckLogins(logins) => Some(logins),
+                Precaution::None | Precaution::EnforceRules => None,
+            };
+            let advance = advance.expecting_logins(logins);
             let commit = session.first().commit_pipelined(&advance, run.changes.tables);
             let (committed, next_run) = tokio::join!(
                 Box::pin(stopwatch.time(backends, commit)),
@@ -197,7 +207,11 @@ impl GroupWriter {
             self.early.note_written_tables(session, written).await?;
         }
 
-        let applied = self.write_runs(session, group, run, method).await?;
+        let read_rules = OptionFuture::from(follower.map(|it| Box::pin(it.read_rules())));
+        let (applied, rules) =
+            tokio::join!(self.write_runs(session, group, run, method), read_rules);
+        let applied = applied?;
+        rules.transpose()?;
         // The early rows were written ahead of other streams' transactions. Check that those
         // streams do not write to the same tables.
         if let Some(written) = written
@@ -206,11 +220,12 @@ impl GroupWriter {
             written.refuse_shared(session).await?;
         }
 
-        // The transaction that ends a hold restricts access after its last group.
-        let shows_copies = parts.iter().any(|part| part.is_visible) && !session.first().is_nested();
         self.installer.swap_in_copies(session, parts.clone(), put_mode).await?;
-        if shows_copies && let Some(follower) = &self.follower {
-            Box::pin(follower.guard_copies(session)).await?;
+        if let Some(follower) = follower {
+            Box::pin(follower.enforce_rules(session, &*self.staging)).await?;
+            if parts.iter().any(|part| part.is_visible) {
+                Box::pin(follower.guard_copies(session)).await?;
+            }
         }
         record_skips(session, skipped).await?;
         // Within the transaction that ends a hold, a later group may still settle a conflict.

@@ -114,7 +114,11 @@ impl ReleaseWriter {
         self.tables.refresh_hidden_parts(trial);
         let span = (trial.progress.position, to);
         let due = match &self.follower {
-            Some(follower) => Box::pin(follower.due_migration(span)).await,
+            Some(follower) => {
+                // The migration may need the new roles, and a source's failure wastes no work yet.
+                Box::pin(follower.follow_rules(session, &*self.staging)).await?;
+                Box::pin(follower.due_migration(span)).await
+            }
             None => None,
         };
 
@@ -250,6 +254,7 @@ impl ReleaseWriter {
         let dropped = Box::pin(self.dropped_parts.dropped_tables(session, span)).await?;
         if let Some(follower) = &self.follower {
             Box::pin(follower.migrate_with_rows(session, due, may_end_hold)).await?;
+            Box::pin(follower.enforce_rules(session, &*self.staging)).await?;
         }
 
         // The migration may have rewritten copied tables, and may have left dropped ones in place.

@@ -237,6 +237,12 @@ impl Comparer {
             turn.session.first().roll_back().await?;
             return Ok(rejection);
         }
+        if let Some(follower) = &self.follower {
+            for (source, _) in idle.iter().filter_map(|row| row.row.as_ref()) {
+                follower.expect_repaired_rows(source);
+            }
+            Box::pin(follower.enforce_rules(&mut turn.session, &*self.staging)).await?;
+        }
         turn.commit().await?;
         if idle.iter().any(|row| watched.watch.lock().is_busy(&row.key)) {
             // An early transaction may have written that key before it could see the repaired row.

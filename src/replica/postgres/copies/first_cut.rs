@@ -125,6 +125,15 @@ impl CutWriter {
         }
     }
 
+    /// Follows the sources' access rules. A cut begins with this, so that it writes nothing while
+    /// a source cannot be asked.
+    pub(crate) async fn follow_rules(&self, session: &mut Sessions) -> Result<(), ReplicaError> {
+        if let Some(follower) = &self.follower {
+            Box::pin(follower.follow_rules(session, &*self.staging)).await?;
+        }
+        Ok(())
+    }
+
     /// Makes the cut by writing every table, without using replacements.
     pub(crate) async fn write_cut(
         &self,
@@ -230,6 +239,8 @@ impl CutWriter {
         cut: &FirstCut,
     ) -> Result<(), ReplicaError> {
         self.incomplete.refuse_conflicts(session, &self.sources.current()).await?;
+        // A role may have got its login during the cut.
+        self.follow_rules(session).await?;
         if let Some(follower) = &self.follower {
             Box::pin(follower.guard_rows(session)).await?;
         }

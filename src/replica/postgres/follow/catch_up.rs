@@ -146,6 +146,7 @@ impl SchemaFollower for CatchUp {
             .await?;
         }
         self.follower.machine().notes.open(server);
+        self.follower.forget_covered_wal(server);
         Ok(())
     }
 

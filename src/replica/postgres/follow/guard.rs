@@ -112,7 +112,7 @@ impl Guard {
         self.access.exposure.as_ref().is_some_and(|exposure| exposure.shows_rows)
     }
 
-    fn is_waived(&self) -> bool {
+    pub(super) fn is_waived(&self) -> bool {
         self.waived_until.is_some_and(|until| Instant::now() < until)
     }
 }
@@ -127,9 +127,10 @@ async fn has_ordinary_roles(session: &mut Sessions) -> Result<bool, Failure> {
 }
 
 impl Follower {
-    /// Lets rows be applied for some time although access cannot be restricted.
+    /// Lets rows be applied for some time although access cannot be read or restricted.
     pub(crate) fn waive_access(&self, duration: Duration) {
         self.guard.lock().waived_until = Instant::now().checked_add(duration);
+        self.access_waived.notify_waiters();
     }
 
     /// Whether the replica may have ordinary roles to hide rows from. Roles that have not been read

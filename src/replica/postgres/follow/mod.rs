@@ -37,6 +37,7 @@ mod rejections;
 mod rekeyed;
 mod roles;
 mod rows;
+mod rules;
 mod server;
 mod settings;
 mod stored;
@@ -56,6 +57,7 @@ pub(crate) use model::Definitions;
 pub(crate) use rejections::RejectionAdapter;
 pub(crate) use rows::Copies;
 pub(crate) use rows::CopyMigrations;
+pub(crate) use rules::{LOGINS, Precaution};
 pub(crate) use settings::Ask;
 pub(crate) use stored::drop_unused_records;
 pub(crate) use stored::take_over_notes;
@@ -81,6 +83,7 @@ use guard::Guard;
 use model::{Postgres, Schemas};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use roles::{FollowedRoles, RoleReadings};
+use rules::Rules;
 use server::FollowedServer;
 use settings::FollowedSettings;
 use std::collections::{BTreeMap, BTreeSet};
@@ -120,8 +123,11 @@ pub(crate) struct Follower {
     suspends_own_objects: bool,
     readiness: Mutex<readiness::Readiness>,
     readiness_read_at: Mutex<readiness::ReadAt>,
-    /// The readers of the sources' catalogs, in the order of `source_targets`.
-    sources: tokio::sync::Mutex<Vec<Watch>>,
+    /// The readers of the sources' catalogs, in the order of `source_targets`. Each has its own
+    /// lock, so that one source's rows never wait for another source.
+    sources: Vec<tokio::sync::Mutex<Watch>>,
+    /// Held while all sources are being read.
+    reading_all: tokio::sync::Mutex<()>,
     /// How long a reading may take at a source that responds.
     read_timeout: GrowingTimeout,
     state: Mutex<State>,
@@ -130,6 +136,9 @@ pub(crate) struct Follower {
     /// The stored description of the replica's schema. `None` until it has been loaded.
     description: tokio::sync::Mutex<Option<StoredDescription>>,
     guard: Mutex<Guard>,
+    rules: Mutex<Rules>,
+    /// Ends a wait for a source's access rules.
+    access_waived: Notify,
     followed_roles: tokio::sync::Mutex<FollowedRoles>,
     /// The sources' roles that this process has stored.
     stored_roles: Mutex<Vec<Option<Arc<Roles>>>>,
@@ -163,6 +172,8 @@ struct State {
     /// mappings.
     other_names: Arc<[OtherNames]>,
     role_readings: RoleReadings,
+    /// When the reading that the machine has of each source was made, by the source's name.
+    read_at: BTreeMap<String, Instant>,
     selection: Arc<crate::Selection>,
 }
 
@@ -208,16 +219,12 @@ fn add_published(published: &mut Published, table: &TableDefinition) {
     }
 }
 
-/// Returns a reader for the catalog of each of these sources.
-fn watches_of(sources: impl Iterator<Item = Target>, selection: &crate::Selection) -> Vec<Watch> {
-    let mut watches = Vec::new();
-    for source in sources {
-        let translation = selection.translations.get(source.name());
-        let mut watch = Watch::new(source);
-        watch.translate(translation);
-        watches.push(watch);
-    }
-    watches
+/// Returns a reader for the catalog of a source.
+fn watch_of(source: Target, selection: &crate::Selection) -> Watch {
+    let translation = selection.translations.get(source.name());
+    let mut watch = Watch::new(source);
+    watch.translate(translation);
+    watch
 }
 
 /// The last readings of the sources' publications, and the result of merging them.
@@ -267,7 +274,9 @@ impl Follower {
         options: &ReplicaOptions,
     ) -> Self {
         let cancel_after = options.cancel_readers_after;
-        let watches = watches_of(sources.iter().cloned(), &selection);
+        let watches = sources.iter().map(|source| watch_of(source.clone(), &selection).into());
+        let watches = watches.collect();
+        let source_count = sources.len();
         let machine = Machine::new(sources.iter().map(|source| source.name().to_owned()));
         Self {
             own_consumers: options.own_consumers.clone(),
@@ -279,12 +288,13 @@ impl Follower {
             stored: OnceCell::new(),
             description: None.into(),
             source_targets: sources,
-            sources: watches.into(),
+            sources: watches,
+            reading_all: tokio::sync::Mutex::default(),
             read_timeout: GrowingTimeout::new(SCHEMA_READ_TIMEOUT),
             state: State {
                 machine,
                 role_readings: RoleReadings {
-                    sources: Vec::new(),
+                    sources: vec![None; source_count],
                     replica: vec![None; targets.len()],
                 },
                 selection,
@@ -297,6 +307,8 @@ impl Follower {
                 .map(|(index, target)| FollowedServer::new(index, target, cancel_after))
                 .collect(),
             guard: Mutex::default(),
+            rules: Rules::new(source_count).into(),
+            access_waived: Notify::new(),
             followed_roles: None.into(),
             stored_roles: Mutex::default(),
             settings: FollowedSettings::default(),

@@ -4,15 +4,61 @@
 //! that increases whenever any of them changes. Callers compare versions to find out whether a
 //! source has migrated in the meantime.
 
-use super::Follower;
+use super::{Follower, State};
 use crate::limits::OBSERVATION_AGE_MAX;
 use crate::tables::catalog_watch::{CatalogWatches, WatchedSchema};
 use futures::future::join_all;
 use std::sync::Arc;
+use std::time::Instant;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
 use untorn_api::tablet::schema::Freshness;
 use untorn_core::problem::{Kind, Problem};
+use untorn_follow::ReadingRound;
 use untorn_pg_client::Failure;
-use untorn_schema::{Catalog, SourceCatalogs, Watch};
+use untorn_schema::{Catalog, Reading, SourceCatalogs, Watch};
+
+/// A source's schema that has been read, and that the machine has yet to get.
+pub(super) struct ReadSchema {
+    source: String,
+    catalog: Arc<Catalog>,
+    reading: Option<Reading>,
+    at: Instant,
+}
+
+impl ReadSchema {
+    /// Takes the result of the reading that a watch has just made.
+    pub(super) fn new(watch: &Watch, catalog: Arc<Catalog>) -> Self {
+        let source = watch.target.name().to_owned();
+        Self { source, catalog, reading: watch.reading(), at: Instant::now() }
+    }
+}
+
+impl State {
+    /// Adds a reading to its source's timeline, and returns it for the machine. Returns `None` if
+    /// a newer one has been added meanwhile.
+    pub(super) fn add_to_timeline(
+        &mut self,
+        round: &ReadingRound,
+        ReadSchema { source, catalog, reading, at }: ReadSchema,
+    ) -> Option<(String, Arc<Catalog>)> {
+        if self.read_at.get(&source).is_some_and(|newest| at < *newest) {
+            return None;
+        }
+        self.read_at.insert(source.clone(), at);
+        let is_early = self.machine.is_early(round);
+        if let Some(reading) = &reading
+            && let Some(schema) = self.machine.notes.schema(&source)
+        {
+            if is_early {
+                schema.add_early_reading(reading);
+            } else {
+                schema.add_reading(reading);
+            }
+        }
+        Some((source, catalog))
+    }
+}
 
 impl Follower {
     /// Reads all sources now, and returns the version of their schemas. If one fails, the others
@@ -35,6 +81,10 @@ impl Follower {
             version = self.read_catalogs(Freshness::Now).await;
         }
 
+        if freshness == Freshness::LastPoll && version.is_ok() {
+            self.poll_rules().await;
+        }
+
         // Follow the roles even if a source has failed, and before any migration: a new policy or
         // privilege may rely on a new membership.
         let followed = self.follow_roles().await;
@@ -46,28 +96,10 @@ impl Follower {
     /// Reads the sources' catalogs in parallel, and adds the readings to their timelines. Returns
     /// the version, which grows whenever a schema has changed.
     pub(super) async fn read_catalogs(&self, freshness: Freshness) -> Result<u64, Problem> {
-        let mut watches = self.sources.lock().await;
-        // A stored reading saves describing a catalog that has not changed since.
-        for watch in watches.iter_mut() {
-            if let Some(schema) = self.machine().notes.schema(watch.target.name())
-                && let Some((catalog, total)) = schema.past().last_read()
-            {
-                watch.offer(catalog, total);
-            }
-        }
-
+        let _turn = self.reading_all.lock().await;
         let round = self.machine().begin_round(freshness);
-        let may_reuse = round.may_reuse;
-        let results = join_all(watches.iter_mut().map(|watch| {
-            tokio::time::timeout(self.read_timeout.current(), async move {
-                if may_reuse {
-                    watch.read_unless_observed(OBSERVATION_AGE_MAX).await
-                } else {
-                    watch.read().await
-                }
-            })
-        }))
-        .await;
+        let sources = 0..self.sources.len();
+        let results = join_all(sources.map(|source| self.read_catalog(source, &round))).await;
         // A fixed timeout would cancel every reading of a large catalog. A silent server does not
         // make it grow for long, because the next login fails sooner.
         if results.iter().any(Result::is_err) {
@@ -76,35 +108,12 @@ impl Follower {
             self.read_timeout.reset();
         }
 
-        for (watch, result) in watches.iter().zip(&results) {
-            self.settings.observe(watch);
-            let mut machine = self.machine();
-            let is_early = machine.is_early(&round);
-            if matches!(result, Ok(Ok(_)))
-                && let Some(reading) = &watch.reading()
-                && let Some(schema) = machine.notes.schema(watch.target.name())
-            {
-                if is_early {
-                    schema.add_early_reading(reading);
-                } else {
-                    schema.add_reading(reading);
-                }
-            }
-        }
-
         let mut state = self.state.lock();
-        state.role_readings.sources = watches.iter().map(Watch::roles).collect();
-        for server in &self.servers {
-            server.views.observe(&watches);
-        }
-
         let mut readings = SourceCatalogs::new();
         let mut error = None;
-        for (Watch { target, .. }, result) in watches.iter().zip(results) {
+        for (target, result) in self.source_targets.iter().zip(results) {
             match result.unwrap_or_else(|_| Err(Failure::connection("timed out"))) {
-                Ok(schema) => {
-                    readings.insert(target.name().to_owned(), schema);
-                }
+                Ok(schema) => readings.extend(state.add_to_timeline(&round, schema)),
                 Err(Failure { message, .. }) => {
                     error = Some(target.label().problem(
                         Kind::SourceError,
@@ -115,6 +124,41 @@ impl Follower {
         }
         let version = state.machine.end_round(&round, readings);
         error.map_or(Ok(version), Err)
+    }
+
+    /// Reads the catalog of the source with this index.
+    async fn read_catalog(
+        &self,
+        source: usize,
+        round: &ReadingRound,
+    ) -> Result<Result<ReadSchema, Failure>, Elapsed> {
+        let mut watch = self.sources[source].lock().await;
+        // A stored reading saves describing a catalog that has not changed since.
+        if let Some(schema) = self.machine().notes.schema(watch.target.name())
+            && let Some((catalog, total)) = schema.past().last_read()
+        {
+            watch.offer(catalog, total);
+        }
+
+        let read = async {
+            if round.may_reuse {
+                watch.read_unless_observed(OBSERVATION_AGE_MAX).await
+            } else {
+                watch.read().await
+            }
+        };
+        let result = timeout(self.read_timeout.current(), read).await;
+        self.observe(source, &watch);
+        Ok(result?.map(|catalog| ReadSchema::new(&watch, catalog)))
+    }
+
+    /// Records what a watch knows besides the schema, which it may have failed to read.
+    pub(super) fn observe(&self, source: usize, watch: &Watch) {
+        self.settings.observe(watch);
+        self.state.lock().role_readings.sources[source] = watch.roles();
+        for server in &self.servers {
+            server.views.observe(watch);
+        }
     }
 
     /// Whether the last reading of any source has an object with this quoted name.

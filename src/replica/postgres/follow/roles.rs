@@ -24,6 +24,17 @@ pub(super) struct RoleReadings {
     pub(super) replica: Vec<Option<Arc<Roles>>>,
 }
 
+impl RoleReadings {
+    /// Whether both have the very same readings, which takes no comparison of their roles.
+    pub(super) fn are_identical(&self, other: &Self) -> bool {
+        self.addresses().eq(other.addresses())
+    }
+
+    fn addresses(&self) -> impl Iterator<Item = Option<*const Roles>> {
+        self.sources.iter().chain(&self.replica).map(|roles| roles.as_ref().map(Arc::as_ptr))
+    }
+}
+
 /// The readings that were followed last, and when.
 pub(super) type FollowedRoles = Option<(RoleReadings, Instant)>;
 
@@ -48,6 +59,8 @@ impl Follower {
         if is_current || sources.iter().all(Option::is_none) {
             return Ok(());
         }
+
+        self.update_polling_of_rules(&readings);
 
         // Continue after an error, so that a server that is down does not delay a revocation on the
         // others.

@@ -158,20 +158,21 @@ impl Follower {
             }
             Ask::All => true,
         };
-        if !self.source_targets.iter().any(is_asked) {
-            return;
+        let mut checks = Vec::new();
+        for (source, shared) in self.source_targets.iter().zip(&self.sources) {
+            if is_asked(source) {
+                checks.push(async move {
+                    // A reading of the catalog may take long, so rows use a new session rather than
+                    // wait.
+                    if let Ok(mut watch) = shared.try_lock() {
+                        return self.check_settings(&mut watch).await;
+                    }
+                    let mut temporary = super::watch_of(source.optional(), &self.selection());
+                    self.check_settings(&mut temporary).await;
+                });
+            }
         }
-
-        // A reading of the catalogs may take long, so rows use new sessions rather than wait.
-        let mut shared = self.sources.try_lock().ok();
-        let mut temporary = Vec::new();
-        if shared.is_none() {
-            let targets = self.source_targets.iter().map(Target::optional);
-            temporary = super::watches_of(targets, &self.selection());
-        }
-        let watches = shared.as_deref_mut().unwrap_or(&mut temporary);
-        let asked = watches.iter_mut().filter(|watch| is_asked(&watch.target));
-        join_all(Vec::from_iter(asked.map(|watch| self.check_settings(watch)))).await;
+        join_all(checks).await;
     }
 
     /// Asks one source. Its next check is put off in proportion to the time that this one takes, so

@@ -96,12 +96,11 @@ struct View {
 }
 
 impl Views {
-    /// Records the versions from the sources' last readings.
-    pub(super) fn observe(&self, watches: &[Watch]) {
-        let read = watches
-            .iter()
-            .filter_map(|watch| Some((watch.target.name().to_owned(), watch.views()?)));
-        self.state.lock().sources.extend(read);
+    /// Records the versions from a source's last reading.
+    pub(super) fn observe(&self, watch: &Watch) {
+        if let Some(versions) = watch.views() {
+            self.state.lock().sources.insert(watch.target.name().to_owned(), versions);
+        }
     }
 
     /// Cancels the current refresh if `work` waits for one of its locks.

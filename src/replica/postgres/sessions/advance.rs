@@ -20,6 +20,8 @@ pub(crate) struct Advance {
     to: i64,
     /// A JSON object with the WAL position of each source server that has a commit in the group.
     sources: String,
+    /// The result of [`crate::follow::LOGINS`] without which a pipeline must not commit.
+    pub(crate) logins: Option<i64>,
 }
 
 impl Advance {
@@ -36,12 +38,17 @@ impl Advance {
             from: to_bigint(from.position.0),
             to: to_bigint(to.0),
             sources,
+            logins: None,
         }
+    }
+
+    pub(crate) fn expecting_logins(self, logins: Option<i64>) -> Self {
+        Self { logins, ..self }
     }
 
     /// Returns the statement with its values, so that it can share a message with BEGIN.
     pub(crate) fn to_sql(&self) -> String {
-        let Self { log_id, epoch, has_started, from, to, sources } = self;
+        let Self { log_id, epoch, has_started, from, to, sources, .. } = self;
         let values = [
             to.to_string(),
             literal(sources),
@@ -61,7 +68,7 @@ impl Advance {
     }
 
     pub(crate) fn parameters(&self) -> Vec<&(dyn ToSql + Sync)> {
-        let Self { log_id, epoch, has_started, from, to, sources } = self;
+        let Self { log_id, epoch, has_started, from, to, sources, .. } = self;
         vec![to, sources, log_id, epoch, from, has_started]
     }
 }

@@ -15,6 +15,7 @@ use super::source_column::{COLUMN, CURRENT, server_name};
 use super::sql::{delete, insert, parameters, update, upsert};
 use super::write_method::{COPY_ROWS_MIN, UPDATE_ROWS_MIN};
 use crate::error::StatementError;
+use crate::follow::LOGINS;
 use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
 use crate::rows::narrow_columns::check_values;
 use crate::sessions::advance::Advance;
@@ -22,6 +23,7 @@ use crate::sessions::session::ReplicaSession;
 use crate::sessions::source_settings::Switching;
 use crate::sessions::take_over::to_bigint;
 use std::collections::BTreeSet;
+use std::sync::LazyLock;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use untorn_core::record::SourceTabletId;
@@ -35,6 +37,15 @@ const COMMIT: &str = "SET CONSTRAINTS ALL IMMEDIATE; COMMIT";
 
 /// The beginning of each statement between BEGIN and COMMIT.
 pub(crate) const PREFIX: &str = "WITH written AS";
+
+/// Fails unless the server's logins are identified by $1 (rule "rules first").
+static CHECK_LOGINS: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "{PREFIX} ({LOGINS})
+         SELECT pg_catalog.concat('untorn will repeat this transaction; new logins: ', logins)::int
+         FROM written WHERE logins <> $1"
+    )
+});
 
 /// With more new rows in one table, COPY saves more time than its round trips take.
 const INSERTED_ROWS_MAX: usize = 1024;
@@ -407,6 +418,9 @@ impl ReplicaSession {
             for sql in settings.leave() {
                 statements.push((self.prepared_switch(&sql).await?, Vec::new()));
             }
+        }
+        if let Some(logins) = advance.and_then(|advance| advance.logins.as_ref()) {
+            statements.push((self.prepared(&CHECK_LOGINS).await?, vec![logins]));
         }
         self.sql.execute_between(begin, &statements, end).await
     }

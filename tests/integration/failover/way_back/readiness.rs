@@ -75,7 +75,14 @@ async fn the_gaps_are_known_without_the_source_and_their_remedies_work() {
 async fn other_consumers_and_changed_passwords_are_gaps_until_acknowledged() {
     let mut site = Site::start("ALTER ROLE app PASSWORD 'first'").await;
     site.run("switchover --check", 0, "can take over");
+    // A copied password follows without any row, and one of the replica's own stays.
     site.sources[0].execute("ALTER ROLE app PASSWORD 'second'").await;
+    let password = "SELECT rolpassword FROM pg_authid WHERE rolname = 'app'";
+    let second = site.sources[0].execute(password).await.remove(0);
+    site.replica.until_rows(&format!("{password} AND rolpassword = '{second}'")).await;
+    site.run("switchover --check", 0, "can take over");
+    site.replica.execute("ALTER ROLE app PASSWORD 'own'").await;
+    site.sources[0].execute("ALTER ROLE app PASSWORD 'third'").await;
     site.run("switchover --check", 1, "the password of role app has changed");
     site.run(&format!("init {}", site.servers()), 0, "let 1 role log in");
     site.run("switchover --check", 0, "can take over");

@@ -79,7 +79,7 @@ async fn a_missing_database_is_created_like_the_sources() {
     until_followed(&trial.daemon).await;
     assert_same(&source, &replica).await;
 
-    // These changes need an administrator, so the status asks for another `init`.
+    // Only the first change needs no administrator, so the status asks for another `init`.
     let left_to_init = format!(
         "ALTER DATABASE shop SET app.jwt_secret = 'new {SECRET}'; ALTER DATABASE shop RESET statement_timeout;
          ALTER DATABASE shop OWNER TO web;
@@ -89,9 +89,11 @@ async fn a_missing_database_is_created_like_the_sources() {
     let asks =
         |status: &serde_json::Value| status["warnings"].to_string().contains("`untorn init` again");
     let status = trial.daemon.until_status("the request for init", asks).await;
-    for text in
-        [status.to_string(), trial.schema_report(), trial.init(&["--dry-run"], 0, &["jwt_secret"])]
-    {
+    for text in [
+        status.to_string(),
+        trial.schema_report(),
+        trial.init(&["--dry-run"], 0, &["statement_timeout"]),
+    ] {
         assert!(!text.contains(SECRET), "{text}");
     }
     trial.init(&["--yes"], 0, &["give the database to the sources' owner"]);

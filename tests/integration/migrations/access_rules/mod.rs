@@ -2,6 +2,7 @@
 
 mod closing;
 mod roles;
+mod rules_first;
 mod seeded;
 
 use crate::migrations::follow_schema::{Site, until_followed};

@@ -70,6 +70,10 @@ async fn the_daemon_gives_no_role_access_outside_its_database() {
         ("DROP", "ann", "nothing"),
         ("SUPERUSER", "ann", "nothing"),
         ("BYPASSRLS", "ann", "nothing"),
+        (r#"SET {"name": "role", "value": "postgres"}"#, "ann", "nothing"),
+        (r#"SET {"name": "pltcl.start_proc", "value": "f"}"#, "ann", "nothing"),
+        (r#"PASSWORD {"replaces": "", "expiry": "infinity"}"#, "own", "nothing"),
+        (r#"PASSWORD {"replaces": "", "expiry": "infinity"}"#, "ann", "nothing"),
     ];
     for (change, role, group) in grants.into_iter().chain(others) {
         let call = format!(

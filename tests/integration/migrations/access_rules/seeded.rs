@@ -2,12 +2,11 @@
 //! `UNTORN_TEST_SEEDS=FROM..TO` selects other seeds.
 
 use super::LOG;
-use crate::migrations::follow_schema::Site;
+use crate::migrations::follow_schema::{POLLING, Site};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 use untorn_support::postgres::Postgres;
 
 const STEPS: usize = 16;
@@ -105,7 +104,8 @@ async fn run(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let extras =
         ["SELECT", "GRANT pg_read_all_data TO r3", "ALTER ROLE r2 BYPASSRLS"][seed as usize % 3];
-    let mut site = Site::start(1, &format!("{LOG}; {OBJECTS}; {extras}")).await;
+    let options = if seed.is_multiple_of(2) { &[][..] } else { POLLING };
+    let mut site = Site::start_with(1, &format!("{LOG}; {OBJECTS}; {extras}"), options).await;
     // A role that nobody can use is not a reason to close anything.
     site.replica.execute("ALTER ROLE r0 LOGIN; ALTER ROLE r1 LOGIN; ALTER ROLE r2 LOGIN; ALTER ROLE r3 LOGIN; CREATE ROLE r4 LOGIN").await;
     let mut history = format!("seed {seed}: {extras}");
@@ -148,20 +148,10 @@ async fn run(seed: u64) {
             )
         };
         site.deliver(0, &format!("{}; {}", rows(0), rows(1))).await;
-        let mut found = abilities(&site.replica).await;
+        let found = abilities(&site.replica).await;
         let allowed = abilities(source).await;
-        // No event trigger fires for roles, so their changes get time to arrive by polling.
-        let deadline = Instant::now() + Duration::from_secs(if changes_roles { 60 } else { 0 });
-        while !found.is_subset(&allowed) && Instant::now() < deadline {
-            tokio::time::sleep(Duration::from_millis(200)).await;
-            found = abilities(&site.replica).await;
-        }
         let excess: Vec<_> = found.difference(&allowed).collect();
         assert!(excess.is_empty(), "{excess:?}\n{history}\n{}", site.daemon.log());
-        if changes_roles {
-            // The roles are read after a GRANT, so the next step does not depend on a poll.
-            site.deliver(0, "GRANT SELECT ON log TO PUBLIC").await;
-        }
     }
 
     // So far the replica was allowed to deny too much. After `init`, both sides must be equal.

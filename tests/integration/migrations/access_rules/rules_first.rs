@@ -1,0 +1,153 @@
+//! Rows become visible only under access rules that were read after their commit.
+
+use super::{LOG, count_as};
+use crate::migrations::follow_schema::{POLLING, Site, until_followed};
+use crate::operations::green::until_true;
+
+const DOCS: &str = "CREATE ROLE staff; CREATE ROLE ann LOGIN IN ROLE staff;
+    CREATE TABLE docs (tenant text PRIMARY KEY); GRANT SELECT ON docs TO staff";
+
+/// Lists the settings of the roles and the database.
+const SETTINGS: &str = "SELECT setting FROM pg_db_role_setting, unnest(setconfig) setting
+    WHERE setting ~ '^app' ORDER BY 1";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn memberships_and_settings_precede_the_rows_of_their_transaction() {
+    let notes = "ALTER ROLE ann SET app.tenant = 'a'; CREATE TABLE notes AS SELECT 1 AS id;
+        GRANT SELECT ON notes TO ann; ALTER TABLE notes ENABLE ROW LEVEL SECURITY;
+        CREATE FUNCTION is_barred() RETURNS boolean RETURN current_setting('app.bar', true) > '';
+        CREATE POLICY open ON notes USING (is_barred() IS NOT TRUE)";
+    let mut site = Site::start_beside(&format!("{DOCS}; {notes}"), "").await;
+
+    // No poll has time to notice the first login, which is the replica's own.
+    site.deliver(0, "SELECT").await;
+    site.replica.execute("CREATE ROLE visitor LOGIN IN ROLE ann").await;
+    for round in 0..2 {
+        site.deliver(0, &format!("REVOKE staff FROM ann; INSERT INTO docs VALUES ('{round}')"))
+            .await;
+        assert_eq!(count_as(&site.replica, "visitor", "docs").await, None);
+        site.deliver(0, "GRANT staff TO ann").await;
+        assert_eq!(count_as(&site.replica, "visitor", "docs").await, Some(round + 1));
+    }
+
+    // A reading between PREPARE and the commit is too early.
+    let prepared = "BEGIN; REVOKE staff FROM ann; INSERT INTO docs VALUES ('prepared');
+        PREPARE TRANSACTION 'later'";
+    site.sources[0].execute(prepared).await;
+    site.deliver(0, "SELECT").await;
+    site.sources[0].execute("COMMIT PREPARED 'later'").await;
+    site.replica.until_rows("SELECT 1 FROM docs WHERE tenant = 'prepared'").await;
+    assert_eq!(count_as(&site.replica, "ann", "docs").await, None);
+
+    // A migration's rows take another path.
+    site.deliver(0, "GRANT staff TO ann").await;
+    site.deliver(0, "REVOKE staff FROM ann; ALTER TABLE docs ADD note text").await;
+    assert_eq!(count_as(&site.replica, "ann", "docs").await, None);
+
+    site.replica.execute("ALTER ROLE ann LOGIN").await;
+    for change in [r#"ann SET app.tenant = 'it''s {"b"} \'"#, "ann RESET app.tenant"] {
+        site.deliver(0, &format!("ALTER ROLE {change}")).await;
+        assert_eq!(site.replica.execute(SETTINGS).await, site.sources[0].execute(SETTINGS).await);
+    }
+    assert!(!site.daemon.log().contains("denied access"), "{}", site.daemon.log());
+
+    // Only `init` may copy a setting with a new name.
+    site.deliver(0, "ALTER ROLE ann SET app.bar = 'yes'").await;
+    assert_eq!(count_as(&site.replica, "ann", "notes").await, None);
+    let problem = site.until_trouble("access-denied").await;
+    assert!(problem.to_string().contains("untorn init"), "{problem}");
+    site.init_again().await;
+    assert_eq!(site.replica.execute(SETTINGS).await, ["app.bar=yes"]);
+    assert!(count_as(&site.replica, "ann", "notes").await.is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_event_triggers_policies_and_privileges_precede_their_rows() {
+    let site = Site::start_with(1, &format!("{LOG}; {DOCS}"), POLLING).await;
+    site.replica.execute("ALTER ROLE ann LOGIN").await;
+    let hide =
+        "ALTER TABLE docs ENABLE ROW LEVEL SECURITY; CREATE POLICY none ON docs USING (false)";
+    let restrictions = [
+        ("REVOKE ALL ON docs FROM staff", "GRANT SELECT ON docs TO staff"),
+        (hide, "ALTER TABLE docs DISABLE ROW LEVEL SECURITY"),
+    ];
+    for (round, (restriction, reversal)) in (1..).zip(restrictions) {
+        site.deliver(0, &format!("{restriction}; INSERT INTO docs VALUES ('{round}')")).await;
+        assert_eq!(count_as(&site.replica, "ann", "docs").await.unwrap_or(0), 0, "{restriction}");
+        site.deliver(0, reversal).await;
+        until_followed(&site.daemon).await;
+        assert_eq!(count_as(&site.replica, "ann", "docs").await, Some(round));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_rows_with_readers_wait_for_their_own_source_until_a_promotion() {
+    let mut site = Site::start(2, &format!("{LOG}; {DOCS}")).await;
+    // Of all that rows depend on, only the reading of the rules calls this function.
+    let function = "FUNCTION has_column_privilege(text, text, text)";
+    let fail_readings = &format!("REVOKE ALL ON {function} FROM PUBLIC");
+    site.replica.execute("CREATE ROLE analyst LOGIN IN ROLE pg_read_all_data").await;
+    site.deliver(0, fail_readings).await;
+
+    site.replica.execute("GRANT staff TO analyst").await;
+    site.deliver(1, "SELECT").await;
+    let arrived = site.commit_logged(0, "SELECT").await;
+    site.until_trouble("access-exceeded").await;
+    assert!(site.replica.execute(&arrived).await.is_empty());
+    site.sources[0].execute(&format!("GRANT ALL ON {function} TO PUBLIC")).await;
+    site.replica.until_rows(&arrived).await;
+    until_followed(&site.daemon).await;
+
+    let arrived = site.commit_logged(0, fail_readings).await;
+    site.until_trouble("access-exceeded").await;
+    site.sources[0].kill();
+    let promoted = site.daemon.admin_command(&["promote", "--accept-loss"]);
+    assert_eq!(site.replica.execute(&arrived).await, ["1"], "{promoted:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revocation_that_waits_for_a_synchronous_standby_precedes_its_rows() {
+    let site = Site::start_beside(DOCS, "").await;
+    let source = &site.sources[0];
+    site.replica.execute("ALTER ROLE ann LOGIN").await;
+    source.execute("ALTER SYSTEM SET synchronous_standby_names = 'absent'").await;
+    source.execute("SELECT pg_reload_conf()").await;
+    until_true(source, "SELECT current_setting('synchronous_standby_names') = 'absent'").await;
+
+    // A commit waits only once the checkpointer has loaded the setting too.
+    source.execute("CHECKPOINT").await;
+    let revoke = source.execute("REVOKE staff FROM ann; INSERT INTO docs VALUES ('secret')");
+    let release = async {
+        let problem = site.until_trouble("access-exceeded").await;
+        assert!(problem.to_string().contains("is changing roles"), "{problem}");
+        assert!(site.replica.execute("TABLE docs").await.is_empty());
+        source.execute("ALTER SYSTEM RESET synchronous_standby_names").await;
+        source.execute("SELECT pg_reload_conf()").await;
+    };
+    tokio::join!(revoke, release);
+    site.replica.until_rows("TABLE docs").await;
+    assert_eq!(count_as(&site.replica, "ann", "docs").await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copied_passwords_and_their_expiry_follow() {
+    let logins =
+        "ALTER ROLE ann PASSWORD 'first'; CREATE ROLE bob LOGIN PASSWORD 'first' IN ROLE staff";
+    let site = Site::start_with(1, &format!("{LOG}; {DOCS}; {logins}"), &["--with-logins"]).await;
+    let password_of = |role: &str| {
+        format!(
+            "SELECT rolpassword, coalesce(rolvaliduntil, 'infinity') FROM pg_authid
+             WHERE rolname = '{role}'"
+        )
+    };
+    site.replica.execute("ALTER ROLE bob PASSWORD 'own'").await;
+    let own = site.replica.execute(&password_of("bob")).await;
+
+    for change in ["PASSWORD 'second'", "VALID UNTIL '2001-02-03 04:05+06'", "PASSWORD NULL"] {
+        site.deliver(0, &format!("ALTER ROLE ann {change}; ALTER ROLE bob {change}")).await;
+        let ann = password_of("ann");
+        assert_eq!(site.replica.execute(&ann).await, site.sources[0].execute(&ann).await);
+        assert_eq!(site.replica.execute(&password_of("bob")).await, own);
+    }
+    assert!(!site.daemon.log().contains("SCRAM"), "{}", site.daemon.log());
+}
