@@ -92,6 +92,8 @@ COPY LICENSE /usr/share/licenses/untorn/LICENSE
 COPY --from=build --chown=65532:65532 /data /var/lib/untorn
 USER 65532:65532
 VOLUME /var/lib/untorn
+# Commands that have no configuration, such as the health check, find the daemon's token through it.
+ENV HOME=/var/lib/untorn
 # Metrics, /livez and /readyz.
 EXPOSE 9464
 # Succeeds when the daemon responds on its admin address, which does not need to be exposed.

@@ -224,8 +224,8 @@ tls:
     from: []
 
 # Access by psql and other PostgreSQL clients, HTTP and WebSocket (docs/reference/console.md). By default the
-# console requires no authentication and listens only on the pod's loopback interface: use `kubectl
-# port-forward POD 5433`.
+# console listens only on the pod's loopback interface: use `kubectl port-forward POD 5433`.
+# `kubectl exec POD -- /untorn token` prints the password.
 console:
   enabled: false
   port: 5433

@@ -51,6 +51,7 @@ async fn run_seed(seed: u64, variant: Variant, faults: u64, counts: &mut Counts)
         let address = format!("127.0.0.1:{port}");
         let link = Proxy::to(address.clone()).await.unwrap();
         daemon.reconfigure(&daemon.sections().replace(&address, &link.address.to_string()));
+        untorn_support::daemon::share_token(port, link.address.port());
         links.push(Arc::new(link));
     }
     let tellers = Tellers::start(&bank, 2);

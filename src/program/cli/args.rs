@@ -43,6 +43,9 @@ pub struct AdminArgs {
     /// The daemon's admin address [default: admin.listen of the configuration]
     #[arg(long, value_name = "URL", env = "UNTORN_ADMIN")]
     admin: Option<String>,
+    /// A file with the daemon's token, for an http address [default: the one in its data_dir]
+    #[arg(long, value_name = "FILE", env = "UNTORN_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
     /// The CA certificates for verifying the daemon (PEM), for an https address
     #[arg(long, value_name = "FILE", env = "UNTORN_TLS_CA", requires_all = ["tls_cert", "tls_key"])]
     tls_ca: Option<PathBuf>,
@@ -63,6 +66,7 @@ impl AdminArgs {
             config_file: self.config.config.clone(),
             url: self.admin.clone(),
             tls: self.tls_files(),
+            token_file: self.token_file.clone(),
         }
     }
 

@@ -70,6 +70,10 @@ pub enum Command {
     Scan(scan::ScanArgs),
     /// Show or change the log filter of a running daemon
     LogLevel(status::LogLevelArgs),
+    /// Print the daemon's token, which is also the console's password
+    ///
+    /// Whoever has it can read every row, and run every command.
+    Token(AdminArgs),
     /// Immediately retry everything that was rejected or has stopped
     Retry(AdminArgs),
     /// Skip a rejected transaction, or accept a reported difference

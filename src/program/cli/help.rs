@@ -21,7 +21,7 @@ const GROUPS: &[Group] = &[
     Group { heading: "Run", commands: &["run", "tablet"] },
     Group {
         heading: "Watch",
-        commands: &["status", "top", "explain", "verify", "scan", "log-level"],
+        commands: &["status", "top", "explain", "verify", "scan", "log-level", "token"],
     },
     Group { heading: "Repair", commands: &["retry", "skip", "recopy"] },
     Group { heading: "Fail over", commands: &["switchover", "promote", "rejoin"] },

@@ -53,6 +53,7 @@ fn execute(command: Command, revision: &str) -> Result<ExitCode, CommandError> {
             return Ok(if is_equal { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
         Command::Scan(args) => block_on(scan::scan(&args, out))?,
+        Command::Token(args) => status::token(&args, out)?,
         Command::LogLevel(args) => block_on(status::log_level(&args, out))?,
 
         Command::Retry(args) => block_on(repair::retry(&args, out))?,

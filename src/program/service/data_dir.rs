@@ -3,6 +3,8 @@
 //! Recovery must write before it can free any space. So a process deletes the reserve file when it
 //! opens the directory, and creates it again after recovery.
 //!
+//! The directory has rows and the token, so only the process's user may enter it.
+//!
 //! The rest of this module inspects a directory without changing it, mainly for `untorn check`:
 //! whether it is usable, and which process has locked it.
 
@@ -10,12 +12,16 @@ use crate::error::ServiceError;
 use crate::limits::{DISK_CHECK_INTERVAL, RESERVE_BYTES};
 use rustix::fs::{Access, FallocateFlags, access, fallocate, statvfs};
 use std::fmt;
-use std::fs::{self, TryLockError};
+use std::fs::{self, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use untorn_api::access::Token;
 use untorn_api::metrics::{DISK_FREE, DISK_SIZE, WITHDRAWN};
 use untorn_txn_log::lock;
+
+/// The entries of a data directory that can contain rows or their keys.
+const STORES: [&str; 4] = ["tablets", "scratch", "log", "log.sqlite"];
 
 /// An open data directory.
 pub(crate) struct DataDir {
@@ -32,7 +38,7 @@ impl DataDir {
     /// write even if the disk filled up.
     pub(crate) fn open(path: &Path) -> Result<Self, ServiceError> {
         let failed = |action, error| failed(path, action, &error);
-        fs::create_dir_all(path).map_err(|error| failed("create", error))?;
+        create_private(path)?;
         let handle = fs::File::open(path).map_err(|error| failed("open", error))?;
 
         // Continue if the file system does not support this lock. The transaction log and the
@@ -52,9 +58,18 @@ impl DataDir {
         }
     }
 
+    /// Completes the start, once recovery has opened or created the stores.
+    pub(crate) fn finish_recovery(&self) {
+        // This protects the rows where the directory itself could not be made private.
+        for name in STORES {
+            make_private(&self.path.join(name));
+        }
+        self.create_reserve();
+    }
+
     /// Recreates the reserve file if there is space. Otherwise logs a warning, and the daemon runs
     /// without one.
-    pub(crate) fn create_reserve(&self) {
+    fn create_reserve(&self) {
         let file = self.path.join("reserve");
         if let Err(error) = allocate_reserve(&file) {
             // A partial file would take up the last free space.
@@ -94,6 +109,38 @@ impl DataDir {
             RESERVE_BYTES >> 20
         ))
     }
+}
+
+/// Creates a data directory if needed, and closes it to other users.
+fn create_private(path: &Path) -> Result<(), ServiceError> {
+    fs::create_dir_all(path).map_err(|error| failed(path, "create", &error))?;
+    make_private(path);
+    Ok(())
+}
+
+/// Removes the permissions of the group and of others. It leaves a directory such as `/tmp`, which
+/// is meant to be shared, and one of another owner, such as a volume's root.
+fn make_private(path: &Path) {
+    const STICKY: u32 = 0o1000;
+    const GROUP_AND_OTHERS: u32 = 0o077;
+
+    if let Ok(mode) = fs::metadata(path).map(|found| found.mode())
+        && mode & GROUP_AND_OTHERS != 0
+        && mode & STICKY == 0
+    {
+        fs::set_permissions(path, Permissions::from_mode(mode & !GROUP_AND_OTHERS)).ok();
+    }
+}
+
+/// Returns a data directory's token, and creates both if needed.
+pub(crate) fn open_token(path: &Path) -> Result<Token, ServiceError> {
+    create_private(path)?;
+    let mut token = Token::open(path);
+    if token.as_ref().is_err_and(|error| error.kind() == ErrorKind::StorageFull) {
+        fs::remove_file(path.join("reserve")).ok();
+        token = Token::open(path);
+    }
+    token.map_err(|error| failed(path, "create the token in", &error))
 }
 
 fn allocate_reserve(path: &Path) -> io::Result<()> {
@@ -293,6 +340,20 @@ mod tests {
         DataDir::open(dir.path()).ok().unwrap().create_reserve();
         assert!(reserve.metadata().unwrap().blocks() * 512 >= RESERVE_BYTES as u64);
         assert!(DataDir::open(dir.path()).is_ok() && !reserve.exists());
+    }
+
+    #[test]
+    fn the_rows_become_private_also_in_a_shared_directory() {
+        let mode = |path: &Path| path.metadata().unwrap().mode() & 0o7777;
+        for (before, after) in [(0o755, 0o700), (0o1777, 0o1777)] {
+            let dir = tempfile::tempdir().unwrap();
+            let tablets = dir.path().join("tablets");
+            fs::set_permissions(dir.path(), Permissions::from_mode(before)).unwrap();
+            let data_dir = DataDir::open(dir.path()).ok().unwrap();
+            fs::create_dir(&tablets).unwrap();
+            data_dir.finish_recovery();
+            assert_eq!((mode(dir.path()), mode(&tablets)), (after, 0o700));
+        }
     }
 
     #[test]

@@ -47,3 +47,6 @@ pub const REFRESH_POLL: Duration = Duration::from_millis(500);
 pub const HALTED_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// How often it looks for another configuration.
 pub const HALTED_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The connections that may wait for a listener to accept them. It is tokio's default.
+pub(crate) const LISTEN_BACKLOG: u32 = 1024;

@@ -3,9 +3,12 @@
 //! Binding is separate from serving, so that a process finds a port in use before it opens its data
 //! directory.
 
+use crate::data_dir::open_token;
 use crate::error::ServiceError;
+use crate::limits::LISTEN_BACKLOG;
 use std::net::SocketAddr;
-use tokio::net::TcpListener;
+use std::path::Path;
+use tokio::net::{TcpListener, TcpSocket};
 use untorn_api::access::{Keyring, Listener};
 use untorn_control::config::{DaemonConfig, LeaderConfig, Listen};
 
@@ -34,16 +37,42 @@ impl Listeners {
     }
 }
 
-/// Binds a listener, with TLS if configured. An error names the configuration `key`.
+/// Binds a listener, with its TLS keys or its token. An error names the configuration `key`.
 pub(crate) async fn bind(
     key: &'static str,
     listen: &Listen,
     keys: &mut Keyring,
 ) -> Result<Listener, ServiceError> {
+    if let Some(data_dir) = &listen.token_dir {
+        return bind_with_token(key, listen.address, data_dir);
+    }
     let bound = bind_address(key, listen.address).await?;
     let Some(tls) = &listen.tls else { return Ok(bound.into()) };
     let loaded = keys.server(tls.files.clone()).map_err(ServiceError::other)?;
     Ok(Listener::with_tls(bound, loaded, &tls.grants))
+}
+
+/// Binds a listener that requires a data directory's token.
+///
+/// The token and its link are written once the address is known to be free, and before a client can
+/// connect. So a client that is refused does not have the token, and need not try again.
+fn bind_with_token(
+    key: &'static str,
+    address: SocketAddr,
+    data_dir: &Path,
+) -> Result<Listener, ServiceError> {
+    let failed = |source| ServiceError::Listen { key, address, source };
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    let socket = socket.map_err(failed)?;
+    socket.set_reuseaddr(true).map_err(failed)?;
+    socket.bind(address).map_err(failed)?;
+
+    let token = open_token(data_dir)?;
+    if let Err(error) = token.link(socket.local_addr().map_err(failed)?) {
+        // Commands also find the token by the configuration, so a home directory is optional.
+        tracing::info!(key, %error, "could not link the token in ~/.untorn");
+    }
+    Ok(Listener::with_token(socket.listen(LISTEN_BACKLOG).map_err(failed)?, token))
 }
 
 /// Binds a plain TCP listener. An error names the configuration `key`.

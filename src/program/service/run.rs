@@ -154,7 +154,7 @@ async fn serve(
     };
 
     // `DataDir::open` deleted the reserve file to make room for recovery, which is now over.
-    data_dir.create_reserve();
+    data_dir.finish_recovery();
 
     // Start the background tasks and the listeners that need a running replicator.
     let uses_lsn = matches!(config.source, SourceConfig::Postgres(_));

@@ -60,7 +60,7 @@ pub fn run(config: TabletServerConfig) -> LocalBoxFuture<'static, Result<(), Ser
         }
 
         // `DataDir::open` deleted the reserve file to make room for recovery, which is now over.
-        data_dir.create_reserve();
+        data_dir.finish_recovery();
 
         let watched_engine = engines.first().cloned();
         let maintained = engines.clone();

@@ -68,9 +68,11 @@ async fn poll(
                 }
                 on_missing(missing);
             }
-            // Waiting does not help if the wrong daemon answers. After any other error, the daemon
-            // may still be starting.
-            Err(error @ ClientError::OtherInstallation(_)) => return Err(error.into()),
+            // Waiting does not help if the wrong daemon answers, or refuses this user. After any
+            // other error, the daemon may still be starting.
+            Err(error @ (ClientError::OtherInstallation(_) | ClientError::Unauthenticated)) => {
+                return Err(error.into());
+            }
             Err(error) => on_missing(error.to_string()),
         }
 

@@ -262,8 +262,7 @@ mod tests {
     use async_trait::async_trait;
     use tokio::net::TcpListener;
     use tokio::sync::watch;
-    use tonic::transport::Channel;
-    use untorn_api::access::Address;
+    use untorn_api::access::{Address, Channel};
     use untorn_api::proto::cdc::cdc_record::Record;
     use untorn_api::proto::cdc::cdc_service_client::CdcServiceClient;
     use untorn_api::tablet::change_log::{ChangePage, NotRunning};

@@ -1,6 +1,7 @@
 //! What an operator sees and does.
 
 mod cli;
+mod credentials;
 mod dashboards;
 pub mod green;
 mod operators;

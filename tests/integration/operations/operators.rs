@@ -130,7 +130,7 @@ async fn a_running_daemon_changes_its_log_level_and_writes_an_audit_log() {
             format!("outcome=\"{outcome}\""),
         ];
         log.lines()
-            .filter(|line| line.contains("untorn::audit: who=\"anyone at 127.0.0.1:"))
+            .filter(|line| line.contains("untorn::audit: who=\"the token's holder at 127.0.0.1:"))
             .filter(|line| fields.iter().all(|field| line.contains(field)))
             .count()
     };

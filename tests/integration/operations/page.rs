@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpListener;
+use untorn_api::access::{Address, Listener, Token};
+use untorn_control::admin::client::AdminClient;
 use untorn_control::admin::health::Health;
 use untorn_control::admin::scan::{Scan, ScanAt, ScanError};
 use untorn_control::admin::{Inspect, server};
@@ -161,19 +163,22 @@ impl Inspect for FakeDaemon {
     }
 }
 
-/// Serves the page and returns its URL.
+/// Serves the page, and returns the link that `untorn status` would print.
 async fn serve(ready: bool) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let daemon = Arc::new(FakeDaemon { polls: AtomicU64::new(0), ready });
+    let dir = tempfile::tempdir().unwrap();
     tokio::spawn(server::admin(
-        listener.into(),
+        Listener::with_token(listener, Token::open(dir.path()).unwrap()),
         daemon,
         Health::default(),
         Default::default(),
         Box::pin(std::future::pending()),
     ));
-    format!("http://{address}/")
+    let address = Address::from(&format!("http://{address}"));
+    let address = address.with_token_file(Token::file_in(dir.path()));
+    AdminClient::connect(address.clone()).await.unwrap().page_link(&address).await.unwrap()
 }
 
 /// Runs the browser with `arguments`, and returns its output after the page has polled a few times.
@@ -265,4 +270,12 @@ async fn the_page_says_that_nothing_may_be_read_yet() {
     for part in ["not ready · leader", "not yet", "There is no safe point yet"] {
         assert!(page.contains(part), "{part:?} is not on the page:\n{page}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_its_key_the_page_shows_only_how_to_get_one() {
+    let link = serve(true).await;
+    let page = browse(&["--dump-dom"], link.split_once('#').unwrap().0).await;
+    let page = String::from_utf8_lossy(&page.stdout).into_owned();
+    assert!(page.contains("this page requires a key") && !page.contains("shard-b"), "{page}");
 }

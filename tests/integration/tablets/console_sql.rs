@@ -8,7 +8,7 @@ mod schemas;
 use std::process::Command;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
-use untorn_support::daemon::{Daemon, free_port, source_of};
+use untorn_support::daemon::{Daemon, free_port, share_token, source_of, token_at};
 use untorn_support::postgres::{Postgres, execute, program};
 
 /// A source server and a daemon that replicates it.
@@ -18,9 +18,13 @@ struct Both {
     port: u16,
 }
 
+fn conninfo(port: u16) -> String {
+    let token = token_at(port);
+    format!("host=127.0.0.1 port={port} user=postgres dbname=postgres password='{token}'")
+}
+
 async fn connect(port: u16) -> Client {
-    let conninfo = format!("host=127.0.0.1 port={port} user=postgres dbname=postgres");
-    let (client, connection) = tokio_postgres::connect(&conninfo, NoTls).await.unwrap();
+    let (client, connection) = tokio_postgres::connect(&conninfo(port), NoTls).await.unwrap();
     tokio::spawn(connection);
     client
 }
@@ -32,6 +36,7 @@ async fn console(sections: &str, keys: &str) -> (Daemon, u16) {
         Daemon::new(&format!("{sections}[console]\nlisten = '127.0.0.1:{port}'\n{keys}"));
     daemon.start_under(&["prlimit".into(), format!("--data={}", 3_u64 << 30), "--core=0".into()]);
     daemon.until_ready().await;
+    share_token(daemon.admin_port(), port);
     (daemon, port)
 }
 
@@ -123,9 +128,7 @@ async fn result_lines(client: &Client, statement: &str) -> Vec<String> {
 
 fn psql(port: u16, commands: &[&str]) -> String {
     let mut psql = Command::new(program("psql"));
-    psql.env_clear()
-        .arg("-Xw")
-        .arg(format!("host=127.0.0.1 port={port} user=postgres dbname=postgres"));
+    psql.env_clear().arg("-Xw").arg(conninfo(port));
     let output = psql.args(commands.iter().flat_map(|command| ["-c", command])).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     String::from_utf8(output.stdout).unwrap()

@@ -9,9 +9,8 @@ use async_trait::async_trait;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
-use untorn_api::access::{Address, BadAddress};
+use untorn_api::access::{Address, BadAddress, Channel};
 use untorn_api::leader::{
     CopyFinished, CreatedSlot, Directives, LeaderError, LeftOut, OpenStreamRequest, PullerId,
     Reported, StreamOpened, StreamState, TransactionLeader,

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use untorn_api::access::Token;
 use untorn_console::{Authenticator, Console, Listeners};
 use untorn_control::admin::Inspect;
 use untorn_control::config::ConsoleConfig;
@@ -13,10 +14,14 @@ const PORT: u16 = 5433;
 /// polled.
 pub(super) async fn serve(
     inspect: Arc<dyn Inspect>,
+    token: Token,
 ) -> io::Result<(String, impl Future<Output = ()>)> {
     let listener = super::endpoints::listen(PORT).await?;
-    let psql = format!("psql -h 127.0.0.1 -p {} untorn", listener.local_addr()?.port());
-    let console = Console::new(&ConsoleConfig::default(), Authenticator::default(), inspect)
+    let port = listener.local_addr()?.port();
+    // The token ends with the demo, whose rows are made up, so it may be shown.
+    let psql = format!("PGPASSWORD={} psql -h 127.0.0.1 -p {port} untorn", token.secret().expose());
+    let authenticator = Authenticator::with_token(&token);
+    let console = Console::new(&ConsoleConfig::default(), authenticator, inspect)
         .map_err(io::Error::other)?;
     let listeners = Listeners { postgres: Some(listener), http: None };
     let server = console.serve(listeners, Box::pin(std::future::pending()));

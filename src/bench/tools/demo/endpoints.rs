@@ -4,6 +4,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use tokio::net::TcpListener;
+use untorn_api::access::{Listener, Token};
 use untorn_api::proto::admin::Installation;
 use untorn_control::admin::health::Health;
 use untorn_control::admin::{self, Inspect};
@@ -15,13 +16,18 @@ const ADMIN_PORT: u16 = 7100;
 /// the server future, which the caller must poll and which completes only on failure.
 pub(super) async fn serve_admin(
     inspect: Option<Arc<dyn Inspect>>,
+    token: Token,
 ) -> io::Result<(Option<String>, impl Future<Output = io::Error>)> {
     let mut address = None;
     let mut service = None;
     if let Some(inspect) = inspect {
         let listener = listen(ADMIN_PORT).await?;
         address = Some(format!("http://{}", listener.local_addr()?));
-        service = Some((listener, inspect));
+        // The demo has no configuration, so commands find its token only by this link.
+        if let Err(error) = token.link(listener.local_addr()?) {
+            tracing::info!(%error, "could not link the token in ~/.untorn");
+        }
+        service = Some((Listener::with_token(listener, token), inspect));
     }
 
     let server = async move {
@@ -30,7 +36,7 @@ pub(super) async fn serve_admin(
             health.set_running(Some(Arc::clone(&inspect)));
             let shutdown = std::future::pending();
             let result = admin::server::admin(
-                listener.into(),
+                listener,
                 inspect,
                 health,
                 Installation::default(),
@@ -53,9 +59,10 @@ pub(super) async fn serve_admin(
 #[cfg(feature = "sql")]
 pub(super) async fn serve_console(
     inspect: Option<Arc<dyn Inspect>>,
+    token: Token,
 ) -> io::Result<(Option<String>, impl Future<Output = !>)> {
     let started = match inspect {
-        Some(inspect) => Some(super::console::serve(inspect).await?),
+        Some(inspect) => Some(super::console::serve(inspect, token).await?),
         None => None,
     };
     let (psql, console) = started.unzip();
@@ -72,6 +79,7 @@ pub(super) async fn serve_console(
 #[cfg(not(feature = "sql"))]
 pub(super) async fn serve_console(
     _: Option<Arc<dyn Inspect>>,
+    _: Token,
 ) -> io::Result<(Option<String>, impl Future<Output = !>)> {
     Ok((None, std::future::pending()))
 }

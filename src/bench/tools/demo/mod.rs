@@ -197,8 +197,9 @@ async fn demo<R: Replica>(
         .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
     let report = async {
         let replica = start(plan).await.map_err(DemoError::ReplicaStart)?;
-        let (admin, serve) = serve_admin(replica.inspect()).await?;
-        let (psql, console) = serve_console(replica.inspect()).await?;
+        let token = untorn_api::access::Token::open(dir.path())?;
+        let (admin, serve) = serve_admin(replica.inspect(), token.clone()).await?;
+        let (psql, console) = serve_console(replica.inspect(), token).await?;
         let report = tokio::select! {
             report = watch_replica(args, &source, &replica, admin, psql) => report,
             never = console => never,

@@ -1,5 +1,5 @@
-//! The commands that show what a running daemon is doing: `status`, `top`, `explain` and
-//! `log-level`.
+//! The commands that show what a running daemon is doing: `status`, `top`, `explain`,
+//! `log-level` and `token`.
 
 use crate::args::{AdminArgs, duration};
 use crate::error::CommandError;
@@ -52,7 +52,14 @@ pub async fn status(args: &WaitArgs, out: &mut impl Write) -> Result<(), Command
     };
 
     match args.format {
-        Format::Text => write!(out, "{status}")?,
+        Format::Text => {
+            write!(out, "{status}")?;
+            // The status is worth having even if the daemon has stopped since.
+            let link = async { daemon.connect().await?.page_link(&daemon.address).await };
+            if let Ok(link) = link.await {
+                writeln!(out, "\nstatus page: {link}")?;
+            }
+        }
         Format::Json => writeln!(out, "{}", serde_json::to_string(&status)?)?,
     }
     Ok(out.flush()?)
@@ -124,5 +131,20 @@ pub struct LogLevelArgs {
 pub async fn log_level(args: &LogLevelArgs, out: &mut impl Write) -> Result<(), CommandError> {
     let mut client = args.admin.connect().await?;
     writeln!(out, "{}", client.log_filter(args.filter.as_deref()).await?)?;
+    Ok(out.flush()?)
+}
+
+/// Prints the token that the other commands would present. The daemon need not be running.
+///
+/// # Errors
+/// This user cannot read a token.
+pub fn token(args: &AdminArgs, out: &mut impl Write) -> Result<(), CommandError> {
+    let Some(token) = args.options().token()? else {
+        return Err(CommandError::other(
+            "could not read a token; the daemon creates it in its data_dir when it starts, so \
+             run this command afterward, as the daemon's user and with its --config",
+        ));
+    };
+    writeln!(out, "{}", token.expose())?;
     Ok(out.flush()?)
 }

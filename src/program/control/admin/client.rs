@@ -10,8 +10,7 @@ use crate::status::explain::Explanation;
 use crate::verify;
 use std::time::Duration;
 use tonic::Streaming;
-use tonic::transport::Channel;
-use untorn_api::access::Address;
+use untorn_api::access::{Address, Channel, PAGE_KEY_HEADER};
 use untorn_api::proto::admin as proto;
 use untorn_api::proto::admin::admin_service_client::AdminServiceClient;
 use untorn_core::record::Column;
@@ -28,6 +27,13 @@ pub enum ClientError {
     /// The daemon rejected the request, for the given reason.
     #[error("{0}")]
     Refused(String),
+    /// This user cannot read the daemon's token.
+    #[error(
+        "permission denied: the daemon requires the token in its data_dir; run the command as \
+         the daemon's user and with its --config, as in `sudo -u untorn untorn status`, or give \
+         it --token-file"
+    )]
+    Unauthenticated,
     /// The daemon is not the one that the configuration describes.
     #[error("{0}")]
     OtherInstallation(String),
@@ -87,6 +93,17 @@ impl AdminClient {
     ) -> Result<Status, ClientError> {
         let response = self.service.status(request).await.map_err(client_error)?;
         Ok(response.into_inner().try_into()?)
+    }
+
+    /// Returns the link that opens the status page, given the daemon's address.
+    pub async fn page_link(&mut self, daemon: &Address) -> Result<String, ClientError> {
+        let response = self.service.identify(proto::IdentifyRequest {}).await;
+        let response = response.map_err(client_error)?;
+        let key = response.metadata().get(PAGE_KEY_HEADER).and_then(|key| key.to_str().ok());
+        let url = daemon.to_string();
+        let url = url.trim_end_matches('/');
+        // A browser keeps a fragment out of its requests, and so out of a proxy's log.
+        Ok(key.map_or_else(|| format!("{url}/"), |key| format!("{url}/#{key}")))
     }
 
     /// Explains every transaction that matches. The result is never empty.
@@ -321,6 +338,7 @@ fn client_error(status: tonic::Status) -> ClientError {
         tonic::Code::Cancelled | tonic::Code::Unknown | tonic::Code::Internal => {
             ClientError::Broken(status.message().to_owned())
         }
+        tonic::Code::Unauthenticated => ClientError::Unauthenticated,
         // gRPC also reports a plain HTTP server's 404 as `Unimplemented`. The content type tells
         // the two cases apart.
         tonic::Code::Unimplemented => {

@@ -10,8 +10,11 @@ use untorn_api::access::{Grant, ServerFiles};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Listen {
     pub address: SocketAddr,
-    /// TLS and access control. Without it, the listener accepts any client.
+    /// TLS and access control.
     pub tls: Option<ListenTls>,
+    /// The data directory whose token clients must present. Without this and TLS, the listener
+    /// accepts any client.
+    pub token_dir: Option<PathBuf>,
 }
 
 impl fmt::Display for Listen {
@@ -40,9 +43,11 @@ pub struct ConsoleConfig {
     pub tls: Option<ServerFiles>,
     /// The file with the names and SCRAM verifiers of the users who log in with a password.
     pub users_file: Option<PathBuf>,
-    /// The roles of users and of certificate names. Without TLS and users, every client has full
-    /// access.
+    /// The roles of users and of certificate names.
     pub grants: Vec<Grant>,
+    /// The data directory whose token is every user's password. Without this, TLS and users, every
+    /// client has full access.
+    pub token_dir: Option<PathBuf>,
     /// The memory limit, in bytes, for all queries together.
     pub query_memory: u64,
     /// Every configured key in dotted form with its value, without secrets, for `SHOW CONFIG`.
@@ -60,6 +65,7 @@ impl Default for ConsoleConfig {
             tls: None,
             users_file: None,
             grants: Vec::new(),
+            token_dir: None,
             query_memory,
             keys: Vec::new(),
             sources: Vec::new(),

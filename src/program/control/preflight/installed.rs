@@ -8,6 +8,7 @@ use crate::config::{DaemonConfig, ReplicaConfig, SourceConfig};
 use crate::limits::PROBLEMS_PRINTED;
 use crate::status::{Status, StreamHealth};
 use tokio::time::timeout;
+use untorn_api::access::{Address, Token};
 use untorn_applier::limits::DOUBTFUL_LISTED;
 use untorn_core::coordinator::Coordinator;
 
@@ -61,14 +62,15 @@ impl ConnectReport {
 
     /// Queries the running daemon that this configuration is meant for. Warns about its problems,
     /// its stopped streams, and the source tablets that this configuration would remove. If the
-    /// daemon is not running or requires authentication, these are reported at startup instead.
+    /// daemon is not running or refuses this user, these are reported at startup instead.
     pub(super) async fn check_running_daemon(&mut self, config: &DaemonConfig) {
         let listen = &config.admin;
         if listen.tls.is_some() || config.source.names().is_empty() {
             return;
         }
         let url = format!("http://{}", listen.address);
-        let status = async { AdminClient::connect(&url).await?.status().await };
+        let daemon = Address::from(&url).with_token_file(Token::file_in(&config.data_dir));
+        let status = async { AdminClient::connect(daemon).await?.status().await };
         let Ok(Ok(status)) = timeout(RESPONSE_TIMEOUT, status).await else { return };
         self.warn_about_problems(config, &url, &status);
         self.warn_about_removed_streams(config, &url, &status);

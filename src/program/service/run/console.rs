@@ -1,6 +1,7 @@
 //! The daemon's console. Its addresses are bound early, and it is served once the daemon can answer
 //! queries.
 
+use crate::data_dir::open_token;
 use crate::error::ServiceError;
 use crate::listeners::bind_address;
 use std::io;
@@ -31,7 +32,10 @@ impl BoundConsole {
         if let Some(address) = config.http {
             listeners.http = Some(bind_address("console.http", address).await?);
         }
-        let authenticator = Authenticator::new(config, keys).map_err(ServiceError::other)?;
+        let authenticator = match &config.token_dir {
+            Some(data_dir) => Authenticator::with_token(&open_token(data_dir)?),
+            None => Authenticator::new(config, keys).map_err(ServiceError::other)?,
+        };
         Ok(Some(Self { config: config.clone(), authenticator, listeners }))
     }
 

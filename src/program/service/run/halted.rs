@@ -108,6 +108,10 @@ async fn serve(file: &Path, problem: Problem) {
         if config.admin.tls.is_none() && !config.admin.address.ip().is_loopback() {
             return None;
         }
+        // Without a data directory, there is no place for the token.
+        if config.admin.token_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
+            return None;
+        }
         let listener = bind("admin.listen", &config.admin, &mut Keyring::default()).await.ok()?;
         let installation = installation::of(&config);
         server::admin(listener, inspect, health.clone(), installation, pending().boxed()).await.ok()

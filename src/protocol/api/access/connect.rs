@@ -1,9 +1,13 @@
 //! Outgoing connections, with TLS if the server's URL uses `https`.
 //!
 //! gRPC clients get their channels from an `Address`. It performs the TLS handshake itself instead
-//! of leaving it to tonic, so that every reconnection uses the current certificate files.
+//! of leaving it to tonic, so that every reconnection uses the current certificate files. Without
+//! TLS, a channel presents the server's token, if this user can read it.
 
+use super::channel::Channel;
 use super::keys::ClientKeys;
+use super::secret::Secret;
+use super::token::{self, Token};
 use super::trusted::Trusted;
 use crate::limits::{GRPC_CONNECT_MS, GRPC_KEEPALIVE_MS, GRPC_WINDOW_BYTES};
 use hyper_util::rt::TokioIo;
@@ -11,13 +15,14 @@ use rustls::pki_types::ServerName;
 use std::error::Error;
 use std::fmt;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::codegen::http::Uri;
 use tonic::codegen::http::uri::InvalidUri;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tower::service_fn;
 
 /// A server's URL, and the client keys to use if the server requires TLS.
@@ -25,6 +30,8 @@ use tower::service_fn;
 pub struct Address {
     url: String,
     keys: Option<Arc<ClientKeys>>,
+    /// A file that may have the server's token, besides the link in the user's home directory.
+    token_file: Option<PathBuf>,
 }
 
 /// An invalid server address.
@@ -49,7 +56,7 @@ pub enum ConnectError {
 
 impl From<&str> for Address {
     fn from(url: &str) -> Self {
-        Self { url: url.to_owned(), keys: None }
+        Self::new(url, None)
     }
 }
 
@@ -69,16 +76,40 @@ impl Address {
     /// Creates an address that connects with `keys`, or without TLS if there are none.
     #[must_use]
     pub fn new(url: &str, keys: Option<Arc<ClientKeys>>) -> Self {
-        Self { url: url.to_owned(), keys }
+        Self { url: url.to_owned(), keys, token_file: None }
+    }
+
+    /// Also presents the token in this file, unless the connection has TLS.
+    #[must_use]
+    pub fn with_token_file(self, file: PathBuf) -> Self {
+        Self { token_file: Some(file), ..self }
     }
 
     /// Whether the host is `localhost` or a loopback IP address.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
+        is_loopback_host(bare_host(&self.url.parse().unwrap_or_default()))
+    }
+
+    /// Returns the URL's port.
+    #[must_use]
+    pub fn port(&self) -> Option<u16> {
+        self.url.parse::<Uri>().ok()?.port_u16()
+    }
+
+    /// Returns the first token that a call would present.
+    #[must_use]
+    pub fn token(&self) -> Option<Secret> {
+        self.token_files().iter().find_map(|file| Token::read(file))
+    }
+
+    fn token_files(&self) -> Vec<PathBuf> {
+        if self.keys.is_some() {
+            return Vec::new();
+        }
         let uri = self.url.parse::<Uri>().unwrap_or_default();
-        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        host == "localhost"
-            || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+        let links = token::links_for(bare_host(&uri), uri.port_u16().unwrap_or_default());
+        self.token_file.iter().cloned().chain(links).collect()
     }
 
     /// Like [`Address::channel`], but connects immediately.
@@ -96,22 +127,23 @@ impl Address {
                 endpoint.connect_with_connector(connect).await
             }
         };
-        channel.map_err(ConnectError::Unreachable)
+        Ok(Channel::new(channel.map_err(ConnectError::Unreachable)?, self.token_files()))
     }
 
     /// Returns a channel that connects on first use and reconnects as needed. Must be called within
     /// a tokio runtime. Calls on the channel have no deadline of their own.
     pub fn channel(&self) -> Result<Channel, BadAddress> {
         let endpoint = self.endpoint()?;
-        match &self.keys {
-            None => Ok(endpoint.connect_lazy()),
+        let channel = match &self.keys {
+            None => endpoint.connect_lazy(),
             Some(keys) => {
                 let keys = Arc::clone(keys);
                 let name = self.server_name(endpoint.uri())?;
                 let connect = service_fn(move |uri| connect(uri, Arc::clone(&keys), name.clone()));
-                Ok(endpoint.connect_with_connector_lazy(connect))
+                endpoint.connect_with_connector_lazy(connect)
             }
-        }
+        };
+        Ok(Channel::new(channel, self.token_files()))
     }
 
     /// Validates the URL, and returns an endpoint with untorn's timeouts and window sizes.
@@ -159,6 +191,12 @@ impl Address {
     fn invalid(&self, reason: &str) -> BadAddress {
         BadAddress { url: self.url.clone(), reason: reason.to_owned() }
     }
+}
+
+/// Whether a host is `localhost` or a loopback IP address.
+pub(super) fn is_loopback_host(host: &str) -> bool {
+    let ip = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+    host == "localhost" || ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
 /// Returns a URL's host, without the brackets around an IPv6 address.

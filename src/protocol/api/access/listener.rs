@@ -6,6 +6,7 @@
 use super::keys::ServerKeys;
 use super::peer::Peer;
 use super::role::Grant;
+use super::token::Token;
 use super::trusted::Trusted;
 use crate::limits::{CONNECTIONS_MAX, HANDSHAKE_MS, HANDSHAKES_MAX, RETRY_FIRST_MS};
 use futures::future::BoxFuture;
@@ -33,21 +34,26 @@ pub type TlsConnection = Trusted<TlsStream<TcpStream>>;
 /// A TCP listener with optional client authentication.
 pub struct Listener {
     tcp: TcpListener,
-    /// `None` for a listener without TLS, whose clients are all admins.
-    auth: Option<ClientAuth>,
+    auth: ClientAuth,
 }
 
-/// The TLS keys and role grants of an authenticated listener.
+/// How a listener identifies its clients.
 #[derive(Clone)]
-struct ClientAuth {
-    keys: Arc<ServerKeys>,
-    grants: Arc<[Grant]>,
+pub(super) enum ClientAuth {
+    /// All clients are admins.
+    Open,
+    /// Each request must present the token.
+    Token(Arc<Token>),
+    Tls {
+        keys: Arc<ServerKeys>,
+        grants: Arc<[Grant]>,
+    },
 }
 
 impl From<TcpListener> for Listener {
-    /// Creates an unauthenticated listener, intended for loopback.
+    /// Creates an open listener.
     fn from(tcp: TcpListener) -> Self {
-        Self { tcp, auth: None }
+        Self { tcp, auth: ClientAuth::Open }
     }
 }
 
@@ -55,7 +61,17 @@ impl Listener {
     /// Creates a TLS listener that serves only the clients named in `grants`.
     #[must_use]
     pub fn with_tls(tcp: TcpListener, keys: Arc<ServerKeys>, grants: &[Grant]) -> Self {
-        Self { tcp, auth: Some(ClientAuth { keys, grants: grants.into() }) }
+        Self { tcp, auth: ClientAuth::Tls { keys, grants: grants.into() } }
+    }
+
+    /// Creates a listener that serves only the clients that present `token`.
+    #[must_use]
+    pub fn with_token(tcp: TcpListener, token: Token) -> Self {
+        Self { tcp, auth: ClientAuth::Token(Arc::new(token)) }
+    }
+
+    pub(super) fn auth(&self) -> ClientAuth {
+        self.auth.clone()
     }
 
     /// Returns the address that the listener is bound to.
@@ -132,19 +148,19 @@ async fn accept(
 async fn handshake(
     tcp: TcpStream,
     address: SocketAddr,
-    auth: Option<ClientAuth>,
+    auth: ClientAuth,
     permit: OwnedSemaphorePermit,
 ) -> Option<AcceptedConnection> {
     tcp.set_nodelay(true).ok();
-    let Some(ClientAuth { keys, grants }) = auth else {
-        return Some(AcceptedConnection {
-            io: Either::Left(tcp),
-            peer: Peer::anonymous_admin(address),
-            _permit: permit,
-        });
+    let (io, peer) = match auth {
+        ClientAuth::Open => (Either::Left(tcp), Peer::anonymous_admin(address)),
+        ClientAuth::Token(_) => (Either::Left(tcp), Peer::unauthenticated(address)),
+        ClientAuth::Tls { keys, grants } => {
+            let (tls, peer) = accept_tls(tcp, address, keys, &grants, None).await?;
+            (Either::Right(Box::new(tls)), peer)
+        }
     };
-    let (tls, peer) = accept_tls(tcp, address, keys, &grants, None).await?;
-    Some(AcceptedConnection { io: Either::Right(Box::new(tls)), peer, _permit: permit })
+    Some(AcceptedConnection { io, peer, _permit: permit })
 }
 
 /// Performs the TLS handshake and identifies the peer. On failure, logs the reason and returns

@@ -32,10 +32,16 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Creates the peer for a listener without TLS, which allows everything.
+    /// Creates the peer for an open listener, which allows everything.
     #[must_use]
     pub fn anonymous_admin(address: SocketAddr) -> Self {
         Self { address, names: None, role: Some(Role::Admin) }
+    }
+
+    /// Creates a peer that has presented the process's token, or the key of the status page.
+    #[must_use]
+    pub fn with_token(address: SocketAddr, role: Role) -> Self {
+        Self { address, names: Some(["the token's holder".to_owned()].into()), role: Some(role) }
     }
 
     /// Creates the peer for a verified certificate. It gets the highest role granted to any of the

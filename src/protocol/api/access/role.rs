@@ -110,6 +110,15 @@ const REQUIRED_ROLES: &[(Role, &str, &[&str])] = &[
 const VIEWER_PAGES: &[&str] =
     &["", "status", "explain", "waiting", "history", "livez", "readyz", "metrics"];
 
+/// The paths that need no credential without TLS. They show no rows, and the status page is only a
+/// script that requests the others.
+const OPEN_PAGES: &[&str] = &["/", "/favicon.ico", "/livez", "/readyz", "/metrics", "/summary"];
+
+/// Whether anybody may request a path from a listener without TLS.
+pub(super) fn is_open_page(path: &str) -> bool {
+    OPEN_PAGES.contains(&path)
+}
+
 /// Returns the role required for a request path.
 #[must_use]
 pub fn required_role(path: &str) -> Role {

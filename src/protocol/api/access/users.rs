@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// A SCRAM verifier, as PostgreSQL stores it in `pg_authid`. It cannot be used to log in.
+#[derive(Clone)]
 pub struct Verifier {
     pub iterations: usize,
     pub salt: Vec<u8>,

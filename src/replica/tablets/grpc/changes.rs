@@ -4,8 +4,8 @@
 
 use async_trait::async_trait;
 use std::time::Duration;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
+use untorn_api::access::Channel;
 use untorn_api::limits::CALL_MS;
 use untorn_api::proto::cdc as pb;
 use untorn_api::proto::cdc::cdc_service_client::CdcServiceClient;

@@ -1,6 +1,6 @@
 //! Authentication, and what each role may do.
 
-use super::http::post;
+use super::http::{Socket, post};
 use super::{Console, code};
 use postgres_protocol::password::scram_sha_256;
 use serde_json::json;
@@ -23,6 +23,30 @@ fn users(dir: &Path, names: &[&str]) -> String {
         |name: &&str| format!("\"{name}\" \"{}\"\n", scram_sha_256(name.repeat(2).as_bytes()));
     write_atomically(&dir.join("users"), &names.iter().map(line).collect::<String>());
     format!("users_file = {:?}\n", dir.join("users"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn by_default_the_password_is_the_token() {
+    let console = Console::spawn_with_keys("");
+    console.daemon.until_ready().await;
+    let token = console.daemon.config_command(&["token"]).stdout;
+    let token = String::from_utf8(token).unwrap().trim().to_owned();
+    let query = json!({ "query": "SHOW TABLETS" }).to_string();
+
+    assert!(console.psql("", &["SHOW TABLETS"]).contains("no password supplied"));
+    assert!(console.psql("password=x", &["SHOW TABLETS"]).contains("password authentication"));
+    // The second has ada:x.
+    for headers in ["", "Authorization: Basic YWRhOng=\r\n"] {
+        assert_eq!(post(console.http, headers, &query).0, 401);
+    }
+    let mut socket = Socket::open(console.http, "").unwrap();
+    socket.send(&json!({ "query": "SHOW TABLETS" }));
+    assert_eq!(socket.next().1["code"], "28P01");
+
+    assert_eq!(console.psql(&format!("password={token}"), &["SHOW is_superuser"]), "on\n");
+    let mut socket = Socket::open(console.http, "").unwrap();
+    assert_eq!(socket.request(&json!({ "user": "ada", "password": token })), json!(["I"]));
+    assert!(!console.daemon.log().contains(&token));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -39,7 +39,12 @@ impl Console {
     }
 
     /// Starts a daemon without waiting for it. `more` is appended to the `[console]` section.
+    /// It needs no token, so that the tests of the protocol can send their own bytes.
     fn spawn(more: &str) -> Self {
+        Self::spawn_with_keys(&format!("insecure = true\n{more}"))
+    }
+
+    fn spawn_with_keys(more: &str) -> Self {
         let port = free_port();
         let http = free_port();
         let mut daemon = Daemon::new(&format!(

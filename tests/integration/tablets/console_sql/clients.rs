@@ -2,6 +2,7 @@
 
 use super::schemas::Shop;
 use std::process::Command;
+use untorn_support::daemon::token_at;
 use untorn_support::python::python;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -9,6 +10,7 @@ async fn adbc_asyncpg_and_pandas_work() {
     let python = python("tests/support/peers/clients").join("python");
     let shop = Shop::start("").await;
     let script = untorn_support::repository().join("tests/support/peers/clients/check.py");
-    let output = Command::new(python).arg(script).arg(shop.port.to_string()).output().unwrap();
+    let arguments = [shop.port.to_string(), token_at(shop.port)];
+    let output = Command::new(python).arg(script).args(arguments).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

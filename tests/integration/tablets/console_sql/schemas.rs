@@ -4,7 +4,7 @@
 use super::{connect, console, failure, result_lines};
 use std::process::Command;
 use tokio_postgres::Client;
-use untorn_support::daemon::{Daemon, source_tablet};
+use untorn_support::daemon::{Daemon, source_tablet, token_at};
 use untorn_support::postgres::{Postgres, execute, program};
 
 /// A source with the schema of `shop.sql`, and a daemon with a console.
@@ -40,6 +40,7 @@ impl Shop {
     fn psql(&self, statement: &str) -> (String, String) {
         let mut psql = Command::new(program("psql"));
         psql.env_clear().args(["-XAtw", &format!("host=127.0.0.1 port={} user=u", self.port)]);
+        psql.env("PGPASSWORD", token_at(self.port));
         let output = psql.args(["-c", statement]).output().unwrap();
         (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
     }

@@ -1,4 +1,4 @@
-"""Uses a console that replicates tests/integration/tablets/console_sql/shop.sql. The argument is its port."""
+"""Uses a console that replicates tests/integration/tablets/console_sql/shop.sql. It takes its port and token."""
 
 import asyncio
 import datetime
@@ -9,7 +9,7 @@ import asyncpg
 import pandas
 import sqlalchemy
 
-ADDRESS = f"postgres@127.0.0.1:{sys.argv[1]}/shop"
+ADDRESS = f"postgres:{sys.argv[2]}@127.0.0.1:{sys.argv[1]}/shop"
 
 
 def adbc():

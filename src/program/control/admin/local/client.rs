@@ -3,9 +3,8 @@
 //!
 //! Values are passed in their text form. A key is the list of its columns' values.
 
-use tonic::transport::Channel;
 use tonic::{Response, Status};
-use untorn_api::access::Address;
+use untorn_api::access::{Address, Channel};
 use untorn_api::proto::convert::local as wire;
 use untorn_api::proto::convert::local::from_status;
 use untorn_api::proto::local as pb;

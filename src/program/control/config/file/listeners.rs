@@ -19,7 +19,8 @@ sections! {
         /// `https://host:port`. Append any standbys, comma-separated
         #[key(otherwise = "in this process", example = "http://127.0.0.1:7150")]
         pub url: Option<String>,
-        /// Allows unencrypted, unauthenticated non-loopback connections
+        /// Without TLS: allows a non-loopback address, and requires no
+        /// [token](../guides/security.md#the-token)
         pub insecure: bool,
         /// Turns on TLS
         pub tls: Option<LeaderTls>,
@@ -31,7 +32,8 @@ sections! {
     pub struct Admin {
         /// Address for gRPC commands and HTTP
         pub listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7100)),
-        /// Allows unencrypted, unauthenticated non-loopback connections
+        /// Without TLS: allows a non-loopback address, and requires no
+        /// [token](../guides/security.md#the-token)
         pub insecure: bool,
         /// Turns on TLS
         pub tls: Option<ServerTls>,
@@ -60,11 +62,12 @@ sections! {
         #[key(otherwise = "off", example = "127.0.0.1:8080")]
         pub http: Option<SocketAddr>,
         /// File containing user names and their SCRAM verifiers, reread for each login
-        #[key(otherwise = "no passwords", example = "/etc/untorn/users")]
+        #[key(otherwise = "the token is the password", example = "/etc/untorn/users")]
         pub users_file: Option<PathBuf>,
         /// Memory limit for all queries, separate from `memory_budget`
         pub query_memory: Size = Size(CONSOLE_QUERY_MEMORY),
-        /// Allows unencrypted, unauthenticated non-loopback connections
+        /// Without TLS: allows a non-loopback address, and requires no
+        /// [token](../guides/security.md#the-token)
         pub insecure: bool,
         /// Turns on TLS
         pub tls: Option<ConsoleTls>,
@@ -86,7 +89,8 @@ sections! {
         pub history: Duration = HISTORY_RETENTION,
         /// Cache size for local tables
         pub read_cache: Size = Size(READ_CACHE_BYTES),
-        /// Allows unencrypted, unauthenticated non-loopback connections
+        /// Without TLS: allows a non-loopback address, and requires no
+        /// [token](../guides/security.md#the-token)
         pub insecure: bool,
         /// Turns on TLS
         pub tls: Option<ServerTls>,

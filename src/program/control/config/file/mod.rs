@@ -26,7 +26,7 @@ use std::path::PathBuf;
 sections! {
     /// A whole file.
     pub struct ConfigFile {
-        /// Directory for the transaction log and embedded tablets
+        /// Private directory for the token, the transaction log and embedded tablets
         #[key(required, example = "/var/lib/untorn")]
         pub data_dir: PathBuf,
         /// Memory limit for batches and waiting transactions; does not apply to tablet servers

@@ -38,7 +38,8 @@ impl Resolver<'_> {
                 let remedy = "add it, or remove the entries";
                 self.report.error(&format!("{section}.access"), message, remedy);
             }
-            return Listen { address, tls: None };
+            let token_dir = (!is_insecure).then(|| self.file.data_dir.clone());
+            return Listen { address, tls: None, token_dir };
         };
         let files = ServerFiles {
             section: format!("{section}.tls"),
@@ -48,7 +49,8 @@ impl Resolver<'_> {
             has_passwords: false,
         };
         self.report_tls_error(&files.section, files.check());
-        Listen { address, tls: Some(ListenTls { files, grants: self.grants(section, access) }) }
+        let tls = ListenTls { files, grants: self.grants(section, access) };
+        Listen { address, tls: Some(tls), token_dir: None }
     }
 
     /// Checks that other machines cannot reach the address in the key `name`.

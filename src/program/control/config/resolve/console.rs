@@ -30,12 +30,15 @@ impl Resolver<'_> {
             self.report.error("console.query_memory", message, remedy);
         }
 
+        let needs_token =
+            section.tls.is_none() && section.users_file.is_none() && !section.insecure;
         let config = ConsoleConfig {
             listen: section.listen,
             http: section.http,
             tls: section.tls.as_ref().map(|tls| self.console_files(section, tls)),
             users_file: section.users_file.clone(),
             grants: self.console_grants(section),
+            token_dir: needs_token.then(|| self.file.data_dir.clone()),
             query_memory: section.query_memory.0,
             keys: self.settings.displayed(),
             sources: Vec::new(),

@@ -147,7 +147,9 @@ impl Resolver<'_> {
 
     fn metrics(&mut self) -> Listen {
         let Metrics { listen, tls, access, insecure } = &self.file.metrics;
-        self.listen("metrics", *listen, tls.as_ref(), access, *insecure)
+        // Metrics and probes show no rows, so they need no token.
+        let listen = self.listen("metrics", *listen, tls.as_ref(), access, *insecure);
+        Listen { token_dir: None, ..listen }
     }
 
     /// Resolves `[leader]` and, if the transaction leader runs in this process, `[log]`.

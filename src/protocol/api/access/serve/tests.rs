@@ -181,6 +181,52 @@ async fn a_connection_ends_when_the_ca_of_its_peer_is_removed() {
     assert!(rest.is_empty());
 }
 
+/// Requests a page, and returns the status code.
+async fn status_code(address: SocketAddr, path: &str, headers: &str) -> String {
+    let mut tcp = TcpStream::connect(address).await.unwrap();
+    tcp.write_all(format!("GET {path} HTTP/1.0\r\n{headers}\r\n").as_bytes()).await.unwrap();
+    let mut response = String::new();
+    tcp.read_to_string(&mut response).await.unwrap();
+    response[9..12].to_owned()
+}
+
+#[tokio::test]
+async fn only_probes_are_served_without_a_credential_or_for_another_site() {
+    let dir = tempfile::tempdir().unwrap();
+    let token = Token::open(dir.path()).unwrap();
+    let mut tasks = JoinSet::new();
+    let mut start = |listener: Listener| {
+        let address = listener.local_addr().unwrap();
+        let routes = Router::new().fallback(async || "page");
+        tasks.spawn(async move { serve(listener, routes, std::future::pending()).await.unwrap() });
+        address
+    };
+    let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let closed = start(Listener::with_token(bind().await, token.clone()));
+    let open = start(bind().await.into());
+
+    let with_token = format!("Authorization: Bearer {}\r\n", token.secret().expose());
+    let with_key = format!("Authorization: bearer {}\r\n", token.page_key().expose());
+    let with_two = format!("Authorization: Bearer old\r\n{with_token}");
+    for (address, path, headers, expected) in [
+        (closed, "/status", "", "401"),
+        (closed, "/status", "Authorization: Bearer \r\n", "401"),
+        (closed, "/status", with_token.as_str(), "200"),
+        (closed, "/status", with_two.as_str(), "200"),
+        (closed, "/status", with_key.as_str(), "200"),
+        (closed, "/other", with_key.as_str(), "401"),
+        (closed, "/livez/../status", "", "401"),
+        (closed, "/livez", "", "200"),
+        (closed, "/", "", "200"),
+        (open, "/status", "Host: localhost:7100\r\n", "200"),
+        (open, "/status", "Host: [::1]:7100\r\n", "200"),
+        (open, "/status", "Host: other.example\r\n", "403"),
+        (open, "/metrics", "Host: other.example\r\n", "200"),
+    ] {
+        assert_eq!(status_code(address, path, headers).await, expected, "{path} {headers}");
+    }
+}
+
 /// A web page can make a local browser post to an unauthenticated port, but not over cleartext
 /// HTTP/2. So gRPC is served only over HTTP/2.
 #[tokio::test]
